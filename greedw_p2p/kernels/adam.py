@@ -65,17 +65,21 @@ def _adam(
     start: int,
     stop: int,
 ) -> None:
-    for i in range(start, stop):
-        slope = factors.scale * gradient[i]
+    given = gradient[start:stop]  # slices, for the reason that ``descent`` gives
+    parameters, new_parameters = state[0, start:stop], new_state[0, start:stop]
+    firsts, new_firsts = state[1, start:stop], new_state[1, start:stop]
+    seconds, new_seconds = state[2, start:stop], new_state[2, start:stop]
+    for i in range(len(given)):
+        parameter, slope = parameters[i], factors.scale * given[i]
         if factors.decay != 0:
-            slope = slope + factors.decay * state[0, i]
-        first = factors.first_kept * state[1, i] + factors.first_taken * slope
-        second = factors.second_kept * state[2, i] + factors.second_taken * (slope * slope)
+            slope = slope + factors.decay * parameter
+        first = factors.first_kept * firsts[i] + factors.first_taken * slope
+        second = factors.second_kept * seconds[i] + factors.second_taken * (slope * slope)
         root = np.sqrt(second) / factors.root_correction
         step = factors.rate * (first / (root + factors.epsilon))
-        new_state[0, i] = factors.shrinking * state[0, i] - step
-        new_state[1, i] = first
-        new_state[2, i] = second
+        new_parameters[i] = factors.shrinking * parameter - step
+        new_firsts[i] = first
+        new_seconds[i] = second
 
 
 adam: Final = compiled(_adam)

@@ -92,15 +92,15 @@ def _add_weight_gradient(
     image_bytes, line_bytes, pixel_bytes, _ = images.strides
     for image in range(count):
         for channel in range(first, stop):
-            places = 0
+            places = np.uint64(0)
             for y in range(height):
                 for x in range(width):
-                    winner = int(winners[image, y, x, channel])
-                    if winner != NOBODY:
-                        line, column = 2 * y + winner // 2, 2 * x + winner % 2
-                        offsets[places] = line * line_bytes + column * pixel_bytes
-                        factors[places] = gradient[image, y, x, channel]
-                        places += 1
+                    # Without a branch, which would be guessed wrong: nobody's is written over.
+                    winner = np.int64(winners[image, y, x, channel])
+                    line, column = 2 * y + (winner >> 1), 2 * x + (winner & 1)
+                    offsets[places] = line * line_bytes + column * pixel_bytes
+                    factors[places] = gradient[image, y, x, channel]
+                    places += np.uint64(winner != NOBODY)
             if places:
                 for row in range(rows):
                     add_rows_at(
@@ -108,7 +108,7 @@ def _add_weight_gradient(
                         images.ctypes.data + image * image_bytes + row * line_bytes,
                         offsets.ctypes.data,
                         factors.ctypes.data,
-                        places,
+                        np.int64(places),
                         run,
                     )
 
@@ -172,28 +172,29 @@ def _write_image_gradient(
             for x in range(width):
                 first = 4 * (y * width + x)
                 for channel in range(channels):
-                    winner = int(winners[image, y, x, channel])
-                    if winner != NOBODY:
-                        place = first + winner
-                        offsets[place, counts[place]] = channel * rows * run * 4
-                        factors[place, counts[place]] = gradient[image, y, x, channel]
-                        counts[place] += 1
+                    winner = np.int64(winners[image, y, x, channel])
+                    own = np.uint64(first + (winner & 3))
+                    listed = np.uint32(counts[own])
+                    offsets[own, listed] = channel * rows * run * 4
+                    factors[own, listed] = gradient[image, y, x, channel]
+                    counts[own] = listed + (winner != NOBODY)
         # Row by row of the kernel: a fifth of the weights stays in the first cache.
         for row in range(rows):
-            for place in range(4 * height * width):
-                if counts[place]:
-                    square, winner = place // 4, place % 4
-                    line = 2 * (square // width) + winner // 2 + row
-                    column = 2 * (square % width) + winner % 2
-                    add_rows_at(
-                        images_gradient.ctypes.data
-                        + image * image_bytes + line * line_bytes + column * pixel_bytes,
-                        weights.ctypes.data + row * run * 4,
-                        offsets.ctypes.data + place * members * 4,
-                        factors.ctypes.data + place * members * 4,
-                        int(counts[place]),
-                        run,
-                    )  # fmt: skip
+            for y in range(height):
+                for x in range(width):
+                    for corner in range(4):
+                        place = 4 * (y * width + x) + corner
+                        line, column = 2 * y + (corner >> 1) + row, 2 * x + (corner & 1)
+                        if counts[place]:
+                            add_rows_at(
+                                images_gradient.ctypes.data
+                                + image * image_bytes + line * line_bytes + column * pixel_bytes,
+                                weights.ctypes.data + row * run * 4,
+                                offsets.ctypes.data + place * members * 4,
+                                factors.ctypes.data + place * members * 4,
+                                np.int64(counts[place]),
+                                run,
+                            )  # fmt: skip
 
 
 _compiled_image_gradient: Final = compiled(_write_image_gradient)

@@ -5,6 +5,8 @@ times the given one; ``decay`` times the parameters is added to it, but only whe
 zero: to add zeros would turn -0 into 0, and parameters that are infinite into NaN.
 
 Each writes the elements [start, stop) alone: a part of a gradient may be there before the others.
+Loops go over slices, from 0: numba wraps an index around that might be negative, and then LLVM
+makes no vectors of the loop, which takes up to five times as long.
 """
 
 from typing import Final
@@ -41,11 +43,13 @@ def _sgd(
     start: int,
     stop: int,
 ) -> None:
-    for i in range(start, stop):
-        slope = scale * gradient[i]
+    given = gradient[start:stop]
+    parameters, new_parameters = state[0, start:stop], new_state[0, start:stop]
+    for i in range(len(given)):
+        parameter, slope = parameters[i], scale * given[i]
         if decay != 0:
-            slope = slope + decay * state[0, i]
-        new_state[0, i] = state[0, i] - rate * slope
+            slope = slope + decay * parameter
+        new_parameters[i] = parameter - rate * slope
 
 
 sgd: Final = compiled(_sgd)
@@ -89,14 +93,17 @@ def _sgd_momentum(
     start: int,
     stop: int,
 ) -> None:
-    for i in range(start, stop):
-        slope = scale * gradient[i]
+    given = gradient[start:stop]
+    parameters, new_parameters = state[0, start:stop], new_state[0, start:stop]
+    velocities, new_velocities = state[1, start:stop], new_state[1, start:stop]
+    for i in range(len(given)):
+        parameter, slope = parameters[i], scale * given[i]
         if decay != 0:
-            slope = slope + decay * state[0, i]
-        velocity = momentum * state[1, i] + slope
+            slope = slope + decay * parameter
+        velocity = momentum * velocities[i] + slope
         step = slope + momentum * velocity if nesterov else velocity
-        new_state[1, i] = velocity
-        new_state[0, i] = state[0, i] - rate * step
+        new_velocities[i] = velocity
+        new_parameters[i] = parameter - rate * step
 
 
 sgd_momentum: Final = compiled(_sgd_momentum)

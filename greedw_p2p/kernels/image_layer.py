@@ -10,7 +10,10 @@ import numpy as np
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
 from greedw_p2p.kernels.contraction import contract_by_place
+from greedw_p2p.kernels.convolution import Lists
 from greedw_p2p.kernels.pooling import Winners, add_bias_gradient, pool, unpool
+from greedw_p2p.kernels.sparse_inputs import convolve_sparse
+from greedw_p2p.kernels.sparse_rows import Offsets
 from greedw_p2p.kernels.vectors import LANES
 
 
@@ -18,6 +21,20 @@ def _convolve(
     windows: Floats, weights: Floats, bias: Floats, values: Floats, pooled: Floats, winners: Winners
 ) -> None:
     contract_by_place(windows, weights, values, False)  # noqa: FBT003 - numba takes no keywords
+    pool(values, bias, pooled, winners)
+
+
+def _convolve_pooled(
+    images: Floats,
+    weights: Floats,
+    bias: Floats,
+    values: Floats,
+    pooled: Floats,
+    winners: Winners,
+    offsets: Offsets,
+    factors: Floats,
+) -> None:
+    convolve_sparse(images, weights, values, offsets, factors)
     pool(values, bias, pooled, winners)
 
 
@@ -38,6 +55,7 @@ def _write_gradients(
 
 
 _compiled_convolve: Final = compiled(_convolve) if LANES else _convolve
+_compiled_convolve_pooled: Final = compiled(_convolve_pooled) if LANES else _convolve_pooled
 _compiled_write_gradients: Final = compiled(_write_gradients) if LANES else _write_gradients
 
 
@@ -58,6 +76,25 @@ def convolve(
     assert windows.shape[:3] + weights.shape[2:] == values.shape
     assert len(values) == len(pooled) == len(winners)
     _compiled_convolve(windows, weights, bias, values, pooled, winners)
+
+
+def convolve_pooled(
+    images: Floats,
+    weights: Floats,
+    bias: Floats,
+    values: Floats,
+    pooled: Floats,
+    winners: Winners,
+    lists: Lists,
+) -> None:
+    """Do the same with what such a layer has made, border included: much of it is zero."""
+    (count, height, width, out), (rows, run, _) = values.shape, weights.shape
+    assert images.shape == (count, height + rows - 1, width + rows - 1, run // rows)
+    assert (count, count, out) == (len(pooled), len(winners), weights.shape[2])
+    assert all(array.flags.c_contiguous for array in (images, weights, values))
+    assert lists.offsets.size >= images[0].size
+    listed = lists.offsets.reshape(-1), lists.factors.reshape(-1)
+    _compiled_convolve_pooled(images, weights, bias, values, pooled, winners, *listed)
 
 
 def write_gradients(

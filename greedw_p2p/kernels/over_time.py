@@ -234,7 +234,7 @@ def _add_row_gradient(
                     filters.ctypes.data,
                     offsets.ctypes.data + position * members * 4,
                     factors.ctypes.data + position * members * 4,
-                    int(counts[position]),
+                    np.int64(counts[position]),
                     run,
                 )
 

@@ -7,6 +7,7 @@ registers while it walks over the list.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -20,9 +21,9 @@ from greedw_p2p.kernels.vectors import LANES, Builder, Value, number, shifted
 Offsets = NDArray[np.int32]
 """Bytes from an array's beginning, each a multiple of 4. Kernels do not check them."""
 
-RUN_VECTORS: Final = 10
-RUN_FLOATS: Final = RUN_VECTORS * LANES
-"""Floats that are summed at once: 10 of the 16 registers that AVX2 has."""
+RUN_VECTORS: Final = 13
+"""Vectors that are summed at once, of the 16 registers that AVX2 has. With fewer than 8 the
+processor waits for one sum after the other."""
 
 _FLOAT_BYTES: Final = 4
 
@@ -35,20 +36,17 @@ def add_rows_reference(out: Floats, source: Floats, offsets: Offsets, factors: F
 
 
 def _write_run(builder: Builder, arguments: Sequence[Value]) -> None:
-    """Write the code for a run of full length, that for less than a vector, and the choice."""
+    """Write the code for less than a vector, for each number of whole ones, and the choice."""
     *rest, floats = arguments
-    is_full = builder.icmp_signed(">=", floats, number(RUN_FLOATS))
-    with builder.if_else(is_full) as (full, part):
-        with full:
-            _write_sum(builder, rest, RUN_VECTORS, None)
-        with part:
-            _write_sum(builder, rest, 1, vectors.first_lanes(builder, floats))
+    part = partial(_write_sum, builder, rest, 1, vectors.first_lanes(builder, floats))
+    whole = [partial(_write_sum, builder, rest, 1 + more, None) for more in range(RUN_VECTORS)]
+    vectors.choose(builder, builder.udiv(floats, number(LANES)), [part, *whole])
 
 
 def _write_sum(
     builder: Builder, arguments: Sequence[Value], width: int, mask: Value | None
 ) -> None:
-    out, source, offsets, factors, count = arguments
+    out, source, offsets, factors, count, adds = arguments
     out, source, offsets, factors = (
         vectors.pointer(builder, address) for address in (out, source, offsets, factors)
     )
@@ -72,25 +70,40 @@ def _write_sum(
         ]
 
     cells = [vectors.vector_at(builder, out, position) for position in range(width)]
-    sums = [vectors.load(builder, cell, mask) for cell in cells]
-    _, _, *sums = vectors.repeat(builder, count, [offsets, factors, *sums], add_row)
-    for cell, total in zip(cells, sums, strict=True):
-        vectors.store(builder, total, cell, mask)
+
+    def store(sums: Sequence[Value]) -> None:
+        for cell, total in zip(cells, sums, strict=True):
+            vectors.store(builder, total, cell, mask)
+
+    first = vectors.load_if(builder, adds, cells, mask)
+    with builder.if_else(builder.icmp_signed(">", count, number(0))) as (some, none):
+        with some:
+            store(vectors.repeat(builder, count, [offsets, factors, *first], add_row)[2:])
+        with none:
+            store(first)
 
 
-_add_run: Final = vectors.instruction(6, _write_run)
+_add_run: Final = vectors.instruction(7, _write_run)
 
 
 def _add_rows_at(
-    out: int, source: int, offsets: int, factors: int, count: int, floats: int
+    out: int,
+    source: int,
+    offsets: int,
+    factors: int,
+    count: int | np.int64,
+    floats: int,
+    adds: bool = True,  # noqa: FBT001, FBT002 - numba takes no keywords
 ) -> None:
-    """Add ``count`` >= 1 rows of so many floats to ``out``; all others are addresses."""
+    """Add ``count`` rows of so many floats to ``out``, or to zeros; all others are addresses."""
     first = 0
     while first < floats:
-        left = floats - first
-        taken = RUN_FLOATS if left >= RUN_FLOATS else min(left, LANES)
+        whole = (floats - first) // LANES
+        if whole > RUN_VECTORS:  # so that the last run is no short one
+            whole = min(RUN_VECTORS, whole // 2)
+        taken = whole * LANES if whole else floats - first
         place = first * _FLOAT_BYTES
-        _add_run(out + place, source + place, offsets, factors, count, taken)
+        _add_run(out + place, source + place, offsets, factors, count, adds, taken)
         first += taken
 
 

@@ -9,7 +9,6 @@ import numpy as np
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.contraction import multiply
 from greedw_p2p.kernels.softmax import Labels, softmax_cross_entropy
-from greedw_p2p.models.dense import InputGradient
 from greedw_p2p.models.layout import Layout
 from greedw_p2p.models.model import InputT_contra, Score, is_there
 
@@ -51,7 +50,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         self._logits = aligned_floats(samples_max, classes)
         self._hidden_gradient = aligned_floats(samples_max, hidden)
         self._unused_bias_gradient = aligned_floats(classes)
-        self._last_input_gradient = InputGradient(samples_max, hidden, classes)
+        self._weights_by_class = aligned_floats(classes, hidden)
 
     @property
     def buckets(self) -> tuple[int, ...]:
@@ -110,7 +109,8 @@ class Classifier(ABC, Generic[InputT_contra]):
         multiply(hidden.T, logits, sums[0], adds=accumulate)
         ready(0)
         hidden_gradient = self._hidden_gradient[: len(labels)]
-        self._last_input_gradient.write(logits, weights[0], hidden_gradient)
+        self._weights_by_class[...] = weights[0].T
+        multiply(logits, self._weights_by_class, hidden_gradient)
         self._backward(weights, inputs, hidden_gradient, sums, ready, adds=accumulate)
         return score
 

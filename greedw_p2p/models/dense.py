@@ -1,7 +1,37 @@
-"""Backward through a fully connected layer to its input."""
+"""The products of a fully connected layer, forward and backward."""
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
-from greedw_p2p.kernels.contraction import multiply
+from greedw_p2p.kernels.contraction import fetch, multiply
+from greedw_p2p.kernels.sparse_inputs import is_sparse, multiply_sparse, warm
+
+
+class LayerInputs:
+    """A batch of a layer's inputs, shape (n, inputs), of which many may be zero.
+
+    How they are multiplied is chosen once for all of them: the sign of a zero can depend on that,
+    and no bit may depend on how threads share the work.
+    """
+
+    def __init__(self, inputs: Floats) -> None:
+        warm()
+        self._inputs = inputs
+        self._is_sparse = is_sparse(inputs)
+
+    def write_outputs(
+        self, part: tuple[slice, slice], weights: Floats, out: Floats, *, adds: bool = False
+    ) -> None:
+        """Write inputs[part] @ weights, or add it."""
+        fetch(weights)
+        product = multiply_sparse if self._is_sparse else multiply
+        product(self._inputs[part], weights, out, adds=adds)
+
+    def write_gradient(self, rows: slice, gradient: Floats, sums: Floats, *, adds: bool) -> None:
+        """Write some rows of the weights' gradient from that of the outputs, or add them."""
+        if self._is_sparse:  # row after row, which processors foresee
+            multiply_sparse(self._inputs[:, rows].T, gradient, sums[rows], adds=adds)
+        else:
+            fetch(sums[rows])
+            multiply(self._inputs[:, rows].T, gradient, sums[rows], adds=adds)
 
 
 class InputGradient:
@@ -33,8 +63,3 @@ class InputGradient:
         result = self._result[first : first + count * samples].reshape(count, samples)
         multiply(weights[inputs], self._by_output, result)
         out[:, inputs] = result.T
-
-    def write(self, gradient: Floats, weights: Floats, out: Floats) -> None:
-        """Write all of it."""
-        self.begin(gradient)
-        self.write_inputs(weights, slice(0, len(weights)), out)

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
-from greedw_p2p.kernels.contraction import fetch, multiply
+from greedw_p2p.kernels.contraction import multiply
 from greedw_p2p.kernels.relu import add_bias_relu, relu_backward
 from greedw_p2p.kernels.team import HERE, cut, worth
 from greedw_p2p.models.classifier import Classifier
-from greedw_p2p.models.dense import InputGradient
+from greedw_p2p.models.dense import InputGradient, LayerInputs
 from greedw_p2p.models.layout import Layout, Shapes
 
 PIXELS: Final = 784
@@ -131,7 +131,7 @@ class Mnist2NN(Classifier[Floats]):
 
     def _connect(self, inputs: Floats, weights: Floats, bias: Floats, out: Floats) -> None:
         """Write relu(inputs @ weights + bias)."""
-        samples = len(inputs)
+        samples, given = len(inputs), LayerInputs(inputs)
         threads = worth(self._team, samples * weights.size)
         # By columns each thread reads its own weights only. With many samples they cost little, and
         # equal parts of those are easier to find.
@@ -139,8 +139,7 @@ class Mnist2NN(Classifier[Floats]):
 
         def connect(_who: int, number: int) -> None:
             rows, columns = (parts[number], _ALL) if by_samples else (_ALL, parts[number])
-            fetch(weights[:, columns])
-            multiply(inputs[rows], weights[:, columns], out[rows, columns])
+            given.write_outputs((rows, _ALL), weights[:, columns], out[rows, columns])
 
         parts = cut(samples, threads, _ROWS) if by_samples else cut(HIDDEN, threads, _COLUMNS)
         self._team.each(len(parts), connect)
@@ -181,15 +180,14 @@ class Mnist2NN(Classifier[Floats]):
         *,
         adds: bool,
     ) -> None:
-        threads = worth(self._team, len(inputs) * sums.size)
+        threads, given = worth(self._team, len(inputs) * sums.size), LayerInputs(inputs)
         parts = cut(W1_BLOCK_ROWS, -(-threads // _W1_BLOCKS), _ROWS)
 
         def write(_who: int, number: int) -> None:
             block, part = divmod(number, len(parts))
             first = block * W1_BLOCK_ROWS
             rows = slice(first + parts[part].start, first + parts[part].stop)
-            fetch(sums[rows])
-            multiply(inputs[:, rows].T, gradient, sums[rows], adds=adds)
+            given.write_gradient(rows, gradient, sums, adds=adds)
 
         def told(number: int) -> None:
             block, part = divmod(number, len(parts))

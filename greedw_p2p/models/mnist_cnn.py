@@ -27,15 +27,14 @@ import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
-from greedw_p2p.kernels.contraction import fetch, multiply
 from greedw_p2p.kernels.convolution import Lists, add_weight_gradient, write_image_gradient
-from greedw_p2p.kernels.image_layer import convolve, write_gradients
+from greedw_p2p.kernels.image_layer import convolve, convolve_pooled, write_gradients
 from greedw_p2p.kernels.pooling import add_bias_gradient
 from greedw_p2p.kernels.relu import add_bias_relu, relu_backward
 from greedw_p2p.kernels.summation import sum_slots
 from greedw_p2p.kernels.team import HERE, PRODUCTS_MIN, cut
 from greedw_p2p.models.classifier import Classifier
-from greedw_p2p.models.dense import InputGradient
+from greedw_p2p.models.dense import InputGradient, LayerInputs
 from greedw_p2p.models.layout import Layout, Shapes
 from greedw_p2p.models.model import is_there
 
@@ -179,7 +178,6 @@ class MnistCnn(Classifier[Floats]):
         self._winners2 = np.zeros((samples_max, _SIDE2, _SIDE2, CHANNELS2), np.uint8)
         self._hidden = aligned_floats(samples_max, HIDDEN)
         self._windows1 = _windows(self._images, SIDE, KERNEL)
-        self._windows2 = _windows(self._pooled1, _SIDE1, KERNEL)
         # For the gradient of W1, which slides over an image as W1 did in forward.
         self._wide_windows1 = _windows(self._images, KERNEL, SIDE)
         self._packed_w2 = aligned_floats(KERNEL, KERNEL * CHANNELS1, CHANNELS2)
@@ -233,21 +231,23 @@ class MnistCnn(Classifier[Floats]):
         self._images[group, inside, inside, 0] = inputs[group].reshape(count, SIDE, SIDE)
         values1, values2 = scratch.values1[:count], scratch.values2[:count]
         pooled1, pooled2 = self._pooled1[group], self._pooled2[group]
-        first, second = self._windows1[group], self._windows2[group]
-        convolve(first, weights.w1, weights.b1, values1, pooled1, self._winners1[group])
-        convolve(second, self._packed_w2, weights.b2, values2, pooled2, self._winners2[group])
+        winners1, winners2 = self._winners1[group], self._winners2[group]
+        convolve(self._windows1[group], weights.w1, weights.b1, values1, pooled1, winners1)
+        convolve_pooled(
+            pooled1, self._packed_w2, weights.b2, values2, pooled2, winners2, scratch.lists
+        )
 
     def _connect(self, w3: Floats, blocks: range, hidden: Floats) -> None:
         """Add what some rows of W3 make of the features."""
-        features = self._pooled2[: len(hidden)].reshape(len(hidden), FEATURES)
+        features = LayerInputs(self._pooled2[: len(hidden)].reshape(len(hidden), FEATURES))
         parts = cut(HIDDEN, self._team.threads, _COLUMNS)
 
         def connect(_who: int, number: int) -> None:
             columns = parts[number]
             for block in blocks:
                 rows = _W3_ROWS[block]
-                fetch(w3[rows, columns])
-                multiply(features[:, rows], w3[rows, columns], hidden[:, columns], adds=block > 0)
+                part = slice(None), rows
+                features.write_outputs(part, w3[rows, columns], hidden[:, columns], adds=block > 0)
 
         self._team.each(len(parts), connect)
 
@@ -303,13 +303,12 @@ class MnistCnn(Classifier[Floats]):
 
         ``go_back`` is called for the rows of each, if there is anything else to do with them.
         """
-        features = self._pooled2[: len(gradient)].reshape(len(gradient), FEATURES)
+        features = LayerInputs(self._pooled2[: len(gradient)].reshape(len(gradient), FEATURES))
         runs = self._w3_runs(blocks)
 
         def write(_who: int, number: int) -> None:
             rows, _ = runs[number]
-            fetch(sums[rows])
-            multiply(features[:, rows].T, gradient, sums[rows], adds=adds)
+            features.write_gradient(rows, gradient, sums, adds=adds)
             if go_back is not None:
                 go_back(rows)
 

@@ -323,8 +323,9 @@ class TextCnn(Classifier[Texts]):
 def _groups(spans: Spans) -> list[slice]:
     """Cut a batch into runs of texts that go through a convolution together."""
     groups, first = list[slice](), 0
+    firsts, stops = spans.firsts.tolist(), spans.stops.tolist()
     for text in range(1, len(spans)):
-        if spans.stops[text] - spans.firsts[first] > _GROUP_ROWS:
+        if stops[text] - firsts[first] > _GROUP_ROWS:
             groups.append(slice(first, text))
             first = text
     return [*groups, slice(first, len(spans))]

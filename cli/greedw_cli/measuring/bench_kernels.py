@@ -10,16 +10,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import version
+from itertools import cycle
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import numpy as np
 import typer
-from numpy.typing import NDArray
 
 from greedw_cli.console import explain, print_json, print_line
 from greedw_cli.daemon import AsJson
-from greedw_cli.measuring.torch_models import torch_step, torch_version
+from greedw_cli.measuring.torch_models import Batch, torch_step, torch_version
 from greedw_daemon.configuration.settings import THREADS_MAX
 from greedw_daemon.worker.group_limits import usual_threads
 from greedw_p2p.data.images.mnist import load_digits
@@ -29,7 +29,11 @@ from greedw_p2p.optim.settings import OptimizerSettings
 
 SCHEMA: Final = 1
 DEFAULT_BATCH: Final = 32
+BATCH_MAX: Final = 512
 TEXT_BATCH: Final = 50
+TEXT_BATCH_MAX: Final = 64
+"""No more go through the models at once."""
+
 TEXT_WORDS: Final = 40
 """Of each text: those of a long sentence."""
 
@@ -66,9 +70,10 @@ def kernels(
         int | None,
         typer.Option(
             min=1,
-            max=64,
+            max=BATCH_MAX,
             show_default=False,
-            help=f"Samples of a step. Default: {DEFAULT_BATCH}, and {TEXT_BATCH} texts.",
+            help=f"Samples of a step. Default: {DEFAULT_BATCH}, and {TEXT_BATCH} texts;"
+            f" {TEXT_BATCH_MAX} texts at most.",
         ),
     ] = None,
     steps: Annotated[
@@ -116,7 +121,7 @@ def _measured(
     kind: str, given: int | None, steps: int, counts: Sequence[int], *, with_torch: bool
 ) -> list[StepTimes]:
     """Measure a model with each number of threads; all take turns."""
-    batch = given or (TEXT_BATCH if kind == TEXT_CNN else DEFAULT_BATCH)
+    batch = min(given or TEXT_BATCH, TEXT_BATCH_MAX) if kind == TEXT_CNN else given or DEFAULT_BATCH
     rivals = [_rivals(kind, batch, threads, with_torch=with_torch) for threads in counts]
     medians = medians_in_turn([step for steps in rivals for step in steps], steps)
     own, torch = medians[:: len(rivals[0])], medians[1::2] if with_torch else [None] * len(counts)
@@ -136,11 +141,11 @@ def _rivals(kind: str, count: int, threads: int, *, with_torch: bool) -> list[St
             from greedw_cli.measuring.text_steps import text_steps  # noqa: PLC0415
 
             return text_steps(count, TEXT_WORDS, with_torch=with_torch, threads=threads)
-        batch, defaults = _batch(count), DEFAULTS[kind]
-        rivals = [_our_step(kind, *batch)]
+        batches, defaults = _batches(count), DEFAULTS[kind]
+        rivals = [_our_step(kind, batches)]
         if with_torch:
-            rate, momentum = defaults.learning_rate, defaults.momentum
-            theirs = torch_step(kind, *batch, rate=rate, momentum=momentum, threads=threads)
+            rate, momentum = _rate_of(kind, count), defaults.momentum
+            theirs = torch_step(kind, batches, rate=rate, momentum=momentum, threads=threads)
             rivals.append(theirs)
         return rivals
     finally:
@@ -149,7 +154,7 @@ def _rivals(kind: str, count: int, threads: int, *, with_torch: bool) -> list[St
 
 def own_pace(kind: str, steps: int) -> float:
     """Return how many digits a second one thread trains on here."""
-    step = _our_step(kind, *_batch(DEFAULT_BATCH))
+    step = _our_step(kind, _batches(DEFAULT_BATCH))
     return DEFAULT_BATCH / medians_in_turn([step], steps)[0]
 
 
@@ -170,7 +175,7 @@ def _seconds(step: Step) -> float:
     return time.perf_counter() - began
 
 
-def _our_step(kind: str, inputs: NDArray[np.float32], labels: NDArray[np.uint8]) -> Step:
+def _our_step(kind: str, batches: Sequence[Batch]) -> Step:
     """Return a step of ours; it leaves its state in one of two places, as a worker does."""
     # Not at the top: they bring numba, for which no other command should wait.
     from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
@@ -179,7 +184,8 @@ def _our_step(kind: str, inputs: NDArray[np.float32], labels: NDArray[np.uint8])
     model, defaults = open_model(kind), DEFAULTS[kind]
     # The gradient is a sum over the batch, PyTorch's a mean: the rate makes up for it.
     optimizer = Optimizer(OptimizerSettings(), defaults.momentum)
-    once = Step(1, defaults.learning_rate / len(labels))
+    count, coming = len(batches[0][1]), cycle(batches)
+    once = Step(1, _rate_of(kind, count) / count)
     elements = sum(model.buckets)
     gradient = aligned_floats(elements)
     states = [aligned_floats(optimizer.rows, elements) for _ in range(2)]
@@ -187,17 +193,25 @@ def _our_step(kind: str, inputs: NDArray[np.float32], labels: NDArray[np.uint8])
     model.initial_parameters(defaults.seed, states[0][0])
 
     def step() -> None:
-        model.gradient(states[0][0], inputs, labels, gradient, ready=lambda _bucket: None)
+        model.gradient(states[0][0], *next(coming), gradient, ready=lambda _bucket: None)
         optimizer.apply(states[0], gradient, states[1], once)
         states.reverse()
 
     return step
 
 
-def _batch(count: int) -> tuple[NDArray[np.float32], NDArray[np.uint8]]:
-    """Return the first embedded digits: what a step costs depends a little on the data."""
+def _rate_of(kind: str, count: int) -> float:
+    """Return a rate at which the model learns: one whose units have died would be fast."""
+    defaults = DEFAULTS[kind]
+    return defaults.learning_rate * min(count / defaults.batch, 1)
+
+
+def _batches(count: int) -> list[Batch]:
+    """Return an epoch of the embedded digits: what a step costs depends on what has been learnt."""
     digits = load_digits("").train
-    return digits.images[:count].astype(np.float32) / np.float32(255), digits.labels[:count]
+    order = np.random.default_rng(1).permutation(len(digits.labels))
+    chosen = order[: len(order) // count * count].reshape(-1, count)
+    return [(digits.images[some] / np.float32(255), digits.labels[some]) for some in chosen]
 
 
 def _machine(torch: str | None) -> dict[str, Any]:

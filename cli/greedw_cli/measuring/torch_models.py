@@ -4,7 +4,8 @@ PyTorch is no dependency of greedw, and so is imported by name, without types.
 """
 
 import importlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import cycle
 from typing import Any, Final, cast
 
 import numpy as np
@@ -13,6 +14,9 @@ from numpy.typing import NDArray
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN
 
 _SIDE: Final = 28
+
+Batch = tuple[NDArray[np.float32], NDArray[np.uint8]]
+"""Images, and their labels."""
 
 
 def torch_version() -> str | None:
@@ -36,14 +40,13 @@ def on_threads(torch: Any, threads: int, step: Callable[[], None]) -> Callable[[
 
 def torch_step(
     kind: str,
-    inputs: NDArray[np.float32],
-    labels: NDArray[np.uint8],
+    batches: Sequence[Batch],
     *,
     rate: float,
     momentum: float,
     threads: int = 1,
 ) -> Callable[[], None]:
-    """Return a training step on one batch, in the setting that is fastest there.
+    """Return a training step on one batch after the other, in the setting that is fastest there.
 
     That is ``channels_last`` for convolutions, and the fused form of SGD.
     """
@@ -51,14 +54,17 @@ def torch_step(
     torch.manual_seed(1)
     model = torch_model(kind)
     # Copies: PyTorch wants memory that it may write.
-    batch = torch.from_numpy(inputs.copy())
-    targets = torch.from_numpy(labels.astype(np.int64))
+    inputs = [torch.from_numpy(images.copy()) for images, _ in batches]
+    labels = [torch.from_numpy(digits.astype(np.int64)) for _, digits in batches]
     if kind == MNIST_CNN:
-        model = model.to(memory_format=torch.channels_last)
-        batch = batch.reshape(-1, 1, _SIDE, _SIDE).to(memory_format=torch.channels_last)
+        order = torch.channels_last
+        model = model.to(memory_format=order)
+        inputs = [batch.reshape(-1, 1, _SIDE, _SIDE).to(memory_format=order) for batch in inputs]
+    coming = cycle(zip(inputs, labels, strict=True))
     optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=momentum, fused=True)
 
     def step() -> None:
+        batch, targets = next(coming)
         optimizer.zero_grad(set_to_none=True)
         torch.nn.functional.cross_entropy(model(batch), targets).backward()
         optimizer.step()

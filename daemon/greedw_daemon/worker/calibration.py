@@ -24,8 +24,8 @@ from typing import Final
 
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import Job
-from greedw_p2p.jobs.kinds import only_measures
+from greedw_p2p.jobs.job import Job, StateBytes
+from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, only_measures
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.content import state_digest
 
@@ -121,6 +121,16 @@ def _may_go_together(one: tuple[int, int], other: tuple[int, int]) -> bool:
     return 2 * few_us < 3 * many_us and 2 * many_us * few < 3 * few_us * many
 
 
+def fill_for_timing(job: Job, spec: JobSpec, state: StateBytes) -> None:
+    """Make of a state of zeros one that costs what those of a training do.
+
+    Kernels for images pass over zeros. Other jobs take about as long with any state, and their
+    first one may take long to make, or need a file of another machine.
+    """
+    if spec.kind in {MNIST_2NN, MNIST_CNN}:
+        job.initial_state(state)
+
+
 def timed_job(
     job: Job,
     memory: SharedMemory,
@@ -128,7 +138,7 @@ def timed_job(
     now_ns: Callable[[], int],
     waited_ns: Callable[[], int] = lambda: 0,
 ) -> JobCost:
-    """Time a job that is loaded and compiled, whose state is all zeros yet: that costs the same.
+    """Time a job that is loaded and compiled, with a state that ``fill_for_timing`` has made.
 
     ``now_ns`` is the time by which computations are compared, without what ``waited_ns`` says that
     this thread has waited for a core.

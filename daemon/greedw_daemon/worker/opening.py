@@ -14,7 +14,7 @@ import threadpoolctl
 
 from greedw_daemon.emulation.conditions import place_of_process
 from greedw_daemon.emulation.slow_job import slowed
-from greedw_daemon.worker.calibration import timed_job, timed_step
+from greedw_daemon.worker.calibration import fill_for_timing, timed_job, timed_step
 from greedw_daemon.worker.crowding import CoreWaits
 from greedw_daemon.worker.messages import JobOpened, OpenJob, ReopenJob, Report, Stage, StageReached
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
@@ -68,6 +68,7 @@ def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> 
     report(StageReached(Stage.COMPILING))
     job.warm()
     state = aligned_floats(job.layout.state_bytes // ELEMENT_BYTES).view(np.uint8)
+    fill_for_timing(job, spec, state)
     gradient = aligned_floats(job.layout.gradient.elements)
     place = place_of_process()
     now_ns = time.perf_counter_ns if place is None else time.thread_time_ns
@@ -116,6 +117,7 @@ def open_job(
     if is_program:
         check_micro_batch(job, memory, spec)
     add, is_finite = _compile(job, spec.kind, report)
+    fill_for_timing(job, spec, memory.states[0])
     cost = _timed(job, memory, spec)
     digest = NO_STATE
     if request.initialise:

@@ -142,7 +142,7 @@ class LocalJob:
         """Those that the optimizer's vectors remember."""
 
         self._is_timed = True
-        """Nothing but samples of a state of zeros was computed, to see how long they take."""
+        """Samples were computed only to see how long they take."""
 
         self._step_done: Callable[[], None] = _go_on
 

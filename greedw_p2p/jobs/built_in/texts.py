@@ -87,8 +87,8 @@ class TouchedRows:
         order = self._orders_of(round_number)[start:stop]
         starts = self._corpus.starts
         is_touched = np.zeros(len(self._row_of), np.bool_)
-        for text in order.tolist():
-            is_touched[self._corpus.tokens[starts[text] : starts[text + 1]]] = True
+        spans = zip(starts[order].tolist(), starts[order + 1].tolist(), strict=True)
+        is_touched[np.concatenate([self._corpus.tokens[first:end] for first, end in spans])] = True
         tokens = np.flatnonzero(is_touched)
         if len(tokens) > self._touched_max:
             raise JobError(

@@ -1,0 +1,61 @@
+"""Products that pass over zeros come to the very numbers of those that do not."""
+
+import numpy as np
+import pytest
+from numpy.lib.stride_tricks import sliding_window_view
+
+from greedw_p2p.kernels.contraction import contract, multiply
+from greedw_p2p.kernels.sparse_inputs import (
+    convolve_sparse,
+    convolve_sparse_reference,
+    is_sparse,
+    multiply_sparse,
+)
+from greedw_p2p.kernels.vectors import LANES
+
+pytestmark = pytest.mark.skipif(not LANES, reason="this processor cannot fuse operations")
+
+
+def drawn(*shape, filled=1.0):
+    random = np.random.default_rng(shape)
+    return np.where(random.random(shape) < filled, random.standard_normal(shape), 0).astype("f4")
+
+
+@pytest.mark.parametrize("filled", [0.0, 0.05, 0.3, 1.0])
+@pytest.mark.parametrize("adds", [False, True])
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_product_has_the_bits_of_the_full_one_and_stays_in_its_place(filled, adds, is_transposed):
+    left = drawn(23, 7, filled=filled).T if is_transposed else drawn(7, 23, filled=filled)
+    for columns in (*range(1, 240), 512):
+        right, inside = drawn(23, columns + 3)[:, 3:], np.s_[1:-1, 20:-20]
+        found, wanted = drawn(9, columns + 40), drawn(9, columns + 40)
+        multiply_sparse(left, right, found[inside], adds=adds)
+        multiply(left, right, wanted[inside], adds=adds)
+        assert found.tobytes() == wanted.tobytes(), columns
+
+
+def test_input_that_is_no_number_is_not_taken_for_zero():
+    left, out = np.zeros((2, 5), "f4"), np.ones((2, 9), "f4")
+    left[1, 4] = np.nan
+    multiply_sparse(left, drawn(5, 9), out)
+    assert not out[0].any()
+    assert np.isnan(out[1]).all()
+
+
+def test_only_what_is_mostly_zero_is_sparse():
+    assert is_sparse(drawn(3, 784, filled=0.2))
+    assert not is_sparse(drawn(30, 784, filled=0.5))
+
+
+@pytest.mark.parametrize("filled", [0.0, 0.3, 1.0])
+@pytest.mark.parametrize(("rows", "inputs", "channels"), [(5, 32, 64), (3, 2, 11)])
+def test_convolution_has_the_bits_of_the_full_one(filled, rows, inputs, channels):
+    images = drawn(2, 3 + rows, 5 + rows, inputs, filled=filled)
+    weights = drawn(rows, rows * inputs, channels)
+    found, wanted, plain = np.ones((3, 2, 4, 6, channels), "f4")
+    windows = sliding_window_view(images, (rows, rows, inputs), (1, 2, 3))
+    contract(windows.copy().reshape(2, 4, 6, rows, -1), weights, wanted)
+    convolve_sparse(images, weights, found, *(np.empty(images[0].size, t) for t in ("i4", "f4")))
+    convolve_sparse_reference(images, weights, plain)
+    assert found.tobytes() == wanted.tobytes()
+    np.testing.assert_allclose(found, plain, atol=1e-3)
