@@ -77,7 +77,7 @@ def test_every_plan_is_complete_and_within_its_bounds(bed: str, gradient_bytes: 
     assert sum(span.units for span in plan.spans) == 128
     assert plan.chunk_bytes % 64 == 0
     assert 16 * KIB <= plan.chunk_bytes <= CHUNK_BYTES_MAX
-    assert plan.chunk_bytes <= min(plan.send_buffers) <= CHUNK_BYTES_MAX
+    assert plan.chunk_bytes <= min(plan.send_buffers) <= 2 * CHUNK_BYTES_MAX
     assert MIB // 4 <= plan.window_chunks * plan.chunk_bytes <= 64 * MIB
     assert plan.bound_ns <= plan.predicted_ns
     assert unpack(pack(plan), Plan) == plan
@@ -136,7 +136,13 @@ def test_sizes_follow_the_gradient_and_the_network() -> None:
         ]
         for v in (slow, fast)
     ]
-    assert sizes == [[16, 32, 64], [128, 256, 512]]
+    assert sizes == [[16, 32, 64], [256, 512, 512]]
+
+
+def test_larger_gradients_travel_in_larger_chunks_over_a_gigabit() -> None:
+    view = _view([1000] * 4)
+    sizes = [make_plan(view, view.members, 8, n).chunk_bytes for n in (SMALL, MIDDLING, LARGE)]
+    assert sizes == [64 * KIB, 128 * KIB, 256 * KIB]
 
 
 def test_the_window_holds_what_the_measurements_ask_for() -> None:

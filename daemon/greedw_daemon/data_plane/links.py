@@ -8,6 +8,9 @@ this process are bounded by one header.
 Frames are written whole and in one call. A sender that gives up an attempt therefore never leaves
 half a frame behind, and the connection can carry the next one, unless frames still wait in this
 process: they are views of memory that the next attempt writes.
+
+TLS gets a frame only when the one before has left it. It encrypts at once whatever it is given: a
+whole window would be copied three times through memory that no cache holds, before any of it left.
 """
 
 import array
@@ -16,6 +19,7 @@ import contextlib
 import fcntl
 import socket
 import termios
+from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Any, Final, Protocol, TypeAlias, cast
@@ -120,6 +124,12 @@ class BulkLink(asyncio.BufferedProtocol):
         self._held: bytes = b""
         self._to_skip = 0
         self._send_buffer_bytes = 0
+        self._is_encrypted = False
+        self._is_full = False
+        """TLS has bytes that it cannot pass on: frames wait in ``_unsent``."""
+
+        self._unsent: deque[tuple[bytes | memoryview, ...]] = deque()
+        self._unsent_bytes = 0
         self._is_lost = False
         self._closed = asyncio.Event()
         self._delivered_bytes = 0
@@ -128,8 +138,9 @@ class BulkLink(asyncio.BufferedProtocol):
     @property
     def queued_bytes(self) -> int:
         """Bytes that still wait in this process."""
-        transport = self._transport
-        return transport.get_write_buffer_size() if self.is_open and transport is not None else 0
+        if not self.is_open:
+            return 0
+        return self._unsent_bytes + self._open_transport().get_write_buffer_size()
 
     def tcp_info(self) -> TcpInfo | None:
         """Return what the kernel tells of the connection, None if it tells nothing."""
@@ -143,7 +154,9 @@ class BulkLink(asyncio.BufferedProtocol):
         sock = _socket_of(transport)
         if sock is None:
             return False
-        waiting = transport.get_write_buffer_size() + _unacknowledged_bytes(sock)
+        waiting = (
+            self._unsent_bytes + transport.get_write_buffer_size() + _unacknowledged_bytes(sock)
+        )
         delivered = self.sent_bytes - waiting
         if not waiting or self._delivered_us is None or delivered != self._delivered_bytes:
             self._delivered_bytes, self._delivered_us = delivered, now_us
@@ -168,7 +181,9 @@ class BulkLink(asyncio.BufferedProtocol):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # uvloop then writes at once instead of at the end of the loop's turn, when all that can be
         # read has been: 6.5 instead of 10 ms for 0.8 MB down and up a chain of four on loopback.
-        transport.set_write_buffer_limits(high=0)
+        # For TLS that would say that it is full while it is empty.
+        self._is_encrypted = transport.get_extra_info("ssl_object") is not None
+        transport.set_write_buffer_limits(high=1 if self._is_encrypted else 0)
         transport.resume_reading()
 
     def set_send_buffer(self, nbytes: int) -> None:
@@ -191,12 +206,20 @@ class BulkLink(asyncio.BufferedProtocol):
         transport = self._transport
         if self._is_lost or transport is None or transport.is_closing():
             return
-        if body is None:
-            transport.write(head)
-            self.sent_bytes += len(head)
+        frame = (head,) if body is None else (head, body)
+        nbytes = len(head) if body is None else len(head) + len(body)
+        self.sent_bytes += nbytes
+        if self._is_full:
+            self._unsent.append(frame)
+            self._unsent_bytes += nbytes
         else:
-            transport.writelines((head, body))
-            self.sent_bytes += len(head) + len(body)
+            transport.writelines(frame)
+
+    def _send_oldest(self) -> None:
+        """Give the transport the frame that has waited longest."""
+        frame = self._unsent.popleft()
+        self._unsent_bytes -= sum(map(len, frame))
+        self._open_transport().writelines(frame)
 
     def retry(self) -> None:
         """Ask the owner again about the frame that was held; nothing happens if there is none."""
@@ -237,6 +260,8 @@ class BulkLink(asyncio.BufferedProtocol):
         """Send what is queued, close, and wait until the socket is gone; abort after a while."""
         if self._transport is None or self._closed.is_set():
             return
+        while self._unsent and self.is_open:
+            self._send_oldest()
         self._stop_reading()
         self._transport.close()
         try:
@@ -269,6 +294,16 @@ class BulkLink(asyncio.BufferedProtocol):
             self.drop(error)
         if self._held and self.is_open:
             self._open_transport().pause_reading()
+
+    def pause_writing(self) -> None:
+        """Keep further frames from TLS. Without it the transport keeps them, and copies none."""
+        self._is_full = self._is_encrypted
+
+    def resume_writing(self) -> None:
+        """Pass on frames that have waited, until it is full again."""
+        self._is_full = False
+        while self._unsent and not self._is_full and self.is_open:
+            self._send_oldest()
 
     def eof_received(self) -> bool:
         """Close at end of file: a bulk connection has no use for half of one."""
@@ -409,6 +444,7 @@ class BulkLink(asyncio.BufferedProtocol):
     def _stop_reading(self) -> None:
         """Take nothing in any more: what was aimed at may soon have another use."""
         self._is_lost = True
+        self._unsent.clear()
         self._due, self._ahead, self._held = (), b"", b""
         self._aim(_SCRATCH, self._ignore)
 

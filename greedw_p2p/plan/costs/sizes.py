@@ -12,15 +12,16 @@ from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted import depth_in_hops
 from greedw_p2p.view import Stripe
 
-CHUNK_BYTES: Final = (16 * KIB, 128 * KIB), (32 * KIB, 256 * KIB), (64 * KIB, 512 * KIB)
+CHUNK_BYTES: Final = (16 * KIB, 256 * KIB), (32 * KIB, 512 * KIB), (64 * KIB, 512 * KIB)
 """The least and the most of a chunk, for a small, a middling and a large gradient. A step up or
 down was measured to be worth 1 to 4 % on slow links. Where processors are the limit, the most
 counts: half of it took 8 to 20 % longer."""
 
-CHUNK_NS: Final = 300_000
+CHUNK_NS: Final = 300_000, 800_000, 2_000_000
 """Within these bounds a chunk is on the way for at least this long at the slowest link: each costs
 every node some 0.1 ms of its processor, and should not cost more than its bytes do. With 4 nodes
-on 2 cores and 0.8 MB, chunks of 16 KiB took 1.4 times as long as ones of 64."""
+on 2 cores and 0.8 MB, chunks of 16 KiB took 1.4 times as long as ones of 64. The larger a gradient
+is, the less it matters that each hop waits for a whole chunk."""
 
 SMALL_BYTES_MAX: Final = 1 * MIB
 MIDDLING_BYTES_MAX: Final = 20 * MIB
@@ -43,8 +44,9 @@ SEND_BUFFER_NS: Final = 12_000_000
 rate: 10 to 20 ms were measured to be best."""
 
 SEND_BUFFER_BYTES_MAX: Final = 128 * KIB
-SEND_BUFFER_BYTES_FAST: Final = 128 * KIB, 256 * KIB
-"""Where nothing limits the rate, of a small gradient and of others."""
+SEND_BUFFER_BYTES_FAST: Final = 512 * KIB, 1 * MIB, 512 * KIB
+"""Where nothing limits the rate, by the size of the gradient. What the kernel takes at once costs
+no further turn of the loop; but of a large gradient, more leaves the caches before it is read."""
 
 SEND_BUFFER_BYTES_FAR_MAX: Final = 8 * MIB
 """With what is in flight on a long path: 1 Gbit/s over 64 ms."""
@@ -54,13 +56,11 @@ assert all(least % 64 == 0 and most <= CHUNK_BYTES_MAX for least, most in CHUNK_
 
 def chunk_bytes_of(network: Network, gradient_bytes: int) -> int:
     """Return the size of a chunk, of any stripe: the most where processors are the limit."""
-    small, middling, large = CHUNK_BYTES
-    size, most = large if gradient_bytes > MIDDLING_BYTES_MAX else middling
-    if gradient_bytes <= SMALL_BYTES_MAX:
-        size, most = small
+    size, most = CHUNK_BYTES[_size_class(gradient_bytes)]
     if network.is_fast:
         return most
-    wanted = CHUNK_NS * MIB // max(*network.cost, int(network.slow_pair.max(initial=0)), 1)
+    slowest = max(*network.cost, int(network.slow_pair.max(initial=0)), 1)
+    wanted = CHUNK_NS[_size_class(gradient_bytes)] * MIB // slowest
     while size < min(wanted, most):
         size *= 2
     return size
@@ -99,8 +99,7 @@ def send_buffers_of(
     longest of its paths has in flight; a chunk at least.
     """
     if network.is_fast:
-        small, other = SEND_BUFFER_BYTES_FAST
-        nbytes = small if gradient_bytes <= SMALL_BYTES_MAX else other
+        nbytes = SEND_BUFFER_BYTES_FAST[_size_class(gradient_bytes)]
         return (max(nbytes, chunk_bytes),) * len(network)
     if not load_ns_per_mib:
         return (chunk_bytes,) * len(network)  # a node alone has no connections
@@ -114,6 +113,11 @@ def send_buffers_of(
         return max(min(queued + in_flight, SEND_BUFFER_BYTES_FAR_MAX), chunk_bytes)
 
     return tuple(map(buffer, _longest_hops_us(network, stripes)))
+
+
+def _size_class(gradient_bytes: int) -> int:
+    """Return 0 for a small gradient, 1 for a middling and 2 for a large one."""
+    return (gradient_bytes > SMALL_BYTES_MAX) + (gradient_bytes > MIDDLING_BYTES_MAX)
 
 
 def _longest_hops_us(network: Network, stripes: Sequence[Stripe]) -> list[int]:

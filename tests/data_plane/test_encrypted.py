@@ -1,4 +1,4 @@
-"""Connections that end just now: the transport has lost its socket, and nobody was told yet."""
+"""Connections over TLS: frames that wait for it, and a socket that is lost unannounced."""
 
 import asyncio
 import ssl
@@ -85,5 +85,34 @@ def test_a_connection_that_was_lost_during_its_handshake_is_none(contexts: Conte
         assert raw.plane._all_links() == []
         raw.plane.adopt(PEER, 0, transport)
         assert raw.plane._all_links() == []
+
+    run_raw(test)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_tls_is_given_frames_as_it_gets_rid_of_them_and_all_arrive_in_order(contexts, closes):
+    size = 256 * 1024
+    frames = [(b"head %d" % number, bytes([number]) * size) for number in range(100)]
+    whole, came = b"".join(map(b"".join, frames)), bytearray()
+
+    class Reading(asyncio.Protocol):
+        def data_received(self, data):
+            came.extend(data)
+
+    async def test(raw: Raw):
+        transport, theirs = await connect(raw, contexts)
+        theirs.set_protocol(Reading())
+        (link,) = raw.plane.flows()
+        link.set_send_buffer(size)
+        for head, body in frames:
+            link.send(head, memoryview(body))
+        assert transport.get_write_buffer_size() < 2 * size
+        assert link.queued_bytes > len(whole) // 2
+        if closes:
+            await link.close(30)
+        await until(lambda: len(came) == len(whole))
+        assert came == whole
+        assert link.queued_bytes == 0
+        theirs.abort()
 
     run_raw(test)
