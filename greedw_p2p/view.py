@@ -1,9 +1,8 @@
 """The agreed view: what every node plans an entry from, folded from the log."""
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Annotated
 
@@ -243,8 +242,8 @@ class View(Record, frozen=True, dict=True):
 
     def written_by(self, writer: NodeId) -> tuple[LinkCell, ...]:
         """Return the links as one node measured them."""
-        first = bisect_left(self.links, writer, key=attrgetter("writer"))
-        return tuple(takewhile(lambda cell: cell.writer == writer, islice(self.links, first, None)))
+        links, key = self.links, attrgetter("writer")
+        return links[bisect_left(links, writer, key=key) : bisect_right(links, writer, key=key)]
 
     def digest(self) -> bytes:
         """Return the digest that every data stream of an attempt must name."""

@@ -121,7 +121,10 @@ class Politeness:
         """Percent of its speed that the machine gives now; 0 is a pause."""
         if self._is_paused:
             return 0
-        minute, told = self._minute_of_day(), self.wishes.share_hours or ()
+        told = self.wishes.share_hours
+        if not told:
+            return self.wishes.share
+        minute = self._minute_of_day()
         holding = (hours.percent for hours in told if hours.holds_at(minute))
         return next(holding, self.wishes.share)
 

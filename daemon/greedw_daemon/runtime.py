@@ -39,7 +39,7 @@ from greedw_daemon.removals import Removals
 from greedw_daemon.requests import Requests
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.failures import carry_on
-from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.system.log_setup import get_logger, logs_details
 from greedw_daemon.upgrading.command import ClusterUpgrade
 from greedw_daemon.upgrading.upgrader import Upgrader
 from greedw_daemon.worker.equipment import Equipment
@@ -378,7 +378,6 @@ class NodeRuntime:
                 self._jobs.install(effect)
             case fx.Committed():
                 self._committed(effect)
-                log.debug("entry committed", entry=effect.index, kind=effect.kind.value)
             case fx.Stopped():
                 # One that left says its last words; one that broke must not say another, and one
                 # that gave up its votes must not cast any.
@@ -393,6 +392,8 @@ class NodeRuntime:
         carry_on("noting the end of a job", lambda: book.committed(effect.job, records))
         carry_on("writing metrics", lambda: self._metrics.committed(entry))
         carry_on("counting rounds", lambda: self._totals.committed(entry, self.me.node))
+        if logs_details():
+            log.debug("entry committed", entry=effect.index, kind=effect.kind.value)
 
     def _write_checkpoint(self, order: fx.WriteCheckpoint) -> None:
         """Copy the state, which goes on changing, and have the copy written."""

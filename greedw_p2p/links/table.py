@@ -69,7 +69,7 @@ class LinkTable:
     def written_by(self, writer: NodeId) -> tuple[LinkCell, ...]:
         """Return what one node measured, sorted by peer."""
         written = self._written.get(writer, {})
-        return tuple(written[peer] for peer in sorted(written))
+        return tuple(map(written.__getitem__, sorted(written)))
 
     def nodes(self) -> frozenset[NodeId]:
         """Return all nodes at either end of a measured link."""
@@ -90,6 +90,8 @@ class LinkTable:
             writer: if given, only its cells count.
         """
         cells = self.cells() if writer is None else self.written_by(writer)
+        if cells == links:  # as in nearly every round
+            return ()
         if members is not None:
             wanted = frozenset(members)
             cells = tuple([cell for cell in cells if cell.writer in wanted and cell.peer in wanted])

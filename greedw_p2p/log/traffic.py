@@ -1,8 +1,10 @@
 """What the rounds of a job put on the network."""
 
+from functools import lru_cache
+
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.registry import layout_of, may_rest, may_train_alone
-from greedw_p2p.jobs.spec import JobPhase, JobState
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.plan.alone import Ahead
 from greedw_p2p.view import Traffic
 
@@ -15,7 +17,11 @@ def traffic_after(job: JobState | None) -> Traffic:
     """
     if job is None or job.phase is not JobPhase.RUNNING:
         return Traffic()
-    spec = job.spec
+    return _traffic_of(job.spec)
+
+
+@lru_cache(4)  # every entry asks for it
+def _traffic_of(spec: JobSpec) -> Traffic:
     try:
         nbytes = layout_of(spec).gradient.nbytes
         alone_units, fewer_units = spec.batch * may_train_alone(spec), spec.batch * may_rest(spec)

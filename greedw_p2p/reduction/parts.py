@@ -5,8 +5,9 @@ dropped out. One without any units still names itself, with an empty run: that i
 the sum must show, too.
 """
 
-import collections
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
+from typing import Final
 
 import msgspec
 
@@ -75,6 +76,10 @@ def merge(parts: Iterable[Part]) -> Part:
     return Part(contributions, figures)
 
 
+_units_of: Final = attrgetter("units")
+_place_of: Final = attrgetter("start", "units", "member")
+
+
 def check_parts(
     parts: Sequence[Part], participants: Sequence[MemberId], blamed: int | None
 ) -> None:
@@ -87,7 +92,7 @@ def check_parts(
     seen: set[MemberId] = set()
     for part in parts:
         # In the order of the runs, so that every node names the same fault.
-        members = tuple(dict.fromkeys(r.member for r in part.contributions))
+        members = [r.member for r in part.contributions]
         for member in members:
             if member not in allowed:
                 raise ContributionError(f"{_name(member)} takes no part in this round", blamed)
@@ -110,7 +115,7 @@ def check_round(
     if absent:
         raise ContributionError(f"the sum lacks {', '.join(map(_name, absent))}", None)
     covered = 0
-    for r in sorted((r for r in contributions if r.units), key=lambda r: r.start):
+    for r in sorted(filter(_units_of, contributions), key=_place_of):
         if r.start != covered:
             raise ContributionError(
                 f"the units leave a hole at {covered}: {_name(r.member)} computed"
@@ -124,14 +129,12 @@ def check_round(
 
 def _check_overlaps(contributions: list[Contribution], blamed: int | None) -> None:
     """Refuse units that are in the sum twice, and an empty run beside others of its member."""
-    counts = collections.Counter(r.member for r in contributions)
-    idle = next((r for r in contributions if r.units == 0 and counts[r.member] > 1), None)
-    if idle is not None:
-        raise ContributionError(f"{_name(idle.member)} is in the sum twice", blamed)
+    members = [r.member for r in contributions]
+    for r in contributions:
+        if not r.units and members.count(r.member) > 1:
+            raise ContributionError(f"{_name(r.member)} is in the sum twice", blamed)
     reached = 0
-    for r in sorted(
-        (r for r in contributions if r.units), key=lambda r: (r.start, r.units, r.member)
-    ):
+    for r in sorted(filter(_units_of, contributions), key=_place_of):
         if r.start < reached:
             raise ContributionError(
                 f"the units overlap at {r.start}: {_name(r.member)} computed"

@@ -3,6 +3,7 @@
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from operator import lt
 from typing import Final, TypeAlias
 
@@ -49,7 +50,7 @@ AttemptKey: TypeAlias = tuple[EntryIndex, Ballot]
 """Attempts of one lineage in their order."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class StripeOrder:
     """What one stripe carries, and this node's places in its trees.
 
@@ -76,7 +77,12 @@ class StripeOrder:
         """Tell whether sums come together and the result begins here."""
         return self.up_parent is None
 
-    @property
+    @cached_property
+    def elements(self) -> int:
+        """How many the stripe carries."""
+        return self.part.elements
+
+    @cached_property
     def opened_here(self) -> tuple[NodeId, ...]:
         """The neighbours to whom this node opens the stream: its parents.
 
@@ -118,7 +124,7 @@ class AttemptOrder:
         numbers = [stripe.number for stripe in self.stripes]
         assert numbers[0] == 0
         assert numbers == sorted(set(numbers))
-        assert sum(stripe.part.elements for stripe in self.stripes) == self.layout.elements
+        assert sum(stripe.elements for stripe in self.stripes) == self.layout.elements
         for stripe in self.stripes:
             assert self.me.node not in (stripe.up_parent, *stripe.up_children)
             assert self.me.node not in (stripe.down_parent, *stripe.down_children)
@@ -130,8 +136,7 @@ class AttemptOrder:
         return self.index, self.ballot
 
 
-@dataclass(frozen=True, slots=True)
-class AttemptMemory:
+class AttemptMemory(msgspec.Struct, frozen=True):
     """The memory of an attempt: the own sums, which stay as they are, and the result.
 
     Both hold at least the layout's elements. While chunks go up, ``result`` holds sums.

@@ -1,6 +1,7 @@
 """A job's attempts, in the data plane's terms."""
 
 import math
+from functools import lru_cache
 from typing import Final
 
 from greedw_daemon.data_plane.order import AttemptOrder, StripeOrder
@@ -13,7 +14,7 @@ from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, Tally, UnitRun
-from greedw_p2p.view import RoundReport
+from greedw_p2p.view import RoundReport, Stripe
 from greedw_p2p.work.events import AddOwnSums, StretchEnded
 from greedw_p2p.work.shares import Figures
 
@@ -120,8 +121,14 @@ def attempt_order(order: BeginAttempt, me: MemberId, gradient: BucketLayout) -> 
 
 def stripe_orders(plan: Plan, me: NodeId, layout: BucketLayout) -> tuple[StripeOrder, ...]:
     """Return the stripes that carry anything of ``layout``, and number 0."""
-    nodes = plan.nodes
-    parts = layout.divided([stripe.weight for stripe in plan.stripes])
+    return _stripe_orders(plan.nodes, plan.stripes, me, layout)
+
+
+@lru_cache(4)  # of rounds and of evaluations; the trees seldom change
+def _stripe_orders(
+    nodes: tuple[NodeId, ...], stripes: tuple[Stripe, ...], me: NodeId, layout: BucketLayout
+) -> tuple[StripeOrder, ...]:
+    parts = layout.divided([stripe.weight for stripe in stripes])
     return tuple(
         StripeOrder(
             number=number,
@@ -131,6 +138,6 @@ def stripe_orders(plan: Plan, me: NodeId, layout: BucketLayout) -> tuple[StripeO
             down_parent=stripe.down.parent_of(nodes, me),
             down_children=stripe.down.children_of(nodes, me),
         )
-        for number, (stripe, part) in enumerate(zip(plan.stripes, parts, strict=True))
+        for number, (stripe, part) in enumerate(zip(stripes, parts, strict=True))
         if part.runs or number == 0
     )

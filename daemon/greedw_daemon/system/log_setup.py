@@ -19,6 +19,10 @@ _KEY_ORDER: Final = ("timestamp", "level", "node", "event")
 _PRIORITIES: Final = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
 """Of syslog(3), as sd-daemon(3) has them."""
 
+_DETAILED: Final = tuple(
+    map(structlog.make_filtering_bound_logger, (logging.NOTSET, logging.DEBUG))
+)
+
 
 def configure(*, node: str, log_format: str, level: str, stream: TextIO | None = None) -> None:
     """Set up structlog, and send what libraries log through the standard module the same way.
@@ -55,6 +59,11 @@ def get_logger() -> FilteringBoundLogger:
     """Return a logger; it obeys whatever was configured last."""
     logger: FilteringBoundLogger = structlog.get_logger()
     return logger
+
+
+def logs_details() -> bool:
+    """Tell whether the level is debug. A line that is left out takes 25 us without asking this."""
+    return structlog.get_config()["wrapper_class"] in _DETAILED
 
 
 def is_journal(stream: TextIO, environment: Mapping[str, str] = os.environ) -> bool:

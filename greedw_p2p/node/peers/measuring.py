@@ -49,6 +49,9 @@ from greedw_p2p.wire.messages import (
 
 AnswerableMessage = ProbeTimed | ProbeRated | ProbeMe | FlowHeld | FlowJudged
 
+LOOK_US = 50_000
+"""Where rounds follow each other faster, it is not asked after each whether a probe is due."""
+
 
 class Measuring:
     """Measures, and asks others to."""
@@ -58,6 +61,7 @@ class Measuring:
         self._estimator = LinkEstimator(context.me.node, context.me.incarnation)
         self._blamer = Blamer(self._estimator.up, self._estimator.down)
         self._receiver = ProbeReceiver()
+        self._look_us = 0
         self._schedule = ProbeSchedule(context.me.node)
         self._neighbours: tuple[NodeId, ...] = ()
         self._timed: dict[NodeId, int] = {}
@@ -81,6 +85,10 @@ class Measuring:
         ``quiet``: no rounds are run; else only what matters now is probed.
         """
         context = self._context
+        if not quiet:
+            if context.now_us < self._look_us:
+                return
+            self._look_us = context.now_us + LOOK_US
         peers = [peer.member for peer in context.peers.all() if peer.connected and not peer.silent]
         up, now_us = self._estimator.up, context.now_us
         checks = Checks(up.check_is_due(now_us), self._neighbours, sparing=not quiet)

@@ -77,8 +77,19 @@ def spans_after(
         grain: every run begins at a multiple of it.
         most_percent: what one node gets at most in the first attempt, as for ``allocate``.
     """
+    return _spans_after(tuple(map(tuple, lists)), units, tuple(speeds), grain, most_percent)
+
+
+@lru_cache(SPLITS_KEPT)
+def _spans_after(
+    lists: tuple[tuple[NodeId, ...], ...],
+    units: int,
+    known: tuple[Speed, ...],
+    grain: int,
+    most_percent: int,
+) -> tuple[NodeUnits, ...]:
     first, *later = lists
-    speeds = of_grains(speeds, grain)
+    speeds = of_grains(known, grain)
     spans = spans_of(allocate(first, grains_of(units, grain), speeds, most_percent))
     for staying in later:
         spans = _without_the_lost(spans, sorted(staying), speeds)
