@@ -2,158 +2,182 @@
 
     python benchmarks/alone.py three hetero8 two_sites8 equal4
 
-It needs root and iproute2. On each shaped network, nodes train a model with default options: first
-node 0 as the only member, which is as fast as any, then all of them. What counts is the median time
-of a training: with all machines it should be no longer. On equal4 computing dominates: there all
-together should have at least 0.8 of the sum of their speeds.
+It needs root and iproute2. On each shaped network there are two clusters: one of all nodes, and one
+of node 0 alone, which is as fast as any. They take turns to train each model with default options,
+and all machines should take no longer. On equal4 they should also have 0.8 of the sum of their
+speeds where computing dominates.
+
+A shared host's speed changes from minute to minute by more than is to be seen here. So where one
+machine has trained alone, the ratio is also given at equal speed: each time divided by what its
+rounds took to compute.
 """
 
 import argparse
+import re
 import sys
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import datetime
 from statistics import median
 from typing import Final
 
 import msgspec
 
 from greedw_cli.measuring.bench_train import describe
+from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
+from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
 from network.bed import Bed, prepare_process
-from network.cluster import BedCluster, CommandError
+from network.cluster import PORT, BedCluster, CommandError
 from network.commands import BedError, refuse_unless_possible
 from network.programs import tell
 from network.topology import Topology, TopologyError, load
-from report import output_path
+from report import output_path, table
 
-EPOCHS: Final = {MNIST_2NN: 30, MNIST_CNN: 2, TEXT_CNN: 2}
-"""Some seconds of computing each, on a whole core."""
-
-SHARED: Final = {"equal4": 0.8}
-"""Networks on which all should train together, and how much of their speeds is to come of it."""
-
-SHARED_TIMES: Final = 4
-"""So many times as long one machine trains there, for all of them are sooner done."""
+COMPUTES_MOST: Final = f"{MNIST_CNN} --epochs 2 --batch 512"
+ORDERS: Final = {
+    "equal4": (MNIST_2NN, f"{MNIST_CNN} --epochs 1", COMPUTES_MOST, f"{TEXT_CNN} --epochs 1")
+}
+"""Where machines are so slow that all epochs would take an hour."""
 
 LINKS_S: Final = 60.0
 START_S: Final = 300.0
-JOB_S: Final = 600.0
-LOOK_S: Final = 0.1
+JOB_S: Final = 900.0
+LOOK_S: Final = 0.5
+TURNS_S: Final = 60.0
+"""No further turn begins when a model has taken so long."""
+
 GOAL: Final = 1.05
+SHARED_GOAL: Final = 0.8
+EVERYBODY: Final = "all"
+
+
+class Trained(msgspec.Struct, frozen=True):
+    """One training: from its start in the log to its end, and what all its rounds computed."""
+
+    took_s: float
+    computed_s: float
+    accuracy: float
+    trainers: str
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """What a model took on one network: by the best machine alone, and by all."""
+    """A model on one network: for each turn, by the best machine alone and by all."""
 
     topology: str
-    model: str
-    alone_s: float
-    all_s: float
-    accuracies: tuple[float, float]
-    chosen: str
-    """Who has trained, where all could."""
-
+    order: str
+    turns: list[tuple[Trained, Trained]]
     speeds: float
     """The sum of all speeds, where that of the best machine is 1."""
 
     @property
     def ratio(self) -> float:
         """How many times as long all of them took."""
-        return self.all_s / self.alone_s
+        return median(every.took_s / one.took_s for one, every in self.turns)
+
+    @property
+    def steady_ratio(self) -> float | None:
+        """The same had the host kept its speed; None where rounds were shared."""
+        if any(every.trainers == EVERYBODY for _, every in self.turns):
+            return None
+        return median(
+            (every.took_s / every.computed_s) / (one.took_s / one.computed_s)
+            for one, every in self.turns
+        )
 
     @property
     def used(self) -> float:
         """How much of the sum of all speeds has come of it."""
-        return self.alone_s / self.all_s / self.speeds
+        return 1 / self.ratio / self.speeds
 
     @property
     def is_met(self) -> bool:
         """Tell whether it was as fast as it should be."""
-        return self.ratio <= GOAL and self.used >= SHARED.get(self.topology, 0)
+        is_enough = self.order != COMPUTES_MOST or self.used >= SHARED_GOAL
+        return is_enough and (self.steady_ratio or self.ratio) <= GOAL
 
-    def told(self) -> str:
-        """Return a line of a table."""
-        accuracies = " and ".join(f"{100 * accuracy:.1f} %" for accuracy in self.accuracies)
-        return (
-            f"| {self.topology} | {self.model} | {self.alone_s:.1f} s | {self.all_s:.1f} s |"
-            f" {self.ratio:.2f} | {self.used:.2f} | {self.chosen} | {accuracies} |"
-        )
+    def row(self) -> list[str]:
+        """Return its cells of a table."""
+        sides, steady = zip(*self.turns, strict=True), self.steady_ratio
+        return [
+            self.topology,
+            self.order,
+            *(f"{median(run.took_s for run in side):.1f} s" for side in sides),
+            f"{self.ratio:.2f}",
+            "-" if steady is None else f"{steady:.2f}",
+            f"{self.used:.2f}" if steady is None else "-",
+            " or ".join(sorted({every.trainers for _, every in self.turns})),
+            " and ".join(f"{100 * run.accuracy:.1f} %" for run in self.turns[-1]),
+        ]
 
 
 HEAD: Final = (
-    "| network | model | best machine alone | all | times as long | of the sum of speeds |"
-    " who trained | accuracies |\n"
-    "| --- | --- | ---: | ---: | ---: | ---: | --- | --- |"
-)
+    "network", "model", "best machine alone", "all", "times as long", "at equal speed",
+    "of the sum of speeds", "who trained", "accuracies",
+)  # fmt: skip
 
 
-def train(cluster: BedCluster, model: str, epochs: int) -> tuple[float, float, str]:
-    """Train a model; return how long that took, how accurate it is, and who trained alone.
+def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Trained:
+    """Train a model, and wait until all machines have it: the next turn is to be undisturbed.
 
     Raises:
         CommandError: it could not be trained, or took too long.
     """
-    order = ["train", model, "--epochs", str(epochs), "--detach"]
-    cluster.command(0, *order, timeout_s=START_S)
-    begin_s, chosen = time.monotonic(), ""
+    before_s = [_computed_s(daemon) for daemon in cluster.daemons]
+    cluster.command(0, "train", *order.split(), "--detach", timeout_s=START_S)
+    first, deadline_s = cluster.daemons[0], time.monotonic() + JOB_S
     while True:
-        job = cluster.daemons[0].newest_job()
-        took_s = time.monotonic() - begin_s
-        if job is None or took_s > JOB_S or job["state"] in {"failed", "paused", "stopped"}:
-            raise CommandError(f"{model} is not trained after {took_s:.0f} s: {job}")
-        chosen = (job["ways"] or {}).get("alone", chosen)
-        if job["state"] == "finished":
-            return took_s, float(job["accuracy"]), chosen
+        job = first.newest_job()
+        if not job or time.monotonic() > deadline_s or job["state"] in {"failed", "paused"}:
+            raise CommandError(f"{order} was not trained: {job}")
+        if job["state"] == "finished" and len(job["digests"]) == len(cluster.daemons):
+            break
         time.sleep(LOOK_S)
+    took_s = _logged_s(first, "job finished") - _logged_s(first, "job started")
+    each_s = [_computed_s(d) - s for d, s in zip(cluster.daemons, before_s, strict=True)]
+    names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > took_s / 20]
+    # What a slower machine has computed counts as long as the best one would have taken.
+    computed_s = sum(s * slowdowns[0] / slow for s, slow in zip(each_s, slowdowns, strict=False))
+    is_shared = sum(each_s) > took_s
+    return Trained(
+        took_s, computed_s, job["accuracy"], EVERYBODY if is_shared else ", ".join(names)
+    )
 
 
-def epochs_of(topology: Topology, model: str, slowdown: float) -> int:
-    """Return how many epochs take long enough on the best machine."""
-    times = SHARED_TIMES if topology.name in SHARED else 1
-    return max(round(EPOCHS[model] * times / slowdown), 1)
+def _computed_s(daemon: DaemonProcess) -> float:
+    return daemon.status()["totals"]["compute_us"] / 1e6
 
 
-def measure(
-    bed: Bed, slowdowns: Sequence[float], models: Sequence[str], turns: int
-) -> dict[str, tuple[float, float, str]]:
-    """Train each model several times with as many nodes as have a slowdown; return the medians."""
-    found: dict[str, tuple[float, float, str]] = {}
-    with BedCluster(bed, members=len(slowdowns), slowdowns=slowdowns) as cluster:
-        cluster.form(LINKS_S)
-        for model in models:
-            train(cluster, model, 1)  # warms everything up
-            epochs = epochs_of(bed.topology, model, slowdowns[0])
-            runs = [train(cluster, model, epochs) for _ in range(turns)]
-            took_s = median(took_s for took_s, _, _ in runs)
-            found[model] = took_s, *runs[-1][1:]
-            tell(f"{model} with {len(slowdowns)} nodes: {took_s:.1f} s")
-    return found
+def _logged_s(daemon: DaemonProcess, event: str) -> float:
+    """Return when a daemon has last told of something: to ask it all the time would slow it."""
+    log = daemon.log_path.read_text(encoding="utf-8")
+    times = re.findall(rf'timestamp=(\S+) .*event="{event}"', log)
+    return datetime.fromisoformat(times[-1]).timestamp()
 
 
 def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compared]:
     """Bring a network up, and train on it with one node and with all."""
     tell(f"{topology.name}: {topology.about}")
     slowdowns = [1 / (node.cores or 1.0) for node in topology.nodes]
+    speeds = sum(slowdowns[0] / slowdown for slowdown in slowdowns)
     nodes = tuple(replace(node, cores=0) for node in topology.nodes)
-    found: list[dict[str, tuple[float, float, str]]] = []
-    for members in (slowdowns[:1], slowdowns):
-        with Bed(replace(topology, nodes=nodes)) as bed:
-            found.append(measure(bed, members, models, turns))
-    alone, together = found
-    return [
-        Compared(
-            topology.name,
-            model,
-            alone[model][0],
-            together[model][0],
-            (alone[model][1], together[model][1]),
-            together[model][2] or "all",
-            sum(slowdowns[0] / slowdown for slowdown in slowdowns),
-        )
-        for model in models
-    ]
+    orders = [order for order in ORDERS.get(topology.name, models) if order.split()[0] in models]
+    found = [Compared(topology.name, order, [], speeds) for order in orders]
+    with (
+        Bed(replace(topology, nodes=nodes)) as bed,
+        BedCluster(bed, members=1, slowdowns=slowdowns[:1], port=PORT + 1) as one,
+        BedCluster(bed, slowdowns=slowdowns) as everybody,
+    ):
+        one.form(LINKS_S)
+        everybody.form(LINKS_S)
+        for case in found:
+            until_s = time.monotonic() + TURNS_S
+            while len(case.turns) < turns and time.monotonic() < until_s:
+                alone, every = (train(c, case.order, slowdowns) for c in (one, everybody))
+                case.turns.append((alone, every))
+                tell(f"{case.order}: {alone}, {every}")
+    return found
 
 
 def parse() -> argparse.Namespace:
@@ -162,13 +186,13 @@ def parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("topologies", nargs="+", metavar="TOPOLOGY")
-    parser.add_argument("--models", default=",".join(EPOCHS), metavar="A,B")
-    parser.add_argument("--turns", type=int, default=3, help="of each, beside a first short one")
+    parser.add_argument("--models", default=",".join(training_kinds()), metavar="A,B")
+    parser.add_argument("--turns", type=int, default=3, help="of each, if they are short")
     parser.add_argument("--output", type=output_path, help="a file for all figures, as JSON")
     options = parser.parse_args()
     options.models = options.models.split(",")
-    if unknown := [model for model in options.models if model not in EPOCHS]:
-        parser.error(f"--models: {unknown[0]} is none of {', '.join(EPOCHS)}")
+    if unknown := [model for model in options.models if model not in training_kinds()]:
+        parser.error(f"--models: {unknown[0]} is none of {', '.join(training_kinds())}")
     return options
 
 
@@ -187,7 +211,7 @@ def main() -> int:
     except (BedError, TopologyError, DaemonError, CommandError) as error:
         sys.stderr.write(f"alone: {error}\n")
         return 1
-    sys.stdout.write("\n".join([HEAD, *(case.told() for case in found)]) + "\n")
+    sys.stdout.write(table(HEAD, [case.row() for case in found]))
     if options.output:
         whole = {"machine": describe(), "cases": found}
         options.output.write_bytes(msgspec.json.format(msgspec.json.encode(whole), indent=1))

@@ -2,20 +2,23 @@
 
     python benchmarks/local_steps.py digits
     python benchmarks/local_steps.py wide
-    python benchmarks/local_steps.py loss examples/cnn.py --seeds 1,2,3
+    python benchmarks/local_steps.py loss digits wide examples/cnn.py --seeds 1,2,3
 
 The first two need root and iproute2: four equal nodes that send 20 Mbit/s and receive 100 train a
 model of 0.4 or 10 million parameters each way, and it prints what a thousand samples take. What
-counts is how much less that is with local steps than with plain rounds. The last one trains in this
-process, as nodes of unequal speed would, and prints the held-out loss after the same samples.
+counts is how much less that is with local steps than with plain rounds. The last one trains without
+daemons, as nodes of unequal speed would, and prints the held-out loss after the same samples.
 """
 
 import argparse
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import mean
 from typing import Final
@@ -31,15 +34,17 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import WalkingJob
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.kernels.lines import sum_line_slots
+from greedw_p2p.kernels.summation import sum_slots
 from network import peers
 from network.bed import Bed, prepare_process
 from network.cluster import BedCluster, CommandError
 from network.commands import BedError, refuse_unless_possible
 from network.programs import tell
 from network.topology import QUEUE_MS, Node, Topology
-from report import output_path
+from report import output_path, table
 from training import Trace, followed
 
 MODELS: Final = Path(__file__).parent / "models"
@@ -158,25 +163,45 @@ def _timed(way: str, trace: Trace, steps: int) -> Timed:
     return Timed(way, seconds)
 
 
-def compare_losses(kind: str, seeds: Sequence[int], epochs: int) -> float:
-    """Print the loss after plain rounds and after local steps; return how much higher that is."""
-    found: dict[str, list[float]] = {"plain": [], "local": []}
-    batch = len(SPEEDS) * STEP
-    for seed in seeds:
-        told = {"epochs": epochs, "seed": seed}
-        plain = _spec(kind, **told, optimizer="adamw", batch=batch)
-        local = _spec(kind, **told, local_steps=STEP, batch=STEP, members=len(SPEEDS))
-        found["plain"].append(held_out_loss(plain, [1]))
-        found["local"].append(held_out_loss(local, SPEEDS))
-        tell(f"seed {seed}: {', '.join(f'{way} {of[-1]:.4f}' for way, of in found.items())}")
-    plain_loss, local_loss = (mean(losses) for losses in found.values())
-    more = local_loss / plain_loss - 1
-    sys.stdout.write(f"plain {plain_loss:.4f}, local {local_loss:.4f}: {more:+.1%}\n")
-    return more
+def compare_losses(names: Sequence[str], seeds: Sequence[int], epochs: int) -> float:
+    """Print the losses after plain rounds and after local steps; return the worst difference."""
+    rows: list[list[str]] = []
+    worst = -1.0
+    # A process for each: it can load one program, and goes into its folder.
+    with ProcessPoolExecutor(max_tasks_per_child=1) as pool:
+        for name in names:
+            case = CASES.get(name)
+            kind, steps = (str(case.program), case.steps) if case else (name, STEP)
+            found = list(pool.map(partial(_losses, kind, steps, epochs), seeds))
+            plain, local = (mean(losses) for losses in zip(*found, strict=True))
+            single = [100 * (after / before - 1) for before, after in found]
+            more = (
+                f"{100 * (local / plain - 1):+.1f} %",
+                f"{min(single):+.0f} to {max(single):+.0f} %",
+            )
+            rows.append([name, str(steps), f"{plain:.3f}", f"{local:.3f}", *more])
+            worst = max(worst, local / plain - 1)
+    head = "model", "steps", "plain rounds", "local steps, int8", "difference", "of single seeds"
+    sys.stdout.write(table(head, rows))
+    return worst
+
+
+def _losses(kind: str, steps: int, epochs: int, seed: int) -> tuple[float, float]:
+    os.environ["OMP_NUM_THREADS"] = "1"  # PyTorch is still to be loaded
+    threadpool_limits(1)
+    kind = str(Path(kind).absolute()) if kind.endswith(".py") else kind
+    told = {"epochs": epochs, "seed": seed}
+    plain = _spec(kind, **told, optimizer="adamw", batch=len(SPEEDS) * STEP)
+    local = _spec(
+        kind, **told, local_steps=steps, batch=STEP, members=len(SPEEDS), reduction="int8"
+    )
+    found = held_out_loss(plain, [1]), held_out_loss(local, SPEEDS)
+    tell(f"{Path(kind).name}, seed {seed}: plain {found[0]:.4f}, local {found[1]:.4f}")
+    return found
 
 
 def _spec(kind: str, **order: object) -> JobSpec:
-    path = str(Path(kind).absolute()) if kind.endswith(".py") else ""
+    path = kind if kind.endswith(".py") else ""
     program = {"kind": PROGRAM, "program": "0" * 32} if path else {"kind": kind}
     parsed = JobOrder.parse(program | order)
     spec = parsed.spec(JobId("job-1"), open_data(parsed.kind, path))
@@ -189,13 +214,14 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     job = jobs[0]
     state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
     job.initial_state(state)
-    own, total = (aligned_floats(job.layout.gradient.elements) for _ in range(2))
+    total = aligned_floats(job.layout.gradient.elements)
+    parts = aligned_floats(len(jobs), 1, len(total))
+    add = sum_line_slots if spec.reduction is Reduction.INT8 else sum_slots
     nothing: Callable[..., None] = lambda *_: None  # noqa: E731 - nobody waits
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
         grains, done = -(-(stop - start) // spec.grain), 0
-        total[...] = 0
-        for node, speed in zip(jobs, speeds, strict=True):
+        for node, speed, (own,) in zip(jobs, speeds, parts, strict=True):
             first, last = (
                 min(start + grains * part // sum(speeds) * spec.grain, stop)
                 for part in (done, done + speed)
@@ -204,8 +230,7 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
             if isinstance(node, WalkingJob):
                 node.begin_share(last - first, nothing)
             node.compute(state, number, first, last - first, gradient=own, ready=nothing)
-            total += own
-        total /= np.float32(stop - start)
+        add(total, parts[0, 0], parts[1:], 0, 0, len(total), np.float32(stop - start))
         job.apply(state, number, total, other)
         state, other = other, state
     scored = job.evaluate(state, 0, spec.held_out)
@@ -218,7 +243,7 @@ def parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("what", choices=(*CASES, "loss"))
-    parser.add_argument("kind", nargs="?", default="mnist-2nn", help="for loss: what to train")
+    parser.add_argument("kinds", nargs="*", default=["mnist-2nn"], help="for loss: what to train")
     parser.add_argument("--seeds", default="1,2,3")
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--peer-python", default=sys.executable, metavar="PYTHON")
@@ -230,9 +255,8 @@ def main() -> int:
     """Measure and print."""
     options = parse()
     if options.what == "loss":
-        threadpool_limits(1)
         seeds = [int(seed) for seed in options.seeds.split(",")]
-        return int(compare_losses(options.kind, seeds, options.epochs) > LOSS_GOAL)
+        return int(compare_losses(options.kinds, seeds, options.epochs) > LOSS_GOAL)
     prepare_process()
     case = CASES[options.what]
     try:

@@ -44,22 +44,25 @@ class BedCluster:
         encrypts: bool = False,
         members: int | None = None,
         slowdowns: Sequence[float] = (),
+        port: int = PORT,
     ) -> None:
         """Only note what to start; by default the daemons speak plain TCP, as the peers do.
 
         With ``members``, only so many of the nodes have a daemon, the first ones. ``slowdowns`` say
-        how many times longer computing takes on each.
+        how many times longer computing takes on each. With another ``port`` it can run beside one.
         """
         self._bed = bed
         names = [f"node-{number}" for number in range(members or bed.node_count)]
-        self._cluster = LocalCluster(names, directory=bed.scratch)
+        directory = bed.scratch / str(port)
+        directory.mkdir(exist_ok=True)
+        self._cluster = LocalCluster(names, directory=directory)
         self._quiet_ms = math.inf
         if slowdowns:
             nodes = zip(names, slowdowns, strict=True)
             set_conditions(self._cluster, {n: NodeConditions(slowdown=slow) for n, slow in nodes})
         for number, daemon in enumerate(self.daemons):
             daemon.prefix = bed.entering(number)
-            daemon.listen = f"{bed.host(number)}:{PORT}"
+            daemon.listen = f"{bed.host(number)}:{port}"
             daemon.options = [] if encrypts else ["--insecure"]
 
     def __enter__(self) -> Self:
