@@ -34,7 +34,8 @@ class Speed(Record, frozen=True, order=True):
     These are the figures that plans go by, equal for nodes that cannot be told apart. What follows
     is the node's own: ``core_ns`` per sample and ``core_fixed_ns`` while it has a core, known from
     ``ran_us`` of such time; and ``crowding``, the microseconds that it waits for a core for each
-    second in which it has one.
+    second in which it has one. ``least_ns`` is the least ``core_ns`` of any stretch that it has
+    trained alone, 0 before the first.
     """
 
     node: NodeIdField
@@ -48,6 +49,7 @@ class Speed(Record, frozen=True, order=True):
     core_fixed_ns: Counter = 0
     ran_us: Counter = 0
     crowding: Counter = 0
+    least_ns: Counter = 0
 
 
 class RoundReport(Record, frozen=True, order=True):
@@ -63,6 +65,8 @@ class RoundReport(Record, frozen=True, order=True):
     (0 where the node took no part in it). ``is_finite`` is false where its loss or its gradients
     were not. ``allowed_percent`` is how much of its speed the host lets greedw use from now on.
     Of ``compute_us`` the worker waited ``waited_us`` for a core, and no other figure has any of it.
+
+    Of a stretch, units and times are the means of its ``lone_rounds``.
     """
 
     node: NodeIdField
@@ -78,6 +82,7 @@ class RoundReport(Record, frozen=True, order=True):
     allowed_percent: Percent = 100
     apply_us: Counter = 0
     waited_us: Counter = 0
+    lone_rounds: Counter = 0
 
     @property
     def busy_us(self) -> int:
@@ -195,8 +200,8 @@ class View(Record, frozen=True, dict=True):
 
     The node that trains ``alone`` is the next leader, None where all train together; ``surplus_ns``
     is what rounds took beyond expectation, as far as that was measured. Where only some members
-    train together, they are the ``group``. For ``sustained_percent`` see ``plan.alone``; it is 0
-    until the one that trains alone has shown it.
+    train together, they are the ``group``. For ``sustained_percent`` and ``lost_percent`` see
+    ``plan.alone``; the first is 0 until a stretch of the job has shown it.
     """
 
     entry: EntryIndexField
@@ -212,6 +217,7 @@ class View(Record, frozen=True, dict=True):
     surplus_ns: Nanoseconds | None = None
     group: Group | None = None
     sustained_percent: Counter = 0
+    lost_percent: Counter = 0
 
     def __post_init__(self) -> None:
         if list(self.members) != sorted(set(self.members)):

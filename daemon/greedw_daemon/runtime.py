@@ -199,7 +199,7 @@ class NodeRuntime:
             carry_on("reading round trips", self._tell_round_trips)
         self._heard = ()
         carry_on("counting what came in", self._count)
-        self.post(events.Ticked(lag_us, self._progress, self._heard))
+        self.post(events.Ticked(lag_us, self._progress, self._heard, self.politeness.percent))
 
     def _count(self) -> None:
         """Count what has moved here, and note who was heard since the last tick."""

@@ -22,6 +22,7 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.limits import HEARTBEATS_PER_TICK, MEMBERS_MAX
 from greedw_p2p.record import Record
+from greedw_p2p.view import Percent
 
 
 class Heartbeat(Record, frozen=True):
@@ -37,6 +38,10 @@ class Heartbeat(Record, frozen=True):
     other for a sender that is catching up, 0 at any other. ``sent_us`` is the sender's clock;
     ``echo_us`` gives back the newest ``sent_us`` of the receiver and ``held_us`` how long ago that
     came in.
+
+    While another node trains alone, no report says what the sender could do. So ``round_us`` is how
+    long a round of the running job would take it, 0 if that is not known, and ``allowed_percent``
+    how much of its speed its host gives.
     """
 
     committed: EntryIndexField
@@ -53,6 +58,8 @@ class Heartbeat(Record, frozen=True):
     sent_us: Counter
     echo_us: Counter
     held_us: Counter
+    round_us: Counter = 0
+    allowed_percent: Percent = 100
 
 
 def spacing_ticks(peers: int) -> int:

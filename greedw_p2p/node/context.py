@@ -75,6 +75,12 @@ class Context:
     progress: int = 0
     """What the shell last told of its progress in the running attempt."""
 
+    allowed_percent: int = 100
+    """How much of its speed the host gives."""
+
+    timed: tuple[JobId, int] | None = None
+    """The job that was loaded last, and the microseconds that a round of it would take here."""
+
     pace_us: int = 0
     """How fast rounds may follow each other while this node catches up; 0 while it does not."""
 

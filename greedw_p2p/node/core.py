@@ -218,8 +218,8 @@ class Node:
         match event:
             case events.MessageReceived(sender, lineage, message):
                 self._received(sender, lineage, message)
-            case events.Ticked(lag_us, progress, heard):
-                self._context.progress = progress
+            case events.Ticked(lag_us, progress, heard, allowed_percent):
+                self._context.progress, self._context.allowed_percent = progress, allowed_percent
                 self._vigilance.tick(lag_us, heard)
                 self._tick()
             case events.Woken():

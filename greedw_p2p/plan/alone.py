@@ -1,12 +1,21 @@
 """Who trains alone: one node, where all together would take longer for a round.
 
 Then that node trains many rounds by itself, a stretch, and the others follow with the state.
+
+Rules:
+
+1. Only who trains tells how fast it is. The others were timed for a moment, with warm caches: their
+   speeds count as slower by as much as the job's first stretch has shown (``sustained``).
+2. Handing work over costs time, and a machine may be slow for a moment only. So stretches move it
+   when they have lost more than a move would (``lost_percent``), and if it pays before the end.
 """
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median_low
 from typing import Final
+
+import msgspec
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.shares.allocation import (
@@ -17,7 +26,7 @@ from greedw_p2p.plan.shares.allocation import (
     paces_of,
     split,
 )
-from greedw_p2p.view import RoundReport, Speed, Traffic
+from greedw_p2p.view import RoundReport, Speed, Traffic, View
 
 GAIN_PERCENT: Final = 10
 """What is in force stays unless another way is at least so much faster: estimates are rough."""
@@ -25,11 +34,15 @@ GAIN_PERCENT: Final = 10
 MOVE_PERCENT: Final = 25
 """The same for another node that is to train alone: only who does so tells how fast it is now."""
 
+LOST_PERCENT_MAX: Final = 150
+"""So much of a stretch is lost before another node takes over. To hand over costs half of one at
+most, and as much again if it turns out to be wrong."""
+
 TIMES_MAX: Final = 2
 """The first round of all is late for many reasons: it counts as so many times what it should take
 at most, and as one of several."""
 
-SUSTAINED_PERCENT_MAX: Final = 150
+SUSTAINED_PERCENT_MAX: Final = 200
 """Training for seconds on end may take so much longer than the moment did in which a speed was
 measured; what is beyond that is a machine that has become slower."""
 
@@ -58,7 +71,6 @@ def alone_after(
     traffic: Traffic,
     together_ns: int,
     uploads: Sequence[int] = (),
-    sustained_percent: int = 100,
     handing: Sequence[int] = (),
 ) -> NodeId | None:
     """Return who trains alone from now on, None where all train together.
@@ -71,8 +83,6 @@ def alone_after(
         together_ns: how long a round of all takes.
         uploads: what sending costs each member. Of those that are about as fast, the one that sends
             fastest is chosen: the others fetch what it has trained.
-        sustained_percent: how much longer a round takes for seconds on end than by the speeds of
-            those that have not trained alone, as the one has shown that does.
         handing: what it costs each member to hand its last state over, for each round that is left.
             Of a short job that may be more than a faster machine gains.
     """
@@ -83,9 +93,6 @@ def alone_after(
     times = times_alone(members, speeds, traffic)
     if not times:
         return None
-    if before is not None and before in times:
-        others = {node: ns * sustained_percent // 100 for node, ns in times.items()}
-        times = others | {before: times[before]}
     last = dict(zip(members, handing or [0] * len(members), strict=True))
     whole = {node: ns + last[node] for node, ns in times.items()}
     if before is not None and before in times:
@@ -97,18 +104,45 @@ def alone_after(
     if before is None and uploads:
         cost = dict(zip(members, uploads, strict=True))
         as_fast = [node for node in times if not gains(whole[best], whole[node])]
-        best = min(as_fast, key=lambda node: (cost[node], whole[node], node))
+        best = min(as_fast, key=lambda node: (last[node], cost[node], whole[node], node))
     if before is None:
         return best if gains(whole[best], together_ns) else None
     return None if gains(together_ns, times[best]) else best
 
 
-def sustained_percent(
-    node: NodeId, before: Iterable[Speed], speeds: Iterable[Speed], traffic: Traffic
-) -> int:
-    """Return how much longer a round has taken a node in its first stretch than by its speed."""
-    was, now = (times_alone((node,), known, traffic).get(node, 0) for known in (before, speeds))
-    return min(max(now * 100 // was, 100), SUSTAINED_PERCENT_MAX) if was else 100
+def sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: int) -> int:
+    """Return how much longer a round has taken in a first stretch than by the speed before it.
+
+    0 where there was none. What a node waits for a core says nothing of the others.
+    """
+    was = {speed.node: speed.core_fixed_ns + units * speed.core_ns for speed in before}
+    for speed in speeds:
+        if speed.least_ns and was.get(speed.node):
+            percent = 100 * (speed.core_fixed_ns + units * speed.core_ns) // was[speed.node]
+            return min(max(percent, 100), SUSTAINED_PERCENT_MAX)
+    return 0
+
+
+def sustained(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
+    """Return the speeds as they would be in stretches, also of nodes that were only timed."""
+    percent = percent or 100
+    return tuple(
+        speed
+        if speed.least_ns or not speed.is_new
+        else msgspec.structs.replace(
+            speed, unit_ns=speed.unit_ns * percent // 100, fixed_ns=speed.fixed_ns * percent // 100
+        )
+        for speed in speeds
+    )
+
+
+def substitutes(view: View, node: NodeId) -> list[NodeId]:
+    """Return who should train rather than a node if the chosen one cannot, the fastest first."""
+    if view.alone is None:
+        return []
+    times = times_alone(view.members, sustained(view.speeds, view.sustained_percent), view.traffic)
+    better = [n for n in times if node not in times or gains(times[n], times[node], MOVE_PERCENT)]
+    return sorted(better, key=lambda other: (times[other], other))
 
 
 def times_alone(

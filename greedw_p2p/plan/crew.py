@@ -13,7 +13,7 @@ import msgspec
 from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.plan.alone import expected_ns, gains, times_alone, together_ns
+from greedw_p2p.plan.alone import expected_ns, gains, sustained, times_alone, together_ns
 from greedw_p2p.plan.choice import choose, predict
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.plan.trees.stripes import even_stripes
@@ -237,6 +237,8 @@ def ways_of(view: View, local_units: int = 0) -> Ways | None:
     have ``local_units`` samples.
     """
     traffic, speeds, surplus_ns = view.traffic, view.speeds, view.surplus_ns
+    if view.alone is not None:
+        speeds = sustained(speeds, view.sustained_percent)
     if local_units:
         traffic = msgspec.structs.replace(traffic, alone_units=local_units)
     if not traffic.units or not speeds:

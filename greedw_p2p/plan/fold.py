@@ -10,7 +10,15 @@ from greedw_p2p.jobs.spec import Shares
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.table import LinkTable
-from greedw_p2p.plan.alone import Ahead, alone_after, surplus_after, sustained_percent
+from greedw_p2p.plan.alone import (
+    LOST_PERCENT_MAX,
+    Ahead,
+    alone_after,
+    surplus_after,
+    sustained,
+    sustained_percent,
+    times_alone,
+)
 from greedw_p2p.plan.choice import choose, decide
 from greedw_p2p.plan.costs.network import Network, keep_network, network_of
 from greedw_p2p.plan.crew import Crew, Links, crew_after, crew_of, is_quorum
@@ -97,6 +105,7 @@ def next_view(
         who.surplus_ns,
         who.group,
         who.sustained_percent,
+        who.lost_percent,
     )
     after.derived.update(kept)
     keep_network(after, network)
@@ -121,6 +130,7 @@ class _Who:
     surplus_ns: int | None = None
     group: Group | None = None
     sustained_percent: int = 0
+    lost_percent: int = 0
 
 
 def _who_trains(
@@ -137,12 +147,13 @@ def _who_trains(
 
     What rounds take beyond expectation is that of those who have trained together until now.
     """
-    was_alone, surplus_ns, group, sustained = None, None, None, 0
+    was_alone, surplus_ns, group, percent, lost = None, None, None, 0, 0
     if view is not None:
         was_alone, surplus_ns, group = view.alone, view.surplus_ns, view.group
-        sustained = view.sustained_percent
-        if was_alone is not None and not sustained and any(r.node == was_alone for r in reports):
-            sustained = sustained_percent(was_alone, view.speeds, speeds, traffic)
+        percent, lost = view.sustained_percent, view.lost_percent
+        if was_alone is not None:  # else all have just shown how fast they are
+            percent = percent or sustained_percent(view.speeds, speeds, traffic.alone_units)
+            speeds = sustained(speeds, percent)
     crew = everybody
     if group is not None and group.nodes != everybody.nodes and is_quorum(config, group.nodes):
         crew = crew_of(group, links, traffic)
@@ -152,23 +163,27 @@ def _who_trains(
         crew = crew_after(crew, everybody, links, speeds, traffic, surplus_ns, config)
     takes_ns = crew.takes_ns(speeds, traffic, surplus_ns)
     uploads = everybody.network.upload
-    handing = () if ahead is None else _handing_each_round(everybody.network, links, ahead)
-    alone = alone_after(
-        was_alone, everybody.nodes, speeds, traffic, takes_ns, uploads, sustained or 100, handing
-    )
-    return _Who(
-        alone,
-        surplus_ns,
-        None if crew.nodes == everybody.nodes else Group(crew.nodes, crew.stripes),
-        sustained if alone == was_alone else 0,
-    )
+    handing = () if ahead is None else _handing_each_round(everybody.network, config, links, ahead)
+    alone = alone_after(was_alone, everybody.nodes, speeds, traffic, takes_ns, uploads, handing)
+    group = None if crew.nodes == everybody.nodes else Group(crew.nodes, crew.stripes)
+    # What other reports tell counts at once: a newcomer's speed, what a host allows.
+    if was_alone is not None and alone != was_alone and all(r.lone_rounds for r in reports):
+        times = times_alone(everybody.nodes, speeds, traffic)
+        if was_alone in times:  # else it pauses
+            better_ns = takes_ns if alone is None else times[alone]
+            lost += max(100 - 100 * better_ns // times[was_alone], 0) if reports else 0
+            if lost < LOST_PERCENT_MAX:
+                return _Who(was_alone, surplus_ns, group, percent, lost)
+    return _Who(alone, surplus_ns, group, percent)
 
 
-def _handing_each_round(network: Network, links: Links, ahead: Ahead) -> tuple[int, ...]:
+def _handing_each_round(
+    network: Network, config: Config, links: Links, ahead: Ahead
+) -> tuple[int, ...]:
     """Return what it costs each member to hand over the last state, for each round until then."""
     known = links.kept.get(_HANDING)
-    if not isinstance(known, Handing):
-        known = links.kept[_HANDING] = Handing.of(network)
+    if not isinstance(known, Handing) or known.senior != config.nodes[0]:
+        known = links.kept[_HANDING] = Handing.of(network, config.nodes[0])
     per_round = ahead.state_bytes // max(ahead.rounds, 1)
     return tuple(ns * per_round // MIB for ns in known.ns_per_mib)
 

@@ -4,7 +4,7 @@ A state is chosen as soon as a quorum has it. So it goes to the fastest of them 
 would only take a part of the way it comes by. They get it once it is chosen.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from greedw_p2p.config import Config
@@ -12,7 +12,6 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.alone import STRETCH_US, STRETCH_US_MAX
 from greedw_p2p.plan.costs.network import Network, network_of
-from greedw_p2p.plan.crew import is_quorum
 from greedw_p2p.view import View
 
 
@@ -24,14 +23,7 @@ def first_followers(
     They are as few as make a quorum with this node; all that are ``among`` the ones that can be
     asked, where those do not suffice.
     """
-    cost = _fetching_from(view, me)
-    first: list[NodeId] = []
-    for node in sorted(cost, key=lambda node: (cost[node], node)):
-        if is_quorum(config, (me, *first)):
-            break
-        if node in among:
-            first.append(node)
-    return tuple(first)
+    return _soonest_quorum(network_of(view), config.nodes[0], me, among)[1]
 
 
 def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
@@ -39,38 +31,43 @@ def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
 
     Twice what the first followers take to fetch one, all at once: so they keep up.
     """
-    network, cost = network_of(view), _fetching_from(view, me)
-    first = first_followers(view, config, me, view.members)
-    sending = len(first) * network.upload[network.nodes.index(me)]
-    longest = max([sending, *(cost[node] for node in first)])
-    fetching_us = longest * state_bytes // MIB // 1_000
+    ns_per_mib, _ = _soonest_quorum(network_of(view), config.nodes[0], me, view.members)
+    fetching_us = ns_per_mib * state_bytes // MIB // 1_000
     return min(max(STRETCH_US, 2 * fetching_us), STRETCH_US_MAX)
 
 
 @dataclass(frozen=True, slots=True)
 class Handing:
-    """How long it takes until half of the others have a MiB from each node, by rank."""
+    """How long it takes until a quorum has a MiB from each node, by rank."""
 
+    senior: NodeId
     ns_per_mib: tuple[int, ...]
 
     @classmethod
-    def of(cls, network: Network) -> "Handing":
+    def of(cls, network: Network, senior: NodeId) -> "Handing":
         """Derive it from what the links cost."""
-        found: list[int] = []
-        for rank, upload in enumerate(network.upload):
-            costs = sorted(cost for other, cost in _fetching_ns(network, rank) if other != rank)
-            first = costs[: len(network) // 2]
-            found.append(max([len(first) * upload, *first]))
-        return cls(tuple(found))
+        nodes, everybody = network.nodes, frozenset(network.nodes)
+        return cls(senior, tuple(_soonest_quorum(network, senior, n, everybody)[0] for n in nodes))
 
 
-def _fetching_from(view: View, me: NodeId) -> dict[NodeId, int]:
-    """Return what each other member takes to fetch a MiB from this node, if nobody else does."""
-    network = network_of(view)
-    costs = _fetching_ns(network, network.nodes.index(me))
-    return {network.nodes[rank]: cost for rank, cost in costs if network.nodes[rank] != me}
+def _soonest_quorum(
+    network: Network, senior: NodeId, holder: NodeId, among: Collection[NodeId]
+) -> tuple[int, tuple[NodeId, ...]]:
+    """Return how long it takes until a quorum has a MiB from a node, and who fetches it for that.
 
-
-def _fetching_ns(network: Network, holder: int) -> Iterator[tuple[int, int]]:
-    for rank, slow in enumerate(network.slow_rows[holder]):
-        yield rank, max(network.upload[holder], network.download[rank], slow)
+    That is a majority, or half of all with the senior member.
+    """
+    rank = network.nodes.index(holder)
+    upload, ends = network.upload[rank], (network.nodes, network.download, network.slow_rows[rank])
+    cost = {
+        node: max(upload, download, slow)
+        for node, download, slow in zip(*ends, strict=True)
+        if node != holder and node in among
+    }
+    nearest = sorted(cost, key=lambda node: (cost[node], node))
+    with_senior = sorted(nearest, key=lambda node: node != senior)[: (len(network) - 1) // 2]
+    options = [nearest[: len(network) // 2]]
+    if senior in (holder, *with_senior):
+        options.insert(0, with_senior)
+    timed = [(max([len(some) * upload, *(cost[n] for n in some)]), tuple(some)) for some in options]
+    return min(timed, key=lambda option: option[0])

@@ -171,7 +171,9 @@ class SimBulk:
         order, report = effect.order, effect.report
         self._host.trained_alone(effect)
         member, units = order.participants[0], order.stop - order.start
-        told = self._report(order, member, units)
+        told = msgspec.structs.replace(
+            self._report(order, member, units), lone_rounds=report.rounds
+        )
         if not report.rounds:
             told = msgspec.structs.replace(told, is_finite=False)
         parts = (Contribution(member, 0, report.tally.samples),)

@@ -34,6 +34,7 @@ from greedw_p2p.testing.oracle import Oracle, ViolationError
 from greedw_p2p.testing.outbox import OwnSend
 from greedw_p2p.testing.trace import Trace
 from greedw_p2p.testing.transfers import Transfers
+from greedw_p2p.testing.worker import timed_us
 from greedw_p2p.wire.messages import StealingMessage
 from greedw_p2p.work.events import StretchEnded
 
@@ -199,8 +200,10 @@ class SimCluster:
             stealing=stealing,
             trains_alone=alone,
         )
-        self.hosts[number].load_here(spec, INITIAL_STATE)
-        self.hosts[number].deliver(events.SubmitJob(self._requests, spec, INITIAL_STATE))
+        host = self.hosts[number]
+        host.load_here(spec, INITIAL_STATE)
+        round_us = timed_us(spec, host.unit_us)
+        host.deliver(events.SubmitJob(self._requests, spec, INITIAL_STATE, round_us=round_us))
         return spec.id
 
     def evict(self, number: int, victim: int) -> int:

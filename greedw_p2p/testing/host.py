@@ -169,7 +169,7 @@ class SimHost:
             worker.tell(work.TimePassed(TICK_US + lag_us))
         worked = sum(worker.work.progress for worker in self.workers.values())
         progress = self._bulk.moved + self._worked_before + worked
-        self.deliver(events.Ticked(lag_us, progress, heard))
+        self.deliver(events.Ticked(lag_us, progress, heard, self.allowed_percent))
 
     def deliver(self, event: events.Event) -> None:
         """Hand the node an event, now or when it is no longer paused."""

@@ -3,13 +3,15 @@
 from collections import deque
 from typing import Final, Protocol
 
+import msgspec
+
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node import effects, events
 from greedw_p2p.testing.bulk import SimBulk
 from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState
 from greedw_p2p.testing.numbers import Sums, digest_of, next_state, state_of
-from greedw_p2p.testing.process import ProcessHost, SimProcess
+from greedw_p2p.testing.process import FIXED_US, ProcessHost, SimProcess
 from greedw_p2p.testing.programs import SimProgram
 from greedw_p2p.work import events as work
 from greedw_p2p.work.job_work import JobWork, WorkerState
@@ -275,9 +277,12 @@ class SimWorker:
                 assert is_due, f"a job is given up: {reason}"
                 host.failed_jobs.add(self.spec.id)
                 host.later(0, effect)
+            case events.JobLoaded(spec=spec):
+                host.later(
+                    0, msgspec.structs.replace(effect, round_us=timed_us(spec, host.unit_us))
+                )
             case (
-                events.JobLoaded()
-                | events.StateApplied()
+                events.StateApplied()
                 | events.ResultFetched()
                 | events.ResultNotFetched()
                 | events.WorkerLost()
@@ -310,3 +315,11 @@ class SimWorker:
         if self._host.at_step("installed"):
             told = events.StateInstalled(self.spec.id, order.state, elapsed_us)
             self._host.later(0, told)
+
+
+def timed_us(spec: JobSpec, unit_us: int) -> int:
+    """Return what a round was found to take when a job was loaded, where one may train it alone.
+
+    Other jobs begin without speeds, as those do that are too small to be timed.
+    """
+    return FIXED_US + spec.batch * unit_us if spec.trains_alone else 0

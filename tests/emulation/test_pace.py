@@ -93,3 +93,10 @@ def test_all_nodes_of_a_lab_go_by_the_least_that_one_of_them_has_found(tmp_path:
     ]
     conditions.set_cost("c", 1, JobCost())  # it was not timed there
     assert conditions.cost_of(1) == JobCost(8, 3, 4)
+
+
+def test_all_nodes_tell_of_a_round_what_the_first_has_found(tmp_path: Path) -> None:
+    nodes = {name: NodeConditions() for name in "ab"}
+    conditions = Conditions.create(tmp_path / "conditions", nodes)
+    asked = ("b", 1, 50), ("a", 1, 30), ("a", 2, 70), ("b", 2, 90)
+    assert [conditions.round_ns(*each) for each in asked] == [50, 50, 70, 70]

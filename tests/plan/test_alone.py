@@ -43,20 +43,50 @@ def test_another_one_takes_over_only_if_it_is_clearly_faster() -> None:
     assert alone_after(NODES[0], NODES[:2], speeds(100, 50), TRAFFIC, 90 * MS) == NODES[1]
 
 
-def test_nobody_takes_over_whose_speed_was_measured_in_a_shorter_moment() -> None:
+def after_stretches(
+    view: View, count: int, unit_us: dict[NodeId, int]
+) -> tuple[View, list[NodeId]]:
+    """Let whoever is chosen train so many stretches; return who is chosen after each."""
+    chosen = []
+    for _ in range(count):
+        told = RoundReport(view.alone, 150, 150 * unit_us[view.alone], 0, 0, 0, 0, lone_rounds=100)
+        view = next_view(view, config_of(3), ViewDelta((), (told,)), TRAFFIC_OF_VIEWS)
+        chosen.append(view.alone)
+    return view, chosen
+
+
+@pytest.mark.parametrize("unit_us", [140, 160, 200])  # all were timed at 100
+def test_nobody_takes_over_whose_speed_was_measured_in_a_shorter_moment(unit_us: int) -> None:
+    view = view_of(20)
+    first, pace = view.alone, dict.fromkeys(NODES, unit_us)
+    view, chosen = after_stretches(view, 30, pace)
+    assert set(chosen) == {first}
+    assert view.sustained_percent == unit_us
+    view, _ = after_stretches(view, 4, pace | {first: 2 * unit_us})
+    assert view.alone not in (None, first)
+
+
+def test_work_stays_with_one_that_is_slow_for_a_moment_now_and_then() -> None:
     view = view_of(20)
     first = view.alone
-    assert first is not None
-    config = config_of(3)
-    slower = RoundReport(first, 1_500, 1_500 * 140, 0, 0, 0, 0)  # it was 100 us a sample
-    for _ in range(3):
-        view = next_view(view, config, ViewDelta((), (slower,)), TRAFFIC_OF_VIEWS)
-        assert view.alone == first
-    assert view.sustained_percent == pytest.approx(140, abs=15)
-    much_slower = RoundReport(first, 1_500, 1_500 * 300, 0, 0, 0, 0)
-    for _ in range(4):
-        view = next_view(view, config, ViewDelta((), (much_slower,)), TRAFFIC_OF_VIEWS)
-    assert view.alone not in (None, first)
+    for unit_us in (100, 250) * 10:
+        view, chosen = after_stretches(view, 2, {first: unit_us})
+        view = next_view(view, config_of(3), ViewDelta(), TRAFFIC_OF_VIEWS)
+        assert {*chosen, view.alone} == {first}
+
+
+@pytest.mark.parametrize("later_us", [50, 200])
+def test_one_that_was_relieved_is_tried_again_and_stays_only_if_it_is_fast(later_us: int) -> None:
+    view = view_of(20)
+    first, pace = view.alone, dict.fromkeys(NODES, 100)
+    view, _ = after_stretches(view, 3, pace | {first: 50})
+    view, _ = after_stretches(view, 4, pace | {first: 200})
+    assert view.alone != first
+    _, chosen = after_stretches(view, 600, pace | {first: later_us})
+    if later_us == 50:
+        assert set(chosen[250:]) == {first}
+    else:
+        assert 0 < chosen.count(first) <= 12
 
 
 def test_of_those_that_are_about_as_fast_the_one_that_sends_fastest_is_chosen() -> None:
@@ -70,11 +100,11 @@ def test_in_a_short_job_a_faster_machine_gains_less_than_its_slow_link_costs() -
     seconds = (1_000 * MS, 2_500 * MS)
     for rounds, best in ((400, NODES[0]), (4_000, NODES[1])):
         handing = [ns // rounds for ns in seconds]
-        assert alone_after(None, NODES[:2], known, TRAFFIC, together, (), 100, handing) == best
+        assert alone_after(None, NODES[:2], known, TRAFFIC, together, (), handing) == best
     much_slower = speeds(100, 60)
     for rounds, best in ((100, NODES[0]), (4_000, NODES[1])):
         handing = [ns // rounds for ns in seconds]
-        chosen = alone_after(NODES[0], NODES[:2], much_slower, TRAFFIC, together, (), 100, handing)
+        chosen = alone_after(NODES[0], NODES[:2], much_slower, TRAFFIC, together, (), handing)
         assert chosen == best, "who takes over has to get the state first"
 
 

@@ -19,29 +19,29 @@ SCRIPT = Path(__file__).with_name("plan_digests.py")
 # this version and of the one before cannot plan together: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
-        "78c35fed3c6999622d4fa43280ff46d8 e9c0557e9439992573a3c59eb90173d7 "
-        "02c1f9bf151c4713ebbf45837ed8d5d6 b8ae347c445579856d86dff9106ab9e5 "
-        "f016816ff1ea308fa5e45fe679602e29"
+        "058a2a2826230e9a3ca58f39828b7f77 09843eccc65f1c81fc822664f6222587 "
+        "ca447e2ef38c790ac224ffc089ece7ae 95a3ba5b146c3c97129ec45e6de79322 "
+        "d724bba08ec3f662fef5e1c2e8da99b5"
     ),
     "unequal nodes, exact search": (
-        "fe603f6a9ba5949ecddd9ccd4fd5dd8d 3fea4566df477ed53e27f9a874d38899 "
-        "fa0416a155476b82d816303d7ecceaaf 9e3eb96f9e97d12f72e2f7d02985cac6 "
-        "c282eaf23edef582e107eb4a0d005f11"
+        "f55c3b7181967dd61000b552ea8cecbb 8bd1096935a07fbc4d6a7d08a989bb24 "
+        "ddf4f93f777b40e24c38900ed7fab770 0fc1b63ed060c634d62e07b58149de90 "
+        "aec27d161d7d1ea72743c449fb0bbe7d"
     ),
     "slow pairs, exact search": (
-        "b8c6a9b6f475061c7a30cb3287ead4cb 4ec36f40463026520ef3e99934ca9f23 "
-        "5c16e871f63e2fcb1a8e0edf8d202cfb 9b089c135214bf24d1130acd516d1664 "
-        "9454bac02a144cfd04b9ed86cee1a625"
+        "e497ac922dde7379620c8e9f607ffe53 fa46fe4717de57dc847d69d8193c1c0a "
+        "957827eb0eff8a6249f8aa89325603de b8511914e9b2f579eccf901a76835198 "
+        "081b1d1b5ddff37f468e31a36b0b813b"
     ),
     "unequal nodes, growth": (
-        "f897822a769d08a7c6e9395040ae1549 66c783859747af0ed22fe23059c90dc9 "
-        "427942a3f291002006b8fd77d78c1583 19ca56e7118a73b5d74d0e0c60d016c9 "
-        "c2e201803493391f0140f21b19ec5b79"
+        "5694f51a22160a199f00d0a51e512f67 eeedfd6cd37f437de4724303e2d8a699 "
+        "11919496ca5d1518b5a7ae9d6a0e5215 52cfb1b104b09f47684e112e31788dc4 "
+        "e656adb48c29ab5977e80a7095018713"
     ),
     "slow pairs, growth": (
-        "2c0e4b0ea9e8c6aed665d74bf03dacc4 ef99b40d15b625b34db7cf72d3502f97 "
-        "786c341dc5cd61f363a601166d5ba2ec 33c0f7e7cec2fe1cdcebf83d298de2f8 "
-        "b70e4e41ea94fdcd8b43139d3756b6d9"
+        "7e7ee7d3979cb08b29c8d71ee5535a10 99fd0e05fabedcbfd538b772ca056c0d "
+        "3f2c5f9397fef8ef944764600aba0fe7 3a28868946597cc9cfceb9026c98f8a9 "
+        "ebfc0bfeb519ddc67a5b1550b03288e0"
     ),
 }
 

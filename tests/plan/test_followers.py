@@ -3,7 +3,8 @@
 import pytest
 
 from greedw_p2p.config import Config
-from greedw_p2p.plan.followers import first_followers, stretch_us
+from greedw_p2p.plan.costs.network import network_of
+from greedw_p2p.plan.followers import Handing, first_followers, stretch_us
 from greedw_p2p.view import View
 
 from .test_crew import NODES, config_of, view_of
@@ -29,6 +30,22 @@ def test_half_of_the_members_suffice_with_the_senior_one() -> None:
     assert len(first_followers(view, config, NODES[3], NODES)) == 1, "the senior one is the first"
     slow_senior, _ = of(SLOW, FAST, FAST, FAST)
     assert first_followers(slow_senior, config, NODES[3], NODES) == (NODES[1], NODES[2])
+
+
+@pytest.mark.parametrize("count", range(1, 8))
+def test_first_followers_are_the_smallest_quorum_whoever_is_senior(count: int) -> None:
+    view, config = of(*[FAST] * count)
+    config = Config(config.members[::-1])
+    for me in config.nodes:
+        first = first_followers(view, config, me, NODES)
+        assert config.is_quorum(config.find(node).id for node in (me, *first))
+        assert 1 + len(first) == max(config.quorum_size, len({me, config.nodes[0]}))
+
+
+def test_the_senior_one_of_two_has_nothing_to_hand_over() -> None:
+    view, _ = of(FAST, FAST)
+    junior, senior = Handing.of(network_of(view), NODES[1]).ns_per_mib
+    assert junior > senior == 0
 
 
 def test_a_stretch_is_twice_as_long_as_the_first_followers_need_to_fetch_the_one_before() -> None:

@@ -151,14 +151,15 @@ def networked() -> Iterator[Callable[..., LocalCluster]]:
             *names: str,
             members: str = "",
             network: DaemonNetwork | None = None,
-            slowdown: float | None = None,
+            slowdown: float | dict[str, float] | None = None,
         ) -> LocalCluster:
             told = {"GREEDW_LOG_LEVEL": "debug"}
             connected = network or RelayNetwork(names)
             cluster = LocalCluster(names, environment=told, network=connected, popen=ForkedPopen)
             stack.enter_context(closing(cluster))
             if slowdown is not None:
-                set_conditions(cluster, dict.fromkeys(names, NodeConditions(slowdown=slowdown)))
+                each = slowdown if isinstance(slowdown, dict) else dict.fromkeys(names, slowdown)
+                set_conditions(cluster, {n: NodeConditions(slowdown=each[n]) for n in names})
             cluster.start()
             cluster.form(names=members)
             return cluster

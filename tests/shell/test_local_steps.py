@@ -11,6 +11,8 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.training import Training
 
+from .ordeal import Ordeal
+
 SLOW = {"a": 20.0, "b": 20.0, "c": 40.0, "d": 20.0}
 """Of the workers: a round takes seconds, and one of them is half as fast."""
 
@@ -45,6 +47,28 @@ def test_replicas_stay_equal_and_each_sample_counts_once_though_one_dies_and_ano
     assert ended["a"]["accuracy"] > 0.9
     audit = greedw("jobs", "audit", job.id, "--json", "--state-dir", a.state_dir).json()
     assert (audit["complete"], audit["missing"], audit["doubled"]) == (True, [], [])
+
+
+@pytest.mark.slow
+def test_steps_in_eight_bits_get_through_a_join_a_freeze_and_a_restart_of_all(
+    networked: Callable[..., LocalCluster], greedw: Callable[..., Any]
+) -> None:
+    cluster = networked(*"abc", members="ab", slowdown=10)
+    a, b, c = cluster.daemons.values()
+    told = ORDER | {"local_steps": 50, "reduction": "int8", "epochs": 100_000}
+    ordeal = Ordeal(cluster, Training.start(cluster, a, **told))
+    ordeal.trains("ab")
+    cluster.join("c", by="a")
+    ordeal.trains("abc")
+    b.freeze()
+    ordeal.job.wait_for_rounds((a, c), 3, ROUNDS_S)
+    b.thaw()
+    ordeal.trains("abc")
+    for daemon in (a, b, c):
+        daemon.kill()
+    cluster.start()
+    ordeal.trains("abc")
+    ordeal.ends_whole(greedw)
 
 
 def test_the_soonest_way_is_chosen_and_steps_may_be_others_later(

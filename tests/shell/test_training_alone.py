@@ -19,7 +19,7 @@ SLOW_MBIT = 40.0
 
 @pytest.fixture(scope="module")
 def three(networked: Callable[..., LocalCluster]) -> Ordeal:
-    cluster = networked("a", "b", "c")
+    cluster = networked("a", "b", "c", members="ab", slowdown={"a": 12, "b": 12, "c": 3})
     for name in cluster.daemons:
         cluster.network.limit(name, SLOW_MBIT)
     order = {"batch": 256, "learning_rate": 0.1, "epochs": 1_000_000, "together": False}
@@ -34,6 +34,29 @@ def who_trains(three: Ordeal, daemon: DaemonProcess, others: str = "abc") -> str
         return str(told.get("alone", "")) if told.get("alone", "") in others else ""
 
     return str(three.cluster.wait_for(alone, GO_ON_S, "one to train alone", concerned=daemon))
+
+
+def test_a_faster_newcomer_takes_over(three: Ordeal) -> None:
+    who_trains(three, three.cluster.first)
+    three.cluster.join("c", by="a")
+    three.cluster.wait_for_members("abc", GO_ON_S)
+    who_trains(three, three.cluster.first, "c")
+
+    def has_computed() -> bool:  # in a stretch or two, as all their rounds count
+        return bool(three.daemons["c"].status()["totals"]["compute_us"] > 1_000_000)
+
+    three.cluster.wait_for(has_computed, GO_ON_S, "c to have computed for a second")
+
+
+def test_another_goes_on_while_the_one_that_trains_stands_still(three: Ordeal) -> None:
+    frozen = three.daemons[who_trains(three, three.cluster.first)]
+    frozen.freeze()
+    for _ in range(2):  # the first may be what it had handed over before
+        three.job.wait_for_rounds(
+            [d for d in three.daemons.values() if d is not frozen], 1, GO_ON_S
+        )
+    frozen.thaw()
+    three.job.wait_for_rounds(three.daemons.values(), 20, GO_ON_S)
 
 
 def test_one_trains_alone_and_another_goes_on_when_it_dies(three: Ordeal) -> None:

@@ -211,7 +211,8 @@ def _batches(count: int) -> list[Batch]:
     digits = load_digits("").train
     order = np.random.default_rng(1).permutation(len(digits.labels))
     chosen = order[: len(order) // count * count].reshape(-1, count)
-    return [(digits.images[some] / np.float32(255), digits.labels[some]) for some in chosen]
+    images = digits.images.astype(np.float32) / np.float32(255)
+    return [(images[some], digits.labels[some]) for some in chosen]
 
 
 def _machine(torch: str | None) -> dict[str, Any]:

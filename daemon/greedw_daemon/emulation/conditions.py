@@ -63,6 +63,8 @@ class _Field(IntEnum):
     SAMPLE_NS = 14
     FIXED_NS = 15
     APPLY_NS = 16
+    ROUND_JOB = 17
+    ROUND_NS = 18
 
 
 def job_number(job: str) -> int:
@@ -153,6 +155,18 @@ class Conditions:
             if self._word(name, _Field.JOB) == job and self._word(name, _Field.SAMPLE_NS)
         ]
         return JobCost(*map(min, zip(*found, strict=True)))
+
+    def round_ns(self, name: str, job: int, found_ns: int) -> int:
+        """Return what a round of a job costs, as the first node has found that asked.
+
+        If each told its own, equal machines would seem to differ as the host's load changes.
+        """
+        for other in self._numbers:
+            if self._word(other, _Field.ROUND_JOB) == job:
+                return self._word(other, _Field.ROUND_NS)
+        self._set_word(name, _Field.ROUND_NS, found_ns)
+        self._set_word(name, _Field.ROUND_JOB, job)
+        return found_ns
 
     def piece_bytes(self, source: str, target: str) -> int:
         """Return how much to send at a time from one node to another; 0 where nothing limits it."""

@@ -4,6 +4,8 @@ import math
 from functools import lru_cache
 from typing import Final
 
+from msgspec.structs import replace
+
 from greedw_daemon.data_plane.order import AttemptOrder, StripeOrder
 from greedw_daemon.jobs.surroundings import JobSurroundings
 from greedw_daemon.worker.calibration import FixedCost
@@ -83,13 +85,19 @@ def stretch_finished(
         is_plain=told.rounds > 0,
     )
     finished = AddOwnSums(order, (UnitRun(order.start, units),), mean)
+    # What the data plane tells of is an earlier round, and would count again with each stretch.
+    unsent = {"wait_us": 0, "transfer_us": 0, "sent_bytes": 0}
+    # Applying is a part of what was timed.
+    report = replace(
+        report_of(around, finished, cost), **unsent, apply_us=0, lone_rounds=told.rounds
+    )
     return AttemptFinished(
         index=order.index,
         ballot=order.ballot,
         digest=told.result,
         outcome=tally,
         contributions=(Contribution(around.me, 0, tally.samples),),
-        reports=(report_of(around, finished, cost),),
+        reports=(report,),
         links=order.links,
         rounds=told.rounds,
         evaluations=told.evaluations,

@@ -154,7 +154,7 @@ class RoundTotals(msgspec.Struct, dict=True):
             self._smooth(entry)
         for report in entry.delta.reports:
             if report.node == me:
-                self.compute_us += report.compute_us
+                self.compute_us += report.compute_us * max(report.lone_rounds, 1)
                 self.transfer_us += report.transfer_us
                 self.wait_us += report.wait_us
                 self.sent_bytes += report.sent_bytes

@@ -67,6 +67,9 @@ class LoneProgress:
         self._evaluations: list[Evaluation] = []
         self._losses: list[float] = []
         self._took_ns = self._waited_ns = self._told_ns = 0
+        self._since_ns = time.perf_counter_ns()
+        """When the stretch began. Rests count: a host that pauses is to hand over soon."""
+
         self._is_at_end = False
         """Whether the next round may not be trained: something is not finite, or all is done."""
 
@@ -117,8 +120,9 @@ class LoneProgress:
 
     def _is_due(self, request: TrainAlone) -> bool:
         rounds, left = self._round - self._first, self._opened.spec.rounds - self._round
-        is_long = rounds > 0 and self._took_ns >= request.least_us * 1000
-        ends_soon = is_last_soon(rounds, self._took_ns // 1000, left, request.least_us)
+        passed_us = (time.perf_counter_ns() - self._since_ns) // 1000
+        is_long = rounds > 0 and passed_us >= request.least_us
+        ends_soon = is_last_soon(rounds, passed_us, left, request.least_us)
         return (is_long and not ends_soon) or self._pauses
 
     def _train(self) -> None:
@@ -171,6 +175,7 @@ class LoneProgress:
         self.wanted = None
         self._first, self._tally, self._is_at_end = self._round, NOTHING, False
         self._took_ns = self._waited_ns = 0
+        self._since_ns = time.perf_counter_ns()
         self._report(TrainedAlone(rounds, tally, result, *times_us, *told))
 
 

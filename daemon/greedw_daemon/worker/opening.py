@@ -12,7 +12,7 @@ from typing import TypeAlias
 import numpy as np
 import threadpoolctl
 
-from greedw_daemon.emulation.conditions import place_of_process
+from greedw_daemon.emulation.conditions import job_number, place_of_process
 from greedw_daemon.emulation.slow_job import slowed
 from greedw_daemon.worker.calibration import fill_for_timing, timed_job, timed_step
 from greedw_daemon.worker.crowding import CoreWaits
@@ -124,7 +124,7 @@ def open_job(
         job.initial_state(memory.states[0])
         digest = state_digest(memory.states[0].data)
     slow, waits = _on_its_machine(job, spec, cost)
-    told = _told(job, digest, cost, note, _round_us(cost, min(spec.batch, spec.samples)))
+    told = _told(job, digest, cost, note, _round_us(cost, spec))
     begin_share = slow.begin_share if isinstance(slow, WalkingJob) else None
     return OpenedJob(spec, slow, memory, waits, add, is_finite, begin_share), told
 
@@ -201,11 +201,16 @@ def _waits() -> CoreWaits:
     return CoreWaits(HERE.team.waited_ns)
 
 
-def _round_us(cost: JobCost, samples: int) -> int:
+def _round_us(cost: JobCost, spec: JobSpec) -> int:
     """Return how long a round takes this machine by itself, 0 where nothing was timed."""
+    if not cost.sample_ns:
+        return 0
     place = place_of_process()
-    slowdown = 1.0 if place is None else place.slowdown
-    return int(slowdown * (cost.of(samples) + cost.apply_ns) / 1_000) if cost.sample_ns else 0
+    found_ns = int(cost.of(min(spec.batch, spec.samples)) + cost.apply_ns)
+    if place is None:
+        return found_ns // 1_000
+    common_ns = place.conditions.round_ns(place.node, job_number(spec.id), found_ns)
+    return int(place.slowdown * common_ns / 1_000)
 
 
 def _told(

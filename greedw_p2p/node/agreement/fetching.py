@@ -94,8 +94,11 @@ def note_failed_fetch(context: Context, entry: OpenEntry, event: ResultNotFetche
     """Note that bytes did not come; they are asked for again, of another member."""
     entry.fetching = None
     entry.asked_in_vain.add(event.holder)
+    committed = entry.waiting_commit
     context.out.note(
-        Severity.WARNING,
+        Severity.DEBUG
+        if committed is not None and has_gone(entry, committed)
+        else Severity.WARNING,
         "result not fetched",
         entry=entry.index,
         peer=context.name_of(event.holder),

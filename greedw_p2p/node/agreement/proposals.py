@@ -13,6 +13,8 @@ Rules:
    to propose after a round.
 5. A node that leads but cannot compute, or does not hear who wants to be admitted, hands the lead
    over to one that can or does, in an entry.
+6. While one node trains alone, an entry of its own tells what has changed with the others: the
+   speed of a newcomer, or what a host allows. Where the chosen one cannot lead, the next best does.
 """
 
 from typing import TypeAlias
@@ -38,6 +40,7 @@ from greedw_p2p.node.noted.plan_news import listed
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reach import Reach
+from greedw_p2p.plan.alone import substitutes
 from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Tally
@@ -91,7 +94,7 @@ class Proposals:
         joined = () if starts else self._admissions.ready(removed)
         if removed or joined or job is not None:
             return Change(removed, joined, job)
-        return Change() if self._hands_over() else None
+        return Change() if self._hands_over() or self._idle_reports() else None
 
     def news_is_due(self) -> bool:
         """Tell whether measurements are to be published by an entry of their own."""
@@ -109,7 +112,7 @@ class Proposals:
         config = ledger.config.changed(removed=change.removed, joined=change.joined)
         job = ledger.job if change.job is None else change.job
         begins = job is not None and ledger.running_job is None and job.phase is JobPhase.RUNNING
-        reports = self._desk.first_reports(job) if job is not None and begins else ()
+        reports = self._desk.first_reports(job) if job and begins else self._idle_reports()
         delta = ViewDelta(self._link_news(config), reports)
         return self._entry(entry, EntryKind.CONFIG, config, job, delta)
 
@@ -199,8 +202,10 @@ class Proposals:
         """
         me = self._context.me.node
         stays = kind is not EntryKind.CONFIG and self.wanted_change() is not None
-        preferred = me if stays else preferred_root(ledger.view_after(config, delta, job))
-        order = (preferred, me, *config.nodes)
+        order = (me, *config.nodes)
+        if not stays:
+            view = ledger.view_after(config, delta, job)
+            order = (preferred_root(view), *substitutes(view, me), *order)
         old = [m.id for node in order if (m := config.find(node)) and m.id in ledger.config]
         able = [m for m in old if self._hears_quorum(m)]
         ready = self._ready(able, job)
@@ -235,6 +240,26 @@ class Proposals:
             return False
         capable = [m for m in ledger.config.ids if self._mustering.is_capable(m)]
         return ledger.config.is_quorum(capable) and any(self._hears_quorum(m) for m in capable)
+
+    def _idle_reports(self) -> tuple[RoundReport, ...]:
+        """Return what the view lacks of members that only follow, as their heartbeats tell it."""
+        ledger = self._ledger()
+        if ledger.view.alone is None:
+            return ()
+        allowed = {speed.node: speed.allowed_percent for speed in ledger.view.speeds}
+        reports: list[RoundReport] = []
+        for peer in self._context.peers.all():
+            member, told = peer.member.id, peer.heartbeat
+            if told is None or allowed.get(member.node) == told.allowed_percent:
+                continue
+            timed = (0, 0) if member.node in allowed else (ledger.view.traffic.units, told.round_us)
+            is_news = member.node in allowed or told.round_us > 0
+            if is_news and member in ledger.config and self._mustering.is_capable(member):
+                percent = told.allowed_percent
+                reports.append(
+                    RoundReport(member.node, *timed, 0, 0, 0, 0, allowed_percent=percent)
+                )
+        return tuple(sorted(reports))
 
     def _wanted_job(self) -> JobState | None:
         """Return the job as the next entry should have it, None if it should stay as it is."""

@@ -147,6 +147,7 @@ class JobDesk:
 
     def loaded(self, event: JobLoaded) -> None:
         """Tell the leader that this member is ready."""
+        self._context.timed = event.spec.id, event.round_us
         loading = self._loading.get(event.spec.id)
         if loading is not None:
             loading.loaded, loading.round_us = True, event.round_us

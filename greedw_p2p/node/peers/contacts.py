@@ -270,6 +270,7 @@ class Contacts:
     def _heartbeat(self) -> Heartbeat:
         context = self._context
         ledger = context.ledger
+        job, timed = None if ledger is None else ledger.running_job, context.timed
         return Heartbeat(
             committed=EntryIndex(0) if ledger is None else ledger.index,
             entry_id=NO_ENTRY if ledger is None else ledger.entry_id,
@@ -285,6 +286,8 @@ class Contacts:
             sent_us=context.now_us,
             echo_us=0,
             held_us=0,
+            round_us=timed[1] if job and timed and timed[0] == job.spec.id else 0,
+            allowed_percent=context.allowed_percent,
         )
 
     def _spread_news(self) -> None:

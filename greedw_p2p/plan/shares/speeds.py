@@ -34,6 +34,11 @@ computation faster."""
 MUCH_SLOWER_TENTHS: Final = 25
 """Two reports in a row that are over 2.5 times slower, and alike, are enough."""
 
+RECOVERY_PARTS: Final = 128
+"""A node that was relieved for being slow does not show that it is fast again. So with each stretch
+of another, this part of what held it up is forgotten, and after some minutes it is tried again.
+Where it is slow for good, that costs about three stretches of 150."""
+
 
 def fold_speeds(
     before: Iterable[Speed], reports: Iterable[RoundReport], members: tuple[NodeId, ...]
@@ -41,6 +46,8 @@ def fold_speeds(
     """Return the members' speeds after the reports of one entry."""
     speeds = {speed.node: _with_its_own(speed) for speed in before}
     told = told_speeds(reports)
+    if any(speed.is_of_stretch for speed in told.values()):
+        speeds |= {node: _recovered(speed) for node, speed in speeds.items() if node not in told}
     for report in sorted(reports):
         speed, allowed = speeds.get(report.node), report.allowed_percent
         if report.node in told:
@@ -61,9 +68,27 @@ def _with_its_own(speed: Speed) -> Speed:
     return msgspec.structs.replace(speed, core_ns=speed.unit_ns, core_fixed_ns=speed.fixed_ns)
 
 
+def _recovered(speed: Speed) -> Speed:
+    """Return the speed of a node after a stretch in which it did nothing."""
+    core_ns = speed.core_ns
+    if 0 < speed.least_ns < core_ns:
+        core_ns -= -(-(core_ns - speed.least_ns) // RECOVERY_PARTS)
+    return msgspec.structs.replace(
+        speed,
+        core_ns=core_ns,
+        core_fixed_ns=speed.core_fixed_ns * core_ns // max(speed.core_ns, 1),
+        crowding=speed.crowding - speed.crowding // RECOVERY_PARTS,
+    )
+
+
 def _folded(before: Speed | None, node: NodeId, told: ToldSpeed) -> Speed:
     """Fold a report into a node's speed."""
-    anew = Speed(node, 0, 0, 0, 0, is_new=True)
+    least_ns = 0 if before is None else before.least_ns
+    anew = Speed(node, 0, 0, 0, 0, is_new=True, least_ns=least_ns)
+    if told.is_of_stretch:
+        # Seconds of computing are no outlier. Whether it lasts is for ``plan.alone`` to see.
+        speed = _at(anew, told, told.unit_ns, told.fixed_ns)
+        return msgspec.structs.replace(speed, least_ns=min(least_ns or told.unit_ns, told.unit_ns))
     if before is None:
         return _at(anew, told, told.unit_ns, told.fixed_ns)
     sample = _sample_ns(before, told)

@@ -34,6 +34,7 @@ class ToldSpeed:
     ran_us: int
     waited_us: int
     is_plausible: bool
+    is_of_stretch: bool
 
 
 def told_speeds(reports: Iterable[RoundReport]) -> dict[NodeId, ToldSpeed]:
@@ -79,4 +80,6 @@ def _told(report: RoundReport) -> ToldSpeed:
     is_plausible = time_us + apply_us == report.busy_us and waited_us == report.waited_us
     fixed_ns += apply_us * 1000
     known = report.units, unit_ns, fixed_ns
-    return ToldSpeed(*known, ran_ns // 1000, waited_us, is_plausible=is_plausible)
+    rounds = max(min(report.lone_rounds, TIME_NS_MAX // 1000 // time_us), 1)
+    times_us = rounds * ran_ns // 1000, rounds * waited_us
+    return ToldSpeed(*known, *times_us, is_plausible, is_of_stretch=report.lone_rounds > 0)

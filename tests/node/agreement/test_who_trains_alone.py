@@ -1,0 +1,65 @@
+"""Work moves to the best machine that there is, though only who trains reports on itself."""
+
+import pytest
+
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.testing.cluster import SimCluster
+
+SECOND_US = 1_000_000
+
+
+def training(*unit_us: int, members: int = 0, seed: int = 2) -> SimCluster:
+    cluster, members = SimCluster(len(unit_us), seed), members or len(unit_us)
+    for host, us in zip(cluster.hosts, unit_us, strict=True):
+        host.unit_us = us
+    cluster.found()
+    cluster.run_for(SECOND_US)
+    for number in range(1, members):
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(*range(members)), within_us=30 * SECOND_US)
+    cluster.run_for(3 * SECOND_US)
+    cluster.submit(0, samples=6_400, epochs=1_000_000, alone=True)
+    return cluster
+
+
+def comes_to_train(cluster: SimCluster, number: int) -> None:
+    """Run until a host has trained a stretch, and see that it goes on."""
+    host = cluster.hosts[number]
+
+    def has_trained() -> bool:
+        entry = host.node.ledger and host.node.ledger.entry
+        is_stretch = entry and entry.kind is EntryKind.STRETCH
+        return bool(is_stretch) and entry.contributions[0].member.node == host.node_id
+
+    cluster.run_until(has_trained, within_us=20 * SECOND_US)
+    index = host.node.ledger.index
+    cluster.run_for(7 * SECOND_US)
+    assert has_trained()
+    assert 2 <= host.node.ledger.index - index <= 5, "stretches follow, and little else"
+
+
+@pytest.mark.parametrize("members", [1, 2])
+def test_a_faster_newcomer_takes_over(members: int) -> None:
+    cluster = training(400, 900, 100, members=members)
+    comes_to_train(cluster, 0)
+    cluster.join(2)
+    comes_to_train(cluster, 2)
+
+
+def test_work_comes_back_to_a_host_that_has_paused() -> None:
+    cluster = training(100, 300, 900)
+    comes_to_train(cluster, 0)
+    cluster.hosts[0].allowed_percent = 0
+    comes_to_train(cluster, 1)
+    cluster.hosts[0].allowed_percent = 100
+    comes_to_train(cluster, 0)
+
+
+@pytest.mark.parametrize("unit_us", [(600, 50, 600, 200), (600, 50, 200, 600)])
+def test_the_next_best_goes_on_when_the_best_dies(unit_us: tuple[int, ...]) -> None:
+    cluster = training(*unit_us)
+    comes_to_train(cluster, 1)
+    cluster.crash(1)
+    comes_to_train(cluster, unit_us.index(200))
+    cluster.restart(1)
+    comes_to_train(cluster, 1)
