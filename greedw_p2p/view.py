@@ -34,8 +34,8 @@ class Speed(Record, frozen=True, order=True):
     These are the figures that plans go by, equal for nodes that cannot be told apart. What follows
     is the node's own: ``core_ns`` per sample and ``core_fixed_ns`` while it has a core, known from
     ``ran_us`` of such time; and ``crowding``, the microseconds that it waits for a core for each
-    second in which it has one. ``least_ns`` is the least ``core_ns`` of any stretch that it has
-    trained alone, 0 before the first.
+    second in which it has one. ``least_ns`` is the ``core_ns`` that it can keep up at best when it
+    trains alone, 0 before its first stretch.
     """
 
     node: NodeIdField

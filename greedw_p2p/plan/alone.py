@@ -26,6 +26,7 @@ from greedw_p2p.plan.shares.allocation import (
     paces_of,
     split,
 )
+from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
 from greedw_p2p.view import RoundReport, Speed, Traffic, View
 
 GAIN_PERCENT: Final = 10
@@ -41,10 +42,6 @@ most, and as much again if it turns out to be wrong."""
 TIMES_MAX: Final = 2
 """The first round of all is late for many reasons: it counts as so many times what it should take
 at most, and as one of several."""
-
-SUSTAINED_PERCENT_MAX: Final = 200
-"""Training for seconds on end may take so much longer than the moment did in which a speed was
-measured; what is beyond that is a machine that has become slower."""
 
 STRETCH_US: Final = 2_000_000
 """How long a stretch is at least: so much is trained again where its node dies."""
@@ -124,16 +121,20 @@ def sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: i
 
 
 def sustained(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
-    """Return the speeds as they would be in stretches, also of nodes that were only timed."""
-    percent = percent or 100
-    return tuple(
-        speed
-        if speed.least_ns or not speed.is_new
-        else msgspec.structs.replace(
-            speed, unit_ns=speed.unit_ns * percent // 100, fixed_ns=speed.fixed_ns * percent // 100
+    """Return the speeds as they would be in stretches, also of nodes that were only timed.
+
+    Each is the node's own. Those for shares are means of nodes that are alike with a part of a
+    round, and have what all wait for a core: an idle node would be as crowded as the trainer.
+    """
+    found: list[Speed] = []
+    for speed in speeds:
+        own_percent = percent if percent and speed.is_new and not speed.least_ns else 100
+        unit_ns, fixed_ns = (
+            ns * (1_000_000 + speed.crowding) * own_percent // 100_000_000
+            for ns in (speed.core_ns, speed.core_fixed_ns)
         )
-        for speed in speeds
-    )
+        found.append(msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns))
+    return tuple(found)
 
 
 def substitutes(view: View, node: NodeId) -> list[NodeId]:

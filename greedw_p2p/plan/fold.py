@@ -151,9 +151,10 @@ def _who_trains(
     if view is not None:
         was_alone, surplus_ns, group = view.alone, view.surplus_ns, view.group
         percent, lost = view.sustained_percent, view.lost_percent
-        if was_alone is not None:  # else all have just shown how fast they are
+        if was_alone is not None:
             percent = percent or sustained_percent(view.speeds, speeds, traffic.alone_units)
-            speeds = sustained(speeds, percent)
+    if view is None or was_alone is not None:  # else all have just shown how fast they are
+        speeds = sustained(speeds, percent)
     crew = everybody
     if group is not None and group.nodes != everybody.nodes and is_quorum(config, group.nodes):
         crew = crew_of(group, links, traffic)

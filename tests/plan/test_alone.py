@@ -89,6 +89,44 @@ def test_one_that_was_relieved_is_tried_again_and_stays_only_if_it_is_fast(later
         assert 0 < chosen.count(first) <= 12
 
 
+def timed(*unit_us: int) -> View:
+    """Return the view with which a job begins on slow links."""
+    config = config_of(len(unit_us))
+    idle = next_view(view_of(20, len(unit_us)), config, ViewDelta(), Traffic())
+    told = tuple(
+        RoundReport(n, 150, 150 * us, 0, 0, 0, 0) for n, us in zip(NODES, unit_us, strict=False)
+    )
+    return next_view(idle, config, ViewDelta((), told), TRAFFIC_OF_VIEWS)
+
+
+def test_a_job_begins_on_the_fastest_though_shares_would_be_equal() -> None:
+    assert timed(125, 125, 100).alone == NODES[2]
+
+
+def test_the_other_of_two_takes_over_from_one_that_waits_for_a_core() -> None:
+    view = timed(100, 160)
+    crowded = RoundReport(NODES[0], 150, 75_000, 0, 0, 0, 0, waited_us=60_000, lone_rounds=30)
+    for _ in range(3):
+        assert view.alone == NODES[0]
+        view = next_view(view, config_of(2), ViewDelta((), (crowded,)), TRAFFIC_OF_VIEWS)
+    assert view.alone == NODES[1]
+
+
+def test_the_fastest_stays_whatever_part_of_its_round_is_fixed() -> None:
+    view = timed(100, 250, 135)
+    told = RoundReport(NODES[0], 150, 15_000, 7_500, 0, 0, 0, lone_rounds=100)
+    for _ in range(20):
+        view = next_view(view, config_of(3), ViewDelta((), (told,)), TRAFFIC_OF_VIEWS)
+        assert view.alone == NODES[0]
+
+
+def test_one_that_was_slow_from_its_first_stretch_on_is_tried_again() -> None:
+    pace = dict(zip(NODES, (50, 200, 200), strict=False))
+    view, _ = after_stretches(timed(*pace.values()), 5, pace | {NODES[0]: 900})
+    assert view.alone != NODES[0]
+    assert after_stretches(view, 400, pace)[0].alone == NODES[0]
+
+
 def test_of_those_that_are_about_as_fast_the_one_that_sends_fastest_is_chosen() -> None:
     known, uploads = speeds(95, 100, 120), (400, 100, 50)
     assert alone_after(None, NODES[:3], known, TRAFFIC, 90 * MS, uploads) == NODES[1]

@@ -244,15 +244,17 @@ class Proposals:
     def _idle_reports(self) -> tuple[RoundReport, ...]:
         """Return what the view lacks of members that only follow, as their heartbeats tell it."""
         ledger = self._ledger()
-        if ledger.view.alone is None:
+        job = ledger.running_job
+        if job is None or ledger.view.alone is None:
             return ()
+        units = min(job.spec.batch, job.spec.samples)
         allowed = {speed.node: speed.allowed_percent for speed in ledger.view.speeds}
         reports: list[RoundReport] = []
         for peer in self._context.peers.all():
             member, told = peer.member.id, peer.heartbeat
             if told is None or allowed.get(member.node) == told.allowed_percent:
                 continue
-            timed = (0, 0) if member.node in allowed else (ledger.view.traffic.units, told.round_us)
+            timed = (0, 0) if member.node in allowed else (units, told.round_us)
             is_news = member.node in allowed or told.round_us > 0
             if is_news and member in ledger.config and self._mustering.is_capable(member):
                 percent = told.allowed_percent

@@ -34,6 +34,10 @@ computation faster."""
 MUCH_SLOWER_TENTHS: Final = 25
 """Two reports in a row that are over 2.5 times slower, and alike, are enough."""
 
+SUSTAINED_PERCENT_MAX: Final = 200
+"""Training for seconds on end may take so much longer than the moment did in which a speed was
+measured; what is beyond that is a machine that has become slower."""
+
 RECOVERY_PARTS: Final = 128
 """A node that was relieved for being slow does not show that it is fast again. So with each stretch
 of another, this part of what held it up is forgotten, and after some minutes it is tried again.
@@ -88,6 +92,8 @@ def _folded(before: Speed | None, node: NodeId, told: ToldSpeed) -> Speed:
     if told.is_of_stretch:
         # Seconds of computing are no outlier. Whether it lasts is for ``plan.alone`` to see.
         speed = _at(anew, told, told.unit_ns, told.fixed_ns)
+        if before is not None and not least_ns:
+            least_ns = before.core_ns * SUSTAINED_PERCENT_MAX // 100
         return msgspec.structs.replace(speed, least_ns=min(least_ns or told.unit_ns, told.unit_ns))
     if before is None:
         return _at(anew, told, told.unit_ns, told.fixed_ns)
