@@ -134,7 +134,7 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
         if job["state"] == "finished" and len(job["digests"]) == len(cluster.daemons):
             break
         time.sleep(LOOK_S)
-    took_s = _logged_s(first, "job finished") - _logged_s(first, "job started")
+    took_s = job_s(first)
     each_s = [_computed_s(d) - s for d, s in zip(cluster.daemons, before_s, strict=True)]
     names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > took_s / 20]
     # What a slower machine has computed counts as long as the best one would have taken.
@@ -149,11 +149,11 @@ def _computed_s(daemon: DaemonProcess) -> float:
     return daemon.status()["totals"]["compute_us"] / 1e6
 
 
-def _logged_s(daemon: DaemonProcess, event: str) -> float:
-    """Return when a daemon has last told of something: to ask it all the time would slow it."""
-    log = daemon.log_path.read_text(encoding="utf-8")
-    times = re.findall(rf'timestamp=(\S+) .*event="{event}"', log)
-    return datetime.fromisoformat(times[-1]).timestamp()
+def job_s(daemon: DaemonProcess) -> float:
+    """Return how long the newest job took, by a daemon's log: to ask all the time would slow it."""
+    times = re.findall(r'timestamp=(\S+) .*event="job (?:started|finished)"', daemon.log())
+    began, ended = map(datetime.fromisoformat, times[-2:])
+    return (ended - began).total_seconds()
 
 
 def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compared]:

@@ -1,0 +1,69 @@
+"""Times a training step of greedw's own models beside PyTorch's, with one thread and with two.
+
+    python benchmarks/kernels.py
+
+It runs ``greedw bench kernels`` several times and prints the medians, with the least and the
+greatest ratio: a shared host's cores are now faster and now slower, and not both alike.
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from statistics import median
+from typing import Any
+
+from network.peers import clean_environment
+from report import failed, table
+
+
+def spread(ratios: Sequence[float]) -> str:
+    """Return the median of some ratios, and how far they go."""
+    return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+
+
+def row_of(kind: str, runs: Sequence[dict[str, Any]]) -> list[str]:
+    """Return what the runs have found of a model."""
+    ones = [run["steps"][kind] for run in runs]
+    twos = [run["threads"]["steps"][kind] for run in runs]
+    row = [kind, str(ones[0]["batch"])]
+    for steps in (ones, twos):
+        row.append(f"{median(step['ours_ms'] for step in steps):.2f} ms")
+        row.append(spread([step["ratio"] for step in steps]))
+    for whose in ("ours_ms", "torch_ms"):
+        gains = (one[whose] / two[whose] for one, two in zip(ones, twos, strict=True))
+        row.append(f"{median(gains):.2f}")
+    return row
+
+
+def main() -> int:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--batch", default="64")
+    parser.add_argument("--runs", type=int, choices=range(1, 10), default=3)
+    options = parser.parse_args()
+    command = [sys.executable, "-m", "greedw_cli", "bench", "kernels", "--json", "--threads", "2"]
+    runs: list[dict[str, Any]] = []
+    for _ in range(options.runs):
+        try:
+            told = subprocess.check_output(  # noqa: S603 - our own interpreter and module
+                [*command, "--batch", options.batch], env=clean_environment()
+            )
+        except subprocess.CalledProcessError as error:
+            return failed(error)
+        runs.append(json.loads(told))
+        if runs[-1]["machine"]["torch"] is None:
+            return 1  # the command has said so
+    head = (
+        "model", "samples", "one thread", "of PyTorch's time", "two threads",
+        "of its time with two", "gain by two", "PyTorch's gain",
+    )  # fmt: skip
+    sys.stdout.write(table(head, [row_of(kind, runs) for kind in runs[0]["steps"]]))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

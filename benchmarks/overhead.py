@@ -1,0 +1,104 @@
+"""Measures what greedw costs beside computing and sending.
+
+    python benchmarks/overhead.py entry
+    python benchmarks/overhead.py lone
+
+entry: four daemons sum four bytes again and again; it prints the processor time of one of them for
+an entry of the log. lone: one daemon trains, in turn with a plain loop over the same kernels.
+"""
+
+import argparse
+import sys
+import time
+from statistics import median
+from typing import Final
+
+import numpy as np
+import psutil
+
+from alone import job_s
+from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.harness.training import Training
+from greedw_daemon.jobs.order import JobOrder
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.ids import JobId
+from greedw_p2p.jobs.kinds import MNIST_2NN
+from greedw_p2p.jobs.registry import open_data, open_job
+from greedw_p2p.kernels.arrays import aligned_floats
+from report import failed, table
+
+TURNS: Final = 9
+TURN_S: Final = 2.0
+JOB_S: Final = 300.0
+ORDER: Final = {"kind": MNIST_2NN, "epochs": 20}
+"""The model with the shortest rounds: what surrounds them shows most."""
+
+
+def entry() -> str:
+    """Return a table of what an entry costs a daemon."""
+    with LocalCluster("abcd") as cluster:
+        cluster.start()
+        cluster.form()
+        told = cluster.first.call("allreduce", timeout_s=JOB_S, payload_bytes=4, rounds=1_000_000)
+        job = Training(cluster, told["job"])
+        daemons = [psutil.Process(daemon.pid) for daemon in cluster.daemons.values()]
+        looks: list[tuple[float, int]] = []
+        for _ in range(1 + TURNS):
+            cluster.pause(TURN_S)
+            used_s = sum(sum(daemon.cpu_times()[:2]) for daemon in daemons) / len(daemons)
+            looks.append((used_s, 2 * job.round_at(cluster.first)))  # an evaluation follows each
+    found = [1000 * used_s / entries for used_s, entries in np.diff(looks, axis=0)]
+    row = ["of a daemon for an entry", *(f"{of(found):.2f} ms" for of in (median, min, max))]
+    return table(["processor time", "median", "least", "most"], [row])
+
+
+def lone() -> str:
+    """Return a table of what a training takes a lone member, and a loop."""
+    turns: list[tuple[float, float]] = []
+    with LocalCluster("a") as cluster:
+        cluster.start()
+        cluster.form()
+        for _ in range(TURNS):
+            job = Training(cluster, cluster.first.call("train", timeout_s=JOB_S, **ORDER)["job"])
+            job.wait_for_end([cluster.first], JOB_S)
+            turns.append((job_s(cluster.first), loop_s()))
+    times = (f"{median(side):.2f} s" for side in zip(*turns, strict=True))
+    row = [MNIST_2NN, *times, f"{median(own / plain for own, plain in turns):.2f}"]
+    return table(["model", "a lone member", "a loop", "times as long"], [row])
+
+
+def loop_s() -> float:
+    """Return how long the same rounds and evaluations take in this process."""
+    spec = JobOrder.parse(dict(ORDER)).spec(JobId("loop-1"), open_data(MNIST_2NN, ""))
+    job = open_job(spec)
+    job.warm()
+    state, other = aligned_floats(2, job.layout.state_bytes // 4).view(np.uint8)
+    gradient = aligned_floats(job.layout.gradient.elements)
+    job.initial_state(state)
+    began_s = time.perf_counter()
+    for number in range(spec.rounds):
+        start, stop = spec.batch_range(number)
+        job.compute(state, number, start, stop - start, gradient=gradient, ready=lambda _: None)
+        gradient /= np.float32(stop - start)
+        job.apply(state, number, gradient, other)
+        state, other = other, state
+        if spec.is_evaluated_after(number + 1):
+            job.evaluate(state, 0, spec.held_out)
+    return time.perf_counter() - began_s
+
+
+def main() -> int:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("what", choices=("entry", "lone"))
+    try:
+        sys.stdout.write(entry() if parser.parse_args().what == "entry" else lone())
+    except DaemonError as error:
+        return failed(error)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
