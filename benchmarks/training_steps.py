@@ -1,6 +1,6 @@
 """Times a training step of greedw's own models beside PyTorch's, with one thread and with two.
 
-    python benchmarks/kernels.py
+    python benchmarks/training_steps.py
 
 It runs ``greedw bench kernels`` several times and prints the medians, with the least and the
 greatest ratio: a shared host's cores are now faster and now slower, and not both alike.
