@@ -29,6 +29,9 @@ from report import failed, table
 
 TURNS: Final = 9
 TURN_S: Final = 2.0
+QUIET_S: Final = 3.0
+"""For so long a training is not asked how far it is: nobody disturbs the loop either."""
+
 JOB_S: Final = 300.0
 ORDER: Final = {"kind": MNIST_2NN, "epochs": 20}
 """The model with the shortest rounds: what surrounds them shows most."""
@@ -60,6 +63,7 @@ def lone() -> str:
         cluster.form()
         for _ in range(TURNS):
             job = Training(cluster, cluster.first.call("train", timeout_s=JOB_S, **ORDER)["job"])
+            cluster.pause(QUIET_S)
             job.wait_for_end([cluster.first], JOB_S)
             turns.append((job_s(cluster.first), loop_s()))
     times = (f"{median(side):.2f} s" for side in zip(*turns, strict=True))

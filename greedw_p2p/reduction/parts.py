@@ -5,7 +5,7 @@ dropped out. One without any units still names itself, with an empty run: that i
 the sum must show, too.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -76,8 +76,10 @@ def merge(parts: Iterable[Part]) -> Part:
     return Part(contributions, figures)
 
 
-_units_of: Final = attrgetter("units")
-_place_of: Final = attrgetter("start", "units", "member")
+_units_of: Final[Callable[[Contribution], int]] = attrgetter("units")
+_place_of: Final[Callable[[Contribution], tuple[int, int, MemberId]]] = attrgetter(
+    "start", "units", "member"
+)
 
 
 def check_parts(
