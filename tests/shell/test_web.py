@@ -114,7 +114,11 @@ def test_page_follows_a_training_in_which_a_machine_dies_and_comes_back(
     cluster: LocalCluster, visit: Callable[..., Any]
 ) -> None:
     page = visit(**PHONE)
-    shown(page, "#state", r"Healthy.*mnist-2nn trains on 3 machines.*epoch 1 of 1,000")
+    shown(page, "#state", r"Healthy.*mnist-2nn trains on 3 machines.*epoch \d+ of 1,000")
+    # How far the job is by now depends on how long the browser took to open.
+    legend = page.locator("#state .legend").inner_text().replace(",", "")
+    epoch, epochs, round_number, rounds = map(int, re.findall(r"\d+", legend))
+    assert (epoch, epochs, rounds) == (1 + round_number // 40, 1000, 40_000)
     shown(page, "#charts figcaption", "Loss")
     assert has_no_text_cut_off(page)
     cluster.daemons["pi"].kill()
