@@ -171,7 +171,9 @@ class JobWork:
     def _hear(self, report: Report) -> None:
         """Take what the worker reports."""
         line = self._line
-        line.watch.heard(in_steps=report == StageReached(Stage.COMPUTING))
+        stage = report.stage if isinstance(report, StageReached) else None
+        unasked = self._spec.held_out if self._spec and stage is Stage.SCORING else 0
+        line.watch.heard(in_steps=stage is Stage.COMPUTING, unasked_units=unasked)
         if not line.is_there:
             return
         was_silent = line.state is WorkerState.SILENT

@@ -55,6 +55,9 @@ class Stage(StrEnum):
     COMPUTING = "computing"
     """It is in the middle of a share, and says so until that is done."""
 
+    SCORING = "scoring"
+    """It trains alone, and says nothing more until it has scored all held-out samples."""
+
 
 # -- requests ---------------------------------------------------------------------------------
 

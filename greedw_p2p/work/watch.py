@@ -43,7 +43,7 @@ class WorkerWatch:
 
         self._asked: deque[int] = deque()
         self._unit_us = 0.0
-        self._newest_units = 0
+        self._newest_units = self._unasked_units = 0
         self._is_new = True
         """Whether this very worker has computed nothing yet."""
 
@@ -84,13 +84,17 @@ class WorkerWatch:
 
         Else a program that hangs each time would hold all of them up for as long as that.
         """
-        self.silent_us = self._longest_us = 0
+        self.silent_us = self._longest_us = self._unasked_units = 0
         self._in_steps = False
         self._asked.clear()
         self._is_new = True
 
-    def heard(self, *, in_steps: bool = False) -> None:
-        """Note a sign of life; ``in_steps`` if others follow until the answer comes."""
+    def heard(self, *, in_steps: bool = False, unasked_units: int = 0) -> None:
+        """Note a sign of life; ``in_steps`` if others follow until the answer comes.
+
+        Before the next one it computes ``unasked_units`` samples, whatever it is asked meanwhile.
+        """
+        self._unasked_units = unasked_units
         self._longest_us = max(self._longest_us, self.silent_us)
         self._in_steps |= in_steps
         self.silent_us = 0
@@ -109,6 +113,7 @@ class WorkerWatch:
         if self._in_steps:  # whatever all of it takes
             return max(least_us, ALLOWANCE_FACTOR * (self._longest_us + TICK_US_MAX))
         units = (self._asked[0] if self._asked else 0) or self._newest_units
+        units += self._unasked_units
         if units and not self._unit_us:
             return FIRST_ALLOWANCE_US
         return max(least_us, int(ALLOWANCE_FACTOR * units * self._unit_us))

@@ -56,6 +56,17 @@ def test_worker_is_given_eight_times_the_usual_time_or_seconds_and_half_a_minute
     assert watch.progress - before == patience_us // TICK_US
 
 
+@pytest.mark.parametrize("asked", [0, 100])
+def test_samples_that_it_scores_unasked_have_their_time_until_its_next_word(asked: int) -> None:
+    watch = WorkerWatch()
+    worked(watch, 100, 100_000)
+    watch.heard(unasked_units=49_900)
+    watch.asked(asked)
+    assert ticks_until_it_hangs(watch) == 8 * 50 * SECOND_US // TICK_US
+    watch.heard()
+    assert ticks_until_it_hangs(watch) == ALLOWANCE_US_MIN // TICK_US
+
+
 def test_worker_stands_still_from_the_end_of_patience_to_its_next_word() -> None:
     watch = WorkerWatch()
     worked(watch, 1, 1)

@@ -154,7 +154,9 @@ class LoneProgress:
     def _evaluate(self) -> None:
         """Score the held-out samples; where their loss is not finite, all nodes are to see that."""
         spec = self._opened.spec
+        self._report(StageReached(Stage.SCORING))
         found = self._opened.job.evaluate(self._here, 0, spec.held_out)
+        self._report(StageReached(Stage.READY))
         if math.isfinite(found.loss_sum):
             self._evaluations.append(Evaluation(self._round, found))
         accuracy = found.correct / found.samples
