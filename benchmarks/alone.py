@@ -1,6 +1,7 @@
 """Trains with all machines, as greedw chooses to, and with the best of them alone.
 
     python benchmarks/alone.py three hetero8 two_sites8 equal4
+    python benchmarks/alone.py three --models "benchmarks/models/wide.py --epochs 10"
 
 It needs root and iproute2. On each shaped network there are two clusters: one of all nodes, and one
 of node 0 alone, which is as fast as any. They take turns to train each model with default options,
@@ -19,6 +20,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from datetime import datetime
+from pathlib import Path
 from statistics import median
 from typing import Final
 
@@ -54,8 +56,9 @@ EVERYBODY: Final = "all"
 
 
 class Trained(msgspec.Struct, frozen=True):
-    """One training: from its start in the log to its end, and what all its rounds computed."""
+    """One training: until its start in the log, from there to its end, what its rounds computed."""
 
+    loaded_s: float
     took_s: float
     computed_s: float
     accuracy: float
@@ -108,13 +111,14 @@ class Compared(msgspec.Struct, frozen=True):
             "-" if steady is None else f"{steady:.2f}",
             f"{self.used:.2f}" if steady is None else "-",
             " or ".join(sorted({every.trainers for _, every in self.turns})),
+            " and ".join(f"{run.loaded_s:.0f} s" for run in self.turns[-1]),
             " and ".join(f"{100 * run.accuracy:.1f} %" for run in self.turns[-1]),
         ]
 
 
 HEAD: Final = (
     "network", "model", "best machine alone", "all", "times as long", "at equal speed",
-    "of the sum of speeds", "who trained", "accuracies",
+    "of the sum of speeds", "who trained", "loading before", "accuracies",
 )  # fmt: skip
 
 
@@ -125,7 +129,9 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
         CommandError: it could not be trained, or took too long.
     """
     before_s = [_computed_s(daemon) for daemon in cluster.daemons]
+    asked_s = time.monotonic()
     cluster.command(0, "train", *order.split(), "--detach", timeout_s=START_S)
+    loaded_s = time.monotonic() - asked_s
     first, deadline_s = cluster.daemons[0], time.monotonic() + JOB_S
     while True:
         job = first.newest_job()
@@ -139,10 +145,8 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
     names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > took_s / 20]
     # What a slower machine has computed counts as long as the best one would have taken.
     computed_s = sum(s * slowdowns[0] / slow for s, slow in zip(each_s, slowdowns, strict=False))
-    is_shared = sum(each_s) > took_s
-    return Trained(
-        took_s, computed_s, job["accuracy"], EVERYBODY if is_shared else ", ".join(names)
-    )
+    trainers = EVERYBODY if sum(each_s) > took_s else ", ".join(names)
+    return Trained(loaded_s, took_s, computed_s, job["accuracy"], trainers)
 
 
 def _computed_s(daemon: DaemonProcess) -> float:
@@ -162,7 +166,12 @@ def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compa
     slowdowns = [1 / (node.cores or 1.0) for node in topology.nodes]
     speeds = sum(slowdowns[0] / slowdown for slowdown in slowdowns)
     nodes = tuple(replace(node, cores=0) for node in topology.nodes)
-    orders = [order for order in ORDERS.get(topology.name, models) if order.split()[0] in models]
+    shorter = ORDERS.get(topology.name, ())
+    orders = [
+        order
+        for model in models
+        for order in [each for each in shorter if each.split()[0] == model] or [model]
+    ]
     found = [Compared(topology.name, order, [], speeds) for order in orders]
     with (
         Bed(replace(topology, nodes=nodes)) as bed,
@@ -186,13 +195,16 @@ def parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("topologies", nargs="+", metavar="TOPOLOGY")
-    parser.add_argument("--models", default=",".join(training_kinds()), metavar="A,B")
+    parser.add_argument(
+        "--models", default=",".join(training_kinds()), metavar="A,B", help="as for greedw train"
+    )
     parser.add_argument("--turns", type=int, default=3, help="of each, if they are short")
     parser.add_argument("--output", type=output_path, help="a file for all figures, as JSON")
     options = parser.parse_args()
     options.models = options.models.split(",")
-    if unknown := [model for model in options.models if model not in training_kinds()]:
-        parser.error(f"--models: {unknown[0]} is none of {', '.join(training_kinds())}")
+    for model in (order.partition(" ")[0] for order in options.models):
+        if model not in training_kinds() and not Path(model).is_file():
+            parser.error(f"--models: {model} is no file, and none of {', '.join(training_kinds())}")
     return options
 
 

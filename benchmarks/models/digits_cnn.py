@@ -43,3 +43,9 @@ def loss(model: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Te
     """Return the mean over the batch."""
     images, labels = batch
     return cross_entropy(model(images), labels)
+
+
+def correct(model: nn.Module, batch: tuple[torch.Tensor, torch.Tensor]) -> torch.Tensor:
+    """Return how many of the batch are classified rightly."""
+    images, labels = batch
+    return (model(images).argmax(1) == labels).sum()

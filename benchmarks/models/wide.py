@@ -1,9 +1,9 @@
 """A network of 10 million parameters for handwritten digits: 40 MB a round."""
 
-from digits_cnn import data, loss
+from digits_cnn import correct, data, loss
 from torch import nn
 
-__all__ = ["data", "loss", "model"]
+__all__ = ["correct", "data", "loss", "model"]
 
 
 def model() -> nn.Module:

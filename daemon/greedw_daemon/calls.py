@@ -56,6 +56,7 @@ class NodeCalls:
         order, submissions = JobOrder.parse(arguments), self._prepared().submissions
         answer: dict[str, Any] = {"job": await submissions.train(order)}
         answer |= {"about": list(submissions.about)} if submissions.about else {}
+        answer |= {"warnings": list(submissions.warnings)} if submissions.warnings else {}
         if submissions.local_times:
             answer["local_times"] = submissions.local_times
         chosen = submissions.chosen
@@ -69,7 +70,8 @@ class NodeCalls:
     async def _pagerank(self, arguments: dict[str, Any]) -> dict[str, Any]:
         order, submissions = PageRankOrder.parse(arguments), self._prepared().submissions
         job = await submissions.train(order)
-        return {"job": job, "about": list(submissions.about)}
+        answer: dict[str, Any] = {"job": job, "about": list(submissions.about)}
+        return answer | ({"warnings": list(submissions.warnings)} if submissions.warnings else {})
 
     async def _resume(self, arguments: dict[str, Any]) -> dict[str, Any]:
         order = ResumeOrder.parse(arguments)

@@ -60,6 +60,7 @@ from greedw_p2p.wire.messages import (
     StealingMessage,
 )
 
+MEMORY_EVERY_TICKS: Final = 4
 ROUND_TRIPS_EVERY_TICKS: Final = 8
 """How often the kernel is asked for round trips: they are minima, and seldom change."""
 
@@ -183,7 +184,7 @@ class NodeRuntime:
         self._closing: asyncio.Task[None] | None = None
         self._ticked_us = monotonic_us()
         self._ticks = 0
-        self._progress = 0
+        self._progress = self._free_mib = 0
         self._heard: tuple[NodeId, ...] = ()
 
     # -- for the daemon -------------------------------------------------------------------------
@@ -194,12 +195,18 @@ class NodeRuntime:
         elapsed_us, self._ticked_us = now_us - self._ticked_us, now_us
         carry_on("looking after connections", lambda: self.data_plane.tick(now_us))
         carry_on("looking after workers", lambda: self._jobs.tick(elapsed_us))
+        if self._ticks % MEMORY_EVERY_TICKS == 0:
+            carry_on("asking for free memory", self._look_at_memory)
         self._ticks += 1
         if self._ticks % ROUND_TRIPS_EVERY_TICKS == 0:
             carry_on("reading round trips", self._tell_round_trips)
         self._heard = ()
         carry_on("counting what came in", self._count)
-        self.post(events.Ticked(lag_us, self._progress, self._heard, self.politeness.percent))
+        host = self.politeness.percent, self._free_mib
+        self.post(events.Ticked(lag_us, self._progress, self._heard, *host))
+
+    def _look_at_memory(self) -> None:
+        self._free_mib = self._jobs.free_mib()
 
     def _count(self) -> None:
         """Count what has moved here, and note who was heard since the last tick."""

@@ -37,8 +37,8 @@ Where the layout's kind is int64, the same memory holds half as many of those: `
 DataUse = TextUse | GraphUse
 """What a user says of a job that decides what is made of its data."""
 
-STATE_RESULT_BYTES_MAX: Final = 256 * MIB
-"""Largest state that one node may train alone. Four results are kept in memory at least."""
+STATE_RESULT_BYTES_MAX: Final = 64 * MIB
+"""Largest state that may always be a result: four of them fit where earlier results are kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +47,13 @@ class JobLayout:
 
     gradient: BucketLayout
     state_bytes: int
+    has_room: bool = False
+    """Whether results may be states however large those are, as the job's spec says."""
 
     @property
     def holds_states(self) -> bool:
         """Tell whether the memory for results has room for states as well."""
-        return self.state_bytes <= STATE_RESULT_BYTES_MAX
+        return self.has_room or self.state_bytes <= STATE_RESULT_BYTES_MAX
 
     @property
     def result_bytes(self) -> int:
@@ -114,7 +116,7 @@ class Job(Protocol):
     def initial_state(self, state: StateBytes) -> None:
         """Write the state before the first round, from the spec's seed.
 
-        Only the founder calls it; the others fetch its bytes.
+        Who comes to other bytes than the node where the job was started fetches those.
         """
         ...
 

@@ -3,6 +3,7 @@
 Importing this costs little: models, kernels and numba are imported when a job needs them.
 """
 
+from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -57,6 +58,10 @@ def layout_of(spec: JobSpec) -> JobLayout:
     Raises:
         JobError: if this version of greedw has no such kind of job, or not with this spec.
     """
+    return replace(_sizes_of(spec), has_room=spec.has_room)
+
+
+def _sizes_of(spec: JobSpec) -> JobLayout:
     layout = _family_of(spec.kind).layout_of(_computed(spec))
     if spec.reduction == Reduction.FLOAT32:
         return layout

@@ -120,7 +120,8 @@ class JobSpec(Record, frozen=True):
     No node computes more than ``max_share_percent`` of a round, as long as enough take part.
     The nodes ``without`` which a user has started it take no part, whatever becomes of the others;
     sorted.
-    If ``trains_alone``, one node trains by itself where that is sooner than all together.
+    If ``trains_alone``, one node trains by itself where that is sooner than all together. With a
+    large state that takes much memory, and is done only if every member ``has_room`` for it.
     With ``local``, each node takes many steps by itself in a round.
     PageRank counts each edge of an ``undirected`` graph both ways, whatever the file says of it.
     """
@@ -159,6 +160,7 @@ class JobSpec(Record, frozen=True):
     trains_alone: bool = False
     local: LocalSettings | None = None
     undirected: bool = False
+    has_room: bool = False
 
     def __post_init__(self) -> None:
         if self.first_round > self.rounds:

@@ -41,7 +41,8 @@ class Heartbeat(Record, frozen=True):
 
     While another node trains alone, no report says what the sender could do. So ``round_us`` is how
     long a round of the running job would take it, 0 if that is not known, and ``allowed_percent``
-    how much of its speed its host gives.
+    how much of its speed its host gives. ``free_mib`` is how much memory a job could have there, 0
+    if that is not known.
     """
 
     committed: EntryIndexField
@@ -60,6 +61,7 @@ class Heartbeat(Record, frozen=True):
     held_us: Counter
     round_us: Counter = 0
     allowed_percent: Percent = 100
+    free_mib: Counter = 0
 
 
 def spacing_ticks(peers: int) -> int:

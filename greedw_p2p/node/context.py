@@ -78,6 +78,9 @@ class Context:
     allowed_percent: int = 100
     """How much of its speed the host gives."""
 
+    free_mib: int = 0
+    """How much memory a job could have here; 0 where that is not known."""
+
     timed: tuple[JobId, int] | None = None
     """The job that was loaded last, and the microseconds that a round of it would take here."""
 

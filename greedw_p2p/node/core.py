@@ -10,7 +10,7 @@ import random
 import msgspec
 
 from greedw_p2p.config import Config, Member
-from greedw_p2p.ids import JobId, LineageId, MemberId
+from greedw_p2p.ids import JobId, LineageId, MemberId, NodeId
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobRecord
@@ -191,6 +191,13 @@ class Node:
         self._context.now_us = max(now_us, self._context.now_us)
         return standstill(self._context, self._voting.open)
 
+    def free_mib(self) -> dict[NodeId, int]:
+        """Return how much memory a job could have on the nodes that have told."""
+        context = self._context
+        told = {p.member.node: p.heartbeat.free_mib for p in context.peers.all() if p.heartbeat}
+        told[context.me.node] = context.free_mib
+        return {node: mib for node, mib in told.items() if mib}
+
     def records(self) -> tuple[JobRecord, ...]:
         """Return what this life remembers of jobs, newest last."""
         ledger = self._context.ledger
@@ -218,7 +225,8 @@ class Node:
         match event:
             case events.MessageReceived(sender, lineage, message):
                 self._received(sender, lineage, message)
-            case events.Ticked(lag_us, progress, heard, allowed_percent):
+            case events.Ticked(lag_us, progress, heard, allowed_percent, free_mib):
+                self._context.free_mib = free_mib
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
                 self._vigilance.tick(lag_us, heard)
                 self._tick()

@@ -29,13 +29,15 @@ class Ticked(msgspec.Struct, frozen=True):
     ``progress`` grows with every chunk that the running attempt moves and while the worker
     computes in the time that it may take. ``heard`` are the nodes from which bytes came in since
     the tick before, on any connection, whole messages or not: a clogged link is slow, not dead.
-    ``allowed_percent`` is how much of its speed the host gives now.
+    ``allowed_percent`` is how much of its speed the host gives now, ``free_mib`` how much memory
+    a job could have there.
     """
 
     lag_us: int = 0
     progress: int = 0
     heard: tuple[NodeId, ...] = ()
     allowed_percent: int = 100
+    free_mib: int = 0
 
 
 class Woken(msgspec.Struct, frozen=True):

@@ -6,6 +6,7 @@ would only take a part of the way it comes by. They get it once it is chosen.
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Final
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import NodeId
@@ -13,6 +14,10 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.plan.alone import STRETCH_US, STRETCH_US_MAX
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.view import View
+
+TRAINING_US_PER_MIB: Final = 50_000
+"""A stretch lasts so long for each MiB of the state, however fast the links are. The worker stops
+for about a fiftieth of that: it copies and digests the state twice."""
 
 
 def first_followers(
@@ -32,8 +37,8 @@ def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     Twice what the first followers take to fetch one, all at once: so they keep up.
     """
     ns_per_mib, _ = _soonest_quorum(network_of(view), config.nodes[0], me, view.members)
-    fetching_us = ns_per_mib * state_bytes // MIB // 1_000
-    return min(max(STRETCH_US, 2 * fetching_us), STRETCH_US_MAX)
+    wanted_us = max(2 * ns_per_mib // 1_000, TRAINING_US_PER_MIB) * state_bytes // MIB
+    return min(max(STRETCH_US, wanted_us), STRETCH_US_MAX)
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,6 +56,10 @@ def test_a_stretch_is_twice_as_long_as_the_first_followers_need_to_fetch_the_one
     assert stretch_us(alone, only, NODES[0], STATE_BYTES) == 2_000_000
 
 
+def test_a_large_state_is_copied_seldom_even_if_nobody_fetches_it() -> None:
+    assert stretch_us(*of(FAST), NODES[0], 400 << 20) == 20_000_000
+
+
 def test_one_on_a_slow_link_does_not_make_stretches_longer() -> None:
     view, config = of(FAST, FAST, FAST)
     slow, _ = of(FAST, SLOW, FAST)

@@ -11,11 +11,14 @@ import msgspec
 import pytest
 import uvloop
 
+from greedw_daemon.worker.footprint import with_room
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
 from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.registry import open_job
+from greedw_p2p.jobs.registry import may_train_alone, open_job
+from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
+from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.programs.faults import ProgramError
 from tests.worker.conftest import start_worker  # noqa: F401 - a fixture
 
@@ -60,6 +63,35 @@ def test_a_model_that_is_too_large_is_refused_before_it_is_made(make_program: Ma
     with pytest.raises(ProgramError) as caught:
         check_vectors(spec, free(0.01))
     assert caught.value.hint
+
+
+def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
+    """Return a job with a gradient of 100 MiB, and a state of twice that."""
+    told = {"payload_bytes": 100 * MIB, "trains_alone": True} | changes
+    spec = spec_of(make_program(HUNGRY), optimizer=OptimizerSettings(OptimizerKind.MOMENTUM))
+    return msgspec.structs.replace(spec, **told)
+
+
+def test_a_large_model_is_trained_alone_only_if_all_have_room(make_program: MakeProgram) -> None:
+    roomy, warning = with_room(large_spec(make_program), {"desk": 9000, "pi": 3150})
+    assert (may_train_alone(roomy), warning) == (True, "")
+    tight, warning = with_room(roomy, {"desk": 9000, "pi": 2000})  # as when it is resumed
+    assert not may_train_alone(tight)
+    assert "needs 3,150 MiB of free memory, and pi has 2,000. --without" in warning
+    assert with_room(roomy, {"pi": 2000}) == (tight, "")
+    check_vectors(tight, free(2000))
+    with pytest.raises(ProgramError) as caught:
+        check_vectors(roomy, free(2000))
+    assert "--together" in caught.value.hint
+
+
+@pytest.mark.parametrize("changes", [{"trains_alone": False}, {"payload_bytes": MIB}])
+@pytest.mark.parametrize("mib", [1, 99_000])
+def test_no_room_is_taken_or_missed_that_is_of_no_use(
+    make_program: MakeProgram, changes: dict[str, object], mib: int
+) -> None:
+    spec = large_spec(make_program, **changes)
+    assert with_room(spec, {"desk": mib, "pi": mib}) == (spec, "")
 
 
 def refused(path: Path) -> tuple[str, str]:

@@ -126,9 +126,9 @@ def test_heartbeat_has_the_documented_bytes() -> None:
         held_us=0,
     )
     expected = (
-        "67570110" + "0000005d" + "00000000"  # gW, version 1, kind 16; header 93 bytes; no body
+        "67570110" + "0000005e" + "00000000"  # gW, version 1, kind 16; header 94 bytes; no body
         "0123456789abcdef0123456789abcdef"  # lineage
-        "dc0010" + "cd012c" + "c410" + "01" * 16 + "c400" + "c2"  # sixteen fields
+        "dc0011" + "cd012c" + "c410" + "01" * 16 + "c400" + "c2"  # seventeen fields
         "91"
         + "d920"
         + "3066" * 16  # one node id
@@ -136,7 +136,7 @@ def test_heartbeat_has_the_documented_bytes() -> None:
         + "c3c2c2"
         + "0000"
         + "ce004c4b40"
-        + "00000064"
+        + "0000006400"
     )
     assert encode_control(LINEAGE, message).hex() == expected
 

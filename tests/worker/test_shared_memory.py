@@ -1,6 +1,7 @@
 import os
 import resource
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -44,11 +45,12 @@ def test_regions_start_on_pages_and_do_not_overlap(layout: JobLayout) -> None:
 
 @pytest.mark.parametrize(
     ("mib", "results"),
-    [(0, 8), (1, 8), (32, 8), (33, 7), (64, 4), (85, 4), (256, 4), (257, 3), (1000, 3)],
+    [(0, 8), (1, 8), (32, 8), (33, 7), (64, 4), (65, 3), (256, 3), (1000, 3)],
 )
 def test_as_many_results_are_kept_as_fit_but_never_too_few(mib: int, results: int) -> None:
     layout = JobLayout(BucketLayout((mib * MIB // 4,) if mib else ()), mib * MIB)
     assert results_of(layout) == results
+    assert results_of(replace(layout, has_room=True)) == max(results, 4)
 
 
 def test_legend_stands_behind_all_regions(descriptor: int) -> None:
@@ -64,9 +66,10 @@ def test_a_result_has_room_for_a_state_that_one_node_trains_alone(descriptor: in
     for number, state in enumerate(memory.state_results):
         state[:] = number
     assert [set(state.tolist()) for state in memory.state_results] == [{n} for n in range(8)]
-    large = JobLayout(BucketLayout((16,)), state_bytes=257 * MIB)
+    large = JobLayout(BucketLayout((16,)), state_bytes=65 * MIB)
     assert not large.holds_states
     assert large.result_bytes == large.gradient.nbytes
+    assert replace(large, has_room=True).result_bytes == 65 * MIB
 
 
 def test_what_one_side_writes_the_other_reads_region_by_region(descriptor: int) -> None:

@@ -251,8 +251,8 @@ class Submission:
                 f"{answer['round']:,} of {answer['rounds']:,}, from a checkpoint of "
                 f"{figures.ago(max(0, int(time.time() - answer['checkpoint_written'])) * 1000)}."
             )
-            for warning in answer["warnings"]:
-                explain(f"warning: {warning}")
+        for warning in answer.get("warnings", ()):
+            explain(f"warning: {warning}")
         if chosen := answer.get("local_steps"):
             for line in choice_lines(convert(chosen, Choice)):
                 explain(line)

@@ -20,7 +20,6 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NO_STATE, ContentDigest, NodeId, StateDigest
-from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.limits import MIB
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.reduction.content import block_digest, blocks_of, joined_digest
@@ -213,13 +212,12 @@ async def bring_state(
 def begins_alike(order: LoadJob) -> bool:
     """Tell whether this node can make a job's first state itself, most likely to the last bit.
 
-    Then nothing has to be sent, if the digests agree. A program may take long for it, and word
-    vectors are a file of the machine where the job was started.
+    Then nothing has to be sent, if the digests agree. Word vectors are a file of the machine
+    where the job was started.
     """
     spec = order.spec
     reads_vectors = spec.text is not None and bool(spec.text.embeddings)
-    is_drawn = spec.kind != PROGRAM and not spec.first_round and not reads_vectors
-    return is_drawn and order.state != NO_STATE
+    return not spec.first_round and not reads_vectors and order.state != NO_STATE
 
 
 def check_digest(found: bytes, wanted: bytes) -> None:

@@ -17,12 +17,14 @@ from greedw_daemon.jobs.surroundings import JobSurroundings
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_daemon.worker.shared_memory import Regions, available_bytes
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
 from greedw_p2p.ids import EntryId, JobId, MemberId, StateDigest
 from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.jobs.legend import Guess
 from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.limits import MIB
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.node.effects import (
     ApplyResult,
@@ -96,11 +98,12 @@ class JobHosts:
         self,
         order: JobOrder | PageRankOrder,
         choose: Callable[[JobOrder, JobSpec, int], JobOrder] | None = None,
+        fit: Callable[[JobSpec], JobSpec] = lambda spec: spec,
     ) -> tuple[JobSpec, StateDigest]:
         """Prepare a job that a user submits here: worker, data, code, initial state.
 
         ``choose`` tells how many local steps a round gets, or that it gets none, where one takes
-        so many nanoseconds; the spec has a single one.
+        so many nanoseconds; the spec has a single one. ``fit`` suits it to the members' memory.
 
         Raises:
             DaemonError: it cannot be done; nothing of it is left then.
@@ -114,6 +117,7 @@ class JobHosts:
             spec = order.spec(job, facts)
             if isinstance(order, JobOrder) and order.local_steps == 0 and choose is not None:
                 spec = choose(order, spec, await hosted.time_step(spec)).spec(job, facts)
+            spec = fit(spec)
             return spec, await hosted.initialise(spec)
 
     async def found_all_reduce(
@@ -160,6 +164,12 @@ class JobHosts:
         """Return how long a whole round of a job takes this machine, 0 where that is not known."""
         memory = self._memory_of(job)
         return 0 if memory is None else memory.round_us
+
+    def free_mib(self) -> int:
+        """Return how much memory another job could have here: those before it will be gone."""
+        memories = (hosted.memory for hosted in self._jobs.values())
+        held = sum(Regions.of(m.layout).total for m in memories if m is not None and m.is_mapped)
+        return (available_bytes() + held) // MIB
 
     def load(self, order: LoadJob) -> None:
         """Prepare a job of another node; a job that is ready says so again."""

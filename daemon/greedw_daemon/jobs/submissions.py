@@ -30,6 +30,7 @@ from greedw_daemon.jobs.resumption import (
 )
 from greedw_daemon.requests import SEE_STATUS, Requests
 from greedw_daemon.system.clock import monotonic_us
+from greedw_daemon.worker.footprint import with_room
 from greedw_p2p.config import Config
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, NodeId, StateDigest
@@ -81,6 +82,9 @@ class Submissions:
         self.about: tuple[str, ...] = ()
         """What was found in the data of the newest job, in lines."""
 
+        self.warnings: tuple[str, ...] = ()
+        """What the user of the newest job should know of the members' memory."""
+
     async def train(self, order: JobOrder | PageRankOrder) -> JobId:
         """Start a job; return when it is in the log.
 
@@ -94,7 +98,7 @@ class Submissions:
             members = self._taking_part(without)
             order = msgspec.structs.replace(order, without=without, members=max(members, 1))
             order.check_members(members)
-        spec, state = await self._jobs.found(order, self._choose_way)
+        spec, state = await self._jobs.found(order, self._choose_way, self._fit)
         self.about = self._jobs.about
         self._book.data_found(spec.id, self.about)
         if isinstance(order, JobOrder) and order.local_steps is None:
@@ -145,13 +149,14 @@ class Submissions:
         if order.local_steps is not None:
             members = max(self._taking_part(spec.without), 1)
             spec = with_other_steps(spec, order.local_steps, members)
+        spec = self._fit(spec)
         try:
             state = await asyncio.to_thread(self._checkpoints.load, stored)
         except CheckpointError as error:
             raise DaemonError(str(error)) from error
         spec = await self._jobs.resume(spec, digest, state)
         await self._submit(spec, digest)
-        return resumed_answer(spec, stored, warnings)
+        return resumed_answer(spec, stored, (*warnings, *self.warnings))
 
     def printed(self, job: str, after: int) -> dict[str, Any]:
         """Return what a job's program has printed on this machine after a line's number."""
@@ -174,6 +179,16 @@ class Submissions:
         members = self._status()["members"]
         there = (m for m in members if m["state"] == "alive" and m["id"] not in without)
         return {m["id"]: m["name"] for m in there}
+
+    def _fit(self, spec: JobSpec) -> JobSpec:
+        """Suit a job to the memory of its members, and keep what its user is to be told."""
+        spec, warning = self._with_room(spec)
+        self.warnings = (warning,) if warning else ()
+        return spec
+
+    def _with_room(self, spec: JobSpec) -> tuple[JobSpec, str]:
+        free, names = self._node.free_mib(), self._names_of(spec.without)
+        return with_room(spec, {name: free[node] for node, name in names.items() if node in free})
 
     def _choose_way(self, order: JobOrder, spec: JobSpec, step_ns: int) -> JobOrder:
         """Choose how many steps each node takes in a round, or plain rounds if they are sooner."""
@@ -219,7 +234,7 @@ class Submissions:
             sending_ns=sending_ns(survey.view, nbytes, plain.plan) if len(names) > 1 else 0,
             step_ns=step_ns,
             batch=batch,
-            may_be_alone=may_train_alone(plain),
+            may_be_alone=may_train_alone(self._with_room(plain)[0]),
         )
 
     def _left_out(self, who: Sequence[str], before: Collection[NodeId] = ()) -> tuple[NodeId, ...]:

@@ -17,6 +17,7 @@ A node also has to apply the result of each round before it can begin the next o
 same time whatever its share is, and so a slow machine must get fewer samples for it.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
@@ -25,7 +26,7 @@ from typing import Final
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, only_measures
+from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, only_measures
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.content import state_digest
 
@@ -124,10 +125,10 @@ def _may_go_together(one: tuple[int, int], other: tuple[int, int]) -> bool:
 def fill_for_timing(job: Job, spec: JobSpec, state: StateBytes) -> None:
     """Make of a state of zeros one that costs what those of a training do.
 
-    Kernels for images pass over zeros. Other jobs take about as long with any state, and their
-    first one may take long to make, or need a file of another machine.
+    Kernels for images pass over zeros. A program may not even get finite numbers of them. Other
+    jobs take about as long with any state, and their first one may need a file of another machine.
     """
-    if spec.kind in {MNIST_2NN, MNIST_CNN}:
+    if spec.kind in {MNIST_2NN, MNIST_CNN, PROGRAM}:
         job.initial_state(state)
 
 
@@ -141,11 +142,13 @@ def timed_job(
     """Time a job that is loaded and compiled, with a state that ``fill_for_timing`` has made.
 
     ``now_ns`` is the time by which computations are compared, without what ``waited_ns`` says that
-    this thread has waited for a core.
+    this thread has waited for a core. A program that fails on its samples has no cost: it is still
+    to show that it works here.
     """
     if only_measures(spec.kind):
         return JobCost()
     (state, new_state), gradient, result = memory.states, memory.sums[0], memory.results[0]
+    losses: list[float] = []
 
     def timed(work: Callable[[], object]) -> int:
         # In this order no wait is counted that is not in the time that passed.
@@ -154,20 +157,24 @@ def timed_job(
         waited = waited_ns() - before
         return now_ns() - began - waited
 
+    def compute(count: int) -> None:
+        tally = job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
+        losses.append(tally.loss_sum)
+
     def time_of(count: int) -> int:
-        return timed(
-            lambda: job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
-        )
+        return timed(lambda: compute(count))
 
     def apply() -> None:
         job.apply(state, 0, result, new_state)
         state_digest(new_state.data)
 
-    if spec.local is not None:
-        cost = JobCost(timed_step(time_of, min(spec.grain, spec.samples)))
-    else:
-        cost = timed_cost(time_of, min(spec.batch, spec.samples), spec.grain)
-    return replace(cost, apply_ns=timed_applying(lambda: timed(apply))) if cost.sample_ns else cost
+    samples = min(spec.batch, spec.samples)
+    cost = timed_cost(time_of, samples, spec.grain) if spec.local is None else JobCost()
+    if not cost.sample_ns and (spec.local is not None or spec.kind == PROGRAM):
+        cost = JobCost(timed_step(time_of, min(spec.grain, samples)))
+    if not cost.sample_ns or (spec.kind == PROGRAM and not math.isfinite(sum(losses))):
+        return JobCost()
+    return replace(cost, apply_ns=timed_applying(lambda: timed(apply)))
 
 
 def timed_cost(time_of: Callable[[int], int], samples: int, grain: int = 1) -> JobCost:

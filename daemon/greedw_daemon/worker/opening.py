@@ -5,7 +5,7 @@ A lab's worker gets a slower job from here. Nothing else in a worker knows that 
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
@@ -102,17 +102,17 @@ def open_job(
     spec = request.spec
     is_program, note = spec.kind == kinds.PROGRAM, ""
     if is_program:
-        check_vectors(spec)
-        if not request.initialise:  # it was started elsewhere
-            from greedw_p2p.programs.packages import check_installed  # noqa: PLC0415 - takes 0.1 s
+        from greedw_p2p.programs.packages import check_installed  # noqa: PLC0415 - takes 0.1 s
 
-            note = check_installed(Path(spec.data_dir).parent)[:TEXT_CHARS_MAX]
+        check_vectors(spec)
+        note = check_installed(Path(spec.data_dir).parent)[:TEXT_CHARS_MAX]
     if request.initialise and spec.local is None:
         from greedw_p2p.jobs.around.local import forget_kept  # noqa: PLC0415 - it brings numba
 
         forget_kept()
     job = _load(spec, threads, report)
-    memory = SharedMemory.allocate(descriptor, job.layout, legend_of_data(spec.data_digest))
+    layout = replace(job.layout, has_room=spec.has_room)
+    memory = SharedMemory.allocate(descriptor, layout, legend_of_data(spec.data_digest))
     memory.touch()
     if is_program:
         check_micro_batch(job, memory, spec)
@@ -138,7 +138,7 @@ def reopen_job(
     """
     spec = request.spec
     job = _load(spec, threads, report)
-    memory = SharedMemory(descriptor, job.layout)
+    memory = SharedMemory(descriptor, replace(job.layout, has_room=spec.has_room))
     add, is_finite = _compile(job, spec.kind, report)
     slow, waits = _on_its_machine(job, spec, None)
     begin_share = slow.begin_share if isinstance(slow, WalkingJob) else None

@@ -280,7 +280,7 @@ class Leading:
         Where another one was to do that, and has died, this one does if it is sooner than all.
         """
         view, me = self._ledger().view, self._context.me.node
-        if view.alone is None or job.evaluation_due or is_untried(job):
+        if view.alone is None or job.evaluation_due or is_untried(job, view):
             return False
         ways = None if view.alone == me else ways_of(view)
         return ways is None or ways.alone_ns.get(me, ways.together_ns) < ways.together_ns

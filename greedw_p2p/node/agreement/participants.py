@@ -28,6 +28,7 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.plan.costs.network import shut_members
 from greedw_p2p.plan.plan import Plan
+from greedw_p2p.view import View
 from greedw_p2p.wire.messages import ATTEMPTS_KEPT, Heartbeat, NodePair, Participants
 
 LAG_MAX = 4
@@ -193,7 +194,7 @@ class Mustering:
         """Return those that do not rest; all, where these are needed."""
         ledger = self._ledger()
         resting, job = ledger.view.resting, ledger.running_job
-        if not resting or job is None or is_untried(job):
+        if not resting or job is None or is_untried(job, ledger.view):
             return members
         awake = tuple(member for member in members if member.node not in resting)
         suffice = self._context.id in awake and ledger.config.is_quorum(awake)
@@ -270,12 +271,15 @@ class Mustering:
         return self._context.ledger
 
 
-def is_untried(job: JobState) -> bool:
+def is_untried(job: JobState, view: View) -> bool:
     """Tell whether a user's program is still to show on each machine that it works there.
 
-    So its faults are seen at once, and if those that train die, the others can go on.
+    So its faults are seen at once, and if those that train die, the others can go on. Who has told
+    its speed has shown that: a round of all may take minutes on links where one trains alone.
     """
-    return job.spec.program is not None and job.loss is None
+    if job.spec.program is None or job.loss is not None:
+        return False
+    return not {*job.spec.without, *(speed.node for speed in view.speeds)}.issuperset(view.members)
 
 
 def _before(entry: OpenEntry, participants: Participants) -> tuple[Participants, ...]:

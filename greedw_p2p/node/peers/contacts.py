@@ -288,6 +288,7 @@ class Contacts:
             held_us=0,
             round_us=timed[1] if job and timed and timed[0] == job.spec.id else 0,
             allowed_percent=context.allowed_percent,
+            free_mib=context.free_mib,
         )
 
     def _spread_news(self) -> None:

@@ -254,7 +254,7 @@ class Worker:
 
         Args:
             spec: the complete spec.
-            initialise: also write the initial state, as only the founder does.
+            initialise: also write the initial state.
 
         Returns:
             The digest of the initial state, or None without ``initialise``.
@@ -265,7 +265,7 @@ class Worker:
             WorkerError: if the worker fails or is stopped meanwhile.
         """
         opened = await self._answer_to(OpenJob(spec, initialise), JobOpened)
-        self.memory.map(_layout_of(opened))
+        self.memory.map(_layout_of(opened, spec))
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
         self.memory.begins_early = opened.begins_early
         self.memory.round_us = opened.round_us
@@ -282,7 +282,7 @@ class Worker:
             WorkerError: if the worker fails or is stopped meanwhile.
         """
         opened = await self._answer_to(ReopenJob(spec, copy), JobOpened)
-        self.memory.map(_layout_of(opened))
+        self.memory.map(_layout_of(opened, spec))
 
     def ask(self, request: Request) -> None:
         """Send a request, and wait for nothing."""
@@ -486,5 +486,6 @@ class Worker:
         return WorkerError(message, detail=clipped(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
 
 
-def _layout_of(opened: JobOpened) -> JobLayout:
-    return JobLayout(BucketLayout(opened.buckets, opened.kind, opened.order), opened.state_bytes)
+def _layout_of(opened: JobOpened, spec: JobSpec) -> JobLayout:
+    gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
+    return JobLayout(gradient, opened.state_bytes, spec.has_room)

@@ -11,21 +11,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.worker.shared_memory import Regions, SharedMemory, available_bytes
+from greedw_daemon.worker.footprint import footprint_bytes
+from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes
 from greedw_p2p.jobs.job import Job
-from greedw_p2p.jobs.registry import layout_of
-from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.programs.faults import ProgramError
 
 _TRIED: Final = 2
 """Samples: as few as normalisation takes."""
-
-_OWN_VECTORS: Final = 3
-"""Beside what is shared with the daemon: parameters, their gradients, what both began with."""
-
-_UNPACKED_VECTORS: Final = 2
-"""Sums and results as floats, where they travel in 8 bits."""
 
 
 def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> None:
@@ -34,11 +28,9 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
     Raises:
         ProgramError: it is; it says how much is needed, and free.
     """
-    vectors = _OWN_VECTORS + _vectors_of_walks(spec)
-    vectors += _UNPACKED_VECTORS * (spec.reduction == Reduction.INT8)
-    needed = Regions.of(layout_of(spec)).total + vectors * spec.payload_bytes
+    needed = footprint_bytes(spec)
     if needed > (available := free()):
-        raise _too_large(needed, available, "train with --optimizer sgd, which keeps nothing")
+        raise _too_large(spec, needed, available, "train with --optimizer sgd, which keeps nothing")
 
 
 def check_micro_batch(
@@ -69,16 +61,14 @@ def check_micro_batch(
         more = taken_by(2 * few)
         needed = more + (more - taken) * (whole - 2 * few) // few
     if needed > available:
-        raise _too_large(needed, available, f"a micro-batch may be smaller: --micro-batch {few}")
+        raise _too_large(
+            spec, needed, available, f"a micro-batch may be smaller: --micro-batch {few}"
+        )
 
 
-def _vectors_of_walks(spec: JobSpec) -> int:
-    """Return how many vectors a node needs for steps of its own: a mean, and two states."""
-    return 0 if spec.local is None else 1 + 2 * (1 + len(spec.local.optimizer.slots))
-
-
-def _too_large(needed: int, available: int, hint: str) -> ProgramError:
+def _too_large(spec: JobSpec, needed: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
+    hint += "; with --together it needs less as well" * spec.has_room
     return ProgramError(f"it needs about {needed / MIB:,.0f} MiB of memory, and {free}", hint=hint)
 
 

@@ -1,0 +1,75 @@
+"""A program that one machine trains alone: a large one beside a slow link, one long to score."""
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.harness.training import Training
+from tests.programs.tiny import TINY
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 60.0
+SLOW_MBIT = 2.0
+
+LARGE = """
+small_model, small_gradient = model, gradient
+def model():
+    return small_model() | {"large": np.random.rand(6_000_000).astype(np.float32)}
+def gradient(model, batch):
+    return small_gradient(model, batch) | {"large": model["large"]}
+"""
+"""With AdamW a state of 72 MB, which takes five minutes over the slow link; a round takes three."""
+
+LONG_TO_SCORE = """
+import time
+quick_data, quick_scores = data, scores
+def data():
+    training, held_out = quick_data()
+    return training, held_out * 30
+def scores(model, rows):
+    time.sleep(0.003 * len(rows))
+    return quick_scores(model, rows)
+"""
+"""A round of 16 samples takes 0.1 s, and the held-out ones 3.6 s."""
+
+
+def start(cluster: LocalCluster, greedw: Callable[..., Any], *words: object) -> Training:
+    for daemon in cluster.daemons.values():
+        assert greedw("join", "--programs", "--state-dir", daemon.state_dir).code == 0
+    started = greedw(
+        "train", *words, "--detach", "--state-dir", cluster.first.state_dir, limit_s=WAIT_S
+    )
+    assert started.code == 0, started
+    return Training(cluster, started.out.strip())
+
+
+def test_large_model_waits_for_a_slow_link_neither_before_its_first_round_nor_in_it(
+    networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
+) -> None:
+    cluster = networked("a", "b", members="a", slowdown={"a": 1, "b": 4})
+    cluster.network.limit("b", SLOW_MBIT)
+    cluster.join("b", by="a")
+    cluster.wait_for_members("ab", WAIT_S)
+    path = tmp_path / "large.py"
+    path.write_text(TINY + LARGE)
+    options = "--optimizer", "adamw", "--epochs", 2, "--batch", 100, "--micro-batch", 100
+    ended = start(cluster, greedw, path, *options).wait_for_end([cluster.first], WAIT_S)["a"]
+    assert (ended["state"], ended["round"]) == ("finished", 6)
+    kinds = re.findall(r'"entry committed" .*kind=(\w+)', cluster.first.log())
+    assert set(kinds) == {"config", "stretch"}
+
+
+def test_worker_that_scores_for_longer_than_many_rounds_take_is_not_given_up(
+    networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
+) -> None:
+    cluster, path = networked("a"), tmp_path / "scored.py"
+    path.write_text(TINY + LONG_TO_SCORE)
+    job = start(cluster, greedw, path, "--epochs", 2, "--batch", 16)
+    assert job.wait_for_end([cluster.first], WAIT_S)["a"]["state"] == "finished"
+    assert "kind=stretch" in cluster.first.log()
+    assert "worker lost" not in cluster.first.log()
