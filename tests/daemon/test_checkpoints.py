@@ -17,7 +17,12 @@ import safetensors.numpy
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from greedw_daemon.checkpoints.arrays import from_safetensors, to_safetensors
+from greedw_daemon.checkpoints.arrays import (
+    from_safetensors,
+    named_arrays,
+    save_safetensors,
+    to_safetensors,
+)
 from greedw_daemon.checkpoints.files import DiskStep, no_hook
 from greedw_daemon.checkpoints.store import MANIFEST, NO_JOB, STATE, CheckpointStore
 from greedw_p2p.errors import CheckpointError
@@ -156,7 +161,13 @@ def test_arrays_of_a_real_job_cover_its_state_but_for_zeros() -> None:
     state = np.zeros(layout.state_bytes, np.uint8)
     for array in arrays:
         state[array.offset : array.offset + array.nbytes] = 1 + array.offset % 7
-    data = to_safetensors(state.data, arrays, {})
+    header, *pieces = to_safetensors(state.data, arrays, {"of": "\u00e9t\u00e9"})
+    assert all(np.shares_memory(piece, state) for piece in pieces), "nothing is copied"
+    data = b"".join([header, *pieces])
+    assert data == save_safetensors(named_arrays(state.data, arrays), {"of": "\u00e9t\u00e9"})
+    for damaged in (b"", data[:20], data[:-1], b"\xff" * 8 + data[8:], data.replace(b"F", b"I")):
+        with pytest.raises(CheckpointError):
+            from_safetensors(damaged, arrays, layout.state_bytes)
     assert from_safetensors(data, arrays, layout.state_bytes) == state.tobytes()
 
 

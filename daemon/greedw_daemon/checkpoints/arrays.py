@@ -1,4 +1,9 @@
-"""A state's bytes as named arrays in a safetensors file, and back."""
+"""A state's bytes as named arrays in a safetensors file, and back.
+
+The library would copy all of a state twice without letting go of the interpreter. With some hundred
+MB no heartbeat leaves for seconds, though that happens in a thread, and peers give this node up. So
+a checkpoint's header is written and read here, and the arrays go to the disk from where they are.
+"""
 
 import sys
 from collections.abc import Callable
@@ -8,19 +13,22 @@ from typing import Any, Final, cast
 import msgspec
 import numpy as np
 import safetensors.numpy
-from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.jobs.job import StateArray
+from greedw_p2p.limits import MIB
 
 # safetensors annotates its functions only in part.
 save_safetensors: Final = cast(
     "Callable[[dict[str, Any], dict[str, str]], bytes]", safetensors.numpy.save
 )
-_load: Final = cast("Callable[[bytes], dict[str, NDArray[Any]]]", safetensors.numpy.load)
 _open: Final = cast("Callable[[Path, str], Any]", safe_open)
 
+_LENGTH_BYTES: Final = 8
+"""A file begins with the length of its header, which is padded to a multiple of that."""
+
+_ABOUT: Final = "__metadata__"
 _TEXT_BYTES_MAX: Final = 90_000_000
 """The library writes longer headers than it reads: 100 MB."""
 
@@ -28,10 +36,24 @@ _TEXT_BYTES_MAX: Final = 90_000_000
 assert sys.byteorder == "little"
 
 
+class _Place(msgspec.Struct, frozen=True):
+    """What a header says of an array; offsets count from the header's end."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    data_offsets: tuple[int, int]
+
+
+def _place_of(array: StateArray, start: int) -> _Place:
+    kind = np.dtype(array.type)
+    name = f"{kind.kind.upper()}{8 * kind.itemsize}"
+    return _Place(name, array.shape, (start, start + array.nbytes))
+
+
 def to_safetensors(
     state: memoryview, arrays: tuple[StateArray, ...], about: dict[str, str]
-) -> bytes:
-    """Return the file's content; ``about`` is text for its header (``texts_in``).
+) -> list[memoryview]:
+    """Return the file's content in pieces; ``about`` is text for its header (``texts_in``).
 
     Raises:
         CheckpointError: the arrays are not all that the state holds.
@@ -45,7 +67,17 @@ def to_safetensors(
         end = stop
     if whole[end:].any():
         raise CheckpointError("the job's state holds more than its arrays")
-    return save_safetensors(named_arrays(state, arrays), about)
+    told: dict[str, object] = {_ABOUT: about}
+    pieces: list[memoryview] = []
+    start = 0
+    # The widest elements first: then all are aligned for who maps the file.
+    for array in sorted(arrays, key=lambda array: (-np.dtype(array.type).itemsize, array.name)):
+        told[array.name] = _place_of(array, start)
+        pieces.append(whole[array.offset : array.offset + array.nbytes].data)
+        start += array.nbytes
+    header = msgspec.json.encode(told)
+    header += b" " * (-len(header) % _LENGTH_BYTES)
+    return [memoryview(len(header).to_bytes(_LENGTH_BYTES, "little") + header), *pieces]
 
 
 def named_arrays(state: memoryview, arrays: tuple[StateArray, ...]) -> dict[str, Any]:
@@ -88,17 +120,30 @@ def from_safetensors(data: bytes, arrays: tuple[StateArray, ...], state_bytes: i
     Raises:
         CheckpointError: the file is damaged, or holds other arrays than the job has.
     """
-    try:
-        named = _load(data)
-    except (SafetensorError, KeyError, ValueError) as error:
-        raise CheckpointError(f"the state's file cannot be read: {error}") from error
-    if sorted(named) != sorted(array.name for array in arrays):
+    places, body = _parsed(memoryview(data))
+    if sorted(places) != sorted(array.name for array in arrays):
         raise CheckpointError("the state's file holds other arrays than the job has")
-    state = bytearray(state_bytes)
+    state = bytearray()
     for array in arrays:
-        found = named[array.name]
-        stop = array.offset + array.nbytes
-        if found.dtype != np.dtype(array.type) or found.shape != array.shape or stop > state_bytes:
+        found = places[array.name]
+        start, stop = found.data_offsets
+        if found != _place_of(array, start) or array.offset + array.nbytes > state_bytes:
             raise CheckpointError(f"the array {array.name} is not the job's in type or shape")
-        state[array.offset : stop] = found.tobytes()
+        if start < 0 or stop > len(body):
+            raise CheckpointError(f"the state's file cannot be read: it lacks {array.name}")
+        state += bytes(array.offset - len(state))
+        for first in range(start, stop, MIB):  # other threads get their turn in between
+            state += body[first : min(first + MIB, stop)]
+    state += bytes(state_bytes - len(state))
     return state
+
+
+def _parsed(data: memoryview) -> tuple[dict[str, _Place], memoryview]:
+    """Return what a file's header says of its arrays, and what follows it."""
+    end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "little")
+    try:
+        told = msgspec.json.decode(data[_LENGTH_BYTES:end], type=dict[str, object])
+        told.pop(_ABOUT, None)
+        return msgspec.convert(told, dict[str, _Place]), data[end:]
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise CheckpointError(f"the state's file cannot be read: {error}") from error

@@ -6,7 +6,7 @@ Each step asks ``on_step`` first. A test makes it raise, or kills the process th
 import contextlib
 import os
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -37,7 +37,7 @@ def no_hook(step: DiskStep, path: Path) -> None:
 
 def publish_directory(
     target: Path,
-    files: Mapping[str, bytes | memoryview],
+    files: Mapping[str, Sequence[memoryview]],
     *,
     temporary: Path,
     on_step: OnStep = no_hook,
@@ -47,7 +47,7 @@ def publish_directory(
 
     Args:
         target: where it is to be; must not exist.
-        files: contents by name.
+        files: contents by name, each in pieces.
         temporary: where it is built: beside the target, on the same file system.
         on_step: called before each step.
         write_bytes: the most that one write writes.
@@ -59,8 +59,8 @@ def publish_directory(
     try:
         on_step(DiskStep.CREATE, temporary)
         temporary.mkdir(mode=0o700)
-        for name, data in files.items():
-            _write(temporary / name, memoryview(data), on_step, write_bytes)
+        for name, pieces in files.items():
+            _write(temporary / name, pieces, on_step, write_bytes)
         sync_directory(temporary, on_step, DiskStep.SYNC)
         on_step(DiskStep.RENAME, target)
         temporary.rename(target)
@@ -104,13 +104,14 @@ def make_parents(path: Path) -> None:
     sync_directory(path.parent)
 
 
-def _write(path: Path, data: memoryview, on_step: OnStep, write_bytes: int) -> None:
+def _write(path: Path, pieces: Sequence[memoryview], on_step: OnStep, write_bytes: int) -> None:
     on_step(DiskStep.OPEN, path)
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
-        for start in range(0, len(data), write_bytes):
-            on_step(DiskStep.WRITE, path)
-            _write_all(descriptor, data[start : start + write_bytes])
+        for data in pieces:
+            for start in range(0, len(data), write_bytes):
+                on_step(DiskStep.WRITE, path)
+                _write_all(descriptor, data[start : start + write_bytes])
         on_step(DiskStep.SYNC, path)
         os.fsync(descriptor)
     finally:

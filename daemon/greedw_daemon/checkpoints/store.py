@@ -286,11 +286,14 @@ class CheckpointStore:
         about = {"job": job.spec.id, "round": str(job.next_round)} if job is not None else {}
         # Two million words fit, but not those of a text that has files in it.
         about |= {_LEGEND: legend} if legend and fits_header(legend) else {}
-        data = to_safetensors(state, arrays, {"format": "greedw"} | about)
+        pieces = to_safetensors(state, arrays, {"format": "greedw"} | about)
+        sha256 = hashlib.sha256()
+        for piece in pieces:
+            sha256.update(piece)
         hashes = FileHashes(
             name=STATE,
-            bytes=len(data),
-            sha256=hashlib.sha256(data).hexdigest(),
+            bytes=sum(map(len, pieces)),
+            sha256=sha256.hexdigest(),
             state_bytes=len(state),
             state_xxh3_128=checkpoint.state.hex(),
         )
@@ -300,7 +303,7 @@ class CheckpointStore:
             self._remove(target)
         publish_directory(
             target,
-            {STATE: data, MANIFEST: as_json(manifest)},
+            {STATE: pieces, MANIFEST: [memoryview(as_json(manifest))]},
             temporary=directory / f"{_TEMPORARY}{target.name}",
             on_step=self._on_step,
             write_bytes=self._write_bytes,
