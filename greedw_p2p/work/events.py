@@ -31,12 +31,14 @@ class Opened(msgspec.Struct, frozen=True):
 
     There are ``results`` regions for results. It takes ``copy`` of the state for the committed one.
     ``begins_early`` tells whether the job can begin a round on a part of the result before it.
+    A whole round was timed at ``round_us``, 0 if none was.
     """
 
     spec: JobSpec
     results: int
     copy: int = 0
     begins_early: bool = False
+    round_us: int = 0
 
 
 class Loaded(msgspec.Struct, frozen=True):

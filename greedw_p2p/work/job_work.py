@@ -15,6 +15,7 @@ Rules
 from typing import Final
 
 from greedw_p2p.ids import JobId, NodeId, StateDigest
+from greedw_p2p.jobs.registry import may_train_alone
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState, LoadJob
 from greedw_p2p.node.events import (
@@ -223,6 +224,8 @@ class JobWork:
             self._spec = event.spec
             self._sums.results = ResultRing(event.results)
             self._sums.begins_early = event.begins_early
+            if may_train_alone(event.spec):
+                self._line.watch.timed(min(event.spec.batch, event.spec.samples), event.round_us)
         self._line.state = WorkerState.ABLE
         self._copies.worker_back(event.copy)
         self._come_back()

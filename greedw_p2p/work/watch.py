@@ -43,6 +43,7 @@ class WorkerWatch:
 
         self._asked: deque[int] = deque()
         self._unit_us = 0.0
+        self._timed_units = self._timed_us = 0
         self._newest_units = self._unasked_units = 0
         self._is_new = True
         """Whether this very worker has computed nothing yet."""
@@ -51,12 +52,19 @@ class WorkerWatch:
     def allowance_us(self) -> int:
         """How long the worker may be silent over what it is doing before it is ended."""
         is_first = self._is_new and bool(self._asked and self._asked[0]) and not self._in_steps
-        return FIRST_ALLOWANCE_US if is_first else self._limit_us(ALLOWANCE_US_MIN)
+        return self._limit_us(FIRST_ALLOWANCE_US if is_first else ALLOWANCE_US_MIN)
 
     @property
     def stands_still(self) -> bool:
         """Tell whether it is silent for longer than it usually is over what it is doing."""
         return bool(self._asked) and self.silent_us > self._limit_us(PATIENCE_US_MIN)
+
+    def timed(self, units: int, round_us: int) -> None:
+        """Note what a round took when the job was loaded: it counts until one has been answered.
+
+        Who follows a node that trains alone may never answer one, and that node late.
+        """
+        self._timed_units, self._timed_us = units, round_us
 
     def asked(self, units: int) -> None:
         """Note a request that is to be answered: so many samples, or 0.
@@ -114,6 +122,9 @@ class WorkerWatch:
             return max(least_us, ALLOWANCE_FACTOR * (self._longest_us + TICK_US_MAX))
         units = (self._asked[0] if self._asked else 0) or self._newest_units
         units += self._unasked_units
+        if self._timed_us and not self._unit_us:
+            usual_us = self._timed_us * max(units, self._timed_units) // self._timed_units
+            return max(least_us, ALLOWANCE_US_MIN, ALLOWANCE_FACTOR * usual_us)
         if units and not self._unit_us:
             return FIRST_ALLOWANCE_US
         return max(least_us, int(ALLOWANCE_FACTOR * units * self._unit_us))

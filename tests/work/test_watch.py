@@ -67,6 +67,22 @@ def test_samples_that_it_scores_unasked_have_their_time_until_its_next_word(aske
     assert ticks_until_it_hangs(watch) == ALLOWANCE_US_MIN // TICK_US
 
 
+@pytest.mark.parametrize(
+    ("round_s", "asked", "scored", "patience_s", "allowance_s"),
+    [(1, 100, 0, 30, 600), (10, 100, 0, 80, 600), (10, 0, 0, 80, 80), (1, 100, 9_900, 800, 800)],
+)
+def test_what_was_timed_counts_until_the_first_answer(
+    round_s: int, asked: int, scored: int, patience_s: int, allowance_s: int
+) -> None:
+    watch = WorkerWatch()
+    watch.timed(100, round_s * SECOND_US)
+    watch.asked(asked)
+    watch.heard(unasked_units=scored)
+    before = watch.progress
+    assert ticks_until_it_hangs(watch, SECOND_US) == allowance_s
+    assert watch.progress - before == patience_s
+
+
 def test_worker_stands_still_from_the_end_of_patience_to_its_next_word() -> None:
     watch = WorkerWatch()
     worked(watch, 1, 1)

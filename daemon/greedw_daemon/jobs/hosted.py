@@ -461,7 +461,7 @@ class HostedJob:
 
     def _opened(self, spec: JobSpec, copy: int) -> None:
         memory = self._mapped()
-        self.tell(ev.Opened(spec, len(memory.results), copy, memory.begins_early))
+        self.tell(ev.Opened(spec, len(memory.results), copy, memory.begins_early, memory.round_us))
 
     async def _placed(self, spec: JobSpec) -> JobSpec:
         """Return the spec as a worker takes it; each time, a program must be allowed here."""

@@ -119,6 +119,8 @@ def open_job(
     add, is_finite = _compile(job, spec.kind, report)
     fill_for_timing(job, spec, memory.states[0])
     cost = _timed(job, memory, spec)
+    if is_program and not is_finite(memory.sums[0]):
+        cost = JobCost()  # as where its loss is not
     digest = NO_STATE
     if request.initialise:
         job.initial_state(memory.states[0])

@@ -68,7 +68,9 @@ def check_micro_batch(
 
 def _too_large(spec: JobSpec, needed: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
-    hint += "; with --together it needs less as well" * spec.has_room
+    hint += (
+        "; it needs less with train --together, or if it is resumed on this machine" * spec.has_room
+    )
     return ProgramError(f"it needs about {needed / MIB:,.0f} MiB of memory, and {free}", hint=hint)
 
 
