@@ -5,9 +5,7 @@ dropped out. One without any units still names itself, with an empty run: that i
 the sum must show, too.
 """
 
-from collections.abc import Callable, Iterable, Sequence
-from operator import attrgetter
-from typing import Final
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -76,10 +74,9 @@ def merge(parts: Iterable[Part]) -> Part:
     return Part(contributions, figures)
 
 
-_units_of: Final[Callable[[Contribution], int]] = attrgetter("units")
-_place_of: Final[Callable[[Contribution], tuple[int, int, MemberId]]] = attrgetter(
-    "start", "units", "member"
-)
+def _in_order(contributions: Iterable[Contribution]) -> list[Contribution]:
+    """Return those that have units, by where these begin."""
+    return sorted([r for r in contributions if r.units], key=lambda r: (r.start, r.units, r.member))
 
 
 def check_parts(
@@ -117,7 +114,7 @@ def check_round(
     if absent:
         raise ContributionError(f"the sum lacks {', '.join(map(_name, absent))}", None)
     covered = 0
-    for r in sorted(filter(_units_of, contributions), key=_place_of):
+    for r in _in_order(contributions):
         if r.start != covered:
             raise ContributionError(
                 f"the units leave a hole at {covered}: {_name(r.member)} computed"
@@ -136,7 +133,7 @@ def _check_overlaps(contributions: list[Contribution], blamed: int | None) -> No
         if not r.units and members.count(r.member) > 1:
             raise ContributionError(f"{_name(r.member)} is in the sum twice", blamed)
     reached = 0
-    for r in sorted(filter(_units_of, contributions), key=_place_of):
+    for r in _in_order(contributions):
         if r.start < reached:
             raise ContributionError(
                 f"the units overlap at {r.start}: {_name(r.member)} computed"
