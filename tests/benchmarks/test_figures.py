@@ -1,6 +1,7 @@
 """Figures stand on one page, below the commands that print them; the README repeats some."""
 
 import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -61,7 +62,7 @@ def test_readme_repeats_figures_as_they_stand_on_their_page() -> None:
     ids=lambda command: " ".join(command.split()[1:]),
 )
 def test_command_above_a_table_is_one_that_can_be_typed(command: str) -> None:
-    python, script, *arguments = command.split()
+    python, script, *arguments = shlex.split(command)
     source = (ROOT / script).read_text(encoding="utf-8")
     assert python == "python"
     assert [word for word in arguments if word[:2] == "--" and f'"{word}"' not in source] == []
