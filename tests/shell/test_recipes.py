@@ -73,15 +73,18 @@ def test_a_job_from_a_file_ends_at_its_target_alike_on_all_members(
     pair.wait_for(lambda: len(digests_of(pair, job["id"])) == 2, 30, "both digests")
     assert len(set(digests_of(pair, job["id"]).values())) == 1
 
-    path = second.state_dir / "metrics" / f"{job['id']}.jsonl"
-
-    def metrics() -> list[dict[str, Any]]:
+    def metrics(state_dir: Path) -> list[dict[str, Any]]:
+        path = state_dir / "metrics" / f"{job['id']}.jsonl"
         found = (
             [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
         )
-        return found if found and found[-1]["event"] == "evaluation" else []
+        ends = found and (found[-1]["event"], found[-1]["round"]) == ("evaluation", job["round"])
+        return [line | {"time": None} for line in found] if ends else []
 
-    lines = pair.wait_for(metrics, 30, "the metrics")
+    # The senior of two is in every quorum. The other may fall behind, and skip to a snapshot.
+    lines = pair.wait_for(lambda: metrics(first.state_dir), 30, "the metrics")
+    followed = pair.wait_for(lambda: metrics(second.state_dir), 30, "the other's metrics")
+    assert followed == [line for line in lines if line in followed]
     assert [line["round"] for line in lines if line["event"] == "round"] == [
         *range(1, job["round"] + 1)
     ]
