@@ -88,6 +88,7 @@ class AttemptFinished(msgspec.Struct, frozen=True):
 
     Only the root gets ``contributions``, ``reports`` and ``links``, of all participants. Of a
     stretch there are so many ``rounds``, their ``losses``, and the ``evaluations`` that were due.
+    ``last_loss`` is the last of them, unrounded: it may end the job.
     """
 
     index: EntryIndex
@@ -100,6 +101,7 @@ class AttemptFinished(msgspec.Struct, frozen=True):
     rounds: int = 1
     evaluations: tuple[Evaluation, ...] = ()
     losses: bytes = b""
+    last_loss: float | None = None
 
 
 class AttemptBroken(msgspec.Struct, frozen=True):

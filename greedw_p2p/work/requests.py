@@ -249,7 +249,7 @@ class TrainedAlone(Record, frozen=True, tag="trained-alone"):
     ``result`` names the state in the region. Without any round there is none: the training was
     called off, or the first round's loss or gradient is not finite, which the tally shows. Of
     ``compute_us`` the worker waited ``waited_us`` for a core. Held-out samples were scored whenever
-    that was due, which is not in these times.
+    that was due, which is not in these times. ``last_loss`` is the last of ``losses``, unrounded.
     """
 
     rounds: Counter
@@ -259,6 +259,7 @@ class TrainedAlone(Record, frozen=True, tag="trained-alone"):
     waited_us: Counter
     evaluations: Evaluations = ()
     losses: Losses = b""
+    last_loss: float = 0.0
 
 
 class WorkedEarly(Record, frozen=True, tag="worked-early"):

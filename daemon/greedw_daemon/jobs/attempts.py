@@ -102,6 +102,7 @@ def stretch_finished(
         rounds=told.rounds,
         evaluations=told.evaluations,
         losses=told.losses,
+        last_loss=told.last_loss,
     )
 
 

@@ -172,7 +172,8 @@ class LoneProgress:
         else:
             tally = Tally(0, math.nan, 0)
         times_us = self._took_ns // 1000, self._waited_ns // 1000
-        told = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
+        last_loss = self._losses[-1] if rounds else 0.0
+        told = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes(), last_loss
         self._evaluations, self._losses = [], []
         self.wanted = None
         self._first, self._tally, self._is_at_end = self._round, NOTHING, False

@@ -138,7 +138,8 @@ class Proposals:
         self._context.links.merge(event.links)
         reports = tuple(sorted(event.reports))
         if attempt.kind.trains:
-            loss = event.outcome.loss_sum / event.outcome.samples
+            mean = event.outcome.loss_sum / event.outcome.samples
+            loss = mean if event.last_loss is None else event.last_loss
             after = job.after_round(loss, event.rounds, event.evaluations)
         else:
             samples = event.outcome.samples
