@@ -19,6 +19,7 @@ from typing import Any, BinaryIO, Final, cast
 import llvmlite
 import numba
 from numba.core import caching, compiler, serialize, sigutils
+from numba.core.runtime.nrt import rtsys
 
 from greedw_p2p.kernels.places import SUFFIX, open_trusted, places, writable_place, write
 
@@ -79,6 +80,7 @@ _SEAL_BYTES: Final = hashlib.sha256().digest_size
 
 _caching: Final = cast("Any", caching)
 _compiler: Final = cast("Any", compiler)
+_runtime: Final = cast("Any", rtsys)
 _serialize: Final = cast("Any", serialize)
 _sigutils: Final = cast("Any", sigutils)
 
@@ -114,7 +116,9 @@ class KernelCache:
 
     def load_overload(self, signature: object, target: Any) -> Any:  # noqa: ANN401 - numba has no types
         """Return the version for these types, or None if there is none yet that can be used."""
-        target.refresh()
+        # Machine code needs the runtime alone. All that numba compiles with takes 0.2 s to import,
+        # and it sees to that itself before it compiles.
+        _runtime.initialize(target)
         key = _key(signature, target)
         found = self._found(key, target)
         for notice in notices:
