@@ -8,12 +8,17 @@ of node 0 alone, which is as fast as any. They take turns to train each model wi
 and all machines should take no longer. On equal4 they should also have 0.8 of the sum of their
 speeds where computing dominates.
 
+A time is that from typing the command to the end of the job, loading included. Node 0 has a core of
+its own in both clusters, as a machine would, and the others share the rest: so they load more
+slowly than machines would. Where node 0 is slowed down itself, all share all cores.
+
 A shared host's speed changes from minute to minute by more than is to be seen here. So where one
-machine has trained alone, the ratio is also given at equal speed: each time divided by what its
-rounds took to compute.
+machine has trained alone, the ratio is also given at equal speed: as if the rounds of all
+had taken as long to compute as those of the one.
 """
 
 import argparse
+import os
 import re
 import sys
 import time
@@ -56,7 +61,7 @@ EVERYBODY: Final = "all"
 
 
 class Trained(msgspec.Struct, frozen=True):
-    """One training: until its start in the log, from there to its end, what its rounds computed."""
+    """One training: until its start in the log, until its end, and what its rounds computed."""
 
     loaded_s: float
     took_s: float
@@ -85,14 +90,15 @@ class Compared(msgspec.Struct, frozen=True):
         if any(every.trainers == EVERYBODY for _, every in self.turns):
             return None
         return median(
-            (every.took_s / every.computed_s) / (one.took_s / one.computed_s)
+            (every.took_s - every.computed_s + one.computed_s) / one.took_s
             for one, every in self.turns
         )
 
     @property
     def used(self) -> float:
-        """How much of the sum of all speeds has come of it."""
-        return 1 / self.ratio / self.speeds
+        """How much of the sum of all speeds has come of it, once the job was loaded."""
+        gains = ((a.took_s - a.loaded_s) / (b.took_s - b.loaded_s) for a, b in self.turns)
+        return median(gains) / self.speeds
 
     @property
     def is_met(self) -> bool:
@@ -111,14 +117,14 @@ class Compared(msgspec.Struct, frozen=True):
             "-" if steady is None else f"{steady:.2f}",
             f"{self.used:.2f}" if steady is None else "-",
             " or ".join(sorted({every.trainers for _, every in self.turns})),
-            " and ".join(f"{run.loaded_s:.0f} s" for run in self.turns[-1]),
+            " and ".join(f"{run.loaded_s:.1f} s" for run in self.turns[-1]),
             " and ".join(f"{100 * run.accuracy:.1f} %" for run in self.turns[-1]),
         ]
 
 
 HEAD: Final = (
     "network", "model", "best machine alone", "all", "times as long", "at equal speed",
-    "of the sum of speeds", "who trained", "loading before", "accuracies",
+    "of the sum of speeds", "who trained", "in the log after", "accuracies",
 )  # fmt: skip
 
 
@@ -129,9 +135,8 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
         CommandError: it could not be trained, or took too long.
     """
     before_s = [_computed_s(daemon) for daemon in cluster.daemons]
-    asked_s = time.monotonic()
+    asked_s = time.time()
     cluster.command(0, "train", *order.split(), "--detach", timeout_s=START_S)
-    loaded_s = time.monotonic() - asked_s
     first, deadline_s = cluster.daemons[0], time.monotonic() + JOB_S
     while True:
         job = first.newest_job()
@@ -140,12 +145,12 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
         if job["state"] == "finished" and len(job["digests"]) == len(cluster.daemons):
             break
         time.sleep(LOOK_S)
-    took_s = job_s(first)
+    loaded_s, took_s = (when_s - asked_s for when_s in job_times_s(first))
     each_s = [_computed_s(d) - s for d, s in zip(cluster.daemons, before_s, strict=True)]
-    names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > took_s / 20]
+    names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > sum(each_s) / 20]
     # What a slower machine has computed counts as long as the best one would have taken.
     computed_s = sum(s * slowdowns[0] / slow for s, slow in zip(each_s, slowdowns, strict=False))
-    trainers = EVERYBODY if sum(each_s) > took_s else ", ".join(names)
+    trainers = EVERYBODY if len(names) == len(each_s) > 1 else ", ".join(names)
     return Trained(loaded_s, took_s, computed_s, job["accuracy"], trainers)
 
 
@@ -153,11 +158,19 @@ def _computed_s(daemon: DaemonProcess) -> float:
     return daemon.status()["totals"]["compute_us"] / 1e6
 
 
-def job_s(daemon: DaemonProcess) -> float:
-    """Return how long the newest job took, by a daemon's log: to ask all the time would slow it."""
+def job_times_s(daemon: DaemonProcess) -> tuple[float, float]:
+    """Return when the newest job began and ended, by the log: to ask all the time would slow it."""
     times = re.findall(r'timestamp=(\S+) .*event="job (?:started|finished)"', daemon.log())
     began, ended = map(datetime.fromisoformat, times[-2:])
-    return (ended - began).total_seconds()
+    return began.timestamp(), ended.timestamp()
+
+
+def set_apart(cluster: BedCluster) -> None:
+    """Give node 0 a core, and the others the rest, before they start."""
+    first, *rest = map(str, sorted(os.sched_getaffinity(0)))
+    for number, daemon in enumerate(cluster.daemons):
+        cores = ",".join(rest) if number and rest else first
+        daemon.prefix = ["taskset", "--cpu-list", cores, *daemon.prefix]
 
 
 def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compared]:
@@ -178,6 +191,9 @@ def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compa
         BedCluster(bed, members=1, slowdowns=slowdowns[:1], port=PORT + 1) as one,
         BedCluster(bed, slowdowns=slowdowns) as everybody,
     ):
+        if slowdowns[0] == 1:
+            set_apart(one)
+            set_apart(everybody)
         one.form(LINKS_S)
         everybody.form(LINKS_S)
         for case in found:

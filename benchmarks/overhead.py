@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 import psutil
 
-from alone import job_s
+from alone import job_times_s
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import JobOrder
@@ -65,7 +65,8 @@ def lone() -> str:
             job = Training(cluster, cluster.first.call("train", timeout_s=JOB_S, **ORDER)["job"])
             cluster.pause(QUIET_S)
             job.wait_for_end([cluster.first], JOB_S)
-            turns.append((job_s(cluster.first), loop_s()))
+            began_s, ended_s = job_times_s(cluster.first)
+            turns.append((ended_s - began_s, loop_s()))
     times = (f"{median(side):.2f} s" for side in zip(*turns, strict=True))
     row = [MNIST_2NN, *times, f"{median(own / plain for own, plain in turns):.2f}"]
     return table(["model", "a lone member", "a loop", "times as long"], [row])

@@ -66,7 +66,8 @@ class RoundReport(Record, frozen=True, order=True):
     were not. ``allowed_percent`` is how much of its speed the host lets greedw use from now on.
     Of ``compute_us`` the worker waited ``waited_us`` for a core, and no other figure has any of it.
 
-    Of a stretch, units and times are the means of its ``lone_rounds``.
+    Of a stretch, units and times are the means of its ``lone_rounds``. When a job begins, the node
+    has trained about ``ahead_rounds`` of it already.
     """
 
     node: NodeIdField
@@ -83,6 +84,7 @@ class RoundReport(Record, frozen=True, order=True):
     apply_us: Counter = 0
     waited_us: Counter = 0
     lone_rounds: Counter = 0
+    ahead_rounds: Counter = 0
 
     @property
     def busy_us(self) -> int:

@@ -5,7 +5,7 @@ What the parts notice becomes events for the machine; what the machine says, the
 
 import asyncio
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 import msgspec
@@ -56,6 +56,7 @@ from greedw_p2p.wire.messages import (
     ContentMessage,
     ControlMessage,
     GetBytes,
+    JobExpected,
     ProbeTimed,
     StealingMessage,
 )
@@ -99,6 +100,7 @@ class NodeRuntime:
         self._feed = feed
         self._alarm = IdentityAlarm(feed)
         self._book = book
+        self._allows_programs = allows_programs
         self.checkpoints_kept = checkpoints_kept
         """How many checkpoints of a job stay on the disk; it may be changed at any time."""
         self.politeness = politeness
@@ -347,11 +349,8 @@ class NodeRuntime:
                 self.mesh.dial(node, address)
             case fx.WakeAfter(delay_us):
                 asyncio.get_running_loop().call_later(delay_us / 1e6, self.post, events.Woken())
-            case fx.GiveUpOn(peer, reason, hang_up):
-                self.exchange.client.peer_lost(peer, reason)
-                self.data_plane.peer_lost(peer.node, reason)
-                if hang_up:
-                    self.mesh.hang_up(peer, reason)
+            case fx.GiveUpOn():
+                self._give_up_on(effect)
             case fx.Persist():
                 raise AssertionError("carried out by the machine")
             case fx.LoadJob():
@@ -360,6 +359,8 @@ class NodeRuntime:
                 self.data_sets.ordered(effect)
             case fx.UnloadJob(job):
                 self._jobs.unload(job)
+            case fx.SetHeadStart():
+                self._jobs.set_head_start(effect)
             case fx.BeginAttempt():
                 if effect.kind is EntryKind.ROUND:
                     self._sampler.start()
@@ -391,6 +392,12 @@ class NodeRuntime:
                 if effect.failed or effect.reborn:
                     self._machine.halt()
                 self.end(effect)
+
+    def _give_up_on(self, effect: fx.GiveUpOn) -> None:
+        self.exchange.client.peer_lost(effect.peer, effect.reason)
+        self.data_plane.peer_lost(effect.peer.node, effect.reason)
+        if effect.hang_up:
+            self.mesh.hang_up(effect.peer, effect.reason)
 
     def _committed(self, effect: fx.Committed) -> None:
         """Let those who only tell people of it take note: if one fails, the node goes on."""
@@ -465,6 +472,9 @@ class NodeRuntime:
         """Serve a piece, or take one in; the node need not know."""
         if isinstance(message, StealingMessage):
             self._jobs.received(sender, message)
+        elif isinstance(message, JobExpected):
+            if message.kind != PROGRAM or self._allows_programs():
+                self._jobs.expect(message)
         elif not (isinstance(message, GetBytes) and self._data_server.requested(sender, message)):
             self.exchange.received(sender, message, body)
 
@@ -477,6 +487,12 @@ class NodeRuntime:
     def tell(self, to: MemberId, message: StealingMessage) -> None:
         """Send a message about the units of a round."""
         self._send_content(to, message, b"")
+
+    def announce(self, message: JobExpected, without: Collection[str]) -> None:
+        """Tell the peers of a job that is submitted here, unless it leaves them out."""
+        for member in self.mesh.members():
+            if member.node not in without:
+                self._send_content(member.id, message)
 
     async def load_state(self, digest: StateDigest) -> memoryview | None:
         """Return a state from a checkpoint on this node's disk, read in a thread."""

@@ -80,8 +80,8 @@ def alone_after(
         together_ns: how long a round of all takes.
         uploads: what sending costs each member. Of those that are about as fast, the one that sends
             fastest is chosen: the others fetch what it has trained.
-        handing: what it costs each member to hand its last state over, for each round that is left.
-            Of a short job that may be more than a faster machine gains.
+        handing: what it costs each member to hand its last state over, less a head start, for each
+            round that is left. Of a short job that may be more than a faster machine gains.
     """
     if not traffic.alone_units:
         return None
@@ -91,7 +91,7 @@ def alone_after(
     if not times:
         return None
     last = dict(zip(members, handing or [0] * len(members), strict=True))
-    whole = {node: ns + last[node] for node, ns in times.items()}
+    whole = {node: max(ns + last[node], 0) for node, ns in times.items()}
     if before is not None and before in times:
         # Who takes over has to get the state first.
         whole = {node: ns + (node != before) * last[before] for node, ns in whole.items()}

@@ -164,7 +164,14 @@ def _who_trains(
         crew = crew_after(crew, everybody, links, speeds, traffic, surplus_ns, config)
     takes_ns = crew.takes_ns(speeds, traffic, surplus_ns)
     uploads = everybody.network.upload
-    handing = () if ahead is None else _handing_each_round(everybody.network, config, links, ahead)
+    handing: Sequence[int] = ()
+    if ahead is not None:
+        costs = _handing_each_round(everybody.network, config, links, ahead)
+        won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.ahead_rounds}
+        handing = [
+            ns - won.get(node, 0) // max(ahead.rounds, 1)
+            for node, ns in zip(everybody.nodes, costs, strict=True)
+        ]
     alone = alone_after(was_alone, everybody.nodes, speeds, traffic, takes_ns, uploads, handing)
     group = None if crew.nodes == everybody.nodes else Group(crew.nodes, crew.stripes)
     # What other reports tell counts at once: a newcomer's speed, what a host allows.

@@ -425,6 +425,9 @@ class SimHost:
                 self.data.fetch(effect)
             case effects.UnloadJob(job, _):
                 self._unload(job)
+            case effects.SetHeadStart(job):
+                if job in self.workers:
+                    self.workers[job].tell(effect)
             case effects.KeepState(state):
                 self.states.keep(state)
             case effects.InstallState(spec=spec):
@@ -432,11 +435,8 @@ class SimHost:
                     self._acting = spec.id
                     self.workers[spec.id].install_instead()
                 self._wires.install(self, effect)
-            case effects.WriteCheckpoint(checkpoint):
-                if self.states.read(checkpoint.state) or not checkpoint.state:
-                    self._saver.write(effect)
-                else:
-                    self.later(0, events.CheckpointEnded(checkpoint.index, "it is not in memory"))
+            case effects.WriteCheckpoint():
+                self._write_checkpoint(effect)
             case effects.BeginAttempt():
                 self._begin(effect)
             case effects.CancelAttempt(index, ballot):
@@ -456,6 +456,13 @@ class SimHost:
                 self._stop(effect)
             case effects.Committed():
                 pass
+
+    def _write_checkpoint(self, order: effects.WriteCheckpoint) -> None:
+        checkpoint = order.checkpoint
+        if self.states.read(checkpoint.state) or not checkpoint.state:
+            self._saver.write(order)
+        else:
+            self.later(0, events.CheckpointEnded(checkpoint.index, "it is not in memory"))
 
     def open_later(self, order: effects.LoadJob) -> None:
         """Load a job on data that is here."""

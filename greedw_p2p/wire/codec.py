@@ -110,6 +110,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.ResultChunk: 68,
     # Control connections again, for all numbers up to 63 are taken: 80 to 127.
     messages.DataLacking: 80,
+    messages.JobExpected: 81,
 }
 """The number of each kind of message. A number is never given to another kind: a message that
 goes leaves a gap, one that changes incompatibly takes a new number."""

@@ -601,12 +601,24 @@ class JobPrepared(Record, frozen=True):
 
     ``note`` is what the job's user should know of that member. The leader passes it on to the node
     where the job was submitted. A round takes the member ``round_us`` by itself, 0 if unknown.
+    With ``is_ahead`` it has been training since it submitted the job.
     """
 
     job: JobIdField
     refusal: Text
     note: Text = ""
     round_us: Counter = 0
+    is_ahead: bool = False
+
+
+class JobExpected(Record, frozen=True):
+    """Tells members that a user submits a job at the sender, so that they start a worker meanwhile.
+
+    With an empty ``kind``, nothing has come of it.
+    """
+
+    job: JobIdField
+    kind: Text
 
 
 # -- stealing ---------------------------------------------------------------------------------
@@ -830,6 +842,7 @@ ContentMessage = (
     | TraceAnswer
     | StealingMessage
     | Evicted
+    | JobExpected
     | UpgradeMessage
 )
 """What the shell answers by itself."""

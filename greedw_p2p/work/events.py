@@ -9,7 +9,14 @@ import msgspec
 
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.node.effects import ApplyResult, BeginAttempt, FetchResult, FlipState, LoadJob
+from greedw_p2p.node.effects import (
+    ApplyResult,
+    BeginAttempt,
+    FetchResult,
+    FlipState,
+    LoadJob,
+    SetHeadStart,
+)
 from greedw_p2p.node.events import (
     AttemptFinished,
     JobLoaded,
@@ -138,6 +145,7 @@ Event = (
     | FlipState
     | FetchResult
     | LoadJob
+    | SetHeadStart
 )
 
 # -- effects ------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from typing import Final
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.jobs.registry import may_train_alone
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState, LoadJob
+from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState, LoadJob, SetHeadStart
 from greedw_p2p.node.events import (
     AttemptFinished,
     JobLoaded,
@@ -34,11 +34,13 @@ from greedw_p2p.work.line import WorkerState as WorkerState
 from greedw_p2p.work.requests import (
     Applied,
     BucketReady,
+    CallOff,
     Computed,
     Report,
     Stage,
     StageReached,
     StateDigested,
+    TrainAhead,
     TrainedAlone,
     WorkedEarly,
 )
@@ -153,6 +155,10 @@ class JobWork:
                 copies.state = state
             case LoadJob():
                 self._tell_loaded()
+            case SetHeadStart(is_on=is_on):
+                # No attempt of the job has begun, so there is nothing else to be called off.
+                if self._line.is_there:
+                    self._line.ask(TrainAhead() if is_on else CallOff())
             case ev.WorkerGone(reason, for_good):
                 self._lose_worker(reason, for_good=for_good)
         return out

@@ -175,6 +175,13 @@ class TrainAlone(Record, frozen=True, tag="train-alone"):
     allowed_percent: Percent = 100
 
 
+class TrainAhead(Record, frozen=True, tag="train-ahead"):
+    """Asks to train from the job's first state on, which is the current copy. No answer.
+
+    A TrainAlone of the first round goes on from there; any other request drops what was trained.
+    """
+
+
 class CallOff(Record, frozen=True, tag="call-off"):
     """Nobody wants any more what the worker is computing. No answer.
 
@@ -192,6 +199,7 @@ Request = (
     | BeginEarly
     | BucketArrived
     | TrainAlone
+    | TrainAhead
     | CallOff
 )
 

@@ -43,7 +43,7 @@ from greedw_p2p.node.events import AttemptFinished, Event, JobLoaded, StateAppli
 from greedw_p2p.plan.plan import NodeUnits, Plan
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.view import Stripe, Tree
-from greedw_p2p.wire.messages import StealingMessage
+from greedw_p2p.wire.messages import JobExpected, StealingMessage
 
 ME: Final = MemberId(NodeId("0" * 32), Incarnation(1))
 OTHER: Final = MemberId(NodeId("f" * 32), Incarnation(1))
@@ -75,6 +75,7 @@ class Around:
         self.events: list[Event] = []
         self.contents: dict[bytes, bytes] = {}
         self.told: list[tuple[MemberId, StealingMessage]] = []
+        self.announced: list[JobExpected] = []
         self.stored: dict[bytes, bytes] = {}
         self.fetches: list[tuple[NodeId, bytes]] = []
         self.let_fetch = asyncio.Event()
@@ -99,6 +100,9 @@ class Around:
     def tell(self, to: MemberId, message: StealingMessage) -> None:
         self.told.append((to, message))
         self._news.set()
+
+    def announce(self, message: JobExpected, without: object) -> None:
+        self.announced.append(message)
 
     async def fetch(
         self, holder: NodeId, digest: bytes, target: memoryview, *, has_had: bool = False

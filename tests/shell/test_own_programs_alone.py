@@ -73,3 +73,48 @@ def test_worker_that_scores_for_longer_than_many_rounds_take_is_not_given_up(
     assert job.wait_for_end([cluster.first], WAIT_S)["a"]["state"] == "finished"
     assert "kind=stretch" in cluster.first.log()
     assert "worker lost" not in cluster.first.log()
+
+
+WAITS_FOR_TRAINING = """
+import os, pathlib, time
+counted, plain_gradient = pathlib.Path({path!r}), gradient
+is_origin = os.environ["GREEDW_LAB"].startswith("a:")
+while not is_origin and counted.stat().st_size < {rounds}:
+    time.sleep(0.05)
+def gradient(model, batch):
+    if is_origin:
+        with counted.open("a") as file:
+            file.write(".")
+    return plain_gradient(model, batch)
+"""
+"""Other members cannot load it before the first one has computed that many gradients."""
+
+
+def test_job_is_trained_while_a_member_loads_it_and_no_round_twice(
+    networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
+) -> None:
+    cluster = networked("a", "b", members="a", slowdown={"a": 1, "b": 4})
+    cluster.network.limit("b", SLOW_MBIT)
+    cluster.join("b", by="a")
+    cluster.wait_for_members("ab", WAIT_S)
+    path, counted, rounds = tmp_path / "late.py", tmp_path / "gradients", 90
+    counted.touch()
+    wide = LARGE.replace("6_000_000", "200_000")
+    path.write_text(TINY + wide + WAITS_FOR_TRAINING.format(path=str(counted), rounds=rounds))
+    job = start(cluster, greedw, path, "--epochs", 30, "--batch", 100, "--micro-batch", 100)
+    ended = job.wait_for_end([cluster.first], WAIT_S)["a"]
+    assert (ended["state"], ended["round"]) == ("finished", rounds)
+    assert counted.stat().st_size < rounds + 20, "some are for trying and timing"
+
+
+def test_job_ends_with_the_loss_of_its_last_round_however_it_was_trained(
+    networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
+) -> None:
+    cluster, path = networked("a"), tmp_path / "tiny.py"
+    path.write_text(TINY)
+    alone, by_rounds = (
+        start(cluster, greedw, path, "--epochs", 2, *way).wait_for_end([cluster.first], WAIT_S)["a"]
+        for way in ((), ("--together",))
+    )
+    assert "kind=stretch" in cluster.first.log()
+    assert alone["loss"] == by_rounds["loss"]

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
+from greedw_daemon.worker.fault import FAULT_VARIABLE
 from greedw_daemon.worker.lone import is_last_soon
 from greedw_daemon.worker.messages import (
     Applied,
@@ -18,6 +19,7 @@ from greedw_daemon.worker.messages import (
     Report,
     StageReached,
     StateDigested,
+    TrainAhead,
     TrainAlone,
     TrainedAlone,
 )
@@ -73,6 +75,7 @@ def test_a_stretch_has_the_bits_of_a_plain_loop_and_all_evaluations(
     (told,) = only(train(alone, TrainAlone(1, 0, 0, LONG_US, REGION)), TrainedAlone)
     expected = after(alone.spec, first, 0, 6)
     assert told.rounds == 6
+    assert np.float32(told.last_loss).tobytes() == told.losses[-4:]
     assert told.tally.samples == alone.spec.samples
     assert [found.rounds_done for found in told.evaluations] == [4, 6]
     assert [found.tally.samples for found in told.evaluations] == [alone.spec.held_out] * 2
@@ -96,6 +99,37 @@ def test_the_next_stretch_goes_on_from_what_was_trained_ahead(alone: Handled) ->
     assert told.rounds == 5
     expected = after(alone.spec, first, 0, 6)
     assert alone.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
+
+
+def test_the_first_stretch_goes_on_from_a_head_start(alone: Handled) -> None:
+    first = alone.begin_anew()
+    alone.ask(TrainAhead())
+    assert not only(train(alone), TrainedAlone)
+    alone.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
+    alone.runner.train_on()
+    (told,) = only(alone.ask(), TrainedAlone)
+    assert (told.rounds, len(told.evaluations)) == (6, 2)
+    assert alone.memory.state_results[REGION].tobytes() == after(alone.spec, first, 0, 6).tobytes()
+
+
+@pytest.mark.parametrize("asked", [CallOff(), Apply(ENTRY, 0, REGION, is_state=True)])
+def test_a_head_start_that_ends_leaves_the_state_as_it_was(alone: Handled, asked) -> None:
+    first = alone.begin_anew()
+    alone.ask(TrainAhead())
+    alone.runner.train_on()
+    alone.ask(asked)
+    assert not alone.runner.trains_alone
+    assert alone.ask(DigestState()) == [StateDigested(state_digest(first.data))]
+
+
+def test_what_a_head_start_raises_is_raised_once_the_job_runs(alone: Handled, monkeypatch) -> None:
+    monkeypatch.setenv(FAULT_VARIABLE, "raise:1")
+    alone.begin_anew()
+    alone.ask(TrainAhead())
+    assert not train(alone)
+    with pytest.raises(RuntimeError, match="in round 1"):
+        train(alone, TrainAlone(1, 0, 0, LONG_US, REGION))
+    alone.ask(CallOff())
 
 
 def test_a_worker_that_trains_ahead_stops_when_nobody_will_want_it(alone: Handled) -> None:

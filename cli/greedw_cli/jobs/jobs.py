@@ -208,7 +208,7 @@ def stop(
 
 def _follow_again(client: ControlClient, job: JobSeen, *, as_json: bool) -> None:
     try:
-        _follow_to_the_end(client, job.id, as_json=as_json, embedded=False)
+        _follow_to_the_end(client, job.id, time.monotonic(), as_json=as_json, embedded=False)
     except KeyboardInterrupt:
         _explain_going_on(job.id)
         raise typer.Exit(Exit.INTERRUPTED) from None
@@ -228,13 +228,19 @@ class Submission:
         self, *, detach: bool, as_json: bool, embedded: bool, after: After | None = None
     ) -> None:
         """Submit the job; follow it to its end, unless ``detach``."""
+        begin_s = time.monotonic()  # some rounds may be trained before the daemon answers
         try:
             answer = self._send()
             if detach:
                 _print_detached(answer, as_json=as_json)
             else:
                 _follow_to_the_end(
-                    self._client, self._job, as_json=as_json, embedded=embedded, after=after
+                    self._client,
+                    self._job,
+                    begin_s,
+                    as_json=as_json,
+                    embedded=embedded,
+                    after=after,
                 )
         except KeyboardInterrupt:
             self._explain_interruption()
@@ -292,13 +298,13 @@ def _print_detached(answer: dict[str, Any], *, as_json: bool) -> None:
 def _follow_to_the_end(
     client: ControlClient,
     job_id: str,
+    begin_s: float,
     *,
     as_json: bool,
     embedded: bool,
     after: After | None = None,
 ) -> None:
     console = make_console(stderr=as_json)
-    begin_s = time.monotonic()
     with Reporter(console) as reporter:
         job = follow(client, job_id, reporter, Pace())
     took_s = time.monotonic() - begin_s

@@ -8,6 +8,7 @@ worker's process, and the transfers.
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from math import ceil
 from typing import Any
@@ -32,6 +33,7 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_daemon.worker.messages import Preload
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.ids import NO_STATE, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataSetFacts, DataUse
@@ -91,6 +93,7 @@ class HostedJob:
         self._brought: tuple[memoryview, asyncio.Future[None]] | None = None
         """A state that is to be written into the memory, and who waits for that."""
 
+        self._preloading: asyncio.Task[None] | None = None
         self._installing: asyncio.Task[None] | None = None
         self._writing: asyncio.Task[None] | None = None
         self._fetching: asyncio.Task[None] | None = None
@@ -119,16 +122,25 @@ class HostedJob:
     # -- its beginning and its end -------------------------------------------------------------
 
     async def start(self, kind: str) -> Worker:
-        """Start the worker for a kind of job.
+        """Start the worker for a kind of job, unless it runs.
 
         Raises:
             WorkerError: it does not come up.
             DataSetError: programs cannot run where this machine's owner wants them to.
         """
-        self._memory = JobMemory()
-        worker = await self._start_worker(self._memory, kind)
-        self._worker = worker
-        return worker
+        self._memory = self._memory or JobMemory()
+        if self._worker is None or self._worker.has_ended:
+            self._worker = await self._start_worker(self._memory, kind)
+        return self._worker
+
+    def preload(self, kind: str) -> None:
+        """Start the worker before the job is known. What fails shows again in ``load``."""
+
+        async def begin() -> None:
+            with suppress(DataSetError, WorkerError):
+                (await self.start(kind)).ask(Preload(kind))
+
+        self._preloading = self._tasks.start(begin(), f"expect {self.id}")
 
     async def found(self, kind: str, data_dir: str, use: DataUse | None = None) -> DataSetFacts:
         """Start the worker for a job that a user submits here, and look at its data.
@@ -185,6 +197,8 @@ class HostedJob:
                 self.lacks_program = True
                 await self._around.programs.bring(spec, order.holder)
                 self.lacks_program = False
+            if self._preloading is not None:
+                await self._preloading
             worker = await self.start(spec.kind)
             made = await self._open(spec, order.holder, initialise=begins_alike(order))
             order = self._wanted  # its data may have come so late that the job runs

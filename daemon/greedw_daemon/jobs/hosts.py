@@ -2,13 +2,14 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from greedw_daemon.jobs.copies import ServedCopies, bring_state
+from greedw_daemon.jobs.expected import ExpectedJob
 from greedw_daemon.jobs.hosted import HostedJob
 from greedw_daemon.jobs.order import AllReduceOrder, JobOrder, PageRankOrder
 from greedw_daemon.jobs.printed import Printed
@@ -33,6 +34,7 @@ from greedw_p2p.node.effects import (
     FlipState,
     InstallState,
     LoadJob,
+    SetHeadStart,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -44,7 +46,7 @@ from greedw_p2p.node.events import (
     WorkerFailed,
 )
 from greedw_p2p.node.status import JobStatus
-from greedw_p2p.wire.messages import StealingMessage
+from greedw_p2p.wire.messages import JobExpected, StealingMessage
 from greedw_p2p.work.events import TimePassed
 
 HOSTED_MAX: Final = 4
@@ -90,6 +92,7 @@ class JobHosts:
         self._acting: JobId | None = None
         self._copies = ServedCopies(around.load_state)
         self._printed = Printed()
+        self._expected = ExpectedJob()
         self._tasks = TaskSet()
 
     # -- beginning and end ------------------------------------------------------------------------
@@ -109,7 +112,8 @@ class JobHosts:
             DaemonError: it cannot be done; nothing of it is left then.
         """
         job, data_dir = new_job_id(order.name), order.data_dir
-        async with self._hosting(job, order.kind) as hosted:
+        without = order.without if isinstance(order, JobOrder) else ()
+        async with self._hosting(job, order.kind, without) as hosted:
             if isinstance(order, JobOrder) and order.program:
                 order, data_dir = await self._around.programs.own(order)
             facts = await hosted.found(order.kind, data_dir, order.data_use())
@@ -142,7 +146,7 @@ class JobHosts:
         Raises:
             DaemonError: it cannot be done; nothing of it is left then.
         """
-        async with self._hosting(spec.id, spec.kind) as hosted:
+        async with self._hosting(spec.id, spec.kind, spec.without) as hosted:
             text = spec.text
             if spec.kind == PROGRAM:
                 await self._around.programs.bring(spec, self._around.me.node)
@@ -171,6 +175,18 @@ class JobHosts:
         held = sum(Regions.of(m.layout).total for m in memories if m is not None and m.is_mapped)
         return (available_bytes() + held) // MIB
 
+    def expect(self, message: JobExpected) -> None:
+        """Start a worker for a job that another node is about to submit, or end it."""
+        if not message.kind:
+            self._expected.forget(message.job)
+        elif self._jobs.keys() <= self._ending:
+            self._expected.expect(self._new(message.job), message.kind)
+
+    def set_head_start(self, order: SetHeadStart) -> None:
+        """Train a job that is not in the log yet, or no more."""
+        if order.job in self._jobs:
+            self._jobs[order.job].tell(order)
+
     def load(self, order: LoadJob) -> None:
         """Prepare a job of another node; a job that is ready says so again."""
         job = order.spec.id
@@ -185,7 +201,7 @@ class JobHosts:
         if len(self._jobs) >= HOSTED_MAX:
             self._around.post(JobRefused(job, "too many jobs are starting or ending here"))
             return
-        hosted = self._jobs[job] = self._new(job)
+        hosted = self._jobs[job] = self._expected.take(job, order.spec.kind) or self._new(job)
         self._loading[job] = self._tasks.start(self._load(hosted, order), f"load {job}")
 
     def unload(self, job: JobId) -> None:
@@ -215,7 +231,8 @@ class JobHosts:
         if hosted is not None and self._jobs.get(job) is hosted:
             del self._jobs[job]
             self._progress_before += hosted.progress
-        self._kinds.pop(job, None)
+        if self._kinds.pop(job, None) is not None:
+            self._around.announce(JobExpected(job, ""), ())
         self._ending.discard(job)
         awaited = self._awaited.pop(job, None)
         if awaited is not None:
@@ -224,6 +241,7 @@ class JobHosts:
     async def close(self) -> None:
         """End all workers."""
         await self._tasks.close()
+        await self._expected.close()
         await asyncio.gather(*(hosted.stop() for hosted in self._jobs.values()))
         self._jobs.clear()
         await self._copies.close()
@@ -233,6 +251,7 @@ class JobHosts:
         for hosted in self._jobs.values():
             hosted.tell(TimePassed(elapsed_us))
         self._copies.expire()
+        self._expected.tick(elapsed_us)
         self._around.data_sets.tick(elapsed_us)
 
     @property
@@ -358,7 +377,9 @@ class JobHosts:
     # -- inside ------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
-    async def _hosting(self, job: JobId, kind: str) -> AsyncGenerator[HostedJob]:
+    async def _hosting(
+        self, job: JobId, kind: str, without: Collection[str] = ()
+    ) -> AsyncGenerator[HostedJob]:
         """Host a job while a user's command prepares it; discard it if that fails."""
         if len(self._jobs) >= HOSTED_MAX:
             raise DaemonError(
@@ -368,6 +389,7 @@ class JobHosts:
             )
         hosted = self._jobs[job] = self._new(job)
         self._kinds[job] = kind
+        self._around.announce(JobExpected(job, kind), without)
         try:
             yield hosted
         except BaseException as error:

@@ -1,5 +1,6 @@
 """What a job on this node needs of the node around it."""
 
+from collections.abc import Collection
 from typing import Protocol
 
 from greedw_daemon.data_plane.plane import DataPlane
@@ -9,7 +10,7 @@ from greedw_daemon.politeness import Politeness
 from greedw_daemon.worker.equipment import Equipment
 from greedw_p2p.ids import MemberId, NodeId, StateDigest
 from greedw_p2p.node.events import Event
-from greedw_p2p.wire.messages import StealingMessage
+from greedw_p2p.wire.messages import JobExpected, StealingMessage
 
 
 class JobSurroundings(Protocol):
@@ -33,6 +34,10 @@ class JobSurroundings(Protocol):
 
     def tell(self, to: MemberId, message: StealingMessage) -> None:
         """Send a message to another participant of a round; dropped if it is not connected."""
+        ...
+
+    def announce(self, message: JobExpected, without: Collection[str]) -> None:
+        """Send a message to all peers but the nodes that a job is ``without``."""
         ...
 
     async def fetch(

@@ -26,6 +26,11 @@ class TaskSet:
         task.add_done_callback(self._done)
         return task
 
+    async def finish(self) -> None:
+        """Wait for tasks that end by themselves."""
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
     async def close(self) -> None:
         """Cancel all tasks and wait until they have ended; the caller's own one excepted."""
         tasks = self._tasks - {asyncio.current_task()}

@@ -7,6 +7,7 @@ between whether anything is asked. Rules:
    the worker trains on: most likely it is asked to go on from there.
 2. A round whose loss or gradient is not finite is not applied. The stretch ends before it, and one
    that begins with it has no round at all.
+3. A head start is trained before any stretch is wanted. Only the first one goes on from it.
 """
 
 import math
@@ -81,6 +82,11 @@ class LoneProgress:
     def has_work(self) -> bool:
         """Tell whether there is anything to be done, asked for or ahead of that."""
         return self.wanted is not None or not self._pauses
+
+    @property
+    def is_head_start(self) -> bool:
+        """Tell whether no stretch was ever asked of it."""
+        return not self._ticket
 
     def goes_on_with(self, request: TrainAlone) -> bool:
         """Tell whether a stretch begins where this has got to when it last told."""
@@ -173,13 +179,13 @@ class LoneProgress:
             tally = Tally(0, math.nan, 0)
         times_us = self._took_ns // 1000, self._waited_ns // 1000
         last_loss = self._losses[-1] if rounds else 0.0
-        told = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes(), last_loss
+        told = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
         self._evaluations, self._losses = [], []
         self.wanted = None
         self._first, self._tally, self._is_at_end = self._round, NOTHING, False
         self._took_ns = self._waited_ns = 0
         self._since_ns = time.perf_counter_ns()
-        self._report(TrainedAlone(rounds, tally, result, *times_us, *told))
+        self._report(TrainedAlone(rounds, tally, result, *times_us, *told, last_loss=last_loss))
 
 
 def is_last_soon(rounds: int, took_us: int, left: int, least_us: int) -> bool:

@@ -46,6 +46,7 @@ from greedw_daemon.worker.messages import (
     Flip,
     Inbox,
     OpenJob,
+    Preload,
     ProbeData,
     ReopenJob,
     Report,
@@ -56,12 +57,13 @@ from greedw_daemon.worker.messages import (
     StateDigested,
     StepTimed,
     TimeStep,
+    TrainAhead,
     TrainAlone,
     WorkedEarly,
     clipped,
     encode,
 )
-from greedw_daemon.worker.opening import open_job, reopen_job, time_step
+from greedw_daemon.worker.opening import open_job, preload, reopen_job, time_step
 from greedw_p2p.errors import DataSetError, GreedwError
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs import registry
@@ -209,12 +211,19 @@ class JobRunner:
     def train_on(self) -> None:
         """Go on with what is trained alone."""
         assert self._lone is not None, "there is something to go on with"
-        self._lone.go_on()
+        try:
+            self._lone.go_on()
+        except Exception:
+            if not self._lone.is_head_start:
+                raise
+            self._lone = None  # it is raised again when the job runs, and told as a fault of that
 
     def handle(self, request: Request) -> None:
         """Carry out one request and send its reports."""
         self._interrupt(request)
         match request:
+            case Preload(kind):
+                preload(kind)
             case ProbeData():
                 self._probe(request)
             case TimeStep():
@@ -238,6 +247,9 @@ class JobRunner:
                 self._begin_early(request)
             case TrainAlone():
                 self._train_alone(request)
+            case TrainAhead():
+                opened, state = self._shares().opened, self._states()[0]
+                self._lone = LoneProgress(opened, self._report, state, opened.spec.first_round)
             case BucketArrived() | CallOff():
                 pass  # what was begun has ended
 
@@ -249,6 +261,8 @@ class JobRunner:
         if lone.wanted is not None:
             lone.call_off()
             self._lone = None
+        elif lone.is_head_start:
+            self._lone = lone if isinstance(request, TrainAlone) else None
         elif isinstance(request, Compute | BeginEarly | Adopt | CallOff) or (
             isinstance(request, Apply) and not request.is_state
         ):

@@ -43,6 +43,7 @@ from greedw_p2p.work.requests import Request as WorkRequest
 from greedw_p2p.work.requests import Stage as Stage
 from greedw_p2p.work.requests import StageReached as StageReached
 from greedw_p2p.work.requests import StateDigested as StateDigested
+from greedw_p2p.work.requests import TrainAhead as TrainAhead
 from greedw_p2p.work.requests import TrainAlone as TrainAlone
 from greedw_p2p.work.requests import TrainedAlone as TrainedAlone
 from greedw_p2p.work.requests import WorkedEarly as WorkedEarly
@@ -63,6 +64,12 @@ Samples = Annotated[float, msgspec.Meta(ge=0)]
 
 
 # -- requests ---------------------------------------------------------------------------------
+
+
+class Preload(Record, frozen=True, tag="preload"):
+    """Asks to load greedw's code for a kind of job, of which no more is known yet. No answer."""
+
+    kind: Text
 
 
 class ProbeData(Record, frozen=True, tag="probe-data"):
@@ -105,7 +112,7 @@ class ReopenJob(Record, frozen=True, tag="reopen-job"):
     current: CopyField
 
 
-Request = ProbeData | TimeStep | OpenJob | ReopenJob | WorkRequest
+Request = Preload | ProbeData | TimeStep | OpenJob | ReopenJob | WorkRequest
 
 # -- reports ----------------------------------------------------------------------------------
 

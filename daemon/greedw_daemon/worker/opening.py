@@ -19,7 +19,7 @@ from greedw_daemon.worker.crowding import CoreWaits
 from greedw_daemon.worker.messages import JobOpened, OpenJob, ReopenJob, Report, Stage, StageReached
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
 from greedw_daemon.worker.shared_memory import SharedMemory
-from greedw_p2p.ids import NO_STATE, StateDigest
+from greedw_p2p.ids import NO_STATE, JobId, StateDigest
 from greedw_p2p.jobs import kinds as kinds
 from greedw_p2p.jobs import registry
 from greedw_p2p.jobs.cost import JobCost
@@ -28,6 +28,7 @@ from greedw_p2p.jobs.legend import legend_of_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.team import HERE, Team
 from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.optim.settings import OptimizerSettings
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, ElementKind
 
@@ -52,6 +53,32 @@ class OpenedJob:
     add: AddSums
     is_finite: IsFinite
     begin_share: BeginShare | None
+
+
+def preload(kind: str) -> None:
+    """Load or compile the kernels that a kind of job usually needs, on greedw's own data."""
+    from greedw_p2p.kernels import finite, summation  # noqa: PLC0415 - they bring numba
+
+    summation.warm()
+    finite.warm()
+    if usual := kinds.DEFAULTS.get(kind):
+        facts = registry.open_data(kind, "")
+        spec = JobSpec(
+            id=JobId(kind),
+            kind=kind,
+            data_dir="",
+            data_digest=facts.digest,
+            samples=facts.samples,
+            held_out=facts.held_out,
+            epochs=usual.epochs,
+            batch=usual.batch,
+            learning_rate=usual.learning_rate,
+            momentum=usual.momentum,
+            seed=usual.seed,
+            optimizer=OptimizerSettings(usual.optimizer),
+            text=facts.text,
+        )
+        registry.open_job(spec).warm()
 
 
 def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> int:

@@ -127,7 +127,9 @@ class Leading:
         entry = self._voting.open
         waits = self._candidacy.is_idle and (entry is None or not self._is_wanted())
         self._candidacy.tick(waits=waits, pace_us=self._admissions.pace_us())
-        self._context.no_round = "" if entry is None else self._mustering.fault()
+        # Who fetches what was chosen cannot tell: those who are no longer capable may be done.
+        is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))
+        self._context.no_round = "" if is_behind else self._mustering.fault()
         if entry is None or self._context.now_us < entry.campaign.resend_us:
             return
         self._resend_later(entry.campaign)

@@ -7,9 +7,9 @@ the question until then; a member that is not asked any more unloads the job.
 
 A member that is not heard is not waited for, as long as those that are ready are a quorum: it
 catches up with the job when it is back. So does one that still fetches the job's data after a
-while. One whose worker has failed for good says so to the leader;
-the job goes on as long as the others are a quorum. A member that the job leaves out is not asked,
-and counts like one that has failed.
+while, or still loads one of greedw's own that is likely to be trained alone. One whose worker has
+failed for good says so to the leader; the job goes on as long as the others are a quorum. A member
+that the job leaves out is not asked, and counts like one that has failed.
 """
 
 from dataclasses import dataclass, field
@@ -22,6 +22,7 @@ from greedw_p2p.log.history import JOBS_KEPT
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import LoadJob, Reply, Severity, UnloadJob
 from greedw_p2p.node.events import JobLoaded, JobRefused, StopJob, SubmitJob, WorkerFailed
+from greedw_p2p.node.jobs.head_start import HeadStart, rounds_ahead
 from greedw_p2p.node.jobs.job_data import PATIENCE_US, JobData
 from greedw_p2p.node.jobs.lost_workers import LostWorkers, too_few_left
 from greedw_p2p.node.jobs.refusals import Refusals
@@ -71,6 +72,9 @@ class _Starting:
     round_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     """How long a round takes each of them by itself, of those that know."""
 
+    is_ahead: bool = False
+    """Whether its origin trains meanwhile."""
+
     refusals: Refusals = field(default_factory=Refusals)
 
 
@@ -93,6 +97,7 @@ class JobDesk:
         self._context = context
         self.lost = LostWorkers(context)
         self.data = JobData(context, self._runs)
+        self._head_start = HeadStart(context)
         self._requests: dict[int, _Request] = {}
         self._starting: _Starting | None = None
         self._stop_wanted: dict[JobId, str] = {}
@@ -116,6 +121,7 @@ class JobDesk:
         self._loading[event.spec.id] = _Loading(
             event.spec, self._context.id, self._context.now_us, loaded=True, round_us=event.round_us
         )
+        self._head_start.begin(event.spec, event.round_us)
         self._enter(propose)
 
     def stop(self, event: StopJob, standstill: str) -> None:
@@ -220,6 +226,8 @@ class JobDesk:
             starting.refusals.add(sender, message.refusal, self._context.now_us)
         else:
             starting.prepared.add(sender)
+            if sender == starting.origin:
+                starting.is_ahead = message.is_ahead
             if message.round_us:
                 starting.round_us[sender.node] = message.round_us
         self._heed_refusals(starting)
@@ -233,13 +241,16 @@ class JobDesk:
         if starting is None or starting.spec.id != spec.id:
             return ()
         units = min(spec.batch, spec.samples)
-        return tuple(
-            RoundReport(node, units, starting.round_us[node], 0, 0, 0, 0)
-            for node in sorted(starting.round_us)
-        )
+        passed_us = self._context.now_us - starting.began_us if starting.is_ahead else 0
+        reports: list[RoundReport] = []
+        for node, round_us in sorted(starting.round_us.items()):
+            ahead = rounds_ahead(spec, round_us, passed_us) if node == starting.origin.node else 0
+            reports.append(RoundReport(node, units, round_us, 0, 0, 0, 0, ahead_rounds=ahead))
+        return tuple(reports)
 
     def _tell_ready(self, leader: MemberId, loading: _Loading) -> None:
-        told = JobPrepared(loading.spec.id, "", loading.note, loading.round_us)
+        job = loading.spec.id
+        told = JobPrepared(job, "", loading.note, loading.round_us, self._head_start.job == job)
         self._context.out.send(leader, told)
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
@@ -279,6 +290,7 @@ class JobDesk:
                 self._drop(job, RequestFault.UNREACHABLE, "no leader asks for it any more")
         self.lost.tick()
         self.data.tick()
+        self._head_start.tick()
         if self._starting is not None:
             self._watch_start(leads=leads)
 
@@ -317,6 +329,7 @@ class JobDesk:
         begins = not ended and self._begun != job.spec.id
         if begins:
             self._begun = job.spec.id
+            self._head_start.job_began()
             if loading is None or not loading.loaded:
                 self._context.lack_state()
         if ended:
@@ -366,6 +379,9 @@ class JobDesk:
         unready = self._unready(starting, config)
         if self._context.now_us - starting.began_us < PATIENCE_US:
             return unready
+        # What a member lacks for a user's program is to be told before the job begins.
+        if starting.is_ahead and starting.spec.program is None:
+            return ()
         return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
 
     def _unready(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:

@@ -200,6 +200,8 @@ class Changes:
             self._shares, self._speeds = (), {}
             self._implausible.clear()
             return
+        if view.alone is not None and len(view.members) > 1:
+            return  # nothing is shared
         basis = (view.members, view.basis, job.spec.id)
         if basis != self._basis:  # else nothing of it was worth telling, or it was not yet
             self._basis = basis

@@ -286,7 +286,7 @@ class Worker:
 
     def ask(self, request: Request) -> None:
         """Send a request, and wait for nothing."""
-        if self._is_stopping or self._is_reaped:
+        if self.has_ended:
             return
         try:
             self._channel.send(encode(request))
@@ -306,6 +306,11 @@ class Worker:
     def pid(self) -> int:
         """The process id."""
         return self._process.pid
+
+    @property
+    def has_ended(self) -> bool:
+        """Tell whether it takes no requests any more."""
+        return self._is_stopping or self._is_reaped
 
     def end(self, reason: str) -> None:
         """Kill a worker that does not do what it should; told when it has ended."""
@@ -364,7 +369,7 @@ class Worker:
 
         A process that starts owes an answer without being asked.
         """
-        if self._is_stopping or self._is_reaped:
+        if self.has_ended:
             raise WorkerError(f"worker of job {self._job} has ended")
         answer: asyncio.Future[Reply] = self._loop.create_future()
         self._awaited.append(answer)
