@@ -44,6 +44,8 @@ class FirstVoters:
         if context.now_us >= self._proposed[2]:
             return everybody
         able = {m.node for m in everybody if m != context.id and self._mustering.is_capable(m)}
+        # Who has not told its speed, while others have, may still be loading the job.
+        able = able.intersection(speed.node for speed in ledger.view.speeds) or able
         first = first_followers(ledger.view, ledger.config, me, able)
         asked = tuple(m for m in everybody if m == context.id or m.node in first)
         return asked if ledger.config.is_quorum(asked) else everybody

@@ -22,7 +22,7 @@ from greedw_p2p.log.history import JOBS_KEPT
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import LoadJob, Reply, Severity, UnloadJob
 from greedw_p2p.node.events import JobLoaded, JobRefused, StopJob, SubmitJob, WorkerFailed
-from greedw_p2p.node.jobs.head_start import HeadStart, rounds_ahead
+from greedw_p2p.node.jobs.head_start import HeadStart, has_waited_enough, rounds_ahead
 from greedw_p2p.node.jobs.job_data import PATIENCE_US, JobData
 from greedw_p2p.node.jobs.lost_workers import LostWorkers, too_few_left
 from greedw_p2p.node.jobs.refusals import Refusals
@@ -377,11 +377,12 @@ class JobDesk:
     def _awaited(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
         """Return the members whose readiness the job's beginning waits for."""
         unready = self._unready(starting, config)
-        if self._context.now_us - starting.began_us < PATIENCE_US:
-            return unready
-        # What a member lacks for a user's program is to be told before the job begins.
-        if starting.is_ahead and starting.spec.program is None:
+        passed_us = self._context.now_us - starting.began_us
+        round_us = starting.round_us.get(starting.origin.node) if starting.is_ahead else None
+        if round_us and has_waited_enough(starting.spec, round_us, passed_us):
             return ()
+        if passed_us < PATIENCE_US:
+            return unready
         return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
 
     def _unready(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:

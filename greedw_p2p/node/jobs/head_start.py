@@ -17,6 +17,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import STRETCH_ROUNDS_MAX
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import SetHeadStart
+from greedw_p2p.node.jobs.job_data import PATIENCE_US
 from greedw_p2p.plan.choice import sending_ns
 
 ALL_REDUCES_MAX: Final = 2
@@ -64,3 +65,15 @@ class HeadStart:
 def rounds_ahead(spec: JobSpec, round_us: int, passed_us: int) -> int:
     """Return about how far a head start has got after some time."""
     return min(passed_us // round_us, spec.rounds - spec.first_round, STRETCH_ROUNDS_MAX)
+
+
+def has_waited_enough(spec: JobSpec, round_us: int, passed_us: int) -> bool:
+    """Tell whether a job with a head start begins without those who still load it.
+
+    What a member lacks for a user's program is to be told before, and so is data that it refuses at
+    once. Where neither can be, the job waits no longer than its head start lasts.
+    """
+    if spec.program is not None:
+        return False
+    is_over = rounds_ahead(spec, round_us, passed_us) < passed_us // round_us
+    return passed_us >= PATIENCE_US or (is_over and not spec.data_dir)
