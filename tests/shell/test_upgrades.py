@@ -59,12 +59,15 @@ def digits(write_digits, tmp_path_factory):
 def three(prepare):
     """Prepare three daemons that come back at the same ports, as real ones do."""
     cluster = prepare("a", "b", "c")
+    set_conditions(cluster, dict.fromkeys(cluster.daemons, NodeConditions(slowdown=SLOWDOWN)))
     with contextlib.ExitStack() as held:
         for daemon in cluster.daemons.values():
-            found = held.enter_context(socket.create_server(("127.0.0.1", 0)))
+            # Bound but not listening: the daemon can have the port, and no other test is given it.
+            found = held.enter_context(socket.socket())
+            found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            found.bind(("127.0.0.1", 0))
             daemon.listen = f"127.0.0.1:{found.getsockname()[1]}"
-    set_conditions(cluster, dict.fromkeys(cluster.daemons, NodeConditions(slowdown=SLOWDOWN)))
-    return cluster
+        yield cluster
 
 
 def run_from(cluster, code, kernels):
