@@ -174,6 +174,12 @@ class CancelAttempt(msgspec.Struct, frozen=True):
     ballot: Ballot
 
 
+class EndStretch(msgspec.Struct, frozen=True):
+    """Hand over what is being trained alone after the round in progress: something waits for it."""
+
+    job: JobId
+
+
 class FetchResult(msgspec.Struct, frozen=True):
     """Fetch a result's bytes by digest from ``holder``; of a stretch that ``is_state``.
 
@@ -288,6 +294,7 @@ Effect = (
     | WriteCheckpoint
     | BeginAttempt
     | CancelAttempt
+    | EndStretch
     | FetchResult
     | ApplyResult
     | FlipState

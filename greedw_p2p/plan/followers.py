@@ -19,6 +19,13 @@ TRAINING_US_PER_MIB: Final = 50_000
 """A stretch lasts so long for each MiB of the state, however fast the links are. The worker stops
 for about a fiftieth of that: it copies and digests the state twice."""
 
+SERVING_US_PER_MIB: Final = 100_000
+"""And so much longer for each member that fetches it, which costs the daemon up to a twentieth of
+that. With seven of them and stretches of 2 s it took 15 % of a core, often from its own worker."""
+
+CHEAP_US_MAX: Final = 60_000_000
+"""No stretch is longer for their sake: all of it is trained again where its node dies."""
+
 
 def first_followers(
     view: View, config: Config, me: NodeId, among: Collection[NodeId]
@@ -31,14 +38,21 @@ def first_followers(
     return _soonest_quorum(network_of(view), config.nodes[0], me, among)[1]
 
 
-def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
-    """Return how long this node trains alone before the others get the state.
-
-    Twice what the first followers take to fetch one, all at once: so they keep up.
-    """
+def following_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
+    """Return when the first followers should have a state: twice what it takes all at once."""
     ns_per_mib, _ = _soonest_quorum(network_of(view), config.nodes[0], me, view.members)
     wanted_us = max(2 * ns_per_mib // 1_000, TRAINING_US_PER_MIB) * state_bytes // MIB
     return min(max(STRETCH_US, wanted_us), STRETCH_US_MAX)
+
+
+def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
+    """Return how long this node trains alone before the others get the state.
+
+    So long that the first followers keep up, and that it costs this node little.
+    """
+    us_per_mib = TRAINING_US_PER_MIB + SERVING_US_PER_MIB * (len(view.members) - 1)
+    cheap_us = min(us_per_mib * state_bytes // MIB, CHEAP_US_MAX)
+    return max(following_us(view, config, me, state_bytes), cheap_us)
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,6 +40,7 @@ from greedw_p2p.work.requests import (
     DigestState,
     Evaluate,
     Flip,
+    HandOver,
     Report,
     Request,
     Stage,
@@ -251,7 +252,7 @@ class SimProcess:
                 yield from self._train_alone(request)
             case TrainAhead():
                 yield from self._train_ahead()
-            case BucketArrived() | CallOff():
+            case BucketArrived() | CallOff() | HandOver():
                 pass  # what was begun has ended
 
     def _apply(self, request: Apply) -> Course:
@@ -411,7 +412,7 @@ class SimProcess:
         """Train rounds until it is time, anything else is asked, or one is not finite."""
         self._early = None
         memory, spec = self._memory, self._spec
-        lone, follows = self._lone, request.follows
+        lone, follows, least_us = self._lone, request.follows, request.least_us
         if lone is None or follows != lone.ticket or request.round_number != lone.first:
             state = memory.states[self._current].value
             lone = _LoneTraining(state, request.round_number, request.round_number)
@@ -419,7 +420,7 @@ class SimProcess:
         memory.sums[0][:] = memory.sums[1][:] = nonsense()
         while lone.next < spec.rounds and (
             lone.next == lone.first
-            or (lone.took_us < request.least_us and len(lone.evaluations) < EVALUATIONS_MAX)
+            or (lone.took_us < least_us and len(lone.evaluations) < EVALUATIONS_MAX)
         ):
             start, end = spec.batch_range(lone.next)
             wrong = self._program.does(UnitRun(start, end - start))
@@ -430,6 +431,9 @@ class SimProcess:
                 break
             round_us = FIXED_US + (end - start) * self._host.unit_us
             yield round_us
+            while HandOver() in self._inbox:
+                self._inbox.remove(HandOver())
+                least_us = 0
             if self._inbox:
                 self._lone = None
                 self._report(TrainedAlone(0, Tally(0, 0.0, 0), NO_CONTENT, 0, 0))

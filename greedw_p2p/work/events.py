@@ -12,6 +12,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import (
     ApplyResult,
     BeginAttempt,
+    EndStretch,
     FetchResult,
     FlipState,
     LoadJob,
@@ -146,6 +147,7 @@ Event = (
     | FetchResult
     | LoadJob
     | SetHeadStart
+    | EndStretch
 )
 
 # -- effects ------------------------------------------------------------------------------------

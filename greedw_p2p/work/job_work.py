@@ -17,7 +17,14 @@ from typing import Final
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.jobs.registry import may_train_alone
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.node.effects import ApplyResult, FetchResult, FlipState, LoadJob, SetHeadStart
+from greedw_p2p.node.effects import (
+    ApplyResult,
+    EndStretch,
+    FetchResult,
+    FlipState,
+    LoadJob,
+    SetHeadStart,
+)
 from greedw_p2p.node.events import (
     AttemptFinished,
     JobLoaded,
@@ -36,6 +43,7 @@ from greedw_p2p.work.requests import (
     BucketReady,
     CallOff,
     Computed,
+    HandOver,
     Report,
     Stage,
     StageReached,
@@ -157,8 +165,9 @@ class JobWork:
                 self._tell_loaded()
             case SetHeadStart(is_on=is_on):
                 # No attempt of the job has begun, so there is nothing else to be called off.
-                if self._line.is_there:
-                    self._line.ask(TrainAhead() if is_on else CallOff())
+                self._say(TrainAhead() if is_on else CallOff())
+            case EndStretch():
+                self._say(HandOver())
             case ev.WorkerGone(reason, for_good):
                 self._lose_worker(reason, for_good=for_good)
         return out
@@ -174,6 +183,11 @@ class JobWork:
         self._copies.apply(order, region, *self._sums.early_on(order.digest))
 
     # -- the worker -----------------------------------------------------------------------------
+
+    def _say(self, request: TrainAhead | CallOff | HandOver) -> None:
+        """Ask for what has no answer, and does not matter to the next worker."""
+        if self._line.is_there:
+            self._line.ask(request)
 
     def _hear(self, report: Report) -> None:
         """Take what the worker reports."""

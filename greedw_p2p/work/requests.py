@@ -182,6 +182,10 @@ class TrainAhead(Record, frozen=True, tag="train-ahead"):
     """
 
 
+class HandOver(Record, frozen=True, tag="hand-over"):
+    """Asks to answer a TrainAlone as soon as there is a round, if it is not yet. No answer."""
+
+
 class CallOff(Record, frozen=True, tag="call-off"):
     """Nobody wants any more what the worker is computing. No answer.
 
@@ -200,6 +204,7 @@ Request = (
     | BucketArrived
     | TrainAlone
     | TrainAhead
+    | HandOver
     | CallOff
 )
 

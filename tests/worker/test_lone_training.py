@@ -16,6 +16,7 @@ from greedw_daemon.worker.messages import (
     CallOff,
     DigestState,
     Flip,
+    HandOver,
     Report,
     StageReached,
     StateDigested,
@@ -99,6 +100,17 @@ def test_the_next_stretch_goes_on_from_what_was_trained_ahead(alone: Handled) ->
     assert told.rounds == 5
     expected = after(alone.spec, first, 0, 6)
     assert alone.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
+
+
+def test_a_stretch_that_is_to_end_now_loses_no_round(alone: Handled) -> None:
+    first = alone.begin_anew()
+    alone.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
+    alone.runner.train_on()
+    alone.runner.train_on()
+    alone.ask(HandOver())
+    (told,) = only(train(alone), TrainedAlone)
+    assert told.result == content_digest(after(alone.spec, first, 0, 2).data)
+    assert not alone.ask(HandOver()), "it may come too late"
 
 
 def test_the_first_stretch_goes_on_from_a_head_start(alone: Handled) -> None:

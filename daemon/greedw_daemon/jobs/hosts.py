@@ -30,6 +30,7 @@ from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.node.effects import (
     ApplyResult,
     BeginAttempt,
+    EndStretch,
     FetchResult,
     FlipState,
     InstallState,
@@ -182,8 +183,8 @@ class JobHosts:
         elif self._jobs.keys() <= self._ending:
             self._expected.expect(self._new(message.job), message.kind)
 
-    def set_head_start(self, order: SetHeadStart) -> None:
-        """Train a job that is not in the log yet, or no more."""
+    def steer_alone(self, order: SetHeadStart | EndStretch) -> None:
+        """Begin or end what a job's worker trains by itself."""
         if order.job in self._jobs:
             self._jobs[order.job].tell(order)
 

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from greedw_daemon.worker.fault import WorkerFault
 from greedw_daemon.worker.messages import (
@@ -98,6 +99,11 @@ class LoneProgress:
         self.wanted, self._ticket = request, request.ticket
         self._percent = request.allowed_percent
         self._told_ns = time.perf_counter_ns()
+
+    def hurry(self) -> None:
+        """Hand over what is wanted as soon as there is a round of it."""
+        if self.wanted is not None:
+            self.wanted = replace(self.wanted, least_us=0)
 
     def call_off(self) -> None:
         """Answer that there is nothing of what was wanted."""

@@ -44,6 +44,7 @@ from greedw_daemon.worker.messages import (
     Evaluate,
     Failed,
     Flip,
+    HandOver,
     Inbox,
     OpenJob,
     Preload,
@@ -250,15 +251,17 @@ class JobRunner:
             case TrainAhead():
                 opened, state = self._shares().opened, self._states()[0]
                 self._lone = LoneProgress(opened, self._report, state, opened.spec.first_round)
-            case BucketArrived() | CallOff():
+            case BucketArrived() | CallOff() | HandOver():
                 pass  # what was begun has ended
 
     def _interrupt(self, request: Request) -> None:
-        """Call off what is trained alone, or forget it, if the request does not go with it."""
+        """End what is trained alone, or forget it, if the request does not go with it."""
         lone = self._lone
         if lone is None:
             return
-        if lone.wanted is not None:
+        if isinstance(request, HandOver):
+            lone.hurry()
+        elif lone.wanted is not None:
             lone.call_off()
             self._lone = None
         elif lone.is_head_start:

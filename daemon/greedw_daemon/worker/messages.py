@@ -38,6 +38,7 @@ from greedw_p2p.work.requests import Cut as Cut
 from greedw_p2p.work.requests import DigestState as DigestState
 from greedw_p2p.work.requests import Evaluate as Evaluate
 from greedw_p2p.work.requests import Flip as Flip
+from greedw_p2p.work.requests import HandOver as HandOver
 from greedw_p2p.work.requests import Report as WorkReport
 from greedw_p2p.work.requests import Request as WorkRequest
 from greedw_p2p.work.requests import Stage as Stage

@@ -15,7 +15,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.agreement.participants import Mustering
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.plan.followers import first_followers, stretch_us
+from greedw_p2p.plan.followers import first_followers, following_us
 
 
 class FirstVoters:
@@ -39,7 +39,7 @@ class FirstVoters:
             return everybody  # it was found with others, and may be chosen already
         if self._proposed is None or self._proposed[:2] != (entry.index, ballot):
             state_bytes = layout_of(job.spec).state_bytes
-            until_us = context.now_us + stretch_us(ledger.view, ledger.config, me, state_bytes)
+            until_us = context.now_us + following_us(ledger.view, ledger.config, me, state_bytes)
             self._proposed = entry.index, ballot, until_us
         if context.now_us >= self._proposed[2]:
             return everybody

@@ -12,7 +12,8 @@ Rules:
 4. The third attempt at an entry and later ones wait for the promises of all who could take part,
    for a moment, and go on with those, each sending to the root itself.
 5. Where one node trains alone, it leads, and nobody else takes part. The others get what comes of
-   it as they get any result that was made without them.
+   it as they get any result that was made without them. Its stretch ends early where a person
+   waits: to stop the job, to leave, or for the host's processor.
 6. Who is silent is not told of each entry: a machine that wakes up would find thousands of old ones
    in its sockets. It hears in heartbeats how far the others are.
 """
@@ -35,7 +36,7 @@ from greedw_p2p.node.agreement.participants import STAR_FROM_ATTEMPT, Muster, Mu
 from greedw_p2p.node.agreement.proposals import Change, Proposals
 from greedw_p2p.node.agreement.voting import Voting
 from greedw_p2p.node.context import Context
-from greedw_p2p.node.effects import Severity
+from greedw_p2p.node.effects import EndStretch, Severity
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.node.jobs.desk import JobDesk
 from greedw_p2p.node.open_entry import Campaign, OpenEntry
@@ -79,6 +80,9 @@ class Leading:
         self._admissions = admissions
         self._mustering = Mustering(context)
         self._first_voters = FirstVoters(context, self._mustering)
+        self._stretch_percent: int | None = None
+        """What the host gave when the newest stretch began; None once that is to end."""
+
         self._reach = Reach(context)
         self._proposals = Proposals(
             context, desk, evictions, admissions, self._mustering, self._reach
@@ -148,6 +152,8 @@ class Leading:
                 out.send_all(silent, Accept(ballot, value, entry.proposer.holder))
             case BallotPhase.OPEN if entry.campaign.start is not None:
                 start = entry.campaign.start
+                if start.kind is EntryKind.STRETCH:
+                    self._end_stretch_if_awaited()
                 others = tuple(m for m in start.participants if m != self._context.id)
                 out.send_all(others, start)
             case _:
@@ -264,6 +270,7 @@ class Leading:
             return
         if self._trains_alone(job):
             muster = Muster((self._context.id,))
+            self._stretch_percent = self._context.allowed_percent
             self._start_attempt(entry, job, muster, star=False, kind=EntryKind.STRETCH)
             return
         star = entry.campaign.attempts >= STAR_FROM_ATTEMPT
@@ -286,6 +293,17 @@ class Leading:
             return False
         ways = None if view.alone == me else ways_of(view)
         return ways is None or ways.alone_ns.get(me, ways.together_ns) < ways.together_ns
+
+    def _end_stretch_if_awaited(self) -> None:
+        """Have the worker hand over now if somebody waits: a stretch may last minutes."""
+        context, job = self._context, self._ledger().running_job
+        if job is None or self._stretch_percent is None:
+            return
+        change = self._proposals.wanted_change() or Change()
+        is_asked = change.job is not None or change.removed or context.leaving
+        if is_asked or context.allowed_percent != self._stretch_percent:
+            self._stretch_percent = None
+            context.out.emit(EndStretch(job.spec.id))
 
     def _start_attempt(
         self, entry: OpenEntry, job: JobState, muster: Muster, *, star: bool, kind: EntryKind

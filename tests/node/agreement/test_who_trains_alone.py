@@ -38,6 +38,23 @@ def comes_to_train(cluster: SimCluster, number: int) -> None:
     assert 2 <= host.node.ledger.index - index <= 5, "stretches follow, and little else"
 
 
+@pytest.mark.parametrize("wish", ["stop", "pause", "trainer leaves", "another leaves"])
+def test_nobody_waits_for_the_end_of_a_stretch(wish: str) -> None:
+    cluster = training(100, 300, 900)
+    comes_to_train(cluster, 0)
+    ledger = cluster.hosts[1].node.ledger
+    index = ledger.index
+    cluster.run_until(lambda: ledger.index > index, within_us=3 * SECOND_US)
+    rounds = ledger.job.next_round
+    if wish == "stop":
+        cluster.stop_job(1, ledger.job.spec.id)
+    elif wish == "pause":
+        cluster.hosts[0].allowed_percent = 0
+    else:
+        cluster.leave(0 if wish == "trainer leaves" else 2)
+    cluster.run_until(lambda: ledger.job.next_round > rounds, within_us=SECOND_US)
+
+
 @pytest.mark.parametrize("members", [1, 2])
 def test_a_faster_newcomer_takes_over(members: int) -> None:
     cluster = training(400, 900, 100, members=members)
