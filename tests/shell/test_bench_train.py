@@ -10,6 +10,9 @@ import pytest
 
 BENCH_S: Final = 300.0
 PROFILE: Final = {"nodes": [{}, {"slow": 4}]}
+SLOW_ALL: Final = 16
+"""A share of the faster node then takes 40 ms, most of it asleep. With 5 ms it seemed as busy as
+the other one whenever it had waited for a core."""
 
 Start = Callable[..., "subprocess.Popen[str]"]
 
@@ -19,7 +22,7 @@ def test_runs_differ_in_time_alone_and_are_kept(start_greedw: Start, tmp_path: P
     profile = tmp_path / "two.json"
     profile.write_text(json.dumps(PROFILE))
     order = ["bench", "train", "-n", 2, "--models", "mnist-2nn", "--plans", "greedw,star"]
-    order += ["--profiles", profile, "--rounds", 8, "--batch", 512, "--slow-all", 2]
+    order += ["--profiles", profile, "--rounds", 8, "--batch", 512, "--slow-all", SLOW_ALL]
     order += ["--output", tmp_path / "results", "--json"]
 
     def answer(*more: str) -> dict[str, Any]:
