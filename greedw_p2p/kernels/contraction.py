@@ -105,6 +105,7 @@ class _Tile:
         """Add the products of one (r, s)."""
         builder = self._builder
         weights, *pointers = values[: 1 + self._pointers]
+        pointers = [vectors.opaque(builder, place) for place in pointers]
         sums = values[1 + self._pointers :]
         loaded = [
             vectors.load(builder, vectors.vector_at(builder, weights, vector), self._mask)

@@ -26,7 +26,7 @@ Clock = Callable[[], int]
 """Returns nanoseconds of the thread that has made it."""
 
 PRODUCTS_MIN: Final = 8_000_000
-"""Fused operations that are worth a thread: some 350 us. To wake one takes 5 to 10 where its core
+"""Fused operations that are worth a thread: some 350 us. To wake one takes 5 to 20 where its core
 is idle, and much longer where it is not: with a quarter of this, steps of Mnist-2NN became slower
 beside other work."""
 
@@ -193,6 +193,18 @@ def cut(count: int, parts: int, unit: int = 1) -> list[slice]:
     units = -(-count // unit)
     parts = max(min(parts, units), 1)
     ends = [min(count, unit * (units * part // parts)) for part in range(parts + 1)]
+    return [slice(first, stop) for first, stop in pairwise(ends)]
+
+
+def cut_tapering(count: int, threads: int, longest: int, shortest: int = 1) -> list[slice]:
+    """Cut a range into tasks that become shorter towards its end, so that threads end together.
+
+    Source: C. D. Polychronopoulos, D. J. Kuck, "Guided Self-Scheduling", IEEE ToC 36 (1987).
+    """
+    ends = [0]
+    while (left := count - ends[-1]) > 0:
+        length = longest if threads == 1 else max(left // (2 * threads), shortest)
+        ends.append(ends[-1] + min(length, longest, left))
     return [slice(first, stop) for first, stop in pairwise(ends)]
 
 

@@ -72,18 +72,27 @@ another number of lanes is never loaded. NUMBA_CPU_NAME and NUMBA_CPU_FEATURES c
 _VECTOR: Final = _ir.VectorType(_FLOAT, max(LANES, 1))
 _MASK: Final = _ir.VectorType(_ir.IntType(1), max(LANES, 1))
 
+SHORT_LANES: Final = 8
+"""Floats of a vector that is only rearranged: the same code then serves every processor."""
 
-def instruction(arguments: int, emit: Callable[[Builder, Sequence[Value]], None]) -> Any:  # noqa: ANN401 - what numba makes of it has no type
+_SHORT: Final = _ir.VectorType(_FLOAT, SHORT_LANES)
+_SHORT_INDICES: Final = _ir.VectorType(_INDEX, SHORT_LANES)
+
+
+def instruction(arguments: int, emit: Callable[[Builder, Sequence[Value]], Value]) -> Any:  # noqa: ANN401 - what numba makes of it has no type
     """Return what compiled functions call to have ``emit`` write its code in their place.
 
     All arguments are whole numbers of 64 bits, addresses among them. Addresses keep no array
-    alive: the arrays must be arguments of the function that is called from Python.
+    alive: the arrays must be arguments of the function that is called from Python. The call comes
+    to the number that ``emit`` returns, if any.
     """
-    signature = _numba.types.void(*[_numba.types.int64] * arguments)
+    signature = _numba.types.int64(*[_numba.types.int64] * arguments)
 
-    def write(context: Any, builder: Builder, _signature: object, values: Sequence[Value]) -> Value:  # noqa: ANN401
-        emit(builder, values)
-        return context.get_dummy_value()
+    def write(
+        _context: object, builder: Builder, _signature: object, values: Sequence[Value]
+    ) -> Value:
+        found = emit(builder, values)
+        return number(0) if found is None else found
 
     def typed(_context: object, *_given: object) -> tuple[object, object]:
         return signature, write
@@ -110,6 +119,14 @@ def shifted(builder: Builder, place: Value, nbytes: Value) -> Value:
     return builder.gep(place, [nbytes], source_etype=_BYTE)
 
 
+def opaque(builder: Builder, place: Value) -> Value:
+    """Return the same pointer, of which LLVM does not know how it moves in a loop.
+
+    Else it reaches each of several places by a sum with the one before, and all wait for that.
+    """
+    return builder.asm(_ir.FunctionType(_POINTER, [_POINTER]), "", "=r,0", [place], False)  # noqa: FBT003
+
+
 def vector_at(builder: Builder, place: Value, position: int) -> Value:
     """Return the pointer so many whole vectors further on."""
     return shifted(builder, place, number(position * LANES * _FLOAT_BYTES))
@@ -122,9 +139,11 @@ def zeros() -> Value:
 
 def first_lanes(builder: Builder, count: Value) -> Value:
     """Return the mask of the first ``count`` lanes."""
-    integers = _ir.VectorType(_INTEGER, LANES)
-    numbers = _ir.Constant(integers, [_INTEGER(lane) for lane in range(LANES)])
-    return builder.icmp_signed("<", numbers, _repeated(builder, count, integers))
+    # As wide as floats, or LLVM narrows the mask again at each step of a loop.
+    integers = _ir.VectorType(_INDEX, LANES)
+    numbers = _ir.Constant(integers, [_INDEX(lane) for lane in range(LANES)])
+    limit = _repeated(builder, builder.trunc(count, _INDEX), integers)
+    return builder.icmp_signed("<", numbers, limit)
 
 
 def load(builder: Builder, place: Value, mask: Value | None) -> Value:
@@ -163,6 +182,45 @@ def store(builder: Builder, values: Value, place: Value, mask: Value | None) -> 
     arguments = [_VECTOR, _POINTER, _INDEX, _MASK]
     function = _declared(builder, "llvm.masked.store", _ir.VoidType(), arguments, ".p0")
     builder.call(function, [values, place, _INDEX(_FLOAT_BYTES), mask])
+
+
+def load_short(builder: Builder, place: Value) -> Value:
+    """Load ``SHORT_LANES`` floats."""
+    return builder.load(place, typ=_SHORT, align=_FLOAT_BYTES)
+
+
+def shuffled(builder: Builder, first: Value, second: Value, lanes: Sequence[int]) -> Value:
+    """Return these lanes of two short vectors, which are numbered one after the other."""
+    return builder.shuffle_vector(first, second, _SHORT_INDICES([_INDEX(lane) for lane in lanes]))
+
+
+def filled_lanes(builder: Builder, values: Value, table: Value) -> tuple[Value, Value]:
+    """Return which lanes of a short vector are not zero, in order, and how many they are.
+
+    ``table`` points to ``SHORT_LANES`` bytes for each mask: the numbers of its bits that are set.
+    """
+    is_filled = builder.fcmp_unordered("!=", values, _SHORT([_FLOAT(0)] * SHORT_LANES))
+    mask = builder.zext(builder.bitcast(is_filled, _BYTE), _INTEGER)
+    place = shifted(builder, table, builder.mul(mask, number(SHORT_LANES)))
+    lanes = builder.load(place, typ=_ir.VectorType(_BYTE, SHORT_LANES), align=1)
+    return builder.zext(lanes, _SHORT_INDICES), builder.ctpop(mask)
+
+
+def permuted(builder: Builder, values: Value, lanes: Value) -> Value:
+    """Return the lanes of a short vector that another one names; AVX2 has an instruction for it."""
+    found = _ir.Constant(_SHORT, _ir.Undefined)
+    for lane in map(_INDEX, range(SHORT_LANES)):
+        value = builder.extract_element(values, builder.extract_element(lanes, lane))
+        found = builder.insert_element(found, value, lane)
+    return found
+
+
+def scaled(builder: Builder, lanes: Value, step: Value, first: Value) -> Value:
+    """Return first + lane * step for the numbers of some lanes, in 32 bits each."""
+    step, first = (
+        _repeated(builder, builder.trunc(value, _INDEX), _SHORT_INDICES) for value in (step, first)
+    )
+    return builder.add(first, builder.mul(lanes, step))
 
 
 def load_offset(builder: Builder, place: Value) -> Value:
@@ -226,7 +284,7 @@ def _repeated(builder: Builder, value: Value, vector: Any) -> Value:  # noqa: AN
     """Return a vector with the value in all lanes."""
     anything = _ir.Constant(vector, _ir.Undefined)
     first = builder.insert_element(anything, value, _INDEX(0))
-    zero_indices = _ir.Constant(_ir.VectorType(_INDEX, LANES), [_INDEX(0)] * LANES)
+    zero_indices = _ir.Constant(_ir.VectorType(_INDEX, vector.count), [_INDEX(0)] * vector.count)
     return builder.shuffle_vector(first, anything, zero_indices)
 
 

@@ -9,6 +9,7 @@ import numpy as np
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.contraction import multiply
 from greedw_p2p.kernels.softmax import Labels, softmax_cross_entropy
+from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.layout import Layout
 from greedw_p2p.models.model import InputT_contra, Score, is_there
 
@@ -51,6 +52,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         self._hidden_gradient = aligned_floats(samples_max, hidden)
         self._unused_bias_gradient = aligned_floats(classes)
         self._weights_by_class = aligned_floats(classes, hidden)
+        self._sums_by_class = aligned_floats(classes, hidden)
 
     @property
     def buckets(self) -> tuple[int, ...]:
@@ -103,13 +105,16 @@ class Classifier(ABC, Generic[InputT_contra]):
                 gradient[place] = 0
         hidden = self._forward(weights, inputs, needs, trains=True)
         needs(0)
-        logits = self._logits[: len(labels)]
-        multiply(hidden, weights[0], logits)
+        logits = self._logits_of(hidden, weights[0])
         score = Score(*softmax_cross_entropy(logits, weights[1], labels, sums[1]))
-        multiply(hidden.T, logits, sums[0], adds=accumulate)
+        # By classes: with so few columns, a product would wait for one sum after the other.
+        if accumulate:
+            transpose(sums[0], self._sums_by_class)
+        multiply(logits.T, hidden, self._sums_by_class, adds=accumulate)
+        transpose(self._sums_by_class, sums[0])
         ready(0)
         hidden_gradient = self._hidden_gradient[: len(labels)]
-        self._weights_by_class[...] = weights[0].T
+        transpose(weights[0], self._weights_by_class)
         multiply(logits, self._weights_by_class, hidden_gradient)
         self._backward(weights, inputs, hidden_gradient, sums, ready, adds=accumulate)
         return score
@@ -117,20 +122,25 @@ class Classifier(ABC, Generic[InputT_contra]):
     def score(self, parameters: Floats, inputs: InputT_contra, labels: Labels) -> Score:
         """Score a batch of 1 to ``samples_max`` samples without a gradient."""
         weights = self._layout.views(parameters)
-        logits = self._logits[: len(labels)]
-        multiply(self._forward(weights, inputs, is_there, trains=False), weights[0], logits)
+        logits = self._logits_of(self._forward(weights, inputs, is_there, trains=False), weights[0])
         return Score(*softmax_cross_entropy(logits, weights[1], labels, self._unused_bias_gradient))
 
     def classify(self, parameters: Floats, inputs: InputT_contra, count: int) -> Floats:
         """Return the probability of each class for a batch of so many samples."""
         weights = self._layout.views(parameters)
-        logits = self._logits[:count]
-        multiply(self._forward(weights, inputs, is_there, trains=False), weights[0], logits)
+        logits = self._logits_of(self._forward(weights, inputs, is_there, trains=False), weights[0])
+        assert len(logits) == count
         logits += weights[1]
         # Nobody compares these bits, so that numpy's exponential will do.
         exponentials = np.exp(logits - logits.max(axis=1, keepdims=True))
         probabilities: Floats = exponentials / exponentials.sum(axis=1, keepdims=True)
         return probabilities
+
+    def _logits_of(self, hidden: Floats, weights: Floats) -> Floats:
+        """Return hidden @ weights, in scratch memory."""
+        logits = self._logits[: len(hidden)]
+        multiply(hidden, weights, logits)
+        return logits
 
     @abstractmethod
     def _forward(

@@ -3,6 +3,7 @@
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.contraction import fetch, multiply
 from greedw_p2p.kernels.sparse_inputs import is_sparse, multiply_sparse, warm
+from greedw_p2p.kernels.transposition import transpose
 
 
 class LayerInputs:
@@ -21,9 +22,11 @@ class LayerInputs:
         self, part: tuple[slice, slice], weights: Floats, out: Floats, *, adds: bool = False
     ) -> None:
         """Write inputs[part] @ weights, or add it."""
-        fetch(weights)
-        product = multiply_sparse if self._is_sparse else multiply
-        product(self._inputs[part], weights, out, adds=adds)
+        if self._is_sparse:
+            multiply_sparse(self._inputs[part], weights, out, adds=adds)
+        else:
+            fetch(weights)
+            multiply(self._inputs[part], weights, out, adds=adds)
 
     def write_gradient(self, rows: slice, gradient: Floats, sums: Floats, *, adds: bool) -> None:
         """Write some rows of the weights' gradient from that of the outputs, or add them."""
@@ -50,7 +53,7 @@ class InputGradient:
         """Take a gradient of shape (n, outputs)."""
         samples, outputs = gradient.shape
         self._by_output = self._gradient[: outputs * samples].reshape(outputs, samples)
-        self._by_output[...] = gradient.T
+        transpose(gradient, self._by_output)
 
     def write_inputs(self, weights: Floats, inputs: slice, out: Floats) -> None:
         """Write some columns of gradient @ weights.T, shape (n, inputs).
@@ -62,4 +65,4 @@ class InputGradient:
         first = inputs.start * samples
         result = self._result[first : first + count * samples].reshape(count, samples)
         multiply(weights[inputs], self._by_output, result)
-        out[:, inputs] = result.T
+        transpose(result, out[:, inputs])

@@ -7,7 +7,7 @@ with a bar between buckets. Weights are stored (inputs, outputs), so a block of 
 contiguous and its gradient can leave before the next block's is computed.
 
 Threads share the work of a phase where it is worth waking them: each writes the values of other
-samples, columns or rows than the others (:mod:`greedw_p2p.kernels.team`).
+samples or rows than the others (:mod:`greedw_p2p.kernels.team`).
 """
 
 from collections.abc import Callable
@@ -35,8 +35,7 @@ SAMPLES_MAX: Final = 512
 """Samples that go through the model at once: 2.5 MB of scratch memory."""
 
 _ROWS: Final = 6
-_COLUMNS: Final = 32
-"""Threads take multiples of these: the sizes of a tile, or near it."""
+"""Threads take multiples of it: the size of a tile."""
 
 _ALL: Final = slice(None)
 _W1_BLOCKS: Final = PIXELS // W1_BLOCK_ROWS
@@ -122,28 +121,20 @@ class Mnist2NN(Classifier[Floats]):
         assert inputs.shape == (samples, PIXELS)
         assert 1 <= samples <= self.samples_max
         hidden1, hidden2 = self._hidden1[:samples], self._hidden2[:samples]
-        for block in range(_W1_BLOCKS):
-            needs(_W1_FIRST_BUCKET + block)
-        self._connect(inputs, own.w1, own.b1, hidden1)
-        needs(_W2_BUCKET)
-        self._connect(hidden1, own.w2, own.b2, hidden2)
-        return hidden2
-
-    def _connect(self, inputs: Floats, weights: Floats, bias: Floats, out: Floats) -> None:
-        """Write relu(inputs @ weights + bias)."""
-        samples, given = len(inputs), LayerInputs(inputs)
-        threads = worth(self._team, samples * weights.size)
-        # By columns each thread reads its own weights only. With many samples they cost little, and
-        # equal parts of those are easier to find.
-        by_samples = samples >= 4 * _ROWS * threads
+        for bucket in range(_W2_BUCKET, len(BUCKETS)):
+            needs(bucket)
+        given = LayerInputs(inputs)
+        parts = cut(samples, worth(self._team, samples * PARAMETERS), _ROWS)
 
         def connect(_who: int, number: int) -> None:
-            rows, columns = (parts[number], _ALL) if by_samples else (_ALL, parts[number])
-            given.write_outputs((rows, _ALL), weights[:, columns], out[rows, columns])
+            rows = parts[number]
+            given.write_outputs((rows, _ALL), own.w1, hidden1[rows])
+            add_bias_relu(hidden1[rows], own.b1)
+            multiply(hidden1[rows], own.w2, hidden2[rows])
+            add_bias_relu(hidden2[rows], own.b2)
 
-        parts = cut(samples, threads, _ROWS) if by_samples else cut(HIDDEN, threads, _COLUMNS)
         self._team.each(len(parts), connect)
-        add_bias_relu(out, bias)
+        return hidden2
 
     def _backward(
         self,

@@ -21,6 +21,7 @@ images in a phase that goes by images: each image has its own, and they are adde
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from typing import Final
 
 import numpy as np
@@ -32,7 +33,8 @@ from greedw_p2p.kernels.image_layer import convolve, convolve_pooled, write_grad
 from greedw_p2p.kernels.pooling import add_bias_gradient
 from greedw_p2p.kernels.relu import add_bias_relu, relu_backward
 from greedw_p2p.kernels.summation import sum_slots
-from greedw_p2p.kernels.team import HERE, PRODUCTS_MIN, cut
+from greedw_p2p.kernels.team import HERE, PRODUCTS_MIN, cut, cut_tapering
+from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.dense import InputGradient, LayerInputs
 from greedw_p2p.models.layout import Layout, Shapes
@@ -110,9 +112,13 @@ _GROUP: Final = 4
 _COLUMNS: Final = 32
 """Of W3, two or four vectors: threads take multiples of it."""
 
-_TASKS: Final = 2
-"""For each thread: one that is late then takes fewer."""
+_SAMPLES_MIN: Final = 16
+"""For which a thread rather reads all of W3 than some columns, as it then lists no other inputs."""
 
+_ROWS_MIN: Final = 48
+"""Of W3, in a task of backward."""
+
+_ALL: Final = slice(None)
 _LAYOUT: Final = Layout(SHAPES)
 _ADDED_TO: Final = ("b4", "b3", "w2", "b2", "w1", "b1")
 _BOUNDS: Final = {
@@ -189,7 +195,6 @@ class MnistCnn(Classifier[Floats]):
 
         self._team = HERE.team
         self._scratch = [_Scratch() for _ in range(self._team.threads)]
-        self._tasks = 1 if self._team.threads == 1 else _TASKS * self._team.threads
 
     def _forward(
         self,
@@ -205,10 +210,9 @@ class MnistCnn(Classifier[Floats]):
         assert inputs.shape == (samples, PIXELS)
         assert 1 <= samples <= self.samples_max
         needs(_W2_BUCKET)
-        by_output = own.w2.reshape(CHANNELS2, KERNEL, KERNEL * CHANNELS1)
-        self._packed_w2[...] = by_output.transpose(1, 2, 0)
+        transpose(own.w2.reshape(CHANNELS2, -1), self._packed_w2.reshape(-1, CHANNELS2))
         needs(_W1_BUCKET)
-        groups = self._groups(samples)
+        groups = _groups(samples, self._team.threads)
         self._team.each(
             len(groups),
             lambda who, number: self._convolve(own, inputs, groups[number], self._scratch[who]),
@@ -240,14 +244,15 @@ class MnistCnn(Classifier[Floats]):
     def _connect(self, w3: Floats, blocks: range, hidden: Floats) -> None:
         """Add what some rows of W3 make of the features."""
         features = LayerInputs(self._pooled2[: len(hidden)].reshape(len(hidden), FEATURES))
-        parts = cut(HIDDEN, self._team.threads, _COLUMNS)
+        samples, threads = len(hidden), self._team.threads
+        by_samples = samples >= _SAMPLES_MIN * threads
+        parts = cut(samples, threads) if by_samples else cut(HIDDEN, threads, _COLUMNS)
 
         def connect(_who: int, number: int) -> None:
-            columns = parts[number]
+            own, columns = (parts[number], _ALL) if by_samples else (_ALL, parts[number])
             for block in blocks:
-                rows = _W3_ROWS[block]
-                part = slice(None), rows
-                features.write_outputs(part, w3[rows, columns], hidden[:, columns], adds=block > 0)
+                rows, out = _W3_ROWS[block], hidden[own, columns]
+                features.write_outputs((own, rows), w3[rows, columns], out, adds=block > 0)
 
         self._team.each(len(parts), connect)
 
@@ -284,7 +289,7 @@ class MnistCnn(Classifier[Floats]):
 
         first, others = range(self._w3_blocks_first), range(self._w3_blocks_first, _W3_BLOCKS)
         self._w3_backward(first, gradient, own_sums.w3, ready, go_back, adds=adds)
-        rest = self._w3_runs(others)
+        rest = _w3_runs(others, self._team.threads)
         self._team.each(len(rest), lambda _, number: go_back(rest[number][0]))
         self._convolutions_backward(own, pooled2_gradient, own_sums, ready)
         self._w3_backward(others, gradient, own_sums.w3, ready, None, adds=adds)
@@ -304,7 +309,7 @@ class MnistCnn(Classifier[Floats]):
         ``go_back`` is called for the rows of each, if there is anything else to do with them.
         """
         features = LayerInputs(self._pooled2[: len(gradient)].reshape(len(gradient), FEATURES))
-        runs = self._w3_runs(blocks)
+        runs = _w3_runs(blocks, self._team.threads)
 
         def write(_who: int, number: int) -> None:
             rows, _ = runs[number]
@@ -319,18 +324,6 @@ class MnistCnn(Classifier[Floats]):
 
         self._team.each(len(runs), write, told)
 
-    def _w3_runs(self, blocks: range) -> list[tuple[slice, int | None]]:
-        """Cut blocks of W3 into runs of rows for threads; a block's last one has its bucket."""
-        parts = cut(W3_BLOCK_ROWS, -(-self._tasks // _W3_BLOCKS))
-        return [
-            (
-                slice(_W3_ROWS[block].start + part.start, _W3_ROWS[block].start + part.stop),
-                _W3_FIRST_BUCKET + block if part is parts[-1] else None,
-            )
-            for block in blocks
-            for part in parts
-        ]
-
     def _convolutions_backward(
         self,
         weights: MnistCnnArrays,
@@ -342,29 +335,25 @@ class MnistCnn(Classifier[Floats]):
         samples = len(gradient)
         winners = self._winners2[:samples]
         rows = (CHANNELS2, KERNEL, KERNEL * CHANNELS1)
-        channels = cut(CHANNELS2, self._tasks)
+        w2, w2_sums = weights.w2.reshape(rows), sums.w2.reshape(rows)
+        # Each task of the filters reads all images, so they are few; those of images even them out.
+        channels, groups = cut(CHANNELS2, self._team.threads), _groups(samples, self._team.threads)
 
-        def write_filters(who: int, number: int) -> None:
+        def write(who: int, number: int) -> None:
+            scratch = self._scratch[who]
+            if number >= len(channels):
+                self._images_backward(w2, gradient, groups[number - len(channels)], scratch)
+                return
             if number == 0:
                 add_bias_gradient(gradient, winners, sums.b2)
-            add_weight_gradient(
-                self._pooled1[:samples],
-                gradient,
-                winners,
-                sums.w2.reshape(rows),
-                self._scratch[who].lists,
-                channels[number],
-            )
+            images = self._pooled1[:samples]
+            add_weight_gradient(images, gradient, winners, w2_sums, scratch.lists, channels[number])
 
-        self._team.each(len(channels), write_filters, most=samples)  # each takes about 100 us
-        ready(_W2_BUCKET)
-        groups, w2 = self._groups(samples), weights.w2.reshape(rows)
-        self._team.each(
-            len(groups),
-            lambda who, number: self._images_backward(
-                w2, gradient, groups[number], self._scratch[who]
-            ),
-        )
+        def told(number: int) -> None:
+            if number == len(channels) - 1:
+                ready(_W2_BUCKET)
+
+        self._team.each(len(channels) + len(groups), write, told, most=samples)
         for total, parts in ((sums.w1, self._w1_gradients), (sums.b1, self._b1_gradients)):
             flat = total.reshape(-1)
             own = parts[:samples].reshape(samples, 1, flat.size)
@@ -390,11 +379,25 @@ class MnistCnn(Classifier[Floats]):
             self._b1_gradients[group],
         )
 
-    def _groups(self, samples: int) -> list[slice]:
-        """Cut a batch into groups of images, as many for each thread."""
-        threads = self._team.threads
-        groups = -(-samples // (_GROUP * threads)) * threads
-        return cut(samples, groups)
+
+@cache
+def _groups(samples: int, threads: int) -> tuple[slice, ...]:
+    """Cut a batch into groups of images."""
+    return tuple(cut_tapering(samples, threads, _GROUP))
+
+
+@cache
+def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...]:
+    """Cut blocks of W3 into runs of rows for threads; a block's last one has its bucket."""
+    runs: list[tuple[slice, int | None]] = []
+    for block in blocks:
+        start, stop = _W3_ROWS[block].start, _W3_ROWS[block].stop
+        left = (blocks.stop - block) * W3_BLOCK_ROWS
+        length = cut_tapering(left, threads, W3_BLOCK_ROWS, _ROWS_MIN)[0].stop
+        for part in cut(W3_BLOCK_ROWS, W3_BLOCK_ROWS // length):
+            rows = slice(start + part.start, start + part.stop)
+            runs.append((rows, _W3_FIRST_BUCKET + block if rows.stop == stop else None))
+    return tuple(runs)
 
 
 def _bordered(images: int, side: int, channels: int) -> Floats:

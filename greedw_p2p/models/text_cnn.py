@@ -35,8 +35,9 @@ from greedw_p2p.kernels.over_time import (
     add_row_gradient,
     pool_over_time,
 )
-from greedw_p2p.kernels.team import HERE, cut, cut_elements
+from greedw_p2p.kernels.team import HERE, cut
 from greedw_p2p.kernels.texts import PADDING
+from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.layout import Layout, Shapes
 from greedw_p2p.models.text_settings import TextSettings
@@ -224,18 +225,9 @@ class TextCnn(Classifier[Texts]):
 
     def _prepare(self, weights: TextCnnArrays, embedding: Floats, tokens: Numbers) -> None:
         """Look up the words' vectors, and bring the filters into the order of a product."""
-        runs = cut_elements(self._team, len(tokens), embedding.shape[1] * embedding.itemsize)
-        pairs = list(zip(weights.filters(), self._packed, strict=True))
-
-        def prepare(_who: int, number: int) -> None:
-            if number < len(pairs):
-                (filters, _), packed = pairs[number]
-                packed[0] = filters.T
-            else:
-                run = runs[number - len(pairs)]
-                take_rows(embedding, tokens[run], self._rows[run])
-
-        self._team.each(len(pairs) + len(runs), prepare)
+        take_rows(embedding, tokens, self._rows[: len(tokens)])
+        for (filters, _), packed in zip(weights.filters(), self._packed, strict=True):
+            transpose(filters, packed[0])
 
     def _convolve(
         self, group: slice, kind: int, bias: Floats, spans: Spans, scratch: Floats

@@ -6,6 +6,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from greedw_p2p.kernels.contraction import contract, multiply
 from greedw_p2p.kernels.sparse_inputs import (
+    PANEL_BYTES,
     convolve_sparse,
     convolve_sparse_reference,
     is_sparse,
@@ -34,10 +35,31 @@ def test_product_has_the_bits_of_the_full_one_and_stays_in_its_place(filled, add
         assert found.tobytes() == wanted.tobytes(), columns
 
 
-def test_input_that_is_no_number_is_not_taken_for_zero():
-    left, out = np.zeros((2, 5), "f4"), np.ones((2, 9), "f4")
-    left[1, 4] = np.nan
-    multiply_sparse(left, drawn(5, 9), out)
+@pytest.mark.parametrize("adds", [False, True])
+@pytest.mark.parametrize("steps", [47, 48, 49, 100, 391])
+@pytest.mark.parametrize("order", "CF")
+def test_product_of_several_panels_has_the_bits_of_the_full_one(adds, steps, order):
+    columns = PANEL_BYTES // (4 * 48)
+    left, right = drawn(41, steps, filled=0.3).copy(order), drawn(steps, columns)
+    left[0], left[1, :48], left[2, 48:] = 0, 0, 0
+    found, wanted = drawn(41, columns), drawn(41, columns)
+    multiply_sparse(left, right, found, adds=adds)
+    multiply(left, right, wanted, adds=adds)
+    assert found.tobytes() == wanted.tobytes()
+
+
+def test_each_pattern_of_eight_inputs_is_listed_in_order():
+    is_filled = np.arange(256)[:, None] >> np.arange(8) & 1
+    left, found = drawn(256, 8) * is_filled.astype("f4"), np.ones((256, 8), "f4")
+    multiply_sparse(left, np.eye(8, dtype="f4"), found)
+    assert (found == left).all()
+
+
+@pytest.mark.parametrize("place", [4, 10])
+def test_input_that_is_no_number_is_not_taken_for_zero(place):
+    left, out = np.zeros((2, 11), "f4"), np.ones((2, 9), "f4")
+    left[1, place] = np.nan
+    multiply_sparse(left, drawn(11, 9), out)
     assert not out[0].any()
     assert np.isnan(out[1]).all()
 

@@ -16,7 +16,7 @@ from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import team as team_module
 from greedw_p2p.kernels.compiled import tally
-from greedw_p2p.kernels.team import HERE, Team, cut
+from greedw_p2p.kernels.team import HERE, Team, cut, cut_tapering
 
 from .conftest import initial_state, new_state, share
 
@@ -137,6 +137,16 @@ def test_slices_are_equal_and_whole_units_without_gaps() -> None:
     assert cut(100, 3, 32) == [slice(0, 32), slice(32, 64), slice(64, 100)]
     assert cut(5, 8, 4) == [slice(0, 4), slice(4, 5)]
     assert cut(5, 0) == [slice(0, 5)]
+
+
+@pytest.mark.parametrize("threads", [1, *OTHERS])
+def test_tapering_tasks_cover_all_in_order_and_never_grow(threads: int) -> None:
+    for count in range(100):
+        parts = cut_tapering(count, threads, 4)
+        assert [n for part in parts for n in range(count)[part]] == list(range(count))
+        lengths = [4, *(part.stop - part.start for part in parts)]
+        assert lengths == sorted(lengths, reverse=True)
+    assert set(lengths[-threads:]) == {3 if threads == 1 else 1}
 
 
 def figures_of(spec: JobSpec, count: int) -> tuple[object, ...]:

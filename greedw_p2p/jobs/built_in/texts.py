@@ -172,26 +172,28 @@ class TouchedUpdate:
     def apply(self, state: Floats, gradient: Floats, new_state: Floats, step: Step) -> None:
         """Write the state after one step with a mean gradient, whose round is the step before."""
         tokens, others = self._touched(step.number - 1), self._others
-        self._state[:, :others] = state[:, :others]
-        for vectors, touched in zip(
-            self._embedding(state), self._embedding(self._state), strict=True
-        ):
+        words, touched = self._embedding(state), self._embedding(self._state)
+        new_words, new_touched = self._embedding(new_state), self._embedding(self._new_state)
+        # What is copied may be the most of the memory that a round touches.
+        runs = cut_elements(self._team, state.shape[1] - others, 2 * state.itemsize * self.rows)
+
+        def read(_who: int, number: int) -> None:
+            part, row = divmod(number, self.rows)
+            if part < len(runs):
+                new_state[row, others:][runs[part]] = state[row, others:][runs[part]]
+                return
+            self._state[row, :others] = state[row, :others]
             # An index in brackets would make a copy first, and so would the usual mode, "raise".
-            np.take(vectors, tokens, axis=0, out=touched[: len(tokens)], mode="clip")
+            np.take(words[row], tokens, axis=0, out=touched[row, : len(tokens)], mode="clip")
+
+        def write(_who: int, row: int) -> None:
+            new_state[row, :others] = self._new_state[row, :others]
+            new_words[row, tokens] = new_touched[row, : len(tokens)]
+
+        self._team.each((len(runs) + 1) * self.rows, read, most=len(runs))
         self._optimizer.apply(self._state, gradient, self._new_state, step)
-        self._copy(state[:, others:], new_state[:, others:])
-        new_state[:, :others] = self._new_state[:, :others]
-        self._embedding(new_state)[:, tokens] = self._embedding(self._new_state)[:, : len(tokens)]
+        self._team.each(self.rows, write, most=len(runs))
         self._model.constrain(new_state[0])
-
-    def _copy(self, state: Floats, new_state: Floats) -> None:
-        """Copy what may be the most of the memory that a round touches."""
-        runs = cut_elements(self._team, state.shape[1], 2 * state.itemsize * self.rows)
-
-        def copy(_who: int, number: int) -> None:
-            new_state[:, runs[number]] = state[:, runs[number]]
-
-        self._team.each(len(runs), copy)
 
     def _embedding(self, state: Floats) -> Floats:
         """Return the rows of a state's embeddings, shape (vectors, words, dimension)."""

@@ -1,0 +1,21 @@
+"""Transposed copies have the very bits, whatever the shape, and stay in their place."""
+
+from itertools import product
+
+import numpy as np
+
+from greedw_p2p.kernels.transposition import transpose
+
+SIDES = (1, 2, 7, 8, 9, 15, 16, 17, 24, 33, 100)
+
+
+def test_copy_has_the_bits_of_numpy_s_and_nothing_around_it_is_written():
+    random = np.random.default_rng(1)
+    for rows, columns in product(SIDES, SIDES):
+        # Any bits: NaN with a payload and negative zeros among them.
+        bits = random.integers(0, 2**32, (rows + 2, columns + 5), np.uint32)
+        source = bits.view(np.float32)[1:-1, 2:-3]
+        found, wanted = np.ones((2, columns + 2, rows + 18), np.float32)
+        transpose(source, found[1:-1, 9:-9])
+        wanted[1:-1, 9:-9] = source.T
+        assert found.tobytes() == wanted.tobytes(), (rows, columns)
