@@ -67,6 +67,10 @@ a whole view, for a node that is far behind, and several entries in one message.
 RECEIVE_SLOTS: Final = 8
 """Chunks of one child that may wait to be summed; a child with full slots is not read."""
 
+CHILD_SLOTS_BYTES_MAX: Final = 1 * MIB
+"""Of one child's slots: more leave the caches before their turn comes again. Where processors are
+the limit, eight of the largest chunks made an all-reduce take 8 % longer than two."""
+
 RECEIVE_SLOTS_BYTES_MAX: Final = 24 * MIB
 """Memory for such chunks, over all children and stripes; the slots of each child are fewer where
 they would take more, but never below RECEIVE_SLOTS_MIN."""

@@ -60,3 +60,10 @@ def test_slots_and_chunks_are_kept_while_the_plan_stays_and_slots_while_they_suf
     larger = order(index=4, chunk_bytes=8192)
     slots.of(larger, Pieces.of(larger, others))
     assert slots.nbytes == 2 * held
+
+
+@pytest.mark.parametrize(("chunk_bytes", "count"), [(MIB // 16, 8), (MIB // 4, 4), (MIB // 2, 2)])
+def test_a_child_has_fewer_slots_for_larger_chunks(chunk_bytes: int, count: int) -> None:
+    layout = BucketLayout((4 * MIB,))
+    order = Cluster(2).striped(ring(4), layout=layout, chunk_bytes=chunk_bytes)[0]
+    assert {found.shape[1] for found in Slots().of(order, Pieces.of(order, None))} == {count}

@@ -14,7 +14,12 @@ from numpy.typing import NDArray
 
 from greedw_p2p.ids import Ballot, EntryIndex, LineageId, MemberId, NodeId
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.limits import RECEIVE_SLOTS, RECEIVE_SLOTS_BYTES_MAX, RECEIVE_SLOTS_MIN
+from greedw_p2p.limits import (
+    CHILD_SLOTS_BYTES_MAX,
+    RECEIVE_SLOTS,
+    RECEIVE_SLOTS_BYTES_MAX,
+    RECEIVE_SLOTS_MIN,
+)
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ChunkSpan, StripePart
 from greedw_p2p.wire.framing import pack_prefix
 
@@ -210,7 +215,8 @@ class Slots:
         children = [len(stripe.up_children) for stripe in order.stripes]
         one_each = sum(n * size for n, size in zip(children, longest, strict=True))
         fitting = RECEIVE_SLOTS_BYTES_MAX // (max(one_each, 1) * ELEMENT_BYTES)
-        count = max(min(fitting, RECEIVE_SLOTS), RECEIVE_SLOTS_MIN)
+        cached = CHILD_SLOTS_BYTES_MAX // (max(1, *longest) * ELEMENT_BYTES)
+        count = max(min(fitting, cached, RECEIVE_SLOTS), RECEIVE_SLOTS_MIN)
         if self._memory.size < one_each * count:
             self._memory = np.empty(0, np.float32)  # give back before taking more
             self._memory = aligned_floats(one_each * count)
