@@ -114,15 +114,19 @@ class Blamer:
 
     # -- the sender's part ----------------------------------------------------------------------
 
+    def reached(self, episode: Episode, now_us: int) -> None:
+        """Take in what this node has sent and received, whatever held it back."""
+        if episode.sent_peak is not None:
+            self._up.reached(episode.sent_peak, now_us)
+        if episode.received_peak is not None:
+            self._down.reached(episode.received_peak, now_us)
+
     def observe(
         self, episode: Episode, pair_out: PairCodes, now_us: int
     ) -> tuple[tuple[NodeId, Held], ...]:
         """Take in what this node saw; return what to tell the receivers of held flows."""
         self._episode, self._episode_us = episode, now_us
-        if episode.sent_peak is not None:
-            self._up.reached(episode.sent_peak, now_us)
-        if episode.received_peak is not None:
-            self._down.reached(episode.received_peak, now_us)
+        self.reached(episode, now_us)
         found: list[tuple[NodeId, Held]] = []
         for flows, own in self._groups(episode, pair_out):
             self._number += 1

@@ -28,6 +28,12 @@ time even where the sender waits for its children."""
 WINDOWS_MAX: Final = 64
 """Windows that are kept for one report; a long attempt makes several."""
 
+SERIES_WINDOWS: Final = 5
+"""Of short attempts, in one report."""
+
+SERIES_PAUSE_US: Final = 2_000_000
+"""Then a series has ended: its windows may say nothing of the network as it is now."""
+
 
 class Reading(NamedTuple):
     """What the kernel tells of one connection at one time; counters since it was opened.
@@ -180,6 +186,34 @@ class FlowMeter:
             self._windows.append(Window(elapsed_us, tuple(flows.values())))
             del self._windows[:-WINDOWS_MAX]
         self._open = _Open(end_us, end_us)
+
+
+class SeriesMeter:
+    """Makes windows of attempts that are too short to have any: from the start of one to a later.
+
+    Else a link that a first probe has found too slow would stay so: the faster it is in truth, the
+    shorter are the attempts. Nothing counts as held in such a window, for it has pauses in it.
+    """
+
+    def __init__(self) -> None:
+        self._meter = FlowMeter()
+        self._due_us = 0
+        self._windows: tuple[Window, ...] = ()
+
+    def is_due(self, now_us: int) -> bool:
+        """Tell whether a window would end now."""
+        return now_us >= self._due_us
+
+    def read(self, readings: Iterable[Reading], now_us: int) -> tuple[Window, ...]:
+        """Take in readings of all connections; return windows when there are enough to tell."""
+        if now_us - self._due_us > SERIES_PAUSE_US:
+            self._meter, self._windows = FlowMeter(), ()
+        self._due_us = now_us + WINDOW_US
+        self._meter.read((reading._replace(waiting_bytes=0) for reading in readings), now_us)
+        windows = self._windows + self._meter.take(ended=False)
+        is_enough = len(windows) >= SERIES_WINDOWS
+        self._windows = () if is_enough else windows
+        return windows if is_enough else ()
 
 
 def _is_another(before: Reading, now: Reading) -> bool:

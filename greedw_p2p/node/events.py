@@ -118,9 +118,13 @@ class AttemptBroken(msgspec.Struct, frozen=True):
 
 
 class TrafficSeen(msgspec.Struct, frozen=True):
-    """What this node's bulk connections carried in an attempt, or in a part of a long one."""
+    """What this node's bulk connections carried in an attempt, or in a part of a long one.
+
+    Or in a series of short ones, pauses included: that only shows what is possible at least.
+    """
 
     windows: tuple[Window, ...]
+    is_series: bool = False
 
 
 class RoundTripsSeen(msgspec.Struct, frozen=True):

@@ -193,7 +193,7 @@ def test_a_connection_at_rest_is_not_asked_about_again_until_it_moves() -> None:
         return at_rest, resting.asked
 
     at_rest, asked = asyncio.run(run())
-    assert at_rest == 2
+    assert at_rest == 3, "twice alike, and once for a series"
     assert asked > at_rest
 
 
@@ -232,8 +232,26 @@ def test_after_a_short_attempt_nothing_is_read_before_the_next_has_lasted_as_lon
         return asked
 
     first, second, third, fourth = asyncio.run(run())
-    assert first == second == third == 1
+    assert first == second == third == 2, "once for itself, and once for a series"
     assert fourth > third + 1, "the one before was long"
+
+
+def test_attempts_that_are_too_short_to_tell_anything_are_told_as_a_series() -> None:
+    flow, told = _Flow(), list[TrafficSeen]()
+
+    async def run() -> None:
+        sampler = TrafficSampler(lambda: [flow], told.append)
+        async with asyncio.timeout(30):
+            while not told:
+                sampler.start()
+                sampler.finish()
+                await asyncio.sleep(0.005)
+                flow.received_bytes += 5_000
+        sampler.close()
+
+    asyncio.run(run())
+    assert told[0].is_series
+    assert 0 < sum(window.received_bytes for window in told[0].windows) <= flow.received_bytes
 
 
 def test_bytes_that_wait_at_the_end_are_still_followed_for_a_while() -> None:

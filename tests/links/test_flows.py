@@ -3,11 +3,14 @@ from hypothesis import strategies as st
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.flows import (
+    SERIES_PAUSE_US,
+    SERIES_WINDOWS,
     WINDOW_US,
     WINDOW_US_MIN,
     WINDOWS_MAX,
     FlowMeter,
     Reading,
+    SeriesMeter,
     Window,
 )
 
@@ -129,3 +132,26 @@ def test_every_byte_is_in_one_window_but_those_of_the_rest(moves: list[tuple[int
     assert counted + rest <= reading.acked_bytes
     lost = reading.acked_bytes - counted - rest
     assert lost <= 9_000 * (WINDOW_US_MIN + 1) or not moves
+
+
+def _series(meter: SeriesMeter, first: int, stop: int) -> list[tuple[Window, ...]]:
+    """Begin attempts of 20 ms, always busy; return the reports."""
+    told: list[tuple[Window, ...]] = []
+    for step in range(first, stop):
+        reading = _grown(ZERO._replace(waiting_bytes=1), sent=5_000 * step, busy_us=STEP_US * step)
+        if meter.is_due(step * STEP_US):
+            told.append(meter.read([reading], step * STEP_US))
+    return [windows for windows in told if windows]
+
+
+def test_short_attempts_make_windows_together_in_which_nothing_is_held() -> None:
+    reports = _series(SeriesMeter(), 0, 10 * SERIES_WINDOWS + 1)
+    found = [[(w.elapsed_us, w.sent_bytes, w.held_us) for w in windows] for windows in reports]
+    assert found == [[(WINDOW_US, 25_000, 0)] * SERIES_WINDOWS] * 2
+
+
+def test_windows_from_before_a_pause_are_not_told_after_it() -> None:
+    meter, steps = SeriesMeter(), 5 * SERIES_WINDOWS
+    assert not _series(meter, 0, steps)
+    later = steps + 2 * SERIES_PAUSE_US // STEP_US
+    assert not _series(meter, later, later + steps)

@@ -7,11 +7,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.links.flows import SERIES_WINDOWS, WINDOW_US, FlowWindow, Window
 from greedw_p2p.testing.fluid import FluidNetwork, FluidTree
 from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Traffic
 
-from .traffic_bed import MBIT, Bed
+from .traffic_bed import MBIT, NODES, Bed
 
 MIDDLING = 6_650_000
 
@@ -34,6 +35,18 @@ def _probed(network: FluidNetwork) -> Bed:
 
 
 # -- a network that stays as it is -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("carried", "believed"), [(900, 900), (20, 100)])
+def test_short_attempts_raise_what_probes_have_found_and_never_lower_it(
+    carried: int, believed: int
+) -> None:
+    bed = _probed(_network([100] * 3))
+    nbytes = int(carried * MBIT * WINDOW_US)
+    window = Window(WINDOW_US, (FlowWindow(NODES[1], nbytes, nbytes, 0),))
+    bed.saw_series(0, [window] * SERIES_WINDOWS)
+    found = [rate / MBIT for rate in (bed.up(0), bed.down(0), bed.pair(1, 0), bed.pair(2, 0))]
+    assert found == pytest.approx([believed] * 3 + [100], rel=0.05)
 
 
 @st.composite

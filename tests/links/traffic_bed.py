@@ -7,7 +7,7 @@ from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import ClusterId, EntryIndex, Incarnation, LineageId, NodeId
 from greedw_p2p.limits import MIB, TICK_US
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
-from greedw_p2p.links.flows import FlowMeter
+from greedw_p2p.links.flows import FlowMeter, Window
 from greedw_p2p.links.scale import cost_ns_per_mib
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.durable import Durable
@@ -106,6 +106,11 @@ class Bed:
             self._deliver()
         self.idle(60_000)
         return took_us
+
+    def saw_series(self, node: int, windows: Sequence[Window]) -> None:
+        """Tell a node what a series of short attempts has carried."""
+        self.nodes[node].saw_traffic(TrafficSeen(tuple(windows), is_series=True))
+        self._publish(node)
 
     # -- what is published -------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.trees import growth
 from greedw_p2p.record import pack, unpack
+from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Traffic, View, ViewDelta
 
 from .effort import lines_run
@@ -143,6 +144,20 @@ def test_larger_gradients_travel_in_larger_chunks_over_a_gigabit() -> None:
     view = _view([1000] * 4)
     sizes = [make_plan(view, view.members, 8, n).chunk_bytes for n in (SMALL, MIDDLING, LARGE)]
     assert sizes == [64 * KIB, 128 * KIB, 256 * KIB]
+
+
+def test_chunks_follow_a_cut_but_no_slow_pair_that_is_avoided() -> None:
+    crossing = [(a, b) for a in range(4) for b in range(4) if a // 2 != b // 2]
+    slow_pairs = [], [(0, 1), (1, 0)], crossing
+    views = [view_of([(1000, 1000)] * 4, pairs=dict.fromkeys(some, 50)) for some in slow_pairs]
+    sizes = [make_plan(view, view.members, 8, MIDDLING).chunk_bytes // KIB for view in views]
+    assert sizes == [128, 128, 32]
+
+
+def test_send_buffers_grow_on_towards_those_of_links_without_a_limit() -> None:
+    views = [_view([mbit] * 2) for mbit in (200, 1000, 2000, FAST)]
+    sizes = [make_plan(view, view.members, 8, MIDDLING).send_buffers[0] for view in views]
+    assert sizes == pytest.approx([128 * KIB, MIB / 2, MIB, MIB], rel=0.1)
 
 
 def test_the_window_holds_what_the_measurements_ask_for() -> None:

@@ -13,7 +13,7 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.failures import carry_on
 from greedw_daemon.system.tcp_info import TcpInfo
 from greedw_p2p.ids import NodeId
-from greedw_p2p.links.flows import FlowMeter, Reading
+from greedw_p2p.links.flows import FlowMeter, Reading, SeriesMeter
 from greedw_p2p.node.events import TrafficSeen
 
 SAMPLE_S: Final = 0.02
@@ -73,6 +73,7 @@ class TrafficSampler:
         self._flows = flows
         self._tell = tell
         self._meter = FlowMeter()
+        self._series = SeriesMeter()
         self._seen: dict[Flow, _Seen] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._samples_left: int | None = None
@@ -83,13 +84,15 @@ class TrafficSampler:
         """Begin with an attempt; what was seen of one before is told now.
 
         After a short one the first sample waits until the second is due: reading all flows takes as
-        long as a message, and of short attempts nothing follows.
+        long as a message, and short attempts only count as a series.
         """
         self.close()
         self._set_timer()
         if not self._was_short:
             carry_on("sampling traffic", self._read_all)
         self._was_short = True
+        if self._series.is_due(monotonic_us()):
+            carry_on("sampling traffic", self._read_series)
 
     def finish(self) -> None:
         """End soon: the attempt is over, but for bytes that still wait here."""
@@ -126,6 +129,11 @@ class TrafficSampler:
         elif self._meter.is_full:
             self._report(ended=False)
 
+    def _read_series(self) -> None:
+        windows = self._series.read(map(_reading, self._flows()), monotonic_us())
+        if windows:
+            self._tell(TrafficSeen(windows, is_series=True))
+
     def _read(self, flow: Flow) -> Reading:
         """Read a flow; one that is at rest is not asked about, and most are with many stripes."""
         counts = flow.sent_bytes, flow.received_bytes
@@ -142,6 +150,8 @@ class TrafficSampler:
     def _report(self, *, ended: bool) -> None:
         windows = self._meter.take(ended=ended)
         if windows:
+            # What was possible before this attempt must not refute what it has shown.
+            self._series = SeriesMeter()
             self._tell(TrafficSeen(windows))
 
 

@@ -114,12 +114,15 @@ class Measuring:
         """Take in what an attempt's flows did, and tell the receivers of those that were held."""
         context = self._context
         episode = episode_of(seen.windows)
-        self._neighbours = episode.neighbours
         for peer, peak in episode.received_peaks:
             if peak.windows >= 2:  # a single one may be a burst
                 self._estimator.reached(peer, peak.codes)
                 context.ages.measured(context.me.node, peer, context.now_us)
         context.ages.measured(context.me.node, context.me.node, context.now_us)
+        if seen.is_series:
+            self._blamer.reached(episode, context.now_us)
+            return
+        self._neighbours = episode.neighbours
         self._judge()
         for peer, held in self._blamer.observe(episode, self._pair_out, context.now_us):
             member = context.peers.find(peer)

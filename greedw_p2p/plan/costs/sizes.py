@@ -44,6 +44,10 @@ SEND_BUFFER_NS: Final = 12_000_000
 rate: 10 to 20 ms were measured to be best."""
 
 SEND_BUFFER_BYTES_MAX: Final = 128 * KIB
+TURN_NS: Final = 4_000_000
+"""A fast flow may have more than that: what it carries until a busy loop comes round again. Else
+links that were measured a little too slow for ``is_fast`` took nearly twice as long."""
+
 SEND_BUFFER_BYTES_FAST: Final = 512 * KIB, 1 * MIB, 512 * KIB
 """Where nothing limits the rate, by the size of the gradient. What the kernel takes at once costs
 no further turn of the loop; but of a large gradient, more leaves the caches before it is read."""
@@ -59,7 +63,8 @@ def chunk_bytes_of(network: Network, gradient_bytes: int) -> int:
     size, most = CHUNK_BYTES[_size_class(gradient_bytes)]
     if network.is_fast:
         return most
-    slowest = max(*network.cost, int(network.slow_pair.max(initial=0)), 1)
+    # A slow pair within a site is avoided; a cut between two has to be crossed.
+    slowest = max(*network.cost, *map(max, network.cuts.costs), 1)
     wanted = CHUNK_NS[_size_class(gradient_bytes)] * MIB // slowest
     while size < min(wanted, most):
         size *= 2
@@ -98,9 +103,9 @@ def send_buffers_of(
     That is some time of the flow on it, the stripe's part of the gradient's own rate, and what the
     longest of its paths has in flight; a chunk at least.
     """
+    fast_bytes = SEND_BUFFER_BYTES_FAST[_size_class(gradient_bytes)]
     if network.is_fast:
-        nbytes = SEND_BUFFER_BYTES_FAST[_size_class(gradient_bytes)]
-        return (max(nbytes, chunk_bytes),) * len(network)
+        return (max(fast_bytes, chunk_bytes),) * len(network)
     if not load_ns_per_mib:
         return (chunk_bytes,) * len(network)  # a node alone has no connections
     total = sum(stripe.weight for stripe in stripes)
@@ -108,7 +113,8 @@ def send_buffers_of(
     part_ns = load_ns_per_mib * total // weight
 
     def buffer(round_trip_us: int) -> int:
-        queued = min(SEND_BUFFER_NS * MIB // part_ns, SEND_BUFFER_BYTES_MAX)
+        most = max(SEND_BUFFER_BYTES_MAX, min(TURN_NS * MIB // load_ns_per_mib, fast_bytes))
+        queued = min(SEND_BUFFER_NS * MIB // part_ns, most)
         in_flight = round_trip_us * 1_000 * MIB // part_ns
         return max(min(queued + in_flight, SEND_BUFFER_BYTES_FAR_MAX), chunk_bytes)
 
