@@ -145,7 +145,7 @@ def multiply_sparse(left: Floats, right: Floats, out: Floats, *, adds: bool = Fa
 
 
 def warm() -> None:
-    """Compile the product, or load it from the cache: which batch needs it first, nobody knows."""
+    """Compile the product, or load it from the cache."""
     if LANES:
         _compiled_multiply()
 

@@ -14,7 +14,9 @@ class LayerInputs:
     """
 
     def __init__(self, inputs: Floats) -> None:
+        # Which way is needed first, nobody knows, and nothing may be compiled within a round.
         warm()
+        fetch(inputs[:0])
         self._inputs = inputs
         self._is_sparse = is_sparse(inputs)
 
