@@ -12,10 +12,13 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from statistics import median
-from typing import Any
+from typing import Any, Final
 
 from network.peers import clean_environment
 from report import failed, table
+
+SAMPLES: Final = 12_800
+"""Of all steps of a run together."""
 
 
 def spread(ratios: Sequence[float]) -> str:
@@ -37,31 +40,37 @@ def row_of(kind: str, runs: Sequence[dict[str, Any]]) -> list[str]:
     return row
 
 
+def measured(batch: int) -> dict[str, Any]:
+    """Return what one run tells; a model that takes no such batch has a smaller one."""
+    command = [sys.executable, "-m", "greedw_cli", "bench", "kernels", "--json", "--threads", "2"]
+    command += ["--batch", str(batch), "--steps", str(SAMPLES // max(batch, 1))]
+    told = subprocess.check_output(command, env=clean_environment())  # noqa: S603 - our own module
+    return dict(json.loads(told))
+
+
 def main() -> int:
     """Measure and print."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--batch", default="64")
+    parser.add_argument("--batches", type=int, nargs="+", default=[64, 256], metavar="SAMPLES")
     parser.add_argument("--runs", type=int, choices=range(1, 10), default=3)
     options = parser.parse_args()
-    command = [sys.executable, "-m", "greedw_cli", "bench", "kernels", "--json", "--threads", "2"]
-    runs: list[dict[str, Any]] = []
-    for _ in range(options.runs):
+    rows: list[list[str]] = []
+    for batch in options.batches:
         try:
-            told = subprocess.check_output(  # noqa: S603 - our own interpreter and module
-                [*command, "--batch", options.batch], env=clean_environment()
-            )
+            runs = [measured(batch) for _ in range(options.runs)]
         except subprocess.CalledProcessError as error:
             return failed(error)
-        runs.append(json.loads(told))
-        if runs[-1]["machine"]["torch"] is None:
+        if runs[0]["machine"]["torch"] is None:
             return 1  # the command has said so
+        kinds = [kind for kind, step in runs[0]["steps"].items() if step["batch"] == batch]
+        rows += [row_of(kind, runs) for kind in kinds]
     head = (
         "model", "samples", "one thread", "of PyTorch's time", "two threads",
         "of its time with two", "gain by two", "PyTorch's gain",
     )  # fmt: skip
-    sys.stdout.write(table(head, [row_of(kind, runs) for kind in runs[0]["steps"]]))
+    sys.stdout.write(table(head, rows))
     return 0
 
 
