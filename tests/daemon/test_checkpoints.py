@@ -164,7 +164,8 @@ def test_arrays_of_a_real_job_cover_its_state_but_for_zeros() -> None:
     header, *pieces = to_safetensors(state.data, arrays, {"of": "\u00e9t\u00e9"})
     assert all(np.shares_memory(piece, state) for piece in pieces), "nothing is copied"
     data = b"".join([header, *pieces])
-    assert data == save_safetensors(named_arrays(state.data, arrays), {"of": "\u00e9t\u00e9"})
+    for save in (safetensors.numpy.save, save_safetensors):
+        assert data == save(named_arrays(state.data, arrays), {"of": "\u00e9t\u00e9"})
     for damaged in (b"", data[:20], data[:-1], b"\xff" * 8 + data[8:], data.replace(b"F", b"I")):
         with pytest.raises(CheckpointError):
             from_safetensors(damaged, arrays, layout.state_bytes)

@@ -76,6 +76,17 @@ def test_export_holds_the_parameters_and_only_on_demand_what_the_optimizer_keeps
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])
+def test_exports_of_one_state_have_the_same_bytes(
+    stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
+) -> None:
+    contents: set[bytes] = set()
+    for _ in range(5):
+        export(*stored, tmp_path / name, whole=False)
+        contents.add((tmp_path / name).read_bytes())
+    assert len(contents) == 1
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])
 def test_export_says_what_its_numbers_stand_for(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
 ) -> None:

@@ -20,9 +20,7 @@ from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.limits import MIB
 
 # safetensors annotates its functions only in part.
-save_safetensors: Final = cast(
-    "Callable[[dict[str, Any], dict[str, str]], bytes]", safetensors.numpy.save
-)
+_save: Final = cast("Callable[[dict[str, Any]], bytes]", safetensors.numpy.save)
 _open: Final = cast("Callable[[Path, str], Any]", safe_open)
 
 _LENGTH_BYTES: Final = 8
@@ -75,9 +73,25 @@ def to_safetensors(
         told[array.name] = _place_of(array, start)
         pieces.append(whole[array.offset : array.offset + array.nbytes].data)
         start += array.nbytes
+    return [memoryview(_header_of(told)), *pieces]
+
+
+def save_safetensors(named: dict[str, Any], about: dict[str, str]) -> bytes:
+    """Return a file of arrays, the same bytes for the same ones: people compare checksums.
+
+    The library writes the texts of a header in an order of chance.
+    """
+    content = memoryview(_save(named))
+    start = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
+    places = msgspec.json.decode(content[_LENGTH_BYTES:start], type=dict[str, object])
+    told = {_ABOUT: dict(sorted(about.items())), **places}
+    return b"".join((_header_of(told), content[start:]))
+
+
+def _header_of(told: dict[str, object]) -> bytes:
     header = msgspec.json.encode(told)
     header += b" " * (-len(header) % _LENGTH_BYTES)
-    return [memoryview(len(header).to_bytes(_LENGTH_BYTES, "little") + header), *pieces]
+    return len(header).to_bytes(_LENGTH_BYTES, "little") + header
 
 
 def named_arrays(state: memoryview, arrays: tuple[StateArray, ...]) -> dict[str, Any]:
