@@ -10,6 +10,7 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.namespace_network import namespaces_are_allowed
+from tests.programs.tiny import TINY
 
 UP_S: Final = 240.0
 WAIT_S: Final = 60.0
@@ -77,6 +78,20 @@ def test_nodes_are_as_the_profile_says_until_they_are_changed(
     down = lab("down")
     assert (down.code, (tmp_path / "lab").exists()) == (0, False), down
     assert lab("status").code == 3
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("lab")
+def test_a_program_of_one_node_is_exported_by_another(
+    greedw: Run, start_greedw: Start, tmp_path: Path
+) -> None:
+    bring_up(start_greedw, tmp_path, "--slow-all", "1")
+    program, output = tmp_path / "tiny.py", tmp_path / "model.safetensors"
+    program.write_text(TINY)
+    first, other = (("--state-dir", tmp_path / "lab" / name) for name in ("lab-0", "lab-1"))
+    assert greedw("train", program, "--epochs", 1, "--together", *other).code == 0
+    exported = greedw("export", "-o", output, *first)
+    assert (exported.code, output.exists()) == (0, True), exported
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ import platformdirs
 import typer
 
 from greedw_cli.experiments.local_cluster import with_local_cluster
+from greedw_daemon.configuration.consent import write_consent
 from greedw_daemon.configuration.sources import user_folder
 from greedw_daemon.emulation.conditions import Conditions, NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
@@ -197,6 +198,9 @@ def _begin(
         conditions = Conditions.create(cluster.directory / CONDITIONS, nodes)
     cluster.start()
     cluster.form("lab")
+    for daemon in cluster.daemons.values():
+        # Export and predict run programs, too, and do not see the daemons' environment.
+        write_consent(daemon.state_dir, allowed=True)
     return conditions
 
 
