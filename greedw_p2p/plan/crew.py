@@ -230,6 +230,17 @@ class Ways:
     everybody_ns: int
 
 
+def trains_alone(view: View, leader: NodeId) -> bool:
+    """Tell whether the node that leads trains by itself.
+
+    Where another one was to do that, and has died, it does if it is sooner than all.
+    """
+    if view.alone is None:
+        return False
+    ways = None if view.alone == leader else ways_of(view)
+    return ways is None or ways.alone_ns.get(leader, ways.together_ns) < ways.together_ns
+
+
 def ways_of(view: View, local_units: int = 0) -> Ways | None:
     """Return what a view says of each way to train; None where there is no choice, or no speed.
 

@@ -42,7 +42,7 @@ from greedw_p2p.node.jobs.desk import JobDesk
 from greedw_p2p.node.open_entry import Campaign, OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reach import Reach
-from greedw_p2p.plan.crew import ways_of
+from greedw_p2p.plan.crew import trains_alone
 from greedw_p2p.wire.messages import (
     Accept,
     Ack,
@@ -284,15 +284,9 @@ class Leading:
         self._start_attempt(entry, job, muster, star=star, kind=kind)
 
     def _trains_alone(self, job: JobState) -> bool:
-        """Tell whether this node trains by itself now.
-
-        Where another one was to do that, and has died, this one does if it is sooner than all.
-        """
+        """Tell whether this node trains by itself now."""
         view, me = self._ledger().view, self._context.me.node
-        if view.alone is None or job.evaluation_due or is_untried(job, view):
-            return False
-        ways = None if view.alone == me else ways_of(view)
-        return ways is None or ways.alone_ns.get(me, ways.together_ns) < ways.together_ns
+        return not job.evaluation_due and trains_alone(view, me) and not is_untried(job, view)
 
     def _end_stretch_if_awaited(self) -> None:
         """Have the worker hand over now if somebody waits: a stretch may last minutes."""

@@ -20,7 +20,7 @@ from greedw_p2p.node.status import JobStatus, NodeState, NodeStatus, WaysStatus
 from greedw_p2p.node.telling.roll import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.telling.topology import topology_status
 from greedw_p2p.plan.choice import IDLE_BYTES
-from greedw_p2p.plan.crew import ways_of
+from greedw_p2p.plan.crew import trains_alone, ways_of
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
 
@@ -239,15 +239,16 @@ def _job(context: Context, state: JobState, pause: str, lacking: str, *, newest:
 def _ways(context: Context, spec: JobSpec) -> WaysStatus | None:
     """Return how the running job is trained."""
     assert context.ledger is not None, "a job is in it"
-    view = context.ledger.view
+    view, leader = context.ledger.view, context.ledger.leader
     ways = ways_of(view, spec.local_units) if len(view.members) > 1 else None
     if ways is None:
         return None
     alone_ns = ways.alone_ns
     who = min(alone_ns, key=lambda node: (alone_ns[node], node), default=None)
-    who = who if view.alone is None else view.alone
+    is_alone = trains_alone(view, leader)
+    who = leader if is_alone else who
     return WaysStatus(
-        alone="" if view.alone is None else context.name_of(view.alone),
+        alone=context.name_of(leader) if is_alone else "",
         fastest="" if who is None else context.name_of(who),
         alone_ms=0.0 if who is None else alone_ns.get(who, 0) / 1e6,
         together_ms=ways.together_ns / 1e6,

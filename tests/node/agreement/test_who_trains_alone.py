@@ -78,5 +78,7 @@ def test_the_next_best_goes_on_when_the_best_dies(unit_us: tuple[int, ...]) -> N
     comes_to_train(cluster, 1)
     cluster.crash(1)
     comes_to_train(cluster, unit_us.index(200))
+    (job,) = cluster.hosts[0].node.jobs(cluster.agenda.now_us)
+    assert job.ways.alone == cluster.hosts[unit_us.index(200)].node.status(0).name
     cluster.restart(1)
     comes_to_train(cluster, 1)
