@@ -68,6 +68,11 @@ class Requests:
             )
         return reply
 
+    def leave(self, event: Callable[[int], Event]) -> None:
+        """Give the node a request whose reply nobody waits for."""
+        self._made += 1
+        self._post(event(self._made))
+
     def replied(self, reply: Reply) -> None:
         """Hand a reply to whoever waits for it."""
         waiting = self._waiting.get(reply.request)

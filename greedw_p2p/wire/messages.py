@@ -589,11 +589,15 @@ class Declined(Record, frozen=True):
 
 
 class PrepareJob(Record, frozen=True):
-    """Asks every member, before the job enters the log, to load its data and its code."""
+    """Asks every member, before the job enters the log, to load its data and its code.
+
+    ``awaited`` are those who are not ready yet, for people.
+    """
 
     spec: JobSpec
     state: StateDigestField
     holder: NodeIdField
+    awaited: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
 class JobPrepared(Record, frozen=True):

@@ -222,11 +222,11 @@ def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     serve(tmp_path, scene)
 
 
-def test_command_is_told_that_a_job_is_lost_with_the_daemon_that_prepared_it(
+def test_command_is_told_that_a_job_may_be_lost_with_the_daemon_that_prepared_it(
     tmp_path: Path,
 ) -> None:
     error = error_of_a_close_during(tmp_path, "train")
-    assert "the job is lost with it" in str(error)
+    assert "whether the job has begun" in str(error)
     assert "start the job again" in error.hint
 
 

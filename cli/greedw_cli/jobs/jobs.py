@@ -264,8 +264,8 @@ class Submission:
                 explain(line)
         if times := answer.pop("local_times", 0.0):
             explain(
-                f"The links are slow for this job: --local-steps auto would make it about"
-                f" {times:.0f} times as fast."
+                f"Sending after every step costs this job much: --local-steps auto would make it"
+                f" about {times:.0f} times as fast."
             )
         with contextlib.suppress(DaemonError):  # the job runs, whatever comes of this question
             started = [job for job in known_jobs(self._client) if job.id == self._job]
@@ -278,7 +278,7 @@ class Submission:
         if self._job:
             _explain_going_on(self._job)
         else:
-            explain("The daemon may have started the job nevertheless: see greedw jobs.")
+            explain("The job is called off, unless it began at this very moment: see greedw jobs.")
 
 
 def _explain_going_on(job_id: str) -> None:

@@ -264,9 +264,9 @@ def _hint_on_silence(call: str) -> str:
 def _hung_up(call: str) -> DaemonError:
     if call in _BEGINNINGS:
         return DaemonError(
-            "the daemon of this machine ended before the job began, and the job is lost with it",
-            hint="start the job again, here once greedwd runs, or on another member; the daemon's "
-            "log says why it ended",
+            "the daemon of this machine ended before it could tell whether the job has begun",
+            hint="unless greedw jobs on another member shows it, start the job again: there, or "
+            "here once greedwd runs; the daemon's log says why it ended",
             exit_code=Exit.NOT_RUNNING,
         )
     return DaemonError(

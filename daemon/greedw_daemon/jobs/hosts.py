@@ -70,6 +70,9 @@ class JobHosts:
         self._jobs: dict[JobId, HostedJob] = {}
         self._kinds: dict[JobId, str] = {}
         self._loading: dict[JobId, asyncio.Task[None]] = {}
+        self._preparing: dict[JobId, tuple[asyncio.Timeout, asyncio.Event]] = {}
+        """Jobs that a user's command prepares: what ends that, and what says that it has ended."""
+
         self._ending: set[JobId] = set()
         self._lacking: dict[JobId, asyncio.Task[None]] = {}
         """Running jobs that were refused for want of consent or of the program, which may come."""
@@ -164,6 +167,16 @@ class JobHosts:
                 spec = msgspec.structs.replace(spec, text=text)
             await hosted.restore(spec, digest, memoryview(state))
             return spec
+
+    async def stop_preparing(self, job: JobId) -> bool:
+        """End a job that only this process knows of yet; tell whether it is one."""
+        if job not in self._preparing:
+            return False
+        limit, ended = self._preparing[job]
+        if limit.when() is None:
+            limit.reschedule(0)
+        await ended.wait()
+        return True
 
     def round_us(self, job: JobId) -> int:
         """Return how long a whole round of a job takes this machine, 0 where that is not known."""
@@ -391,10 +404,20 @@ class JobHosts:
         hosted = self._jobs[job] = self._new(job)
         self._kinds[job] = kind
         self._around.announce(JobExpected(job, kind), without)
+        limit, ended = asyncio.timeout(None), asyncio.Event()
         try:
-            yield hosted
+            async with limit:
+                self._preparing[job] = limit, ended
+                try:
+                    yield hosted
+                finally:
+                    del self._preparing[job]
+                if limit.when() is not None:
+                    raise TimeoutError  # noqa: TRY301 - it was stopped in the last moment
         except BaseException as error:
             await self.discard(job)
+            if isinstance(error, TimeoutError) and limit.when() is not None:
+                raise DaemonError(f"job {job} was stopped by a user before it began") from None
             if isinstance(error, DataSetError):
                 told = f"{error}{self._printed_before(job)}"
                 raise DaemonError(told, hint=error.hint, exit_code=Exit.INCOMPATIBLE) from error
@@ -403,6 +426,8 @@ class JobHosts:
             if isinstance(error, JobError):
                 raise DaemonError(str(error)) from error
             raise
+        finally:
+            ended.set()
 
     def _printed_before(self, job: JobId) -> str:
         """Return what a program printed that could not be started: nobody follows its job."""

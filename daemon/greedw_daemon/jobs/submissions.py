@@ -163,12 +163,13 @@ class Submissions:
         return self._jobs.printed(JobId(job), after)
 
     async def stop(self, job: str) -> None:
-        """End a job after the round in progress.
+        """End a job after the round in progress, or before it begins.
 
         Raises:
             DaemonError: there is no such job, or the leader does not answer.
         """
-        await self._requests.make(lambda number: events.StopJob(number, JobId(job)))
+        if not await self._jobs.stop_preparing(JobId(job)):
+            await self._requests.make(partial(events.StopJob, job=JobId(job)))
 
     def _taking_part(self, without: Collection[NodeId]) -> int:
         """Return how many members can compute a job that leaves some out."""
@@ -244,7 +245,7 @@ class Submissions:
         return left_out(who, before, self._status()["members"], config)
 
     async def _submit(self, spec: JobSpec, state: StateDigest) -> None:
-        """Bring a prepared job into the log, or undo the preparation."""
+        """Bring a prepared job into the log, or see to it that it does not run."""
 
         def event(number: int) -> events.Event:
             return events.SubmitJob(number, spec, state, self._jobs.round_us(spec.id))
@@ -252,9 +253,14 @@ class Submissions:
         try:
             coming = partial(self._node.job_data.is_coming, spec.id)
             await self._requests.make(event, SUBMIT_S, coming)
-        except BaseException as error:
+        except asyncio.CancelledError:
+            # The leader may have it by now. The node ends the worker when it is known to be over.
+            self._requests.leave(partial(events.StopJob, job=spec.id))
+            raise
+        except DaemonError as error:
+            self._requests.leave(partial(events.StopJob, job=spec.id))  # if it is only late
             await self._jobs.discard(spec.id)
-            if isinstance(error, DaemonError) and error.exit_code == Exit.INCOMPATIBLE:
+            if error.exit_code == Exit.INCOMPATIBLE:
                 # It says itself what to do. How the cluster is has nothing to do with it.
                 raise DaemonError(str(error), exit_code=Exit.INCOMPATIBLE) from error
             raise

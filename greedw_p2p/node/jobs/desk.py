@@ -88,6 +88,7 @@ class _Loading:
     loaded: bool = False
     note: str = ""
     round_us: int = 0
+    awaited: tuple[NodeId, ...] = ()
 
 
 class JobDesk:
@@ -181,6 +182,7 @@ class JobDesk:
                 self._stop_wanted[message.job] = message.reason
             case RequestKind.STOP_JOB:
                 if self._starting is not None and self._starting.spec.id == message.job:
+                    self._stop_wanted[message.job] = message.reason  # its entry may be on its way
                     self._decline_start(RequestFault.FAILED, message.reason)
             case RequestKind.FAIL_JOB:
                 self.lost.on_told(sender, message)
@@ -208,10 +210,10 @@ class JobDesk:
             return
         loading = self._loading.get(job)
         if loading is None:
-            self._loading[job] = _Loading(message.spec, sender, now_us)
+            self._loading[job] = _Loading(message.spec, sender, now_us, awaited=message.awaited)
             self._context.out.emit(LoadJob(message.spec, message.state, message.holder))
             return
-        loading.leader, loading.asked_us = sender, now_us
+        loading.leader, loading.asked_us, loading.awaited = sender, now_us, message.awaited
         if loading.loaded:
             self._tell_ready(sender, loading)
 
@@ -339,15 +341,12 @@ class JobDesk:
     def preparing(self) -> tuple[tuple[JobSpec, tuple[str, ...]], ...]:
         """Return the jobs on their way into the log, and who is not ready as far as known here."""
         starting, config = self._starting, self._context.config
-        found: dict[JobId, tuple[JobSpec, tuple[str, ...]]] = {
-            job: (loading.spec, ()) for job, loading in self._loading.items()
-        }
+        found = {job: (loading.spec, loading.awaited) for job, loading in self._loading.items()}
         if starting is not None and config is not None:
-            missing = tuple(
-                self._context.name_of(member.node) for member in self._awaited(starting, config)
-            )
-            found[starting.spec.id] = (starting.spec, missing)
-        return tuple(found[job] for job in sorted(found))
+            awaited = tuple(member.node for member in self._awaited(starting, config))
+            found[starting.spec.id] = starting.spec, awaited
+        told = (found[job] for job in sorted(found))
+        return tuple((spec, tuple(map(self._context.name_of, nodes))) for spec, nodes in told)
 
     def _enter(self, propose: Propose) -> None:
         deadline_us = self._context.now_us + ANSWER_WITHIN_US
@@ -466,12 +465,13 @@ class JobDesk:
             tuple(member for member in members if member.node not in spec.without)
             for members in split_by_reach(self._context, origin)
         )
-        self._context.out.send_all(near, PrepareJob(spec, starting.state, origin.node))
+        awaited = tuple(m.node for m in self._unready(starting, config) if m != origin)
+        self._context.out.send_all(near, PrepareJob(spec, starting.state, origin.node, awaited))
         # All reach the leader. If it is left out, another one passes the initial state on.
         others = (member for member in near if member in starting.prepared and member != origin)
         relay = next(others, None) if self._context.id not in near else self._context.id
         if relay in starting.prepared:  # it has the initial state by now
-            self._context.out.send_all(far, PrepareJob(spec, starting.state, relay.node))
+            self._context.out.send_all(far, PrepareJob(spec, starting.state, relay.node, awaited))
 
     def _heed_refusals(self, starting: _Starting) -> None:
         """Decline a job that members cannot run, as soon as all have answered or soon after."""
@@ -489,7 +489,9 @@ class JobDesk:
         # The request may be repeated, for this answer is still on its way, or may get lost.
         self._declined[starting.spec.id] = (fault, reason)
         if len(self._declined) > DECLINED_KEPT:
-            del self._declined[next(iter(self._declined))]
+            oldest = next(iter(self._declined))
+            del self._declined[oldest]
+            self._stop_wanted.pop(oldest, None)
         declined = Declined(starting.request, starting.spec.id, reason, fault)
         self._context.out.send_all(config.ids, declined)
 

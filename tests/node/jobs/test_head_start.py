@@ -75,3 +75,32 @@ def test_there_is_none_where_rounds_will_be_shared():
     process = submit(cluster)
     cluster.run_for(SECOND_US)
     assert process._lone is None
+
+
+def test_every_member_names_who_is_waited_for():
+    cluster = formed(100_000, 100_000, 100_000, load_s=4)
+    submit(cluster, origin=1)
+    cluster.run_for(3 * SECOND_US)
+    late = cluster.hosts[2].node.status(0).name
+    told = {host.node.jobs(cluster.agenda.now_us)[0].reason for host in cluster.hosts}
+    assert told == {f"waiting for {late}"}
+
+
+@pytest.mark.parametrize("origin", [0, 1])
+def test_job_that_is_stopped_around_its_beginning_does_not_go_on(origin):
+    def submitted():
+        cluster = formed(100_000, 100_000, 100_000)
+        return cluster, cluster.submit(origin, epochs=1_000), cluster.hosts[0].node.ledger
+
+    cluster, _, ledger = submitted()
+    steps = 0
+    while ledger.job is None:
+        cluster.agenda.step()
+        steps += 1
+    for early in range(0, min(steps, 30), 2):
+        cluster, job, ledger = submitted()
+        for _ in range(steps - early):
+            cluster.agenda.step()
+        cluster.stop_job(origin, job)
+        cluster.run_for(10 * SECOND_US)
+        assert ledger.running_job is None, early
