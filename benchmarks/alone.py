@@ -8,9 +8,10 @@ of node 0 alone, which is as fast as any. They take turns to train each model wi
 and all machines should take no longer. On equal4 they should also have 0.8 of the sum of their
 speeds where computing dominates.
 
-A time is that from typing the command to the end of the job, loading included. Node 0 has a core of
-its own in both clusters, as a machine would, and the others share the rest: so they load more
-slowly than machines would. Where node 0 is slowed down itself, all share all cores.
+A time is that from typing the command until the job is finished there, loading included; when a
+quorum has the result is told beside it. Node 0 has a core of its own in both clusters, as a machine
+would, and the others share the rest: so they load more slowly than machines would. Where node 0 is
+slowed down itself, all share all cores.
 
 A shared host's speed changes from minute to minute by more than is to be seen here. So where one
 machine has trained alone, the ratio is also given at equal speed: as if the rounds of all
@@ -61,10 +62,11 @@ EVERYBODY: Final = "all"
 
 
 class Trained(msgspec.Struct, frozen=True):
-    """One training: until its start in the log, until its end, and what its rounds computed."""
+    """One training: until its start in the log, its end, its end in the log; what it computed."""
 
     loaded_s: float
     took_s: float
+    agreed_s: float
     computed_s: float
     accuracy: float
     trainers: str
@@ -117,14 +119,14 @@ class Compared(msgspec.Struct, frozen=True):
             "-" if steady is None else f"{steady:.2f}",
             f"{self.used:.2f}" if steady is None else "-",
             " or ".join(sorted({every.trainers for _, every in self.turns})),
-            " and ".join(f"{run.loaded_s:.1f} s" for run in self.turns[-1]),
+            f"{median(every.agreed_s for _, every in self.turns):.1f} s",
             " and ".join(f"{100 * run.accuracy:.1f} %" for run in self.turns[-1]),
         ]
 
 
 HEAD: Final = (
     "network", "model", "best machine alone", "all", "times as long", "at equal speed",
-    "of the sum of speeds", "who trained", "in the log after", "accuracies",
+    "of the sum of speeds", "who trained", "a quorum has it", "accuracies",
 )  # fmt: skip
 
 
@@ -145,24 +147,28 @@ def train(cluster: BedCluster, order: str, slowdowns: Sequence[float]) -> Traine
         if job["state"] == "finished" and len(job["digests"]) == len(cluster.daemons):
             break
         time.sleep(LOOK_S)
-    loaded_s, took_s = (when_s - asked_s for when_s in job_times_s(first))
+    loaded_s, took_s, agreed_s = (when_s - asked_s for when_s in job_times_s(first))
     each_s = [_computed_s(d) - s for d, s in zip(cluster.daemons, before_s, strict=True)]
     names = [d.name for d, s in zip(cluster.daemons, each_s, strict=True) if s > sum(each_s) / 20]
     # What a slower machine has computed counts as long as the best one would have taken.
     computed_s = sum(s * slowdowns[0] / slow for s, slow in zip(each_s, slowdowns, strict=False))
     trainers = EVERYBODY if len(names) == len(each_s) > 1 else ", ".join(names)
-    return Trained(loaded_s, took_s, computed_s, job["accuracy"], trainers)
+    return Trained(loaded_s, took_s, agreed_s, computed_s, job["accuracy"], trainers)
 
 
 def _computed_s(daemon: DaemonProcess) -> float:
     return daemon.status()["totals"]["compute_us"] / 1e6
 
 
-def job_times_s(daemon: DaemonProcess) -> tuple[float, float]:
-    """Return when the newest job began and ended, by the log: to ask all the time would slow it."""
-    times = re.findall(r'timestamp=(\S+) .*event="job (?:started|finished)"', daemon.log())
-    began, ended = map(datetime.fromisoformat, times[-2:])
-    return began.timestamp(), ended.timestamp()
+def job_times_s(daemon: DaemonProcess) -> tuple[float, float, float]:
+    """Return when the newest job entered the log, was finished at a daemon, and ended in the log.
+
+    That is read from the daemon's own log: to ask all the time would slow it.
+    """
+    told = re.findall(r'timestamp=(\S+) .*event="job (\w+)".* job=(\S+)', daemon.log())
+    job = told[-1][2]
+    times = {what: datetime.fromisoformat(at).timestamp() for at, what, of in told if of == job}
+    return times["started"], times.get("trained", times["finished"]), times["finished"]
 
 
 def set_apart(cluster: BedCluster) -> None:

@@ -65,7 +65,7 @@ def lone() -> str:
             job = Training(cluster, cluster.first.call("train", timeout_s=JOB_S, **ORDER)["job"])
             cluster.pause(QUIET_S)
             job.wait_for_end([cluster.first], JOB_S)
-            began_s, ended_s = job_times_s(cluster.first)
+            began_s, ended_s, _ = job_times_s(cluster.first)
             turns.append((ended_s - began_s, loop_s()))
     times = (f"{median(side):.2f} s" for side in zip(*turns, strict=True))
     row = [MNIST_2NN, *times, f"{median(own / plain for own, plain in turns):.2f}"]

@@ -96,6 +96,10 @@ CLASSES_MAX: Final = 256
 CHECKPOINTS_KEPT: Final = 3
 """Newest checkpoints of a job that stay on a node's disk, unless its operator says otherwise."""
 
+HANDING_OVER_S: Final = 120
+"""How long a command waits for the others to get the result of a job that is finished here. With
+the time for a job's preparation that stays below what a command waits for its daemon."""
+
 ENTRIES_KEPT: Final = 8
 """Newest committed entries that are kept for peers that are behind."""
 

@@ -25,6 +25,7 @@ _POLL_S: Final = 0.2
 _LOADS: Final = "greedwd is starting"
 _COMPILES: Final = "greedwd is starting: it compiles its kernels, the first time only"
 _PREPARES: Final = "every member loads the data and compiles its kernels, which are kept"
+_HANDS_OVER: Final = "the other machines are still getting the result of the newest job"
 _ANSWER: Final = "greedwd does not answer yet: it or this machine is busy"
 _LACKS_DATA: Final = " the data: "
 """What the daemon says of a job whose data is still sent to some members has this in it."""
@@ -42,6 +43,7 @@ _REASONS: Final = {
     "train": _PREPARES,
     "pagerank": _PREPARES,
     "resume": _PREPARES,
+    "audit": _HANDS_OVER,
     "trace": "the rounds that are recorded have not ended yet",
     "examine": "the links to the other members are examined",
     "explain": "all plans are compared",
@@ -116,6 +118,8 @@ class PatientClient(ControlClient):
             jobs = ControlClient(self._state_dir, _LOOK_S).call("jobs")["jobs"]
         except DaemonError:
             return _PREPARES
+        if any(job.get("handing_over") for job in jobs):
+            return _HANDS_OVER
         reasons = [str(job["reason"]) for job in jobs if job["state"] == "preparing"]
         return next((reason for reason in reasons if _LACKS_DATA in reason), _PREPARES)
 

@@ -409,7 +409,7 @@ class Daemon:
 
     async def _audit(self, arguments: dict[str, Any]) -> dict[str, Any]:
         job, runtime = str(arguments.get("job") or ""), self._runtime
-        return {"audit": runtime.audit(job) if runtime else self._book.audit(job, (), short)}
+        return {"audit": await runtime.audit(job) if runtime else self._book.audit(job, (), short)}
 
     async def _topology(self, arguments: dict[str, Any]) -> dict[str, Any]:
         topology: dict[str, Any] = (await self._status(arguments))["topology"]

@@ -22,6 +22,7 @@ from greedw_daemon.jobs.book import JobBook
 from greedw_daemon.jobs.data_serving import DataServer
 from greedw_daemon.jobs.data_sets import DataSets
 from greedw_daemon.jobs.data_store import DataStore
+from greedw_daemon.jobs.early_result import EarlyResult
 from greedw_daemon.jobs.hosts import JobHosts
 from greedw_daemon.jobs.metrics import MetricsLog
 from greedw_daemon.jobs.program_files import ProgramFiles
@@ -166,9 +167,10 @@ class NodeRuntime:
             self.post,
             is_busy=self._is_busy,
         )
-        self._jobs = JobHosts(self)
         self._checkpoints = CheckpointStore(directory.path)
         self._checkpoints.clean()
+        self.early_result = EarlyResult(self._node, self._checkpoints, book, self._metrics, feed)
+        self._jobs = JobHosts(self)
         self._jobs.guesses.update(self._checkpoints.guesses())
         self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post)
         requests = self._requests = Requests(self.post)
@@ -181,12 +183,12 @@ class NodeRuntime:
             self._checkpoint_writer,
             feed,
             book,
+            self.early_result,
             status=self.status,
         )
         self._closing: asyncio.Task[None] | None = None
         self._ticked_us = monotonic_us()
-        self._ticks = 0
-        self._progress = self._free_mib = 0
+        self._ticks = self._progress = self._free_mib = 0
         self._heard: tuple[NodeId, ...] = ()
 
     # -- for the daemon -------------------------------------------------------------------------
@@ -241,7 +243,8 @@ class NodeRuntime:
         status["identity_conflict"] = self._alarm.text
         listed = {job["id"] for job in status["jobs"]}
         before, coming = self._book.described(listed), self._jobs.preparing(listed)
-        status["jobs"] = [*before, *status["jobs"], *coming]
+        here = (self.early_result.described(job, status["name"]) for job in status["jobs"])
+        status["jobs"] = [*before, *here, *coming]
         for job in status["jobs"]:
             job["about"] = self._book.about(job["id"])
             job["guess"] = msgspec.to_builtins(self._jobs.guess_of(job["id"]))
@@ -260,12 +263,13 @@ class NodeRuntime:
         rounds = self._node.measurements(JobId(job), after)
         return [msgspec.to_builtins(measured) for measured in rounds]
 
-    def audit(self, job: str) -> dict[str, Any]:
+    async def audit(self, job: str) -> dict[str, Any]:
         """Return what was counted of a job.
 
         Raises:
             DaemonError: this node does not know it.
         """
+        await self.early_result.handed_over(job)
         return self._book.audit(job, self._node.records(), self._name_of)
 
     async def leave(self, stuck_s: float, most_s: float, on_wait: Callable[[], None]) -> None:
@@ -319,6 +323,7 @@ class NodeRuntime:
         self._requests.fail_all("the daemon is stopping")
         await self._machine.close()
         self._sampler.close()
+        await self.early_result.close()
         await self._checkpoint_writer.close()
         await self._metrics.close()
         await self.exchange.examiner.close()

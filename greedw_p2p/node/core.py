@@ -142,6 +142,11 @@ class Node:
             self._context.write(boot.durable)
 
     @property
+    def me(self) -> MemberId:
+        """This node, in this life."""
+        return self._context.id
+
+    @property
     def lineage(self) -> LineageId:
         """The lineage that this node's messages name."""
         return self._context.lineage

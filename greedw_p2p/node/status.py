@@ -142,6 +142,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     ways: WaysStatus | None = None
     """Of a running job of several members, as soon as their speeds are known."""
 
+    handing_over: bool = False
+    """Whether it is finished on this machine alone, and a quorum is still to get the result."""
+
 
 class EdgeStatus(msgspec.Struct, frozen=True):
     """One edge of a tree, with the costs that the view holds for both directions.

@@ -168,8 +168,9 @@ def _who_trains(
     if ahead is not None:
         costs = _handing_each_round(everybody.network, config, links, ahead)
         won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.ahead_rounds}
+        # Who has a head start is where the result is wanted: nobody waits until it is handed over.
         handing = [
-            ns - won.get(node, 0) // max(ahead.rounds, 1)
+            -(won[node] // max(ahead.rounds, 1)) if node in won else ns
             for node, ns in zip(everybody.nodes, costs, strict=True)
         ]
     alone = alone_after(was_alone, everybody.nodes, speeds, traffic, takes_ns, uploads, handing)

@@ -24,12 +24,12 @@ from greedw_daemon.checkpoints.arrays import (
     to_safetensors,
 )
 from greedw_daemon.checkpoints.files import DiskStep, no_hook
-from greedw_daemon.checkpoints.store import MANIFEST, NO_JOB, STATE, CheckpointStore
+from greedw_daemon.checkpoints.store import MANIFEST, NO_JOB, NO_LINEAGE, STATE, CheckpointStore
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.jobs.registry import layout_of, state_arrays
-from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, Reduction
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.record import pack, unpack
@@ -477,3 +477,45 @@ def test_state_directory_without_checkpoints_has_none(tmp_path: Path) -> None:
     assert (store.clean(), store.newest(), store.jobs()) == ((), None, ())
     with pytest.raises(CheckpointError, match="no checkpoint"):
         store.read(tmp_path)
+
+
+# -- early results ---------------------------------------------------------------------------------
+
+
+def ended_at(index: int, phase: JobPhase, lineage: LineageId = LINEAGE) -> Checkpoint:
+    checkpoint = checkpoint_at(index, lineage=lineage)
+    assert checkpoint.entry.job is not None
+    entry = msgspec.structs.replace(checkpoint.entry, job=checkpoint.entry.job.ended(phase, ""))
+    return msgspec.structs.replace(checkpoint, entry=entry)
+
+
+def write_early(store: CheckpointStore, index: int) -> None:
+    checkpoint = ended_at(index, JobPhase.FINISHED, NO_LINEAGE)
+    store.write_early(checkpoint, memoryview(state_bytes(index)))
+
+
+def test_early_result_is_the_newest_of_its_job_and_no_cluster_goes_on_from_it(
+    tmp_path: Path,
+) -> None:
+    store = open_store(tmp_path)
+    write(store, 7, keep=1)
+    write_early(store, 99)
+    assert (newest_index(store), newest_index(store, lineage=LINEAGE)) == (99, 7)
+    write(store, 8, keep=1)
+    store.write(ended_at(9, JobPhase.STOPPED), state_bytes(9), 1)
+    assert [stored.checkpoint.index for stored in store.listed()] == [99, 9]
+    store.drop_early(JOB)
+    assert [stored.checkpoint.index for stored in store.listed()] == [9]
+
+
+@pytest.mark.parametrize("comes_first", [True, False])
+def test_last_state_of_a_job_takes_the_place_of_its_early_result(
+    tmp_path: Path, comes_first: bool
+) -> None:
+    store = open_store(tmp_path)
+    if comes_first:
+        write_early(store, 99)
+    store.write(ended_at(9, JobPhase.FINISHED), state_bytes(9))
+    if not comes_first:
+        write_early(store, 99)
+    assert [stored.checkpoint.index for stored in store.listed()] == [9]

@@ -28,6 +28,7 @@ from greedw_daemon.worker.messages import (
     Report,
     Request,
     StageReached,
+    TrainedToEnd,
     decode_report,
     encode,
 )
@@ -50,12 +51,17 @@ class Recorder:
 
     def __init__(self) -> None:
         self.reports: list[Report] = []
+        self.ends: list[tuple[TrainedToEnd, bytes]] = []
         self.failures: list[str] = []
         self.losses: list[str] = []
         self._news = asyncio.Event()
 
     def heard(self, report: Report) -> None:
         self.reports.append(report)
+        self._news.set()
+
+    def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
+        self.ends.append((report, bytes(state)))
         self._news.set()
 
     def said(self, text: str) -> None:

@@ -23,11 +23,12 @@ from greedw_daemon.worker.messages import (
     TrainAhead,
     TrainAlone,
     TrainedAlone,
+    TrainedToEnd,
 )
 from greedw_p2p.ids import NO_CONTENT, EntryId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.registry import open_job
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.content import content_digest, state_digest
 
@@ -100,6 +101,38 @@ def test_the_next_stretch_goes_on_from_what_was_trained_ahead(alone: Handled) ->
     assert told.rounds == 5
     expected = after(alone.spec, first, 0, 6)
     assert alone.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
+
+
+def test_the_end_is_told_once_with_the_rounds_of_a_stretch_that_may_not_be_chosen_yet(
+    alone: Handled,
+) -> None:
+    alone.begin_anew()
+    reports = train(alone, TrainAlone(1, 0, 0, 0, REGION))  # one round, and ahead to the end
+    alone.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
+    reports += train(alone, TrainAlone(2, 1, 1, LONG_US, REGION + 1))
+    (end,), (first, last) = only(reports, TrainedToEnd), only(reports, TrainedAlone)
+    assert (end.job.phase, end.job.next_round, end.job.loss) == (
+        JobPhase.FINISHED,
+        6,
+        last.last_loss,
+    )
+    assert (end.losses, end.evaluations) == (first.losses + last.losses, last.evaluations)
+
+
+def test_the_last_state_of_a_head_start_comes_to_the_daemon(spec: JobSpec, run_loop, start_worker):
+    short = msgspec.structs.replace(spec, batch=1400, epochs=9, target_accuracy=0.01)
+
+    async def main() -> None:
+        async with start_worker() as (worker, recorder):
+            await worker.prepare(short, initialise=True)
+            first = np.frombuffer(worker.memory.state(0), np.uint8)
+            worker.ask(TrainAhead())
+            await recorder.until(lambda: recorder.ends)
+            ((end, state),) = recorder.ends
+            assert end.job.next_round == short.rounds_per_epoch, "it has reached its target"
+            assert state == after(short, first, 0, end.job.next_round).tobytes()
+
+    run_loop(main())
 
 
 def test_a_stretch_that_is_to_end_now_loses_no_round(alone: Handled) -> None:

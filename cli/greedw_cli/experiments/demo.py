@@ -185,7 +185,7 @@ def _watch(cluster: LocalCluster, job_id: str, speeds: Speeds, screen: DemoScree
                 raise DaemonError(f"{cluster.first.name} does not know the job {job_id} any more")
             note_pace(pace, job, now_s)
             screen.show(node, job, pace, now_s)
-            if job.state in ENDED:
+            if job.state in ENDED and not job.handing_over:
                 break
             working = node
             if job.ways is not None:

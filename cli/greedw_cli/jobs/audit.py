@@ -8,11 +8,12 @@ import typer
 
 from greedw_cli import figures
 from greedw_cli.console import print_json, print_line
-from greedw_cli.daemon import AsJson, StateDir, connect, convert
+from greedw_cli.daemon import QUICK_S, AsJson, StateDir, connect, convert
 from greedw_cli.jobs.job_choice import choose_job, known_jobs
 from greedw_cli.jobs.job_words import LEARNING, Words, words_of
 from greedw_cli.seen import JobSeen
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.limits import HANDING_OVER_S
 from greedw_p2p.log.audit_report import AuditReport, EpochSamples, RoundSpan
 
 _INDENT = " " * 12
@@ -39,7 +40,7 @@ def audit(
     state_dir: StateDir = None,
 ) -> None:
     """Tell whether each sample of each epoch was counted exactly once; exit 1 if not."""
-    client = connect(context, state_dir)
+    client = connect(context, state_dir, QUICK_S + HANDING_OVER_S)
     jobs = known_jobs(client)
     asked = _asked(jobs, job)
     job_id = asked.id

@@ -317,6 +317,10 @@ def _follow_to_the_end(
             console.print(job.lesson, soft_wrap=True)
         for line in lines:
             print_line(line)
+    if job.handing_over:
+        explain(
+            "The result is on this machine. The others are still getting it: greedw jobs tells."
+        )
     if job.state == "failed":
         raise DaemonError(
             f"the job {job_id} failed: {job.reason or 'no reason was given'}",

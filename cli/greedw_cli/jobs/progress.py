@@ -119,7 +119,9 @@ def round_text(job: JobSeen, left_s: float | None) -> str:
         if job.reason:
             parts.append(job.reason)
     else:
-        parts.append(f"{job.state}: {job.reason}" if job.reason else job.state)
+        parts.append(
+            f"{job.state}: {job.reason}" if job.reason and not job.handing_over else job.state
+        )
     return ", ".join(parts)
 
 
@@ -226,7 +228,7 @@ def note_pace(pace: Pace, job: JobSeen, now_s: float) -> None:
 
 
 def _reason(job: JobSeen) -> list[RenderableType]:
-    if not job.reason:
+    if not job.reason or job.handing_over:
         return []
     told = job.reason if job.state == "running" else f"{job.state}: {job.reason}"
     return [Text(f"  {told}", style="yellow")]

@@ -141,7 +141,7 @@ class TrainBench:
             if found:
                 moved_s = now_s
                 tell(len(rounds))
-            if state.state in ENDED:
+            if state.state in ENDED and not state.handing_over:
                 if state.state != "finished" or not rounds:
                     raise job_error(job, state.state, state.reason, state.round)
                 return rounds[: self._settings.rounds]

@@ -10,6 +10,9 @@ renamed to its place, and the directory above is synced. Older ones are removed 
 at every instant, whatever fails or ends, the newest checkpoint that verifies is one that can be
 gone on from. What does not verify is named in the log and passed over.
 
+An early result (``greedw_daemon.jobs.early_result``) is of no lineage, so no cluster goes on from
+it. It is the newest of its job until the job's last state is here, and is kept beside the others.
+
 All methods block; those that read or write states do so for as long as the disk takes.
 """
 
@@ -18,8 +21,9 @@ import errno
 import hashlib
 import os
 import shutil
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -55,7 +59,7 @@ from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.jobs.legend import Guess, Legend, guess_in, legend_in
 from greedw_p2p.jobs.registry import state_arrays
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.limits import CHECKPOINTS_KEPT, MIB
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.reduction.content import state_digest
@@ -65,6 +69,9 @@ MANIFEST: Final = "manifest.json"
 STATE: Final = "state.safetensors"
 NO_JOB: Final = "_"
 """In place of a job's id, where there is none: an id has no underscore."""
+
+NO_LINEAGE: Final = LineageId("0" * 32)
+"""That of an early result."""
 
 _LEGEND: Final = "legend"
 """Where in the header of the state's file the job's legend is."""
@@ -88,9 +95,14 @@ class StoredCheckpoint:
     checkpoint: Checkpoint
     manifest: Manifest
 
+    @property
+    def is_early(self) -> bool:
+        """Tell whether it is a job's result that the members had not agreed on."""
+        return self.checkpoint.lineage == NO_LINEAGE
+
 
 class CheckpointStore:
-    """The checkpoints of one node. One thread writes at a time; reading is free."""
+    """The checkpoints of one node. Threads that write take turns; reading is free."""
 
     def __init__(
         self,
@@ -105,6 +117,7 @@ class CheckpointStore:
         self._arrays_of = arrays_of
         self._on_step = on_step
         self._write_bytes = write_bytes
+        self._turn = threading.Lock()
 
     # -- writing --------------------------------------------------------------------------------
 
@@ -137,22 +150,34 @@ class CheckpointStore:
             CheckpointError: it cannot be written; those before it are still there.
         """
         directory = self.root / _job_of(checkpoint)
-        target = directory / _name_of(checkpoint)
-        try:
-            if not self._is_whole(target):
-                make_parents(directory)
-                legend = legend or self._legend_before(directory)
-                self._write(directory, target, checkpoint, memoryview(state), legend)
-        except OSError as error:
-            raise _not_written(target, error) from error
-        except JobError as error:
-            raise CheckpointError(f"the checkpoint {target} cannot be written: {error}") from error
-        try:
-            self._prune(directory, max(keep, 1), target)
-        except OSError as error:
-            reason = f"older checkpoints cannot be removed from {self.root}: {error.strerror}"
-            raise CheckpointError(reason, hint=_hint(self.root, error)) from error
+        with self._turn:
+            target = self._add(directory, checkpoint, memoryview(state), legend)
+            with self._removing():
+                self._prune(directory, max(keep, 1), target, keeps_early=not _is_last(checkpoint))
         return target
+
+    def write_early(self, checkpoint: Checkpoint, state: memoryview, legend: str = "") -> None:
+        """Write an early result, unless its job's last state is here; nothing is removed for it.
+
+        Raises:
+            CheckpointError: it cannot be written.
+        """
+        assert checkpoint.lineage == NO_LINEAGE, "a cluster would go on from it"
+        directory = self.root / _job_of(checkpoint)
+        with self._turn:
+            if not any(_is_last(stored.checkpoint) for stored in _readable(directory)):
+                self._add(directory, checkpoint, state, legend)
+
+    def drop_early(self, job: JobId) -> None:
+        """Remove the early result of a job.
+
+        Raises:
+            CheckpointError: it cannot be removed.
+        """
+        with self._turn, self._removing():
+            for stored in _readable(self.root / job):
+                if stored.is_early:
+                    self._remove(stored.path)
 
     # -- reading --------------------------------------------------------------------------------
 
@@ -271,6 +296,27 @@ class CheckpointStore:
                 return texts_in(stored.path / STATE).get(_LEGEND, "")
         return ""
 
+    def _add(self, directory: Path, checkpoint: Checkpoint, state: memoryview, legend: str) -> Path:
+        target = directory / _name_of(checkpoint)
+        try:
+            if not self._is_whole(target):
+                make_parents(directory)
+                legend = legend or self._legend_before(directory)
+                self._write(directory, target, checkpoint, state, legend)
+        except OSError as error:
+            raise _not_written(target, error) from error
+        except JobError as error:
+            raise CheckpointError(f"the checkpoint {target} cannot be written: {error}") from error
+        return target
+
+    @contextlib.contextmanager
+    def _removing(self) -> Generator[None]:
+        try:
+            yield
+        except OSError as error:
+            reason = f"older checkpoints cannot be removed from {self.root}: {error.strerror}"
+            raise CheckpointError(reason, hint=_hint(self.root, error)) from error
+
     def _write(
         self,
         directory: Path,
@@ -314,9 +360,12 @@ class CheckpointStore:
         manifests = (p / MANIFEST for job in self._directories() for p in _children(job))
         return max(ACROSS_JOBS, 1 + max(map(number_in, manifests), default=0))
 
-    def _prune(self, directory: Path, keep: int, written: Path) -> None:
+    def _prune(self, directory: Path, keep: int, written: Path, *, keeps_early: bool) -> None:
         """Remove all but the newest, and what is damaged, now that there is one to go on from."""
-        kept = {written, *(stored.path for stored in _readable(directory)[:keep])}
+        found = _readable(directory)
+        agreed = [stored.path for stored in found if not stored.is_early]
+        early = [stored.path for stored in found if stored.is_early and keeps_early]
+        kept = {written, *agreed[:keep], *early}
         for path in _children(directory):
             if path not in kept and not path.name.startswith((_TEMPORARY, _REMOVED)):
                 self._remove(path)
@@ -364,7 +413,7 @@ def _readable(directory: Path, on_damaged: OnDamaged | None = None) -> list[Stor
             found.append(_read(path))
         except CheckpointError as error:
             (on_damaged or _skip)(path, error)
-    return sorted(found, key=lambda stored: stored.manifest.number, reverse=True)
+    return sorted(found, key=lambda stored: (stored.is_early, stored.manifest.number), reverse=True)
 
 
 def _read(path: Path) -> StoredCheckpoint:
@@ -407,6 +456,11 @@ def _children(directory: Path) -> list[Path]:
 def _job_of(checkpoint: Checkpoint) -> str:
     job = checkpoint.entry.job
     return NO_JOB if job is None else job.spec.id
+
+
+def _is_last(checkpoint: Checkpoint) -> bool:
+    job = checkpoint.entry.job
+    return job is not None and job.phase is JobPhase.FINISHED
 
 
 def _name_of(checkpoint: Checkpoint) -> str:

@@ -78,7 +78,7 @@ class Training:
 
     def _ended_at(self, daemon: DaemonProcess) -> dict[str, Any] | None:
         job = self.at(daemon)
-        if job is None or job["state"] not in ENDED:
+        if job is None or job["state"] not in ENDED or job["handing_over"]:
             return None
         return job if job["state"] == "failed" or daemon.name in job["digests"] else None
 

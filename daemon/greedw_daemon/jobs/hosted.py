@@ -33,7 +33,7 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_daemon.worker.messages import Preload
+from greedw_daemon.worker.messages import Preload, TrainedToEnd
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
 from greedw_p2p.ids import NO_STATE, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.job import DataSetFacts, DataUse
@@ -264,6 +264,11 @@ class HostedJob:
         if self._recorder.is_on:
             self._notes.heard(report)
         self.tell(report)
+
+    def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
+        """Pass on the last state, which the worker has come to by itself."""
+        if self._memory is not None:
+            self._around.early_result.trained(report, state, self._memory.legend)
 
     def said(self, text: str) -> None:
         """Take a line that the worker printed."""

@@ -2,6 +2,7 @@
 
 Each job has a file ``metrics/<job>.jsonl`` in the state directory. A line is written for each round
 and for each evaluation that this node saw decided; what it missed and caught up with is not there.
+The last rounds of a job that it trains alone are written when it shows the job as finished.
 A file that grows beyond ``FILE_BYTES_MAX`` is moved to ``<job>.old.jsonl``, in the place of the one
 before, whose curves stay in ``<job>.thin.jsonl``. The files of the newest ``JOBS_KEPT`` jobs are
 kept.
@@ -13,7 +14,7 @@ import os
 import struct
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from greedw_daemon.jobs.curves import OLD_SUFFIX, THIN_SUFFIX, JobCurves
 from greedw_daemon.jobs.curves import SUFFIX as SUFFIX
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
+from greedw_daemon.worker.messages import TrainedToEnd
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import only_measures, ranks_nodes
 from greedw_p2p.jobs.spec import JobSpec, JobState
@@ -86,6 +88,9 @@ class EvaluationMetrics(msgspec.Struct, frozen=True, tag="evaluation", tag_field
     accuracy: float
 
 
+_Line = RoundMetrics | RankingMetrics | EvaluationMetrics
+
+
 class MetricsLog:
     """Writes the metrics of one node, in a thread: a slow disk holds up no round."""
 
@@ -94,6 +99,9 @@ class MetricsLog:
         self._wall_s = wall_s
         self._before_s: float | None = None
         """When the newest entry was committed."""
+
+        self._whole: JobId | None = None
+        """The job whose lines were all written before the log had them."""
 
         self._waiting: deque[tuple[JobId, bytes]] = deque(maxlen=LINES_WAITING_MAX)
         self._writing: asyncio.Task[None] | None = None
@@ -107,8 +115,19 @@ class MetricsLog:
         before_s, self._before_s = self._before_s, time_s
         if job is None or entry.kind is EntryKind.CONFIG or only_measures(job.spec.kind):
             return
-        for metrics in _metrics(entry, time_s, time_s if before_s is None else before_s):
-            self._waiting.append((job.spec.id, msgspec.json.encode(metrics)))
+        if job.spec.id != self._whole:
+            self._add(job, _metrics(entry, time_s, time_s if before_s is None else before_s))
+
+    def trained(self, report: TrainedToEnd, committed: int) -> None:
+        """Note the last rounds of a job before the log has them: those after ``committed``."""
+        job, time_s = report.job, self._wall_s()
+        begin_s = max(time_s - report.took_us / 1e6, self._before_s or 0.0)
+        self._whole = job.spec.id
+        lines = _stretch(report, job, time_s, begin_s)
+        self._add(job, (line for line in lines if line.round > committed))
+
+    def _add(self, job: JobState, lines: Iterable[_Line]) -> None:
+        self._waiting.extend((job.spec.id, msgspec.json.encode(line)) for line in lines)
         if self._writing is None:
             self._writing = self._tasks.start(self._write(), "write metrics")
 
@@ -177,9 +196,7 @@ def _keep_curves(old: Path, thin: Path) -> None:
     curves.write(thin)
 
 
-def _metrics(
-    entry: Entry, time_s: float, before_s: float
-) -> list[RoundMetrics | RankingMetrics | EvaluationMetrics]:
+def _metrics(entry: Entry, time_s: float, before_s: float) -> list[_Line]:
     job, outcome = entry.job, entry.outcome
     assert job is not None
     assert outcome is not None, "what computes has an outcome"
@@ -199,16 +216,16 @@ def _metrics(
 
 
 def _stretch(
-    entry: Entry, job: JobState, end_s: float, begin_s: float
-) -> list[RoundMetrics | RankingMetrics | EvaluationMetrics]:
+    trained: Entry | TrainedToEnd, job: JobState, end_s: float, begin_s: float
+) -> list[_Line]:
     """Return what one node has trained alone, round by round, with each evaluation in its place.
 
     The others only hear of it in the end: each round counts as an equal part of the time.
     """
-    spec, losses = job.spec, struct.iter_unpack("<f", entry.losses)
-    scores = {found.rounds_done: found for found in entry.evaluations}
-    told: list[RoundMetrics | RankingMetrics | EvaluationMetrics] = []
-    rounds = len(entry.losses) // LOSS_BYTES
+    spec, losses = job.spec, struct.iter_unpack("<f", trained.losses)
+    scores = {found.rounds_done: found for found in trained.evaluations}
+    told: list[_Line] = []
+    rounds = len(trained.losses) // LOSS_BYTES
     begin_s = min(end_s, max(begin_s, end_s - STRETCH_US_MAX / 1e6))  # it may have waited before
     for place, (loss,) in enumerate(losses, 1):
         number = job.next_round - rounds + place - 1

@@ -11,6 +11,7 @@ from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.jobs.book import JobBook
+from greedw_daemon.jobs.early_result import BUSY_STATES, EarlyResult
 from greedw_daemon.jobs.hosts import JobHosts
 from greedw_daemon.jobs.local_choice import compare_ways
 from greedw_daemon.jobs.local_order import (
@@ -46,8 +47,6 @@ SUBMIT_S: Final = 240.0
 """Limit of a new job's way into the log: every member may have to compile kernels first. It does
 not hold while the job's data is sent to some."""
 
-BUSY_STATES: Final = frozenset({"preparing", "running", "waiting"})
-
 
 class Submissions:
     """Prepares jobs in one life of this node."""
@@ -61,6 +60,7 @@ class Submissions:
         writer: CheckpointWriter,
         feed: EventFeed,
         book: JobBook,
+        early: EarlyResult,
         *,
         status: Callable[[], dict[str, Any]],
     ) -> None:
@@ -72,6 +72,7 @@ class Submissions:
         self._writer = writer
         self._feed = feed
         self._book = book
+        self._early = early
         self._status = status
         self.chosen: Choice | None = None
         """How the newest job is trained, and why, if greedw was to choose."""
@@ -86,12 +87,12 @@ class Submissions:
         """What the user of the newest job should know of the members' memory."""
 
     async def train(self, order: JobOrder | PageRankOrder) -> JobId:
-        """Start a job; return when it is in the log.
+        """Start a job; return when it is in the log, or trained to its end here.
 
         Raises:
             DaemonError: this node or another one cannot run it, or one is running already.
         """
-        self._check_free()
+        await self._check_free()
         self.chosen, self.local_times = None, 0.0
         if isinstance(order, JobOrder):
             without = self._left_out(order.without)
@@ -113,7 +114,7 @@ class Submissions:
             DaemonError: there is one member, or one that is not well; one cannot run it; or a job
                 is running already.
         """
-        self._check_free()
+        await self._check_free()
         status = self._status()
         members: dict[str, str] = {m["name"]: m["state"] for m in status["members"]}
         _check_members(members)
@@ -132,7 +133,7 @@ class Submissions:
             DaemonError: there is no such checkpoint, it is damaged, nothing is left to do, or this
                 node or another one cannot run the job, or one is running already.
         """
-        self._check_free()
+        await self._check_free()
         await self._writer.finish()  # the job may have ended just now
         damaged: dict[str, str] = {}
         try:
@@ -245,6 +246,24 @@ class Submissions:
         return left_out(who, before, self._status()["members"], config)
 
     async def _submit(self, spec: JobSpec, state: StateDigest) -> None:
+        """Have a prepared job brought into the log; if it is trained before, wait no longer."""
+        shown = self._early.submitted(spec.id)
+        entering = asyncio.ensure_future(self._enter(spec, state))
+        entering.add_done_callback(partial(self._entered, spec.id))
+        try:
+            await asyncio.wait((entering, shown), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            entering.cancel()
+            raise
+        if not shown.done():
+            entering.result()
+
+    def _entered(self, job: JobId, entering: "asyncio.Future[None]") -> None:
+        error = None if entering.cancelled() else entering.exception()
+        if error is not None:
+            self._early.stays_here(job, str(error))
+
+    async def _enter(self, spec: JobSpec, state: StateDigest) -> None:
         """Bring a prepared job into the log, or see to it that it does not run."""
 
         def event(number: int) -> events.Event:
@@ -265,11 +284,18 @@ class Submissions:
                 raise DaemonError(str(error), exit_code=Exit.INCOMPATIBLE) from error
             raise
 
-    def _check_free(self) -> None:
+    async def _check_free(self) -> None:
         """Refuse what would be refused after the job's data are loaded, before that."""
+        await self._early.handed_over()
         if standstill := self._node.standstill(monotonic_us()):
             raise DaemonError(standstill, hint=SEE_STATUS, exit_code=Exit.UNREACHABLE)
         for job in self._status()["jobs"]:
+            if job["handing_over"]:
+                raise DaemonError(
+                    f"job {job['id']} is finished, but {job['reason']}",
+                    hint="try again when greedw jobs does not say so any more",
+                    exit_code=Exit.REFUSED,
+                )
             if job["state"] in BUSY_STATES:
                 raise DaemonError(
                     f"job {job['id']} is {job['state']} already; one job runs at a time",

@@ -8,6 +8,8 @@ between whether anything is asked. Rules:
 2. A round whose loss or gradient is not finite is not applied. The stretch ends before it, and one
    that begins with it has no round at all.
 3. A head start is trained before any stretch is wanted. Only the first one goes on from it.
+4. The end of the job is told as soon as it is reached, with the last state: the daemon need not
+   wait until that is asked for, and the others have it.
 """
 
 import math
@@ -25,11 +27,13 @@ from greedw_daemon.worker.messages import (
     StageReached,
     TrainAlone,
     TrainedAlone,
+    TrainedToEnd,
 )
 from greedw_daemon.worker.opening import OpenedJob
 from greedw_daemon.worker.pauses import SIGN_OF_LIFE_US, Rests
-from greedw_p2p.ids import NO_CONTENT
+from greedw_p2p.ids import NO_CONTENT, NO_STATE
 from greedw_p2p.jobs.job import Gradient, StateBytes
+from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.team import HERE, cut_elements
 from greedw_p2p.log.entry import EVALUATIONS_MAX
@@ -52,6 +56,7 @@ class LoneProgress:
         self,
         opened: OpenedJob,
         report: Callable[[Report], None],
+        tell_end: Callable[[TrainedToEnd, StateBytes], None],
         state: StateBytes,
         round_number: int,
     ) -> None:
@@ -61,6 +66,7 @@ class LoneProgress:
 
         self._opened: Final = opened
         self._report: Final = report
+        self._tell_end: Final = tell_end
         self._here, self._next = (_memory_of(state.size) for _ in range(2))
         self._here[:] = state
         self._first = self._round = round_number
@@ -68,6 +74,9 @@ class LoneProgress:
         self._tally = NOTHING
         self._evaluations: list[Evaluation] = []
         self._losses: list[float] = []
+        self._handed: TrainedAlone | None = None
+        """The stretch before, which may not be chosen yet."""
+
         self._took_ns = self._waited_ns = self._told_ns = 0
         self._since_ns = time.perf_counter_ns()
         """When the stretch began. Rests count: a host that pauses is to hand over soon."""
@@ -162,6 +171,20 @@ class LoneProgress:
             self._evaluate()
         now_ns = time.perf_counter_ns()
         self._rests.computed(now_ns // 1000, (now_ns - began_ns) // 1000, self._percent)
+        if self._round > number and self._pauses:
+            self._end_if_finished()
+
+    def _end_if_finished(self) -> None:
+        """Tell the last state, if the log will take the job for finished with these rounds."""
+        begun = replace(JobState.started(self._opened.spec, NO_STATE), next_round=self._first)
+        job = begun.after_round(self._losses[-1], len(self._losses), self._evaluations)
+        if job.phase is not JobPhase.FINISHED:
+            return
+        before = self._handed or TrainedAlone(0, NOTHING, NO_CONTENT, 0, 0)
+        losses = before.losses + np.array(self._losses, "<f4").tobytes()
+        evaluations = *before.evaluations, *self._evaluations
+        took_us = before.compute_us + self._took_ns // 1000
+        self._tell_end(TrainedToEnd(job, losses, evaluations, took_us), self._here)
 
     def _evaluate(self) -> None:
         """Score the held-out samples; where their loss is not finite, all nodes are to see that."""
@@ -191,7 +214,8 @@ class LoneProgress:
         self._first, self._tally, self._is_at_end = self._round, NOTHING, False
         self._took_ns = self._waited_ns = 0
         self._since_ns = time.perf_counter_ns()
-        self._report(TrainedAlone(rounds, tally, result, *times_us, *told, last_loss=last_loss))
+        self._handed = TrainedAlone(rounds, tally, result, *times_us, *told, last_loss=last_loss)
+        self._report(self._handed)
 
 
 def is_last_soon(rounds: int, took_us: int, left: int, least_us: int) -> bool:

@@ -60,11 +60,13 @@ from greedw_daemon.worker.messages import (
     TimeStep,
     TrainAhead,
     TrainAlone,
+    TrainedToEnd,
     WorkedEarly,
     clipped,
     encode,
 )
 from greedw_daemon.worker.opening import open_job, preload, reopen_job, time_step
+from greedw_daemon.worker.shared_memory import memory_with
 from greedw_p2p.errors import DataSetError, GreedwError
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs import registry
@@ -249,8 +251,7 @@ class JobRunner:
             case TrainAlone():
                 self._train_alone(request)
             case TrainAhead():
-                opened, state = self._shares().opened, self._states()[0]
-                self._lone = LoneProgress(opened, self._report, state, opened.spec.first_round)
+                self._lone = self._alone_from(self._shares().opened.spec.first_round)
             case BucketArrived() | CallOff() | HandOver():
                 pass  # what was begun has ended
 
@@ -274,9 +275,19 @@ class JobRunner:
     def _train_alone(self, request: TrainAlone) -> None:
         self._end_early(is_kept=False)
         if self._lone is None or not self._lone.goes_on_with(request):
-            opened, state = self._shares().opened, self._states()[0]
-            self._lone = LoneProgress(opened, self._report, state, request.round_number)
+            self._lone = self._alone_from(request.round_number)
         self._lone.ask(request)
+
+    def _alone_from(self, round_number: int) -> LoneProgress:
+        opened, state = self._shares().opened, self._states()[0]
+        return LoneProgress(opened, self._report, self._tell_end, state, round_number)
+
+    def _tell_end(self, report: TrainedToEnd, state: StateBytes) -> None:
+        """Send a copy of the last state; without room for one it comes with the last stretch."""
+        descriptor = memory_with(state)
+        if descriptor is not None:
+            socket.send_fds(self._channel, [encode(report)], [descriptor])
+            os.close(descriptor)
 
     def _probe(self, request: ProbeData) -> None:
         self._report(StageReached(Stage.LOADING))

@@ -2,7 +2,8 @@
 
 The channel is a socket pair of sequenced packets: the kernel keeps the boundaries of messages, so
 that one message is one system call, none is ever half there when a process dies, and no framing is
-needed. Gradients and state never travel here; they are in shared memory.
+needed. Gradients and state never travel here; they are in shared memory, or in a memory of their
+own whose descriptor comes with ``TrainedToEnd``.
 
 What is asked of a worker that has its job, and what it answers then, is in the library
 (``greedw_p2p.work.requests``). Here is what comes before: ``DataProbed``, ``StepTimed``,
@@ -19,11 +20,12 @@ import msgspec
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import ContentDigestField, Counter, StateDigestField
 from greedw_p2p.jobs.job import DataUse
-from greedw_p2p.jobs.spec import JobSpec, Text
+from greedw_p2p.jobs.spec import JobSpec, JobState, Text
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import ElementKind
+from greedw_p2p.reduction.parts import Evaluation
 from greedw_p2p.work.requests import RANGES_MAX
 from greedw_p2p.work.requests import Adopt as Adopt
 from greedw_p2p.work.requests import Applied as Applied
@@ -176,6 +178,19 @@ class DataRefused(Record, frozen=True, tag="refused"):
     hint: Text
 
 
+class TrainedToEnd(Record, frozen=True, tag="trained-to-end"):
+    """Training alone has come to the job's end, whether a stretch is wanted or not.
+
+    ``losses`` and ``evaluations`` are as in a stretch, and of all rounds that may not be in the log
+    yet, which took ``took_us``. The last state is all that is in the memory that comes with it.
+    """
+
+    job: JobState
+    losses: bytes
+    evaluations: tuple[Evaluation, ...]
+    took_us: Counter
+
+
 class Failed(Record, frozen=True, tag="failed"):
     """Something was raised; the process ends. ``detail`` has the end of the traceback."""
 
@@ -183,7 +198,9 @@ class Failed(Record, frozen=True, tag="failed"):
     detail: Text
 
 
-Report = Started | DataProbed | StepTimed | JobOpened | DataRefused | Failed | WorkReport
+Report = (
+    Started | DataProbed | StepTimed | JobOpened | DataRefused | TrainedToEnd | Failed | WorkReport
+)
 
 # -- bytes ------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ import mmap
 import os
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from pathlib import Path
@@ -85,6 +86,21 @@ def create_memory() -> int:
     """Return the descriptor of a new, empty memory; it is closed on exec unless passed on."""
     flags = system_calls.MFD_CLOEXEC | system_calls.MFD_ALLOW_SEALING
     return system_calls.memfd_create("greedw-job", flags)
+
+
+def memory_with(state: StateBytes) -> int | None:
+    """Return the descriptor of a new memory with a copy of a state; None where room is scarce."""
+    if 2 * state.size > available_bytes():  # its checkpoint needs another one soon
+        return None
+    with ExitStack() as undo, suppress(OSError):
+        descriptor = create_memory()
+        undo.callback(os.close, descriptor)
+        with os.fdopen(descriptor, "wb", closefd=False) as file:
+            file.write(state.data)
+        fcntl.fcntl(descriptor, system_calls.F_ADD_SEALS, _SEALS)
+        undo.pop_all()
+        return descriptor
+    return None
 
 
 class SharedMemory:

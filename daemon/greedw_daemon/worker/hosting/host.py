@@ -11,9 +11,11 @@ in no order, need a thread per process on Python 3.11, and cannot be reaped once
 """
 
 import asyncio
+import mmap
 import os
 import socket
 import subprocess
+import sys
 from collections import deque
 from contextlib import ExitStack, suppress
 from typing import Final, Protocol, Self, TypeVar
@@ -41,6 +43,7 @@ from greedw_daemon.worker.messages import (
     Started,
     StepTimed,
     TimeStep,
+    TrainedToEnd,
     clipped,
     decode_report,
     encode,
@@ -59,6 +62,10 @@ class WorkerListener(Protocol):
 
     def heard(self, report: Report) -> None:
         """The worker has reported something."""
+        ...
+
+    def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
+        """The worker has come to the job's last state by itself."""
         ...
 
     def said(self, text: str) -> None:
@@ -92,6 +99,9 @@ LAST_LINES_MAX: Final = 20
 
 _PACKETS_PER_WAKE: Final = 64
 """Packets served before the loop gets its turn again."""
+
+_DESCRIPTOR_SPACE: Final = socket.CMSG_SPACE(4)
+_CLOSE_ON_EXEC: Final = int(socket.MSG_CMSG_CLOEXEC)
 
 Reply = Started | DataProbed | StepTimed | JobOpened
 ReplyT = TypeVar("ReplyT", Started, DataProbed, StepTimed, JobOpened)
@@ -138,6 +148,9 @@ class Worker:
         self._is_reaped = False
         self._failure: WorkerError | None = None
         self._last = bytearray()
+        self._given: memoryview | None = None
+        """The memory that came with the newest packet."""
+
         self._output = WorkerOutput(job, said=listener.said)
         self._overdue: asyncio.TimerHandle | None = None
         # ``opened`` undoes what was done so far if a later step fails; ``given`` is for the child.
@@ -396,11 +409,15 @@ class Worker:
         if self._is_reaped:
             return None
         try:
-            return self._channel.recv(PACKET_BYTES_MAX)
+            packet, beside, _, _ = self._channel.recvmsg(
+                PACKET_BYTES_MAX, _DESCRIPTOR_SPACE, _CLOSE_ON_EXEC
+            )
         except BlockingIOError:
             return None
         except ConnectionError:
             return b""
+        self._given = _mapped(beside[0][2]) if beside else None
+        return packet
 
     def _take(self, packet: bytes) -> None:
         try:
@@ -419,6 +436,10 @@ class Worker:
                 answer = self._awaited.popleft()
                 if not answer.done():
                     answer.set_exception(DataSetError(message, hint=hint))
+            case TrainedToEnd():
+                state, self._given = self._given, None
+                if state is not None:  # else the host had no descriptor or memory left for it
+                    self._listener.trained_to_end(report, state)
             case Failed(message=message, detail=detail):
                 self.has_raised = True
                 self._failure = self._error(f"failed: {message}", detail)
@@ -489,6 +510,19 @@ class Worker:
         """Return an error whose message and detail fit into one text that travels."""
         message = f"worker of job {self._job} {what}"[: TEXT_CHARS_MAX // 2]
         return WorkerError(message, detail=clipped(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
+
+
+def _mapped(given: bytes) -> memoryview | None:
+    """Return the memory whose descriptor has come, and close that."""
+    if not given:
+        return None
+    descriptor = int.from_bytes(given[:4], sys.byteorder)
+    try:
+        return memoryview(mmap.mmap(descriptor, 0, prot=mmap.PROT_READ))
+    except (OSError, ValueError):
+        return None
+    finally:
+        os.close(descriptor)
 
 
 def _layout_of(opened: JobOpened, spec: JobSpec) -> JobLayout:

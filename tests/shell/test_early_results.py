@@ -1,0 +1,139 @@
+"""A job that one machine has trained is finished there before the others have its result."""
+
+import json
+
+import pytest
+
+from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_daemon.harness.training import Training
+from tests.programs.tiny import TINY
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 90.0
+SLOW_MBIT = 0.3
+"""The state of Mnist-2NN takes 40 s over that."""
+
+ROUNDS = 32
+ORDER = ("mnist-2nn", "--epochs", 2, "--batch", 500)
+STILL_GETTING = "others are still getting it"
+
+HELD = """
+import os, pathlib, time
+while os.environ.get("HOLDS") and not pathlib.Path({gate!r}).exists():
+    time.sleep(0.05)
+if os.environ.get("HOLDS"):
+    import a_package_that_is_not_there
+"""
+
+
+@pytest.fixture(scope="module")
+def three(networked):
+    return networked("a", "b", "c", slowdown={"a": 1, "b": 6, "c": 6})
+
+
+def limit(cluster, mbit):
+    cluster.network.limit("a", mbit)
+
+
+def train_ahead(cluster, greedw, *options):
+    """Train at a, whose result the others get only when the limit is lifted."""
+    limit(cluster, SLOW_MBIT)
+    answer = greedw("train", *ORDER, *options, "--json", "--state-dir", cluster.first.state_dir)
+    job = answer.json()["job"]
+    assert (job["state"], job["round"], job["handing_over"]) == ("finished", ROUNDS, True), job
+    assert STILL_GETTING in answer.err
+    return Training(cluster, job["id"]), job
+
+
+def exported(greedw, daemon, path):
+    told = greedw("export", "-o", path, "--json", "--state-dir", daemon.state_dir).json()
+    assert told["round"] == ROUNDS
+    return path.read_bytes()
+
+
+def wait_for_last_checkpoint(cluster, daemon, job):
+    def is_there():
+        found = CheckpointStore(daemon.state_dir).newest(job=job.id)
+        return found and not found.is_early and found.checkpoint.entry.job.next_round == ROUNDS
+
+    cluster.wait_for(is_there, WAIT_S, "the last checkpoint", concerned=daemon)
+
+
+def metrics_of(daemon, job):
+    path = daemon.state_dir / "metrics" / f"{job.id}.jsonl"
+    lines = map(json.loads, path.read_text().splitlines() if path.exists() else ())
+    return [line["round"] for line in lines if line["event"] == "round"]
+
+
+def test_result_can_be_used_at_once_and_is_the_one_that_all_get(
+    three, greedw, start_greedw, tmp_path
+):
+    first, here = three.first, ("--state-dir", three.first.state_dir)
+    job, told = train_ahead(three, greedw)
+    early = exported(greedw, first, tmp_path / "early.safetensors")
+    three.wait_for(lambda: len(metrics_of(first, job)) == ROUNDS, WAIT_S, "all metrics")
+    assert "still getting it" in greedw("jobs", *here).out
+    assert (job.at(three.daemons["b"]) or {}).get("state") != "finished"
+    audit = start_greedw("jobs", "audit", "--json", *here)
+    assert "still getting the result" in audit.stderr.readline()
+    limit(three, 0)
+    assert json.loads(audit.communicate(timeout=WAIT_S)[0])["complete"]
+    for name, ended in job.wait_for_end(three.daemons.values(), WAIT_S).items():
+        assert ended["digests"][name] == told["digests"]["a"]
+        assert (ended["accuracy"], ended["loss"]) == (told["accuracy"], told["loss"])
+        wait_for_last_checkpoint(three, three.daemons[name], job)
+        assert exported(greedw, three.daemons[name], tmp_path / f"{name}.safetensors") == early
+    three.wait_for(lambda: metrics_of(three.daemons["b"], job), WAIT_S, "metrics of the log")
+    assert metrics_of(first, job) == list(range(1, ROUNDS + 1))
+
+
+def test_next_job_waits_until_the_others_have_the_result(three, greedw, start_greedw):
+    before, _ = train_ahead(three, greedw)
+    command = start_greedw("resume", "--epochs", 3, "--json", "--state-dir", three.first.state_dir)
+    assert "still getting the result" in command.stderr.readline()
+    limit(three, 0)
+    job = json.loads(command.communicate(timeout=WAIT_S)[0])["job"]
+    assert (job["resumed_from"], job["first_round"]) == (before.id, ROUNDS)
+    Training(three, job["id"]).wait_for_end(three.daemons.values(), WAIT_S)
+
+
+def test_others_come_to_the_same_result_when_the_machine_dies_before_they_have_it(
+    three, greedw, tmp_path
+):
+    job, told = train_ahead(three, greedw, "--reduction", "exact")  # they may share rounds
+    others = [three.daemons[name] for name in "bc"]
+
+    def runs():
+        return all((job.at(daemon) or {}).get("state") == "running" for daemon in others)
+
+    three.wait_for(runs, WAIT_S, "the job to be in the log")
+    three.first.kill()
+    limit(three, 0)
+    early = exported(greedw, three.first, tmp_path / "early.safetensors")
+    for name, ended in job.wait_for_end(others, WAIT_S).items():
+        assert (ended["state"], ended["digests"][name]) == ("finished", told["digests"]["a"])
+    three.start("a")
+    wait_for_last_checkpoint(three, three.first, job)
+    assert exported(greedw, three.first, tmp_path / "late.safetensors") == early
+
+
+def test_result_stays_and_says_so_where_the_others_refuse_the_job_later(form, greedw, tmp_path):
+    allowed = {"GREEDW_PROGRAMS": "members"}
+    cluster = form("a", "b", "c", a=allowed, **dict.fromkeys("bc", allowed | {"HOLDS": "1"}))
+    path, gate = tmp_path / "held.py", tmp_path / "gate"
+    path.write_text(TINY + HELD.format(gate=str(gate)))
+    here = "--state-dir", cluster.first.state_dir
+    answer = greedw("train", path, "--epochs", 2, *here)
+    assert (answer.code, "Done: " in answer.out, STILL_GETTING in answer.err) == (0, True, True)
+    gate.touch()
+
+    def stays_here():
+        job = cluster.first.newest_job()
+        return None if job["handing_over"] or not job["reason"] else job
+
+    job = cluster.wait_for(stays_here, WAIT_S, "the others to refuse it")
+    assert job["state"] == "finished"
+    assert job["reason"].startswith("only this machine has the result: ")
+    assert "a_package_that_is_not_there" in job["reason"]
+    assert greedw("export", "-o", tmp_path / "model.npz", *here).code == 0
