@@ -67,7 +67,7 @@ class RoundReport(Record, frozen=True, order=True):
     Of ``compute_us`` the worker waited ``waited_us`` for a core, and no other figure has any of it.
 
     Of a stretch, units and times are the means of its ``lone_rounds``. When a job begins, the node
-    has trained about ``ahead_rounds`` of it already.
+    has trained about ``ahead_rounds`` of it already, and ``is_origin`` if it was started there.
     """
 
     node: NodeIdField
@@ -85,6 +85,7 @@ class RoundReport(Record, frozen=True, order=True):
     waited_us: Counter = 0
     lone_rounds: Counter = 0
     ahead_rounds: Counter = 0
+    is_origin: bool = False
 
     @property
     def busy_us(self) -> int:

@@ -167,8 +167,8 @@ def _who_trains(
     handing: Sequence[int] = ()
     if ahead is not None:
         costs = _handing_each_round(everybody.network, config, links, ahead)
-        won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.ahead_rounds}
-        # Who has a head start is where the result is wanted: nobody waits until it is handed over.
+        won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.is_origin}
+        # The result is wanted where the job was started: nobody waits until that hands it over.
         handing = [
             -(won[node] // max(ahead.rounds, 1)) if node in won else ns
             for node, ns in zip(everybody.nodes, costs, strict=True)

@@ -222,7 +222,8 @@ class SimProcess:
                 yield None
 
     def _carry_out(self, request: Request) -> Course:
-        if self._lone is not None and not self._lone.ticket and not isinstance(request, TrainAlone):
+        is_head_start = self._lone is not None and not self._lone.ticket
+        if is_head_start and not isinstance(request, TrainAlone | Evaluate):
             self._lone = None
         match request:
             case Compute():

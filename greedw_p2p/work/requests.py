@@ -178,7 +178,7 @@ class TrainAlone(Record, frozen=True, tag="train-alone"):
 class TrainAhead(Record, frozen=True, tag="train-ahead"):
     """Asks to train from the job's first state on, which is the current copy. No answer.
 
-    A TrainAlone of the first round goes on from there; any other request drops what was trained.
+    A TrainAlone of the first round goes on from there; anything else but an Evaluate drops it.
     """
 
 

@@ -10,7 +10,7 @@ from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
-from greedw_p2p.plan.alone import alone_after, surplus_after, times_alone
+from greedw_p2p.plan.alone import Ahead, alone_after, surplus_after, times_alone
 from greedw_p2p.plan.crew import ways_of
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
@@ -195,6 +195,19 @@ def view_of(mbit: float, count: int = 3) -> View:
     view = next_view(genesis_view(config), config, ViewDelta(links), traffic)
     reports = tuple(report(node) for node in NODES[:count])
     return next_view(view, config, ViewDelta((), reports), traffic)
+
+
+@pytest.mark.parametrize(
+    ("mbit", "rounds", "chosen"), [(4_000, 0, None), (4_000, 10, NODES[2]), (20, 0, NODES[2])]
+)
+def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
+    mbit: float, rounds: int, chosen: NodeId | None
+) -> None:
+    config, ahead = config_of(3), Ahead(rounds=10, state_bytes=2**30)
+    idle = next_view(view_of(mbit), config, ViewDelta(), Traffic())
+    origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, ahead_rounds=rounds, is_origin=True)
+    delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
+    assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead).alone == chosen
 
 
 def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones() -> None:

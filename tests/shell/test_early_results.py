@@ -5,17 +5,23 @@ import json
 import pytest
 
 from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_daemon.emulation.conditions import NodeConditions
+from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.harness.forked_process import ForkedPopen
+from greedw_daemon.harness.lab import set_conditions
+from greedw_daemon.harness.relay_network import RelayNetwork
 from greedw_daemon.harness.training import Training
 from tests.programs.tiny import TINY
+
+from .conftest import closing
 
 pytestmark = pytest.mark.slow
 
 WAIT_S = 90.0
-SLOW_MBIT = 0.3
-"""The state of Mnist-2NN takes 40 s over that."""
+SLOW_MBIT = 4.0
+"""The state of Mnist-CNN takes 27 s over that."""
 
-ROUNDS = 32
-ORDER = ("mnist-2nn", "--epochs", 2, "--batch", 500)
+ROUNDS = 6
 STILL_GETTING = "others are still getting it"
 
 HELD = """
@@ -27,19 +33,37 @@ if os.environ.get("HOLDS"):
 """
 
 
-@pytest.fixture(scope="module")
-def three(networked):
-    return networked("a", "b", "c", slowdown={"a": 1, "b": 6, "c": 6})
-
-
 def limit(cluster, mbit):
-    cluster.network.limit("a", mbit)
+    for name in cluster.daemons:
+        cluster.network.limit(name, mbit)
 
 
-def train_ahead(cluster, greedw, *options):
+@pytest.fixture
+def three():
+    """Links are slow from the start: probes that are made for fast ones would clog them."""
+    with closing(LocalCluster("abc", network=RelayNetwork("abc"), popen=ForkedPopen)) as cluster:
+        limit(cluster, SLOW_MBIT)
+        slowdowns = {"a": 1, "b": 6, "c": 6}
+        set_conditions(cluster, {n: NodeConditions(slowdown=s) for n, s in slowdowns.items()})
+        cluster.start()
+        cluster.form()
+
+        def are_measured():
+            told = cluster.first.call("topology")
+            return told["links_known"] >= told["links_wanted"]
+
+        cluster.wait_for(are_measured, WAIT_S, "the links to be measured")
+        yield cluster
+
+
+@pytest.fixture
+def order(write_digits, tmp_path):
+    return "mnist-cnn", "--epochs", 1, "--batch", 100, "--data", write_digits(tmp_path / "data", 0)
+
+
+def train_ahead(cluster, greedw, *order):
     """Train at a, whose result the others get only when the limit is lifted."""
-    limit(cluster, SLOW_MBIT)
-    answer = greedw("train", *ORDER, *options, "--json", "--state-dir", cluster.first.state_dir)
+    answer = greedw("train", *order, "--json", "--state-dir", cluster.first.state_dir)
     job = answer.json()["job"]
     assert (job["state"], job["round"], job["handing_over"]) == ("finished", ROUNDS, True), job
     assert STILL_GETTING in answer.err
@@ -67,10 +91,10 @@ def metrics_of(daemon, job):
 
 
 def test_result_can_be_used_at_once_and_is_the_one_that_all_get(
-    three, greedw, start_greedw, tmp_path
+    three, order, greedw, start_greedw, tmp_path
 ):
     first, here = three.first, ("--state-dir", three.first.state_dir)
-    job, told = train_ahead(three, greedw)
+    job, told = train_ahead(three, greedw, *order)
     early = exported(greedw, first, tmp_path / "early.safetensors")
     three.wait_for(lambda: len(metrics_of(first, job)) == ROUNDS, WAIT_S, "all metrics")
     assert "still getting it" in greedw("jobs", *here).out
@@ -88,9 +112,9 @@ def test_result_can_be_used_at_once_and_is_the_one_that_all_get(
     assert metrics_of(first, job) == list(range(1, ROUNDS + 1))
 
 
-def test_next_job_waits_until_the_others_have_the_result(three, greedw, start_greedw):
-    before, _ = train_ahead(three, greedw)
-    command = start_greedw("resume", "--epochs", 3, "--json", "--state-dir", three.first.state_dir)
+def test_next_job_waits_until_the_others_have_the_result(three, order, greedw, start_greedw):
+    before, _ = train_ahead(three, greedw, *order)
+    command = start_greedw("resume", "--epochs", 2, "--json", "--state-dir", three.first.state_dir)
     assert "still getting the result" in command.stderr.readline()
     limit(three, 0)
     job = json.loads(command.communicate(timeout=WAIT_S)[0])["job"]
@@ -99,9 +123,9 @@ def test_next_job_waits_until_the_others_have_the_result(three, greedw, start_gr
 
 
 def test_others_come_to_the_same_result_when_the_machine_dies_before_they_have_it(
-    three, greedw, tmp_path
+    three, order, greedw, tmp_path
 ):
-    job, told = train_ahead(three, greedw, "--reduction", "exact")  # they may share rounds
+    job, told = train_ahead(three, greedw, *order, "--reduction", "exact")  # if they share
     others = [three.daemons[name] for name in "bc"]
 
     def runs():

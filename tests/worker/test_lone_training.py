@@ -14,7 +14,9 @@ from greedw_daemon.worker.messages import (
     Applied,
     Apply,
     CallOff,
+    Computed,
     DigestState,
+    Evaluate,
     Flip,
     HandOver,
     Report,
@@ -31,8 +33,9 @@ from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.content import content_digest, state_digest
+from greedw_p2p.reduction.parts import UnitRun
 
-from .conftest import Handled, only, share
+from .conftest import BALLOT, Handled, only, share
 
 LONG_US = 3_600_000_000
 REGION = 2
@@ -150,6 +153,7 @@ def test_the_first_stretch_goes_on_from_a_head_start(alone: Handled) -> None:
     first = alone.begin_anew()
     alone.ask(TrainAhead())
     assert not only(train(alone), TrainedAlone)
+    assert only(alone.ask(Evaluate(1, BALLOT, (UnitRun(0, 10),))), Computed)
     alone.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
     alone.runner.train_on()
     (told,) = only(alone.ask(), TrainedAlone)

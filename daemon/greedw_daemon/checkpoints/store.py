@@ -153,7 +153,7 @@ class CheckpointStore:
         with self._turn:
             target = self._add(directory, checkpoint, memoryview(state), legend)
             with self._removing():
-                self._prune(directory, max(keep, 1), target, keeps_early=not _is_last(checkpoint))
+                self._prune(directory, max(keep, 1), target, checkpoint)
         return target
 
     def write_early(self, checkpoint: Checkpoint, state: memoryview, legend: str = "") -> None:
@@ -360,12 +360,17 @@ class CheckpointStore:
         manifests = (p / MANIFEST for job in self._directories() for p in _children(job))
         return max(ACROSS_JOBS, 1 + max(map(number_in, manifests), default=0))
 
-    def _prune(self, directory: Path, keep: int, written: Path, *, keeps_early: bool) -> None:
+    def _prune(self, directory: Path, keep: int, written: Path, checkpoint: Checkpoint) -> None:
         """Remove all but the newest, and what is damaged, now that there is one to go on from."""
         found = _readable(directory)
         agreed = [stored.path for stored in found if not stored.is_early]
-        early = [stored.path for stored in found if stored.is_early and keeps_early]
-        kept = {written, *agreed[:keep], *early}
+        kept = {written, *agreed[:keep]}
+        for early in (stored for stored in found if stored.is_early):
+            if not _is_last(checkpoint):
+                kept.add(early.path)
+            elif early.checkpoint.state != checkpoint.state:
+                hint = "its last rounds were trained again, to other bits: export it anew"
+                log.warning("result replaced", job=directory.name, hint=hint)
         for path in _children(directory):
             if path not in kept and not path.name.startswith((_TEMPORARY, _REMOVED)):
                 self._remove(path)

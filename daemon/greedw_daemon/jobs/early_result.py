@@ -62,6 +62,9 @@ class EarlyResult:
         self._book = book
         self._metrics = metrics
         self._feed = feed
+        self._taken: JobId | None = None
+        """Of a job whose last rounds are trained here more than once, the first result counts."""
+
         self._shown: tuple[JobState, StateDigest] | None = None
         self._submitted: tuple[JobId, int, asyncio.Future[None]] | None = None
         """The newest job that was submitted here, when, and what tells that it is shown."""
@@ -77,7 +80,9 @@ class EarlyResult:
     def trained(self, report: TrainedToEnd, state: memoryview, legend: str) -> None:
         """Take the last state of a job from its worker, unless no other member is waited for."""
         ledger, me = self._node.ledger, self._node.me
-        if ledger is not None and not ledger.config.is_quorum((me,)):
+        job = report.job.spec.id
+        if ledger is not None and not ledger.config.is_quorum((me,)) and job != self._taken:
+            self._taken = job
             self._tasks.start(self._keep(report, state, legend), "keep an early result")
 
     def stays_here(self, job: JobId, why: str) -> None:

@@ -266,7 +266,8 @@ class JobRunner:
             lone.call_off()
             self._lone = None
         elif lone.is_head_start:
-            self._lone = lone if isinstance(request, TrainAlone) else None
+            # A job that is resumed begins with an evaluation.
+            self._lone = lone if isinstance(request, TrainAlone | Evaluate) else None
         elif isinstance(request, Compute | BeginEarly | Adopt | CallOff) or (
             isinstance(request, Apply) and not request.is_state
         ):

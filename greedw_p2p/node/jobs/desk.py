@@ -246,8 +246,10 @@ class JobDesk:
         passed_us = self._context.now_us - starting.began_us if starting.is_ahead else 0
         reports: list[RoundReport] = []
         for node, round_us in sorted(starting.round_us.items()):
-            ahead = rounds_ahead(spec, round_us, passed_us) if node == starting.origin.node else 0
-            reports.append(RoundReport(node, units, round_us, 0, 0, 0, 0, ahead_rounds=ahead))
+            is_origin = node == starting.origin.node
+            ahead = rounds_ahead(spec, round_us, passed_us) if is_origin else 0
+            timed = node, units, round_us, 0, 0, 0, 0
+            reports.append(RoundReport(*timed, ahead_rounds=ahead, is_origin=is_origin))
         return tuple(reports)
 
     def _tell_ready(self, leader: MemberId, loading: _Loading) -> None:
