@@ -22,7 +22,7 @@ from greedw_daemon.jobs.book import JobBook
 from greedw_daemon.jobs.data_serving import DataServer
 from greedw_daemon.jobs.data_sets import DataSets
 from greedw_daemon.jobs.data_store import DataStore
-from greedw_daemon.jobs.early_result import EarlyResult
+from greedw_daemon.jobs.early_results import EarlyResults
 from greedw_daemon.jobs.hosts import JobHosts
 from greedw_daemon.jobs.metrics import MetricsLog
 from greedw_daemon.jobs.program_files import ProgramFiles
@@ -169,7 +169,7 @@ class NodeRuntime:
         )
         self._checkpoints = CheckpointStore(directory.path)
         self._checkpoints.clean()
-        self.early_result = EarlyResult(self._node, self._checkpoints, book, self._metrics, feed)
+        self.early_results = EarlyResults(self._node, self._checkpoints, book, self._metrics, feed)
         self._jobs = JobHosts(self)
         self._jobs.guesses.update(self._checkpoints.guesses())
         self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post)
@@ -183,7 +183,7 @@ class NodeRuntime:
             self._checkpoint_writer,
             feed,
             book,
-            self.early_result,
+            self.early_results,
             status=self.status,
         )
         self._closing: asyncio.Task[None] | None = None
@@ -243,8 +243,8 @@ class NodeRuntime:
         status["identity_conflict"] = self._alarm.text
         listed = {job["id"] for job in status["jobs"]}
         before, coming = self._book.described(listed), self._jobs.preparing(listed)
-        here = (self.early_result.described(job, status["name"]) for job in status["jobs"])
-        status["jobs"] = [*before, *here, *coming]
+        jobs = [*before, *status["jobs"], *coming]
+        status["jobs"] = self.early_results.described(jobs, status["name"])
         for job in status["jobs"]:
             job["about"] = self._book.about(job["id"])
             job["guess"] = msgspec.to_builtins(self._jobs.guess_of(job["id"]))
@@ -267,9 +267,9 @@ class NodeRuntime:
         """Return what was counted of a job.
 
         Raises:
-            DaemonError: this node does not know it.
+            DaemonError: this node does not know it, or it alone has its result.
         """
-        await self.early_result.handed_over(job)
+        await self.early_results.check_agreed(JobId(job))
         return self._book.audit(job, self._node.records(), self._name_of)
 
     async def leave(self, stuck_s: float, most_s: float, on_wait: Callable[[], None]) -> None:
@@ -323,9 +323,9 @@ class NodeRuntime:
         self._requests.fail_all("the daemon is stopping")
         await self._machine.close()
         self._sampler.close()
-        await self.early_result.close()
+        await self.early_results.close()
         await self._checkpoint_writer.close()
-        await self._metrics.close()
+        await self._metrics.flush()
         await self.exchange.examiner.close()
         await self.exchange.upgrader.close()
         await self._jobs.close()
@@ -418,6 +418,7 @@ class NodeRuntime:
         """Copy the state, which goes on changing, and have the copy written."""
         checkpoint = order.checkpoint
         self._book.note(self._node.records())
+        self.early_results.checkpointed(checkpoint)
         if not checkpoint.state:
             self._checkpoint_writer.write(checkpoint, memoryview(b""), self.checkpoints_kept)
             return

@@ -16,7 +16,6 @@ import pytest
 import safetensors.numpy
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from structlog.testing import capture_logs
 
 from greedw_daemon.checkpoints.arrays import (
     from_safetensors,
@@ -516,9 +515,7 @@ def test_last_state_of_a_job_takes_the_place_of_its_early_result(
     store = open_store(tmp_path)
     if comes_first:
         write_early(store, 99)
-    with capture_logs() as told:
-        store.write(ended_at(9, JobPhase.FINISHED), state_bytes(9))
-    assert [line["event"] for line in told] == ["result replaced"] * comes_first
+    store.write(ended_at(9, JobPhase.FINISHED), state_bytes(9))
     if not comes_first:
         write_early(store, 99)
     assert [stored.checkpoint.index for stored in store.listed()] == [9]

@@ -47,7 +47,7 @@ def write(state_dir: Path, *entries: Entry, wall_s: Callable[[], float] = lambda
         for one in entries:
             log.committed(one)
         async with asyncio.timeout(10):
-            await log.close()
+            await log.flush()
 
     asyncio.run(main())
 
@@ -128,10 +128,10 @@ def test_a_disk_that_takes_no_metrics_is_told_of_once(
 
     async def main() -> None:
         log = MetricsLog(tmp_path)
-        await log.close()  # so that each line is written at once
+        await log.flush()  # so that each line is written at once
         for done in (1, 2):
             log.committed(entry(done))
-            await log.close()
+            await log.flush()
 
     asyncio.run(main())
     assert capsys.readouterr().out.count("metrics not written") == 1

@@ -22,6 +22,7 @@ SLOW_MBIT = 4.0
 """The state of Mnist-CNN takes 27 s over that."""
 
 ROUNDS = 6
+ONLY_HERE = "only this machine has the result: "
 STILL_GETTING = "others are still getting it"
 
 HELD = """
@@ -31,6 +32,11 @@ while os.environ.get("HOLDS") and not pathlib.Path({gate!r}).exists():
 if os.environ.get("HOLDS"):
     import a_package_that_is_not_there
 """
+
+
+def slow_down(cluster, times):
+    slowdowns = {"a": 1, "b": times, "c": times}
+    set_conditions(cluster, {n: NodeConditions(slowdown=s) for n, s in slowdowns.items()})
 
 
 def limit(cluster, mbit):
@@ -43,8 +49,7 @@ def three():
     """Links are slow from the start: probes that are made for fast ones would clog them."""
     with closing(LocalCluster("abc", network=RelayNetwork("abc"), popen=ForkedPopen)) as cluster:
         limit(cluster, SLOW_MBIT)
-        slowdowns = {"a": 1, "b": 6, "c": 6}
-        set_conditions(cluster, {n: NodeConditions(slowdown=s) for n, s in slowdowns.items()})
+        slow_down(cluster, 6)
         cluster.start()
         cluster.form()
 
@@ -95,9 +100,9 @@ def test_result_can_be_used_at_once_and_is_the_one_that_all_get(
 ):
     first, here = three.first, ("--state-dir", three.first.state_dir)
     job, told = train_ahead(three, greedw, *order)
+    assert len(metrics_of(first, job)) == ROUNDS
     early = exported(greedw, first, tmp_path / "early.safetensors")
-    three.wait_for(lambda: len(metrics_of(first, job)) == ROUNDS, WAIT_S, "all metrics")
-    assert "still getting it" in greedw("jobs", *here).out
+    assert "do not have it yet" in greedw("jobs", *here).out
     assert (job.at(three.daemons["b"]) or {}).get("state") != "finished"
     audit = start_greedw("jobs", "audit", "--json", *here)
     assert "still getting the result" in audit.stderr.readline()
@@ -145,6 +150,7 @@ def test_others_come_to_the_same_result_when_the_machine_dies_before_they_have_i
 def test_result_stays_and_says_so_where_the_others_refuse_the_job_later(form, greedw, tmp_path):
     allowed = {"GREEDW_PROGRAMS": "members"}
     cluster = form("a", "b", "c", a=allowed, **dict.fromkeys("bc", allowed | {"HOLDS": "1"}))
+    Training.start(cluster, cluster.first).wait_for_end(cluster.daemons.values(), WAIT_S)
     path, gate = tmp_path / "held.py", tmp_path / "gate"
     path.write_text(TINY + HELD.format(gate=str(gate)))
     here = "--state-dir", cluster.first.state_dir
@@ -154,10 +160,34 @@ def test_result_stays_and_says_so_where_the_others_refuse_the_job_later(form, gr
 
     def stays_here():
         job = cluster.first.newest_job()
-        return None if job["handing_over"] or not job["reason"] else job
+        return job if "a_package_that_is_not_there" in job["reason"] else None
 
     job = cluster.wait_for(stays_here, WAIT_S, "the others to refuse it")
-    assert job["state"] == "finished"
-    assert job["reason"].startswith("only this machine has the result: ")
-    assert "a_package_that_is_not_there" in job["reason"]
+    assert (job["state"], job["handing_over"]) == ("finished", False)
+    assert job["reason"].startswith(ONLY_HERE)
     assert greedw("export", "-o", tmp_path / "model.npz", *here).code == 0
+    audit = greedw("jobs", "audit", *here)
+    assert (audit.code, "finished on this machine alone" in audit.err) == (1, True)
+
+
+def test_result_stays_through_a_restart_where_the_others_have_stopped_the_job(
+    three, order, greedw, tmp_path
+):
+    job, told = train_ahead(three, greedw, *order)
+    other = three.daemons["b"]
+    three.wait_for(lambda: (job.at(other) or {}).get("state") == "running", WAIT_S, "it to run")
+    slow_down(three, 100)  # or they might be done before they are stopped
+    three.first.kill()
+    limit(three, 0)
+    other.call("stop", timeout_s=WAIT_S, job=job.id)
+    three.start("a")
+
+    def stays_here():
+        found = job.at(three.first)
+        assert (found["state"], found["round"]) == ("finished", ROUNDS)
+        return found if "for the others it is stopped" in found["reason"] else None
+
+    found = three.wait_for(stays_here, WAIT_S, "a to hear that it was stopped")
+    assert found["reason"].startswith(ONLY_HERE)
+    assert found["digests"] == told["digests"]
+    exported(greedw, three.first, tmp_path / "early.safetensors")

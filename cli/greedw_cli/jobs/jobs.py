@@ -203,7 +203,10 @@ def stop(
     client = connect(context, state_dir, STOP_S)
     job_id = choose_job(known_jobs(client), job).id
     client.call("stop", job=job_id)
-    print_line(f"The job {job_id} is stopped.")
+    if any(known.id == job_id and known.state == "finished" for known in known_jobs(client)):
+        print_line(f"The job {job_id} was finished before it could be stopped.")
+    else:
+        print_line(f"The job {job_id} is stopped.")
 
 
 def _follow_again(client: ControlClient, job: JobSeen, *, as_json: bool) -> None:

@@ -50,6 +50,7 @@ _SENTENCES: Final = {
     "job refused here": "this machine cannot run job {job}: {reason}",
     "job stopped": "job {job} stopped after round {round:,}: {reason}",
     "leave given up": "this node stays a member, its leave was given up: {reason}",
+    "result replaced": "the end of job {job} was trained again, to other bits: export it anew",
     "result not handed over": "only this machine has the result of job {job}: {reason}",
     "leaving": "this node is leaving",
     "left the cluster": "this node left the cluster {cluster}",

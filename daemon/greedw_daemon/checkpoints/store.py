@@ -10,7 +10,7 @@ renamed to its place, and the directory above is synced. Older ones are removed 
 at every instant, whatever fails or ends, the newest checkpoint that verifies is one that can be
 gone on from. What does not verify is named in the log and passed over.
 
-An early result (``greedw_daemon.jobs.early_result``) is of no lineage, so no cluster goes on from
+An early result (``greedw_daemon.jobs.early_results``) is of no lineage, so no cluster goes on from
 it. It is the newest of its job until the job's last state is here, and is kept beside the others.
 
 All methods block; those that read or write states do so for as long as the disk takes.
@@ -364,13 +364,8 @@ class CheckpointStore:
         """Remove all but the newest, and what is damaged, now that there is one to go on from."""
         found = _readable(directory)
         agreed = [stored.path for stored in found if not stored.is_early]
-        kept = {written, *agreed[:keep]}
-        for early in (stored for stored in found if stored.is_early):
-            if not _is_last(checkpoint):
-                kept.add(early.path)
-            elif early.checkpoint.state != checkpoint.state:
-                hint = "its last rounds were trained again, to other bits: export it anew"
-                log.warning("result replaced", job=directory.name, hint=hint)
+        early = [stored.path for stored in found if stored.is_early and not _is_last(checkpoint)]
+        kept = {written, *agreed[:keep], *early}
         for path in _children(directory):
             if path not in kept and not path.name.startswith((_TEMPORARY, _REMOVED)):
                 self._remove(path)

@@ -268,7 +268,7 @@ class HostedJob:
     def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
         """Pass on the last state, which the worker has come to by itself."""
         if self._memory is not None:
-            self._around.early_result.trained(report, state, self._memory.legend)
+            self._around.early_results.trained(report, state, self._memory.legend)
 
     def said(self, text: str) -> None:
         """Take a line that the worker printed."""

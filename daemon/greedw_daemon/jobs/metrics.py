@@ -100,12 +100,12 @@ class MetricsLog:
         self._before_s: float | None = None
         """When the newest entry was committed."""
 
-        self._whole: JobId | None = None
-        """The job whose lines were all written before the log had them."""
+        self.whole: Final = set[JobId]()
+        """The jobs whose lines were all written before the log had them."""
 
         self._waiting: deque[tuple[JobId, bytes]] = deque(maxlen=LINES_WAITING_MAX)
         self._writing: asyncio.Task[None] | None = None
-        self._is_closed = asyncio.Event()
+        self._is_due = asyncio.Event()
         self._is_failing = False
         self._tasks = TaskSet()
 
@@ -115,33 +115,34 @@ class MetricsLog:
         before_s, self._before_s = self._before_s, time_s
         if job is None or entry.kind is EntryKind.CONFIG or only_measures(job.spec.kind):
             return
-        if job.spec.id != self._whole:
+        if job.spec.id not in self.whole:
             self._add(job, _metrics(entry, time_s, time_s if before_s is None else before_s))
 
-    def trained(self, report: TrainedToEnd, committed: int) -> None:
-        """Note the last rounds of a job before the log has them: those after ``committed``."""
+    async def trained(self, report: TrainedToEnd, committed: int) -> None:
+        """Write the last rounds of a job before the log has them: those after ``committed``."""
         job, time_s = report.job, self._wall_s()
         begin_s = max(time_s - report.took_us / 1e6, self._before_s or 0.0)
-        self._whole = job.spec.id
+        self.whole.add(job.spec.id)
         lines = _stretch(report, job, time_s, begin_s)
         self._add(job, (line for line in lines if line.round > committed))
+        await self.flush()
 
     def _add(self, job: JobState, lines: Iterable[_Line]) -> None:
         self._waiting.extend((job.spec.id, msgspec.json.encode(line)) for line in lines)
         if self._writing is None:
             self._writing = self._tasks.start(self._write(), "write metrics")
 
-    async def close(self) -> None:
+    async def flush(self) -> None:
         """Write what waits."""
-        self._is_closed.set()
         if self._writing is not None:
+            self._is_due.set()
             await asyncio.wait((self._writing,))
 
     async def _write(self) -> None:
         try:
             while self._waiting:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._is_closed.wait(), WRITE_EVERY_S)
+                    await asyncio.wait_for(self._is_due.wait(), WRITE_EVERY_S)
                 lines = list(self._waiting)
                 self._waiting.clear()
                 await asyncio.to_thread(self._append, lines)
@@ -153,6 +154,7 @@ class MetricsLog:
             self._is_failing = True
         finally:
             self._writing = None
+            self._is_due.clear()
 
     def _append(self, lines: list[tuple[JobId, bytes]]) -> None:
         for job in dict.fromkeys(job for job, _ in lines):

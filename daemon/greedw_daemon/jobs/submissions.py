@@ -11,7 +11,7 @@ from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.jobs.book import JobBook
-from greedw_daemon.jobs.early_result import BUSY_STATES, EarlyResult
+from greedw_daemon.jobs.early_results import BUSY_STATES, EarlyResults
 from greedw_daemon.jobs.hosts import JobHosts
 from greedw_daemon.jobs.local_choice import compare_ways
 from greedw_daemon.jobs.local_order import (
@@ -60,7 +60,7 @@ class Submissions:
         writer: CheckpointWriter,
         feed: EventFeed,
         book: JobBook,
-        early: EarlyResult,
+        early: EarlyResults,
         *,
         status: Callable[[], dict[str, Any]],
     ) -> None:
@@ -292,8 +292,8 @@ class Submissions:
         for job in self._status()["jobs"]:
             if job["handing_over"]:
                 raise DaemonError(
-                    f"job {job['id']} is finished, but {job['reason']}",
-                    hint="try again when greedw jobs does not say so any more",
+                    f"job {job['id']} is finished: {job['reason']}",
+                    hint=f"wait for them, or let them do without: greedw stop {job['id']}",
                     exit_code=Exit.REFUSED,
                 )
             if job["state"] in BUSY_STATES:

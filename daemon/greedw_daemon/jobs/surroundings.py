@@ -5,7 +5,7 @@ from typing import Protocol
 
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.jobs.data_sets import DataSets
-from greedw_daemon.jobs.early_result import EarlyResult
+from greedw_daemon.jobs.early_results import EarlyResults
 from greedw_daemon.jobs.programs import Programs
 from greedw_daemon.politeness import Politeness
 from greedw_daemon.worker.equipment import Equipment
@@ -28,7 +28,7 @@ class JobSurroundings(Protocol):
 
     programs: Programs
     data_sets: DataSets
-    early_result: EarlyResult
+    early_results: EarlyResults
 
     def post(self, event: Event) -> None:
         """Tell the node that something happened."""

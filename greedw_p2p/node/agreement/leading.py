@@ -13,7 +13,8 @@ Rules:
    for a moment, and go on with those, each sending to the root itself.
 5. Where one node trains alone, it leads, and nobody else takes part. The others get what comes of
    it as they get any result that was made without them. Its stretch ends early where a person
-   waits: to stop the job, to leave, or for the host's processor.
+   waits: to stop the job, to leave, or for the host's processor. Requests go to the leader, so
+   who takes the place of one that is gone has itself named first.
 6. Who is silent is not told of each entry: a machine that wakes up would find thousands of old ones
    in its sockets. It hears in heartbeats how far the others are.
 """
@@ -268,6 +269,9 @@ class Leading:
         if job is None or muster.fault or not self._admissions.may_start_round():
             self._propose(entry, self._proposals.config_entry(entry, Change()))
             return
+        if self._trains_alone(job) and self._is_leader_gone():
+            self._propose(entry, self._proposals.config_entry(entry, Change()))
+            return
         if self._trains_alone(job):
             muster = Muster((self._context.id,))
             self._stretch_percent = self._context.allowed_percent
@@ -287,6 +291,10 @@ class Leading:
         """Tell whether this node trains by itself now."""
         view, me = self._ledger().view, self._context.me.node
         return not job.evaluation_due and trains_alone(view, me) and not is_untried(job, view)
+
+    def _is_leader_gone(self) -> bool:
+        leader = self._context.leader
+        return leader is None or not self._context.peers.is_reachable(leader)
 
     def _end_stretch_if_awaited(self) -> None:
         """Have the worker hand over now if somebody waits: a stretch may last minutes."""

@@ -55,6 +55,16 @@ def test_nobody_waits_for_the_end_of_a_stretch(wish: str) -> None:
     cluster.run_until(lambda: ledger.job.next_round > rounds, within_us=SECOND_US)
 
 
+def test_job_can_be_stopped_in_the_first_stretch_after_its_trainer_has_died() -> None:
+    cluster = training(50, 100, 100)
+    comes_to_train(cluster, 0)
+    cluster.crash(0)
+    cluster.run_for(SECOND_US // 2)
+    ledger = cluster.hosts[2].node.ledger
+    cluster.stop_job(2, ledger.job.spec.id)
+    cluster.run_until(lambda: ledger.running_job is None, within_us=SECOND_US)
+
+
 @pytest.mark.parametrize("members", [1, 2])
 def test_a_faster_newcomer_takes_over(members: int) -> None:
     cluster = training(400, 900, 100, members=members)

@@ -1,0 +1,212 @@
+"""The result of a job that this machine has trained to its end, before the others have it.
+
+The log says that a job is finished when a quorum has loaded it and has its last state. That may
+take seconds or minutes longer than the training did, and a user of one machine would not wait for
+them. So the result is written to this disk at once, and the job is shown as finished here. Rules:
+
+1. The log knows nothing of it, and goes on as ever: if this machine is lost, the others train the
+   rest again. No cluster goes on from such a checkpoint, and the agreed last one takes its place.
+2. A job is shown as finished when checkpoint and metrics are on the disk. It stays so, in later
+   lives too, and says it if the others never get there. One that ends otherwise before it is shown
+   leaves no such checkpoint.
+3. A job with a program or data of its own, which members may have reasons to refuse, gets a moment
+   to enter the log first: its user is to hear what they lack.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from greedw_daemon.checkpoints.store import NO_LINEAGE, CheckpointStore
+from greedw_daemon.events.feed import EventFeed
+from greedw_daemon.jobs.book import JobBook
+from greedw_daemon.jobs.metrics import MetricsLog
+from greedw_daemon.system.clock import monotonic_us
+from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.system.tasks import TaskSet
+from greedw_daemon.worker.messages import TrainedToEnd, clipped
+from greedw_p2p.errors import CheckpointError, DaemonError
+from greedw_p2p.ids import JobId, StateDigest
+from greedw_p2p.jobs.spec import JobPhase, JobState
+from greedw_p2p.limits import HANDING_OVER_S
+from greedw_p2p.log.checkpoint import Checkpoint
+from greedw_p2p.log.history import JobRecord
+from greedw_p2p.node.core import Node
+from greedw_p2p.node.effects import Severity
+from greedw_p2p.node.jobs.job_data import PATIENCE_US
+from greedw_p2p.node.telling.report import job_status
+from greedw_p2p.reduction.content import state_digest
+
+BUSY_STATES: Final = frozenset({"preparing", "running", "waiting"})
+FINISHED: Final = JobPhase.FINISHED.value
+
+LOOK_S: Final = 0.05
+
+_NOT_YET: Final = "the result is here; the other machines do not have it yet"
+_ONLY_HERE: Final = "only this machine has the result"
+_OTHER_BITS: Final = "the others trained its end again, to other bits; theirs are not here yet"
+
+log = get_logger()
+
+
+class EarlyResults:
+    """Keeps them, and shows their jobs as finished."""
+
+    def __init__(
+        self,
+        node: Node,
+        store: CheckpointStore,
+        book: JobBook,
+        metrics: MetricsLog,
+        feed: EventFeed,
+    ) -> None:
+        """Take over those that earlier lives have left on the disk."""
+        self._node = node
+        self._store = store
+        self._book = book
+        self._metrics = metrics
+        self._feed = feed
+        self._shown: dict[JobId, tuple[JobState, StateDigest]] = {}
+        self._newest: JobId | None = None
+        """The job of the newest checkpoint of any kind."""
+
+        for stored in reversed(list(store.listed(on_damaged=lambda _path, _error: None))):
+            job = stored.checkpoint.entry.job
+            self._newest = None if job is None else job.spec.id
+            if job is not None and stored.is_early:
+                self._shown[job.spec.id] = job, stored.checkpoint.state
+                metrics.whole.add(job.spec.id)
+        self._taken = set(self._shown)
+        """Of a job whose last rounds are trained here more than once, the first result counts."""
+
+        self._submitted: tuple[JobId, int, asyncio.Future[None]] | None = None
+        """The newest job that was submitted here, when, and what tells that it is shown."""
+
+        self._tasks = TaskSet()
+
+    def submitted(self, job: JobId) -> "asyncio.Future[None]":
+        """Note that a job is on its way into the log; return what is done if it is shown."""
+        shown: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._submitted = job, monotonic_us(), shown
+        return shown
+
+    def trained(self, report: TrainedToEnd, state: memoryview, legend: str) -> None:
+        """Take the last state of a job from its worker, unless no other member is waited for."""
+        ledger, me, job = self._node.ledger, self._node.me, report.job.spec.id
+        if ledger is not None and not ledger.config.is_quorum((me,)) and job not in self._taken:
+            self._taken.add(job)
+            self._tasks.start(self._keep(report, state, legend), "keep an early result")
+
+    def stays_here(self, job: JobId, why: str) -> None:
+        """Remember why a job that is shown as finished will not enter the log."""
+        if job in self._shown:
+            self._remember(self._shown[job][0], why)
+            self._feed.note(Severity.WARNING, "result not handed over", job=job, reason=why)
+
+    def checkpointed(self, checkpoint: Checkpoint) -> None:
+        """Take note of an agreed state that is written; warn if it replaces another result."""
+        job = checkpoint.entry.job
+        if job is None:
+            return
+        self._newest = job.spec.id
+        if job.phase is JobPhase.FINISHED:
+            self._taken.discard(job.spec.id)
+            shown = self._shown.pop(job.spec.id, None)
+            if shown is not None and shown[1] != checkpoint.state:
+                self._feed.note(Severity.WARNING, "result replaced", job=job.spec.id)
+
+    def described(self, jobs: list[dict[str, Any]], name: str) -> list[dict[str, Any]]:
+        """Return the jobs of the status of this node, called ``name``, as they stand here."""
+        if self._newest in self._shown:  # the log has no place for one that never entered it
+            jobs = sorted(jobs, key=lambda j: (j["state"] in BUSY_STATES, j["id"] == self._newest))
+        return [self._described(j, name) if j["id"] in self._shown else j for j in jobs]
+
+    async def handed_over(self) -> None:
+        """Wait a while for the log to end the job that is shown as finished, if there is one."""
+
+        def is_over() -> bool:
+            is_busy = any(self._state_of(job) in BUSY_STATES for job in self._shown)
+            return not is_busy or bool(self._node.standstill(monotonic_us()))
+
+        await _wait(is_over, monotonic_us() + HANDING_OVER_S * 1_000_000)
+
+    async def check_agreed(self, job: JobId) -> None:
+        """Wait for the log to finish a job that is shown as finished.
+
+        Raises:
+            DaemonError: it has not.
+        """
+        if job in self._shown and self._state_of(job) in BUSY_STATES:
+            await self.handed_over()
+        if job in self._shown and self._state_of(job) != FINISHED:
+            raise DaemonError(
+                f"job {job} is finished on this machine alone: the members have not counted its"
+                " last rounds",
+                hint=f"greedw jobs {job} says why",
+            )
+
+    async def close(self) -> None:
+        """Keep nothing more."""
+        await self._tasks.close()
+
+    def _described(self, job: dict[str, Any], name: str) -> dict[str, Any]:
+        finished, state = self._shown[job["id"]]
+        if job["state"] == FINISHED:
+            differs = any(digest != state.hex() for digest in job["digests"].values())
+            return job | {"reason": _OTHER_BITS} if differs else job
+        is_busy = job["state"] in BUSY_STATES
+        reason = f"{_ONLY_HERE}: for the others it is {job['state']} after round {job['round']:,}"
+        if is_busy:
+            reason = f"{_NOT_YET}: {job['reason']}" if job["reason"] else _NOT_YET
+        status = job_status(finished.spec, FINISHED, finished, {name: state.hex()}, reason)
+        told: dict[str, Any] = msgspec.to_builtins(replace(status, handing_over=is_busy))
+        return told | {"warnings": job["warnings"], "ways": job["ways"]}
+
+    async def _keep(self, report: TrainedToEnd, state: memoryview, legend: str) -> None:
+        spec, submitted = report.job.spec, self._submitted
+        submitted = submitted if submitted is not None and submitted[0] == spec.id else None
+        if submitted is not None and (spec.program is not None or spec.data_dir):
+            await _wait(lambda: self._state_of(spec.id) != "preparing", submitted[1] + PATIENCE_US)
+        ledger = self._node.ledger
+        if ledger is None or self._state_of(spec.id) not in BUSY_STATES:
+            return
+        entry = replace(ledger.entry, lineage=NO_LINEAGE, job=report.job)
+        view, digest = ledger.view, await asyncio.to_thread(state_digest, state)
+        try:
+            checkpoint = Checkpoint(entry, view, digest, None)
+            await asyncio.to_thread(self._store.write_early, checkpoint, state, legend)
+            if self._state_of(spec.id) in BUSY_STATES:
+                committed = self._book.rounds_of(spec.id, self._node.records())
+                await self._metrics.trained(report, committed)
+            if self._state_of(spec.id) not in {*BUSY_STATES, FINISHED}:
+                await asyncio.to_thread(self._store.drop_early, spec.id)
+                return
+        except CheckpointError as error:
+            # The job ends as the log says, and its last checkpoint tells people of the disk.
+            log.info("early result not kept", job=spec.id, reason=str(error))
+            return
+        if self._state_of(spec.id) in BUSY_STATES:
+            self._show(report.job, digest)
+            if submitted is not None and not submitted[2].done():
+                submitted[2].set_result(None)
+
+    def _show(self, job: JobState, state: StateDigest) -> None:
+        self._shown[job.spec.id], self._newest = (job, state), job.spec.id
+        # Else a crash would leave no word of it. What the log says takes the place of this.
+        self._remember(job, "the daemon ended before the others had it")
+        self._feed.note(Severity.INFO, "job trained", job=job.spec.id, round=job.next_round)
+
+    def _remember(self, job: JobState, why: str) -> None:
+        self._book.note([JobRecord(replace(job, reason=clipped(f"{_ONLY_HERE}: {why}")), None)])
+
+    def _state_of(self, job: JobId) -> str:
+        """Return how a job stands by the log; empty where it is not known."""
+        return next((j.state for j in self._node.jobs(monotonic_us()) if j.id == job), "")
+
+
+async def _wait(is_so: Callable[[], bool], until_us: int) -> None:
+    while not is_so() and monotonic_us() < until_us:  # noqa: ASYNC110 - any event may make it so
+        await asyncio.sleep(LOOK_S)
