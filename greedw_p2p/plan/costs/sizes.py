@@ -48,9 +48,9 @@ TURN_NS: Final = 4_000_000
 """A fast flow may have more than that: what it carries until a busy loop comes round again. Else
 links that were measured a little too slow for ``is_fast`` took nearly twice as long."""
 
-SEND_BUFFER_BYTES_FAST: Final = 512 * KIB, 1 * MIB, 512 * KIB
+SEND_BUFFER_BYTES_FAST: Final = 512 * KIB, 1 * MIB, 2 * MIB
 """Where nothing limits the rate, by the size of the gradient. What the kernel takes at once costs
-no further turn of the loop; but of a large gradient, more leaves the caches before it is read."""
+no further turn of the loop: with 100 MB, a quarter of it took 5 to 10 % longer."""
 
 SEND_BUFFER_BYTES_FAR_MAX: Final = 8 * MIB
 """With what is in flight on a long path: 1 Gbit/s over 64 ms."""
