@@ -202,6 +202,7 @@ def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compa
             set_apart(everybody)
         one.form(LINKS_S)
         everybody.form(LINKS_S)
+        one.command(0, "warm", timeout_s=START_S)  # or the first turn would compile
         for case in found:
             until_s = time.monotonic() + TURNS_S
             while len(case.turns) < turns and time.monotonic() < until_s:

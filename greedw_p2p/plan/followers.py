@@ -19,8 +19,8 @@ TRAINING_US_PER_MIB: Final = 50_000
 """A stretch lasts so long for each MiB of the state, however fast the links are. The worker stops
 for about a fiftieth of that: it copies and digests the state twice."""
 
-SERVING_US_PER_MIB: Final = 100_000
-"""And so much longer for each member that fetches it, which costs the daemon up to a twentieth of
+SERVING_US_PER_MIB: Final = 200_000
+"""And so much longer for each member that fetches it, which costs the daemon up to a fortieth of
 that. With seven of them and stretches of 2 s it took 15 % of a core, often from its own worker."""
 
 CHEAP_US_MAX: Final = 60_000_000

@@ -78,7 +78,7 @@ def test_every_plan_is_complete_and_within_its_bounds(bed: str, gradient_bytes: 
     assert sum(span.units for span in plan.spans) == 128
     assert plan.chunk_bytes % 64 == 0
     assert 16 * KIB <= plan.chunk_bytes <= CHUNK_BYTES_MAX
-    assert plan.chunk_bytes <= min(plan.send_buffers) <= 2 * CHUNK_BYTES_MAX
+    assert plan.chunk_bytes <= min(plan.send_buffers) <= (2 if gradient_bytes == LARGE else 1) * MIB
     assert MIB // 4 <= plan.window_chunks * plan.chunk_bytes <= 64 * MIB
     assert plan.bound_ns <= plan.predicted_ns
     assert unpack(pack(plan), Plan) == plan

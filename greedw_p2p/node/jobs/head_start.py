@@ -4,8 +4,8 @@ Else a job would be later by all that its slowest member takes to load. Rules:
 
 1. Nothing of it counts unless this node is asked for the job's first stretch, which then goes on
    from there. So a job can still be refused, and anybody else be chosen.
-2. It is taken only where a round takes no longer than two all-reduces. Elsewhere rounds will be
-   shared, and the first one would wait for a whole round of this node.
+2. It is taken only where a round takes no longer than two all-reduces, or than a moment. Elsewhere
+   rounds will be shared, and the first one would wait for a whole round of this node.
 3. It ends when others are to train, or the host does not give all of its speed any more.
 """
 
@@ -21,6 +21,7 @@ from greedw_p2p.node.jobs.job_data import PATIENCE_US
 from greedw_p2p.plan.choice import sending_ns
 
 ALL_REDUCES_MAX: Final = 2
+MOMENT_NS: Final = 50_000_000
 
 
 class HeadStart:
@@ -39,7 +40,7 @@ class HeadStart:
         if not round_us or context.allowed_percent < 100 or not may_train_alone(spec):
             return
         all_reduce_ns = sending_ns(ledger.view, layout_of(spec).gradient.nbytes)
-        if 1_000 * round_us <= ALL_REDUCES_MAX * all_reduce_ns:
+        if 1_000 * round_us <= max(ALL_REDUCES_MAX * all_reduce_ns, MOMENT_NS):
             self._end()
             self.job = spec.id
             context.out.emit(SetHeadStart(spec.id, is_on=True))
