@@ -53,8 +53,6 @@ LINKS_S: Final = 60.0
 START_S: Final = 300.0
 JOB_S: Final = 900.0
 LOOK_S: Final = 0.5
-TURNS_S: Final = 60.0
-"""No further turn begins when a model has taken so long."""
 
 GOAL: Final = 1.05
 SHARED_GOAL: Final = 0.8
@@ -179,7 +177,7 @@ def set_apart(cluster: BedCluster) -> None:
         daemon.prefix = ["taskset", "--cpu-list", cores, *daemon.prefix]
 
 
-def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compared]:
+def compare(topology: Topology, models: Sequence[str], turns: int, for_s: float) -> list[Compared]:
     """Bring a network up, and train on it with one node and with all."""
     tell(f"{topology.name}: {topology.about}")
     slowdowns = [1 / (node.cores or 1.0) for node in topology.nodes]
@@ -204,7 +202,7 @@ def compare(topology: Topology, models: Sequence[str], turns: int) -> list[Compa
         everybody.form(LINKS_S)
         one.command(0, "warm", timeout_s=START_S)  # or the first turn would compile
         for case in found:
-            until_s = time.monotonic() + TURNS_S
+            until_s = time.monotonic() + for_s
             while len(case.turns) < turns and time.monotonic() < until_s:
                 alone, every = (train(c, case.order, slowdowns) for c in (one, everybody))
                 case.turns.append((alone, every))
@@ -221,7 +219,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--models", default=",".join(training_kinds()), metavar="A,B", help="as for greedw train"
     )
-    parser.add_argument("--turns", type=int, default=3, help="of each, if they are short")
+    parser.add_argument("--turns", type=int, default=9, help="of each, if they are short")
+    parser.add_argument("--seconds", type=float, default=60, help="after which no turn begins")
     parser.add_argument("--output", type=output_path, help="a file for all figures, as JSON")
     options = parser.parse_args()
     options.models = options.models.split(",")
@@ -241,7 +240,7 @@ def main() -> int:
         found = [
             case
             for topology in topologies
-            for case in compare(topology, options.models, options.turns)
+            for case in compare(topology, options.models, options.turns, options.seconds)
         ]
     except (BedError, TopologyError, DaemonError, CommandError) as error:
         sys.stderr.write(f"alone: {error}\n")
