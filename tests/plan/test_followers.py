@@ -49,9 +49,9 @@ def test_the_senior_one_of_two_has_nothing_to_hand_over() -> None:
 
 
 def test_a_stretch_is_twice_as_long_as_the_first_followers_need_to_fetch_the_one_before() -> None:
-    view, config = of(*[FAST / 2] * 3)
+    view, config = of(*[FAST / 4] * 3)
     assert stretch_us(view, config, NODES[0], 100_000) == 2_000_000
-    assert stretch_us(view, config, NODES[0], STATE_BYTES) == pytest.approx(12_800_000, rel=0.1)
+    assert stretch_us(view, config, NODES[0], STATE_BYTES) == pytest.approx(25_600_000, rel=0.1)
     alone, only = of(FAST)
     assert stretch_us(alone, only, NODES[0], STATE_BYTES) == 2_000_000
 
@@ -62,7 +62,7 @@ def test_a_large_state_is_copied_seldom_even_if_nobody_fetches_it() -> None:
 
 def test_many_followers_get_the_state_more_seldom_however_fast_their_links_are() -> None:
     many = of(*[10 * FAST] * 7)
-    assert stretch_us(*many, NODES[0], 10 << 20) == 6_500_000
+    assert stretch_us(*many, NODES[0], 10 << 20) == 12_500_000
     assert stretch_us(*many, NODES[0], 400 << 20) == 60_000_000
 
 
@@ -74,7 +74,7 @@ def test_one_on_a_slow_link_does_not_make_stretches_longer() -> None:
 
 
 def test_those_who_fetch_at_once_share_what_the_trainer_sends() -> None:
-    few, many = of(*[FAST / 2] * 3), of(*[FAST / 2] * 7)
+    few, many = of(*[FAST / 4] * 3), of(*[FAST / 4] * 7)
     assert stretch_us(*many, NODES[0], STATE_BYTES) == pytest.approx(
         3 * stretch_us(*few, NODES[0], STATE_BYTES), rel=0.01
     )
