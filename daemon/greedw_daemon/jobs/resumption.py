@@ -22,8 +22,9 @@ _NAME_CHARS_MAX: Final = 30
 """Of a program's name in the ids of its jobs, which people type."""
 
 _ELSEWHERE: Final = (
-    "another member may have one: try there, or copy the directory here; a job that ended before "
-    "its first one is to be started again: greedw train"
+    "another member may have one: try there, or copy the directory here; if greedw jobs shows that "
+    "the job runs, wait for it; one that ended before its first checkpoint is to be started "
+    "again: greedw train"
 )
 
 
