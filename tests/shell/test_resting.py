@@ -28,7 +28,13 @@ def test_a_machine_on_a_slow_link_rests_until_the_others_need_it(
     set_conditions(cluster, {n: NodeConditions(r, r, SLOWDOWN) for n, r in rates.items()})
     cluster.start()
     cluster.form()
-    order = {"batch": 400, "learning_rate": 0.1, "epochs": 100_000, "together": False}
+
+    def are_measured() -> bool:  # else one begins alone, and it may take a minute until work moves
+        told = cluster.first.call("topology")
+        return bool(told["links_known"] >= told["links_wanted"])
+
+    cluster.wait_for(are_measured, GO_ON_S, "the links to be measured")
+    order = {"batch": 800, "learning_rate": 0.1, "epochs": 100_000, "together": False}
     job = Training.start(cluster, cluster.first, **order)
 
     def who_rests() -> dict[str, int] | None:
