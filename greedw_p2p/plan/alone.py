@@ -8,6 +8,9 @@ Rules:
    speeds count as slower by as much as the job's first stretch has shown (``sustained``).
 2. Handing work over costs time, and a machine may be slow for a moment only. So stretches move it
    when they have lost more than a move would (``lost_percent``), and if it pays before the end.
+3. A short round tells little: one may be late, or one machine seem twice as fast in it. So shared
+   rounds end only when several in a row have lost against one machine (``lost_percent`` again),
+   unless their plan alone loses as much. The way back takes seconds.
 """
 
 from collections.abc import Iterable, Sequence
@@ -38,6 +41,10 @@ MOVE_PERCENT: Final = 25
 LOST_PERCENT_MAX: Final = 150
 """So much of a stretch is lost before another node takes over. To hand over costs half of one at
 most, and as much again if it turns out to be wrong."""
+
+SHARED_LOST_PERCENT_MAX: Final = 8
+"""So much of the shortest stretch is lost before shared rounds end. Each counts as one percent at
+least and as half of this at most: it takes two to eight of them."""
 
 TIMES_MAX: Final = 2
 """The first round of all is late for many reasons: it counts as so many times what it should take
@@ -183,13 +190,40 @@ def surplus_after(
     """
     if is_alone:
         return None if before is None else before - before // FORGET_PARTS
-    took_us = [report.round_us for report in reports if report.round_us]
-    if not took_us:
+    took_ns = _took_ns(reports)
+    if not took_ns:
         return before
-    now = median_low(took_us) * 1_000 - due_ns
+    now = took_ns - due_ns
     if before is None:
         before, now = 0, min(now, (TIMES_MAX - 1) * due_ns)
     return before + (now - before) // (4 if now > before else 2)
+
+
+def lost_by_sharing(before: int, reports: Sequence[RoundReport], due_ns: int, alone_ns: int) -> int:
+    """Return the percent of a stretch that the newest shared rounds have lost, all in a row.
+
+    Args:
+        before: that before these reports.
+        reports: those of an entry.
+        due_ns: what a shared round should take.
+        alone_ns: what a round takes the fastest node alone.
+    """
+    percent_ns = STRETCH_US * 1_000 // 100
+    if due_ns - alone_ns >= SHARED_LOST_PERCENT_MAX * percent_ns:
+        return SHARED_LOST_PERCENT_MAX
+    if not any(report.units for report in reports):
+        return before
+    took_ns = _took_ns(reports) or due_ns
+    if took_ns <= alone_ns:
+        return 0
+    lost = min(-((alone_ns - took_ns) // percent_ns), SHARED_LOST_PERCENT_MAX // 2)
+    return min(before + lost, SHARED_LOST_PERCENT_MAX)
+
+
+def _took_ns(reports: Sequence[RoundReport]) -> int:
+    """Return how long the newest shared round has taken, 0 where nobody tells."""
+    took_us = [report.round_us for report in reports if report.round_us]
+    return median_low(took_us) * 1_000 if took_us else 0
 
 
 def gains(new: int, old: int, percent: int = GAIN_PERCENT) -> bool:

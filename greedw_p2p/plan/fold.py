@@ -1,7 +1,7 @@
 """Folding the log into the view: what one entry changes in what the next is planned from."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from greedw_p2p.config import Config
@@ -12,8 +12,10 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.plan.alone import (
     LOST_PERCENT_MAX,
+    SHARED_LOST_PERCENT_MAX,
     Ahead,
     alone_after,
+    lost_by_sharing,
     surplus_after,
     sustained,
     sustained_percent,
@@ -164,37 +166,43 @@ def _who_trains(
         crew = crew_after(crew, everybody, links, speeds, traffic, surplus_ns, config)
     takes_ns = crew.takes_ns(speeds, traffic, surplus_ns)
     uploads = everybody.network.upload
-    handing: Sequence[int] = ()
-    if ahead is not None:
-        costs = _handing_each_round(everybody.network, config, links, ahead)
-        won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.is_origin}
-        # The result is wanted where the job was started: nobody waits until that hands it over.
-        handing = [
-            -(won[node] // max(ahead.rounds, 1)) if node in won else ns
-            for node, ns in zip(everybody.nodes, costs, strict=True)
-        ]
+    handing = () if ahead is None else _handing(everybody.network, config, links, ahead, reports)
     alone = alone_after(was_alone, everybody.nodes, speeds, traffic, takes_ns, uploads, handing)
     group = None if crew.nodes == everybody.nodes else Group(crew.nodes, crew.stripes)
+    stays = _Who(was_alone, surplus_ns, group, percent)
+    if view is None or len(everybody.nodes) == 1:
+        return replace(stays, alone=alone)
+    times = times_alone(everybody.nodes, speeds, traffic) if traffic.alone_units else {}
+    if was_alone is None and times:
+        lost = lost_by_sharing(lost, reports, crew.due_ns(speeds, traffic), min(times.values()))
+        if alone is None or lost < SHARED_LOST_PERCENT_MAX:
+            return replace(stays, lost_percent=lost)
     # What other reports tell counts at once: a newcomer's speed, what a host allows.
-    if was_alone is not None and alone != was_alone and all(r.lone_rounds for r in reports):
-        times = times_alone(everybody.nodes, speeds, traffic)
-        if was_alone in times:  # else it pauses
-            better_ns = takes_ns if alone is None else times[alone]
-            lost += max(100 - 100 * better_ns // times[was_alone], 0) if reports else 0
-            if lost < LOST_PERCENT_MAX:
-                return _Who(was_alone, surplus_ns, group, percent, lost)
-    return _Who(alone, surplus_ns, group, percent)
+    elif was_alone in times and alone != was_alone and all(r.lone_rounds for r in reports):
+        better_ns = takes_ns if alone is None else times[alone]
+        lost += max(100 - 100 * better_ns // times[was_alone], 0) if reports else 0
+        if lost < LOST_PERCENT_MAX:
+            return replace(stays, lost_percent=lost)
+    return replace(stays, alone=alone)
 
 
-def _handing_each_round(
-    network: Network, config: Config, links: Links, ahead: Ahead
-) -> tuple[int, ...]:
-    """Return what it costs each member to hand over the last state, for each round until then."""
+def _handing(
+    network: Network, config: Config, links: Links, ahead: Ahead, reports: Sequence[RoundReport]
+) -> list[int]:
+    """Return what it costs each member to hand over the last state, for each round until then.
+
+    The result is wanted where the job was started: nobody waits until that node hands it over, and
+    its head start is a gain.
+    """
     known = links.kept.get(_HANDING)
     if not isinstance(known, Handing) or known.senior != config.nodes[0]:
         known = links.kept[_HANDING] = Handing.of(network, config.nodes[0])
-    per_round = ahead.state_bytes // max(ahead.rounds, 1)
-    return tuple(ns * per_round // MIB for ns in known.ns_per_mib)
+    rounds = max(ahead.rounds, 1)
+    won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.is_origin}
+    return [
+        -(won[node] // rounds) if node in won else ns * (ahead.state_bytes // rounds) // MIB
+        for node, ns in zip(network.nodes, known.ns_per_mib, strict=True)
+    ]
 
 
 def _everybody(

@@ -223,6 +223,44 @@ def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones(
         assert is_sooner == (view.alone is not None)
 
 
+def after_rounds(view: View, rounds: list[tuple[int, int]]) -> list[NodeId | None]:
+    """Share rounds of so many microseconds, and so many for the first node's part, until one trains
+    alone. Return who does so after each."""
+    chosen = []
+    for round_us, compute_us in rounds:
+        reports = [report(node, round_us=round_us) for node in NODES[1:3]]
+        reports.insert(0, report(NODES[0], round_us=round_us, compute_us=compute_us))
+        view = next_view(view, config_of(3), ViewDelta((), tuple(reports)), TRAFFIC_OF_VIEWS)
+        chosen.append(view.alone)
+        if view.alone is not None:
+            break
+    return chosen
+
+
+USUAL = (10_000, 5_000)  # a round takes one of them alone 15 ms
+
+
+@pytest.mark.parametrize(
+    "odd",
+    [[(10_000, 2_000)], [(300_000, 5_000)], [(5_000_000, 5_000)], [(30_000, 5_000)] * 5],
+    ids=["one seems fast", "a late round", "a very late round", "cold rounds"],
+)
+def test_rounds_stay_shared_through_what_does_not_last(odd: list[tuple[int, int]]) -> None:
+    rounds = ([USUAL] * 10 + odd) * 3 + [USUAL] * 10
+    assert after_rounds(view_of(4_000), rounds) == [None] * len(rounds)
+
+
+@pytest.mark.parametrize(
+    ("lasting", "count"), [((20_000, 5_000), 8), ((500_000, 5_000), 2), ((10_000, 1_000), 8)]
+)
+def test_shared_rounds_end_soon_where_they_keep_losing(
+    lasting: tuple[int, int], count: int
+) -> None:
+    chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [lasting] * 20)
+    assert chosen[-1] is not None
+    assert len(chosen) == 10 + count
+
+
 @given(
     st.lists(st.integers(1, 10_000), min_size=1, max_size=4),
     st.integers(0, 10**9),
