@@ -15,6 +15,7 @@ class Clock:
 
     worked_ns: int = 0
     slept_ns: int = 0
+    late_ns: int = 0
 
     def thread_time_ns(self) -> int:
         return self.worked_ns
@@ -23,7 +24,7 @@ class Clock:
         return self.worked_ns + self.slept_ns
 
     def sleep(self, seconds: float) -> None:
-        self.slept_ns += round(seconds * 1e9)
+        self.slept_ns += round(seconds * 1e9) + self.late_ns
 
     @property
     def now_ms(self) -> float:

@@ -81,6 +81,16 @@ def test_a_computation_that_was_called_off_is_not_made_up_for(
     assert compute(pace, clock, 20, 20 * MS) == pytest.approx(200, abs=1)
 
 
+def test_a_wait_that_ends_late_is_made_up_for_within_its_computation_alone(
+    place: LabPlace, clock: Clock
+) -> None:
+    pace = EmulatedPace(place)
+    clock.late_ns = 5 * MS
+    assert compute(pace, clock, 4, 4 * MS) == pytest.approx(40 + 5, abs=0.2)
+    clock.late_ns = 0
+    assert compute(pace, clock, 1, MS) == pytest.approx(10, abs=0.2)
+
+
 def test_all_nodes_of_a_lab_go_by_the_least_that_one_of_them_has_found(tmp_path: Path) -> None:
     nodes = {name: NodeConditions() for name in "abc"}
     conditions = Conditions.create(tmp_path / "conditions", nodes)

@@ -20,6 +20,10 @@ from greedw_p2p.jobs.cost import JobCost
 SLEEP_NS_MIN: Final = 500_000
 """Shorter waits are put together: each ends some 60 us late."""
 
+LATE_NS_MAX: Final = 100_000
+"""No more than this is made up for by other work: after a wait that ended 3 ms late on a busy host,
+a machine would seem three times as fast for a round, and get most of the next one."""
+
 
 class EmulatedPace:
     """Keeps one thread at the pace of a slower machine."""
@@ -50,6 +54,7 @@ class EmulatedPace:
 
     def begin(self) -> None:
         """Work begins: what this thread did before does not count."""
+        self._owed_ns = max(self._owed_ns, -LATE_NS_MAX)
         self._worked_ns = time.thread_time_ns()
 
     def begin_samples(self, samples: int) -> None:
