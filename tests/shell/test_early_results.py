@@ -117,6 +117,24 @@ def test_result_can_be_used_at_once_and_is_the_one_that_all_get(
     assert metrics_of(first, job) == list(range(1, ROUNDS + 1))
 
 
+def test_followers_say_that_they_have_an_older_job_while_they_get_the_result(
+    three, order, greedw, tmp_path
+):
+    other = three.daemons["b"]
+    older, _ = train_ahead(three, greedw, *order)
+    limit(three, 0)
+    older.wait_for_end(three.daemons.values(), WAIT_S)
+    wait_for_last_checkpoint(three, other, older)
+    limit(three, SLOW_MBIT)
+    job = Training.start(three, three.first, epochs=1000)
+    three.wait_for(lambda: job.at(other), WAIT_S, "b to know the job")
+    export = "export", "-o", tmp_path / "model.npz", "--state-dir", other.state_dir
+    answer = greedw(*export)
+    assert (answer.code, older.id in answer.out) == (0, True)
+    assert f"older job {older.id}: {job.id} still runs" in " ".join(answer.err.split())
+    assert greedw(*export, older.id).err == ""
+
+
 def test_next_job_waits_until_the_others_have_the_result(three, order, greedw, start_greedw):
     before, _ = train_ahead(three, greedw, *order)
     command = start_greedw("resume", "--epochs", 2, "--json", "--state-dir", three.first.state_dir)

@@ -8,15 +8,15 @@ import typer
 from greedw_cli import figures
 from greedw_cli.console import explain, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
+from greedw_cli.models.checkpoint_choice import chosen_checkpoint
 from greedw_cli.models.export_program import export_program
 from greedw_daemon.checkpoints.export import Format
 from greedw_daemon.checkpoints.export import export as write_export
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
-from greedw_daemon.jobs.resumption import ResumeOrder, choose_checkpoint
 from greedw_p2p.data.graphs.edge_form import form_of_file
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
-from greedw_p2p.errors import CheckpointError, DataSetError
+from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, WEIGHTED_PAGERANK, ranks_nodes, training_kinds
 from greedw_p2p.jobs.legend import Legend
 from greedw_p2p.jobs.spec import JobSpec
@@ -68,13 +68,7 @@ def export(
     check_output(output)
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
     store = CheckpointStore(directory)
-    damaged: dict[str, str] = {}
-    stored = choose_checkpoint(store, ResumeOrder(job=job or ""), damaged)
-    for reason in damaged.values():
-        explain(f"warning: a damaged checkpoint was passed over: {reason}")
-    state = stored.checkpoint.entry.job
-    if state is None:
-        raise CheckpointError(f"{stored.path} holds no job")
+    stored, state = chosen_checkpoint(directory, job)
     named = names_of(state.spec, names)
     if state.spec.kind == PROGRAM:
         arrays = export_program(directory, stored, output, whole=whole)

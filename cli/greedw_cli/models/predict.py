@@ -9,9 +9,9 @@ import typer
 from greedw_cli.console import explain, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.models.answers import Question, about, answer, exported_subject, stored_subject
+from greedw_cli.models.checkpoint_choice import chosen_checkpoint
 from greedw_cli.models.predict_program import ARRAY, Predictions, predict_by_program
 from greedw_daemon.checkpoints.store import CheckpointStore
-from greedw_daemon.jobs.resumption import ResumeOrder, choose_checkpoint
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import JobState
@@ -110,13 +110,7 @@ def predict(
         answer(exported_subject(model, question), question, as_json=as_json)
         return
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
-    store = CheckpointStore(directory)
-    damaged: dict[str, str] = {}
-    stored = choose_checkpoint(store, ResumeOrder(job=job or ""), damaged)
-    for reason in damaged.values():
-        explain(f"warning: a damaged checkpoint was passed over: {reason}")
-    state = stored.checkpoint.entry.job
-    assert state is not None, "a checkpoint that was chosen has a job"
+    stored, state = chosen_checkpoint(directory, job)
     if state.spec.kind == PROGRAM:
         others = (labels, "--labels"), (text, "--text"), (data, "--data")
         _refuse(*others, reason="a program of yours takes none")
@@ -125,7 +119,7 @@ def predict(
         _tell(state, told, output, as_json=as_json)
         return
     _refuse(*own, reason=f"{state.spec.id} has trained a model of greedw's own")
-    subject = stored_subject(store, stored, question, is_newest=job is None)
+    subject = stored_subject(CheckpointStore(directory), stored, question, is_newest=job is None)
     answer(subject, question, as_json=as_json)
 
 
