@@ -8,6 +8,7 @@ remembers the digest of its own code, and looks again before it begins anything.
 import contextlib
 import hashlib
 import os
+import time
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
@@ -26,6 +27,9 @@ RESTART_HINT: Final = (
 _PACKAGES: Final = ("greedw_p2p", "greedw_daemon")
 _DIGEST_BYTES: Final = 4
 
+_FRESH_S: Final = 2.0
+"""People are told by a look of up to this age: who follows a job asks four times a second."""
+
 
 class Installation:
     """The code that this process was started from, and what has become of it on the disk."""
@@ -35,11 +39,13 @@ class Installation:
         self._folders = _folders()
         self._stamp = _stamp(self._folders)
         self._is_changed = False
+        self._fresh_until_s = 0.0
         self.running: Final = installed_build()
         """The build that this process runs."""
 
     def has_changed(self) -> bool:
         """Tell whether other code is installed than this process runs; it costs milliseconds."""
+        self._fresh_until_s = time.monotonic() + _FRESH_S
         try:
             stamp = _stamp(self._folders)
             if stamp != self._stamp:
@@ -67,7 +73,8 @@ class Installation:
 
     def concerns(self) -> tuple[Concern, ...]:
         """Return what people should know of it."""
-        if not self.has_changed():
+        is_fresh = time.monotonic() < self._fresh_until_s
+        if not (self._is_changed if is_fresh else self.has_changed()):
             return ()
         text = f"greedw {installed_build()} is installed here, the daemon still runs {self.running}"
         return (Concern("restart", text, RESTART_HINT),)
