@@ -1,0 +1,32 @@
+"""What becomes of a result that was shown before the others had it."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from greedw_daemon.checkpoints.store import NO_LINEAGE, CheckpointStore
+from greedw_daemon.events.feed import EventFeed
+from greedw_daemon.jobs.early_results import EarlyResults
+from greedw_daemon.jobs.metrics import MetricsLog
+from greedw_p2p.jobs.spec import JobPhase
+
+from .checkpoint_victim import ARRAYS, JOB, checkpoint_at, state_bytes
+
+
+def finished_at(index, **options):
+    checkpoint = checkpoint_at(index, **options)
+    job = checkpoint.entry.job.ended(JobPhase.FINISHED, "")
+    return replace(checkpoint, entry=replace(checkpoint.entry, job=job))
+
+
+@pytest.mark.parametrize(("agreed", "told"), [(9, []), (8, [("result replaced", JOB)])])
+def test_people_are_warned_once_if_the_others_have_come_to_other_bits(
+    tmp_path: Path, agreed, told
+) -> None:
+    store, feed = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS), EventFeed()
+    store.write_early(finished_at(9, lineage=NO_LINEAGE), memoryview(state_bytes(9)))
+    results = EarlyResults(None, store, None, MetricsLog(tmp_path), feed)  # it asks neither
+    for checkpoint in (checkpoint_at(7), finished_at(agreed), finished_at(agreed)):
+        results.checkpointed(checkpoint)
+    assert [(event.event, event.fields["job"]) for event in feed.newest_first()] == told
