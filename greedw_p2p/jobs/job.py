@@ -50,6 +50,10 @@ class JobLayout:
     has_room: bool = False
     """Whether results may be states however large those are, as the job's spec says."""
 
+    applies_in_place: bool = False
+    """Whether ``Job.apply`` may write the very state that it reads. That saves a copy of what a
+    round leaves as it is, for one who does not need the state before."""
+
     @property
     def holds_states(self) -> bool:
         """Tell whether the memory for results has room for states as well."""
@@ -153,7 +157,7 @@ class Job(Protocol):
 
         Uses only +, -, *, / and square root in a fixed order, unfused, so that equal inputs give
         equal bytes on every node. Writes neither ``state`` nor ``result``, which must not overlap
-        ``new_state``.
+        ``new_state``; but both states may be one object where the layout ``applies_in_place``.
         """
         ...
 

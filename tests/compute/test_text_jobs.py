@@ -18,7 +18,7 @@ from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.prediction import predict
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job, parameter_arrays
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.limits import KIB
 from greedw_p2p.models.text_settings import TextUse
@@ -119,6 +119,24 @@ def trained(job: Job, spec: JobSpec) -> StateBytes:
         job.apply(state, round_number, gradient, other)
         state, other = other, state
     return state
+
+
+@pytest.mark.parametrize("reduction", list(Reduction))
+@pytest.mark.parametrize("optimizer", [OptimizerKind.SGD, OptimizerKind.ADAMW])
+def test_a_state_that_is_written_in_place_has_the_same_bits(
+    make_spec: Callable[..., JobSpec], optimizer: OptimizerKind, reduction: Reduction
+) -> None:
+    spec = msgspec.structs.replace(make_spec(optimizer), reduction=reduction)
+    job = open_job(spec)
+    assert job.layout.applies_in_place
+    state, copy = initial_state(job), new_state(job)
+    for round_number in range(5):
+        start, stop = spec.batch_range(round_number)
+        _, gradient = share(job, state, round_number, start, stop - start)
+        job.apply(state, round_number, gradient, copy)
+        assert state.tobytes() != copy.tobytes()
+        job.apply(state, round_number, gradient, state)
+        assert state.tobytes() == copy.tobytes()
 
 
 def test_a_job_learns_which_word_tells_the_class_and_knows_it_in_new_texts(

@@ -2,12 +2,15 @@
 
 import math
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 
 import msgspec
 import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
+from greedw_daemon.jobs.order import JobOrder
 from greedw_daemon.worker.fault import FAULT_VARIABLE
 from greedw_daemon.worker.lone import is_last_soon
 from greedw_daemon.worker.messages import (
@@ -27,11 +30,13 @@ from greedw_daemon.worker.messages import (
     TrainedAlone,
     TrainedToEnd,
 )
-from greedw_p2p.ids import NO_CONTENT, EntryId
+from greedw_p2p.ids import NO_CONTENT, EntryId, JobId
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.jobs.registry import open_job
+from greedw_p2p.jobs.kinds import TEXT_CNN
+from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.reduction.content import content_digest, state_digest
 from greedw_p2p.reduction.parts import UnitRun
 
@@ -89,6 +94,20 @@ def test_a_stretch_has_the_bits_of_a_plain_loop_and_all_evaluations(
     reports = alone.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY), DigestState())
     assert only(reports, Applied) == [Applied(ENTRY, state_digest(expected.data))]
     assert only(reports, StateDigested) == [StateDigested(state_digest(expected.data))]
+
+
+def test_a_stretch_that_is_written_in_place_leaves_the_committed_state(tmp_path: Path) -> None:
+    path = tmp_path / "texts.tsv"
+    path.write_text("".join(f"{n % 2}\tword{n % 7} word{n % 31}\n" for n in range(100)))
+    order = JobOrder(TEXT_CNN, str(path), epochs=2, batch=16, seed=5)
+    spec = order.spec(JobId("job-1"), open_data(TEXT_CNN, str(path), TextUse(2, 16, 5)))
+    with closing(Handled(spec)) as handled:
+        first = handled.begin_anew()
+        train(handled, TrainAlone(1, 0, 0, LONG_US, REGION))
+        expected = after(spec, first, 0, spec.rounds)
+        assert handled.memory.state_results[REGION].tobytes() == expected.tobytes()
+        digests = only(handled.ask(DigestState()), StateDigested)
+        assert digests == [StateDigested(state_digest(first.data))]
 
 
 def test_the_next_stretch_goes_on_from_what_was_trained_ahead(alone: Handled) -> None:

@@ -67,7 +67,9 @@ class LoneProgress:
         self._opened: Final = opened
         self._report: Final = report
         self._tell_end: Final = tell_end
-        self._here, self._next = (_memory_of(state.size) for _ in range(2))
+        self._here = self._next = _memory_of(state.size)
+        if not opened.job.layout.applies_in_place:
+            self._next = _memory_of(state.size)
         self._here[:] = state
         self._first = self._round = round_number
         self._ticket = 0

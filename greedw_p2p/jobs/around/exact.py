@@ -12,6 +12,7 @@ overflow. What is beyond the range ends the worker with an error.
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -47,9 +48,8 @@ _BYTES: Final = 12
 def exact_layout(layout: JobLayout) -> JobLayout:
     """Return the layout of the same job when an int64 is summed in the place of each float32."""
     buckets = tuple(2 * elements for elements in layout.gradient.buckets)
-    return JobLayout(
-        BucketLayout(buckets, ElementKind.INT64, layout.gradient.order), layout.state_bytes
-    )
+    gradient = BucketLayout(buckets, ElementKind.INT64, layout.gradient.order)
+    return replace(layout, gradient=gradient)
 
 
 def fraction_bits(spec: JobSpec) -> int:

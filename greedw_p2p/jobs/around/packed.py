@@ -6,6 +6,7 @@ they are with floats.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -48,7 +49,7 @@ def packed_layout(layout: JobLayout, figures: Sequence[Elements] = ()) -> JobLay
         ALIGNED_FLOATS * (lines.lines_of(elements) + lines.exact_lines_of(count))
         for elements, count in zip(gradient.buckets, counts, strict=True)
     )
-    return JobLayout(BucketLayout(buckets, ElementKind.LINES, gradient.order), layout.state_bytes)
+    return replace(layout, gradient=BucketLayout(buckets, ElementKind.LINES, gradient.order))
 
 
 def figures_of(layout: BucketLayout, arrays: Sequence[StateArray]) -> tuple[Elements, ...]:

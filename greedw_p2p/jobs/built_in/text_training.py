@@ -20,7 +20,8 @@ from greedw_p2p.optim.optimizer import Optimizer
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return the memory of the gradient, which has few rows of the embedding, and of the state."""
     sizes = sizes_of(spec.text)
-    return training_layout(buckets_of(sizes), shapes_of(sizes), spec.optimizer)
+    layout = training_layout(buckets_of(sizes), shapes_of(sizes), spec.optimizer)
+    return replace(layout, applies_in_place=True)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:

@@ -148,7 +148,8 @@ class TouchedUpdate:
 
     The optimizer works on a small state, made of all other parameters and the touched rows. The
     rest is copied whole, though the memory of the new state mostly holds it already: that may as
-    well be a state that was fetched halfway, and a wrong row would part the replicas.
+    well be a state that was fetched halfway, and a wrong row would part the replicas. Only a
+    state that is written in place needs no copy.
     """
 
     def __init__(
@@ -176,10 +177,11 @@ class TouchedUpdate:
         new_words, new_touched = self._embedding(new_state), self._embedding(self._new_state)
         # What is copied may be the most of the memory that a round touches.
         runs = cut_elements(self._team, state.shape[1] - others, 2 * state.itemsize * self.rows)
+        copied = () if np.may_share_memory(state, new_state) else runs
 
         def read(_who: int, number: int) -> None:
             part, row = divmod(number, self.rows)
-            if part < len(runs):
+            if part < len(copied):
                 new_state[row, others:][runs[part]] = state[row, others:][runs[part]]
                 return
             self._state[row, :others] = state[row, :others]
@@ -190,7 +192,7 @@ class TouchedUpdate:
             new_state[row, :others] = self._new_state[row, :others]
             new_words[row, tokens] = new_touched[row, : len(tokens)]
 
-        self._team.each((len(runs) + 1) * self.rows, read, most=len(runs))
+        self._team.each((len(copied) + 1) * self.rows, read, most=len(runs))
         self._optimizer.apply(self._state, gradient, self._new_state, step)
         self._team.each(self.rows, write, most=len(runs))
         self._model.constrain(new_state[0])
