@@ -38,6 +38,12 @@ def test_run_of_each_profile_is_clean(seed: int) -> None:
     assert outcome.entries > 0
 
 
+@pytest.mark.slow
+def test_far_node_that_restarts_while_one_trains_alone_is_admitted_when_rounds_are_shared() -> None:
+    """It has caught up while its earlier life is still in the view."""
+    assert run_seed(CampaignOrder(7598, 7599, profile="far"), 7598).fault == ""
+
+
 def test_same_seed_gives_the_same_trace_and_another_seed_another_one() -> None:
     order = CampaignOrder(0, 100, profile="mixed")
     one = run_seed(order, 7).trace

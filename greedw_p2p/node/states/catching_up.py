@@ -401,8 +401,8 @@ class CatchingUp:
             return
         newest = self._newest_heard(ledger)
         context.is_behind = newest > ledger.index or context.state is None
-        view = ledger.view
-        if view.alone is not None and context.me.node in view.members and not context.is_behind:
+        # The view may have an earlier life of this node: this one is still to be admitted then.
+        if ledger.view.alone is not None and context.is_member and not context.is_behind:
             self._end()  # no attempt will ask for it
             return
         self._say(f"following job {job.spec.id}: entry {ledger.index} of {newest}")
