@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.console import explain
-from greedw_cli.jobs.job_choice import ENDED
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.jobs.early_results import BUSY_STATES
 from greedw_daemon.jobs.resumption import ResumeOrder, choose_checkpoint
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.spec import JobState
@@ -42,4 +42,4 @@ def _running_jobs(directory: Path) -> list[str]:
         jobs = ControlClient(directory, _ASK_S, starting_s=0).call("jobs")["jobs"]
     except DaemonError:
         return []
-    return [job["id"] for job in jobs if job["state"] not in ENDED]
+    return [job["id"] for job in jobs if job["state"] in BUSY_STATES]
