@@ -173,10 +173,11 @@ def _who_trains(
     if view is None or len(everybody.nodes) == 1:
         return replace(stays, alone=alone)
     times = times_alone(everybody.nodes, speeds, traffic) if traffic.alone_units else {}
-    if was_alone is None and times:
-        lost = lost_by_sharing(lost, reports, crew.due_ns(speeds, traffic), min(times.values()))
-        if alone is None or lost < SHARED_LOST_PERCENT_MAX:
-            return replace(stays, lost_percent=lost)
+    if was_alone is None:
+        if times:
+            lost = lost_by_sharing(lost, reports, crew.due_ns(speeds, traffic), min(times.values()))
+            if alone is None or lost < SHARED_LOST_PERCENT_MAX:
+                return replace(stays, lost_percent=lost)
     # What other reports tell counts at once: a newcomer's speed, what a host allows.
     elif was_alone in times and alone != was_alone and all(r.lone_rounds for r in reports):
         better_ns = takes_ns if alone is None else times[alone]
