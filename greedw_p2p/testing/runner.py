@@ -167,6 +167,8 @@ class Run:
         started_at: int | None = None
         while cluster.agenda.now_us < deadline_us:
             self._let_pass()
+            if any(host.stopped is not None and host.stopped.reborn for host in cluster.hosts):
+                continue  # it is down for a moment only
             self._demanded = cluster.oracle.liveness.may_go_on(all_are_up=not left_down)
             if not self._demanded:
                 return True

@@ -44,6 +44,12 @@ def test_far_node_that_restarts_while_one_trains_alone_is_admitted_when_rounds_a
     assert run_seed(CampaignOrder(7598, 7599, profile="far"), 7598).fault == ""
 
 
+def test_round_that_lacks_a_member_that_is_down_and_one_without_a_worker_is_not_the_end() -> None:
+    """The third one has accepted it. The two that are there give up their votes, and go on."""
+    outcome = run_seed(CampaignOrder(9972, 9973, profile="alone"), 9972)
+    assert (outcome.fault, outcome.demanded, outcome.recoveries) == ("", True, 1)
+
+
 def test_same_seed_gives_the_same_trace_and_another_seed_another_one() -> None:
     order = CampaignOrder(0, 100, profile="mixed")
     one = run_seed(order, 7).trace

@@ -15,6 +15,8 @@ Rules:
    a round is proposed that can never be chosen with it: it does not vote for one, and those like it
    and the proven dead are a quorum. Who has accepted the round is bound by it, so nothing else can
    be chosen either, however many hear each other. It waits as long, for others may get the state.
+   The same holds where the round lacks the votes of members that are missing, and the others can
+   do without these by rule 2 once this life has ended.
 5. So does a member that lacks the job's state where nobody can have it any more: every other member
    is proven dead or says that it lacks it as well, and so does who else is in reach. That comes of
    a round that half of the members with the senior one chose, of whom none is left. The job then
@@ -25,6 +27,7 @@ Rules:
    state there is. Who waits too long for the entry ends where it stands: others have it.
 """
 
+from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, MemberId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.checkpoint import Checkpoint
@@ -213,22 +216,28 @@ class Rebirth:
         if config is None or not context.is_member or quorum_is_in_sight(context):
             return False
         dead = dead_members(config, lives_met(context))
-        living = tuple(
+        return bool(dead) and config.is_quorum((*dead, *self._in_sight(config)))
+
+    def _in_sight(self, config: Config) -> tuple[MemberId, ...]:
+        """Return the members that this node hears, or hears of."""
+        context = self._context
+        return tuple(
             m for m in config.ids if context.peers.is_reachable(m) or heard_by(context, m.node)
         )
-        return bool(dead) and config.is_quorum((*dead, *living))
 
     def _bars_the_round(self) -> bool:
-        """Tell whether the round that others want lacks votes like this member's for ever."""
+        """Tell whether the round that others want cannot do without votes like this one's."""
         context, opened, ledger = self._context, self._voting.open, self._context.ledger
         if self._is_over or opened is None or ledger is None or not context.is_member:
             return False
         job = ledger.running_job
         if not opened.is_barred or job is None or job.spec.id != context.lost_job:
             return False
-        dead = dead_members(ledger.config, lives_met(context))
-        unable = tuple(m for m in ledger.config.ids if m == context.id or self._lacks_state(m))
-        return ledger.config.is_quorum((*dead, *unable))
+        config = ledger.config
+        dead = dead_members(config, lives_met(context))
+        unable = tuple(m for m in config.ids if m == context.id or self._lacks_state(m))
+        able = tuple(m for m in self._in_sight(config) if m not in unable and m not in dead)
+        return not config.is_quorum(able) and config.is_quorum((*dead, *unable, *able))
 
     def _state_is_lost(self) -> bool:
         """Tell whether nobody can give this member the state of the running job."""
