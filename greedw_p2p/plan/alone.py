@@ -10,7 +10,11 @@ Rules:
    when they have lost more than a move would (``lost_percent``), and if it pays before the end.
 3. A short round tells little: one may be late, or one machine seem twice as fast in it. So shared
    rounds end only when several in a row have lost against one machine (``lost_percent`` again),
-   unless their plan alone loses as much. The way back takes seconds.
+   unless their plan alone loses as much. The way back takes seconds. But then it is enough that
+   they lose a little: more machines are never to be slower than one.
+4. A head start counts whoever trains after it, if it saves more than it costs to hand it over. Its
+   node then has the first stretch, which is lost from the beginning (``lost_percent``): it ends at
+   once, and work moves.
 """
 
 from collections.abc import Iterable, Sequence
@@ -35,6 +39,9 @@ from greedw_p2p.view import RoundReport, Speed, Traffic, View
 GAIN_PERCENT: Final = 10
 """What is in force stays unless another way is at least so much faster: estimates are rough."""
 
+SHARED_LOSS_PERCENT: Final = 3
+"""The same for shared rounds that were measured: they may be so much slower than one machine."""
+
 MOVE_PERCENT: Final = 25
 """The same for another node that is to train alone: only who does so tells how fast it is now."""
 
@@ -54,6 +61,9 @@ STRETCH_US: Final = 2_000_000
 """How long a stretch is at least: so much is trained again where its node dies."""
 
 STRETCH_US_MAX: Final = 600_000_000
+
+HEAD_START_US_MIN: Final = 300_000
+"""So much a head start must save to be kept for others: it takes an entry, and another leader."""
 
 FORGET_PARTS: Final = 32
 """While one trains alone, so much of what rounds took beyond expectation is forgotten with each
@@ -76,6 +86,8 @@ def alone_after(
     together_ns: int,
     uploads: Sequence[int] = (),
     handing: Sequence[int] = (),
+    *,
+    is_measured: bool = False,
 ) -> NodeId | None:
     """Return who trains alone from now on, None where all train together.
 
@@ -89,6 +101,7 @@ def alone_after(
             fastest is chosen: the others fetch what it has trained.
         handing: what it costs each member to hand its last state over, less a head start, for each
             round that is left. Of a short job that may be more than a faster machine gains.
+        is_measured: whether ``together_ns`` is by rounds that were shared.
     """
     if not traffic.alone_units:
         return None
@@ -110,8 +123,23 @@ def alone_after(
         as_fast = [node for node in times if not gains(whole[best], whole[node])]
         best = min(as_fast, key=lambda node: (last[node], cost[node], whole[node], node))
     if before is None:
-        return best if gains(whole[best], together_ns) else None
-    return None if gains(together_ns, times[best]) else best
+        percent = SHARED_LOSS_PERCENT if is_measured else GAIN_PERCENT
+        return best if gains(whole[best], together_ns, percent) else None
+    return None if gains(together_ns + last.get(before, 0), times[best]) else best
+
+
+def keeps_head_start(rounds: int, round_ns: int, handing_ns: int) -> bool:
+    """Tell whether rounds that one node has trained are worth handing to others.
+
+    These would take ``round_ns`` for each. A quorum has the state after ``handing_ns``, and the
+    rest after as long again.
+    """
+    return rounds * round_ns - 2 * handing_ns >= 1_000 * HEAD_START_US_MIN
+
+
+def hands_head_start_over(view: View) -> bool:
+    """Tell whether the node that trains alone does so only until the others have its head start."""
+    return view.lost_percent >= LOST_PERCENT_MAX
 
 
 def sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: int) -> int:

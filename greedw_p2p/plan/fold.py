@@ -15,6 +15,7 @@ from greedw_p2p.plan.alone import (
     SHARED_LOST_PERCENT_MAX,
     Ahead,
     alone_after,
+    keeps_head_start,
     lost_by_sharing,
     surplus_after,
     sustained,
@@ -167,13 +168,22 @@ def _who_trains(
     takes_ns = crew.takes_ns(speeds, traffic, surplus_ns)
     uploads = everybody.network.upload
     handing = () if ahead is None else _handing(everybody.network, config, links, ahead, reports)
-    alone = alone_after(was_alone, everybody.nodes, speeds, traffic, takes_ns, uploads, handing)
+    ways = everybody.nodes, speeds, traffic, takes_ns
+    alone = alone_after(was_alone, *ways, uploads, handing, is_measured=surplus_ns is not None)
     group = None if crew.nodes == everybody.nodes else Group(crew.nodes, crew.stripes)
     stays = _Who(was_alone, surplus_ns, group, percent)
-    if view is None or len(everybody.nodes) == 1:
+    if len(everybody.nodes) == 1:
         return replace(stays, alone=alone)
     times = times_alone(everybody.nodes, speeds, traffic) if traffic.alone_units else {}
-    if was_alone is None:
+    if view is None:
+        first = next((r for r in reports if r.ahead_rounds and r.node in times), None)
+        if first is not None and ahead is not None:
+            ns_per_mib = _handing_costs(everybody.network, config, links)[first.node]
+            round_ns, handing_ns = min(takes_ns, *times.values()), ns_per_mib * ahead.state_bytes
+            if keeps_head_start(first.ahead_rounds, round_ns, handing_ns // MIB):
+                moves = alone_after(first.node, *ways) != first.node
+                return replace(stays, alone=first.node, lost_percent=moves * LOST_PERCENT_MAX)
+    elif was_alone is None:
         if times:
             lost = lost_by_sharing(lost, reports, crew.due_ns(speeds, traffic), min(times.values()))
             if alone is None or lost < SHARED_LOST_PERCENT_MAX:
@@ -182,7 +192,7 @@ def _who_trains(
     elif was_alone in times and alone != was_alone and all(r.lone_rounds for r in reports):
         better_ns = takes_ns if alone is None else times[alone]
         lost += max(100 - 100 * better_ns // times[was_alone], 0) if reports else 0
-        if lost < LOST_PERCENT_MAX:
+        if lost < LOST_PERCENT_MAX or not reports:
             return replace(stays, lost_percent=lost)
     return replace(stays, alone=alone)
 
@@ -195,15 +205,20 @@ def _handing(
     The result is wanted where the job was started: nobody waits until that node hands it over, and
     its head start is a gain.
     """
-    known = links.kept.get(_HANDING)
-    if not isinstance(known, Handing) or known.senior != config.nodes[0]:
-        known = links.kept[_HANDING] = Handing.of(network, config.nodes[0])
     rounds = max(ahead.rounds, 1)
     won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.is_origin}
     return [
         -(won[node] // rounds) if node in won else ns * (ahead.state_bytes // rounds) // MIB
-        for node, ns in zip(network.nodes, known.ns_per_mib, strict=True)
+        for node, ns in _handing_costs(network, config, links).items()
     ]
+
+
+def _handing_costs(network: Network, config: Config, links: Links) -> dict[NodeId, int]:
+    """Return how long it takes until a quorum has a MiB from each member."""
+    known = links.kept.get(_HANDING)
+    if not isinstance(known, Handing) or known.senior != config.nodes[0]:
+        known = links.kept[_HANDING] = Handing.of(network, config.nodes[0])
+    return dict(zip(network.nodes, known.ns_per_mib, strict=True))
 
 
 def _everybody(

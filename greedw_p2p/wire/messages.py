@@ -605,7 +605,7 @@ class JobPrepared(Record, frozen=True):
 
     ``note`` is what the job's user should know of that member. The leader passes it on to the node
     where the job was submitted. A round takes the member ``round_us`` by itself, 0 if unknown.
-    With ``is_ahead`` it has been training since it submitted the job.
+    With ``is_ahead`` it has submitted the job, and trains while the others load it.
     """
 
     job: JobIdField

@@ -13,6 +13,7 @@ from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan.alone import Ahead, alone_after, surplus_after, times_alone
 from greedw_p2p.plan.crew import ways_of
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
+from greedw_p2p.plan.followers import stretch_us
 from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 5))
@@ -210,6 +211,27 @@ def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
     assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead).alone == chosen
 
 
+@pytest.mark.parametrize(
+    ("rounds", "state_bytes", "is_kept"),
+    [(100, 2**20, True), (10, 2**20, False), (100, 2**30, False)],
+)
+def test_head_start_is_the_first_stretch_if_it_is_worth_handing_over(
+    rounds: int, state_bytes: int, is_kept: bool
+) -> None:
+    config, ahead = config_of(3), Ahead(100_000, state_bytes)
+    idle = next_view(view_of(4_000), config, ViewDelta(), Traffic())
+    origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, ahead_rounds=rounds, is_origin=True)
+    delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
+    view = next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead)
+    view = next_view(view, config, ViewDelta(), TRAFFIC_OF_VIEWS, ahead)  # an evaluation, say
+    assert view.alone == (NODES[2] if is_kept else None)
+    stretch = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, lone_rounds=rounds)
+    if is_kept:
+        assert stretch_us(view, config, NODES[2], state_bytes) == 0
+        view = next_view(view, config, ViewDelta((), (stretch,)), TRAFFIC_OF_VIEWS, ahead)
+        assert view.alone is None
+
+
 def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones() -> None:
     slow, fast = view_of(20), view_of(4_000)
     assert slow.alone in slow.members
@@ -259,6 +281,20 @@ def test_shared_rounds_end_soon_where_they_keep_losing(
     chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [lasting] * 20)
     assert chosen[-1] is not None
     assert len(chosen) == 10 + count
+
+
+@pytest.mark.parametrize(("round_us", "ends"), [(15_200, False), (15_900, True)])
+def test_shared_rounds_may_be_only_a_little_slower_than_one_machine(
+    round_us: int, ends: bool
+) -> None:
+    chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [(round_us, 5_000)] * 40)
+    assert (chosen[-1] is not None) == ends
+
+
+def test_rounds_are_not_shared_again_where_that_does_not_pay_before_the_end() -> None:
+    known, members = speeds(100, 100, 100), NODES[:3]  # 10 ms a round
+    assert alone_after(NODES[0], members, known, TRAFFIC, 6 * MS, handing=[MS] * 3) is None
+    assert alone_after(NODES[0], members, known, TRAFFIC, 6 * MS, handing=[4 * MS] * 3) == NODES[0]
 
 
 @given(

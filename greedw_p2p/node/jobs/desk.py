@@ -72,10 +72,14 @@ class _Starting:
     round_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     """How long a round takes each of them by itself, of those that know."""
 
-    is_ahead: bool = False
-    """Whether its origin trains meanwhile."""
+    ahead_since_us: int | None = None
+    """Since when its origin trains meanwhile, if it does."""
 
     refusals: Refusals = field(default_factory=Refusals)
+
+    def ahead_us(self, now_us: int) -> int:
+        """Return how long its origin has trained."""
+        return 0 if self.ahead_since_us is None else now_us - self.ahead_since_us
 
 
 @dataclass(slots=True)
@@ -228,8 +232,10 @@ class JobDesk:
             starting.refusals.add(sender, message.refusal, self._context.now_us)
         else:
             starting.prepared.add(sender)
-            if sender == starting.origin:
-                starting.is_ahead = message.is_ahead
+            if sender == starting.origin and not message.is_ahead:
+                starting.ahead_since_us = None
+            elif sender == starting.origin and starting.ahead_since_us is None:
+                starting.ahead_since_us = self._context.now_us
             if message.round_us:
                 starting.round_us[sender.node] = message.round_us
         self._heed_refusals(starting)
@@ -243,7 +249,7 @@ class JobDesk:
         if starting is None or starting.spec.id != spec.id:
             return ()
         units = min(spec.batch, spec.samples)
-        passed_us = self._context.now_us - starting.began_us if starting.is_ahead else 0
+        passed_us = starting.ahead_us(self._context.now_us)
         reports: list[RoundReport] = []
         for node, round_us in sorted(starting.round_us.items()):
             is_origin = node == starting.origin.node
@@ -294,7 +300,9 @@ class JobDesk:
                 self._drop(job, RequestFault.UNREACHABLE, "no leader asks for it any more")
         self.lost.tick()
         self.data.tick()
-        self._head_start.tick()
+        ahead = self._head_start.tick(self._loading)
+        if ahead is not None and leader is not None:
+            self._tell_ready(leader, self._loading[ahead])
         if self._starting is not None:
             self._watch_start(leads=leads)
 
@@ -378,11 +386,10 @@ class JobDesk:
     def _awaited(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
         """Return the members whose readiness the job's beginning waits for."""
         unready = self._unready(starting, config)
-        passed_us = self._context.now_us - starting.began_us
-        round_us = starting.round_us.get(starting.origin.node) if starting.is_ahead else None
-        if round_us and has_waited_enough(starting.spec, round_us, passed_us):
+        now_us, round_us = self._context.now_us, starting.round_us.get(starting.origin.node)
+        if round_us and has_waited_enough(starting.spec, round_us, starting.ahead_us(now_us)):
             return ()
-        if passed_us < PATIENCE_US:
+        if now_us - starting.began_us < PATIENCE_US:
             return unready
         return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
 

@@ -4,11 +4,13 @@ Else a job would be later by all that its slowest member takes to load. Rules:
 
 1. Nothing of it counts unless this node is asked for the job's first stretch, which then goes on
    from there. So a job can still be refused, and anybody else be chosen.
-2. It is taken only where a round takes no longer than two all-reduces, or than a moment. Elsewhere
-   rounds will be shared, and the first one would wait for a whole round of this node.
+2. It is taken at once where a round takes no longer than two all-reduces, or than a moment.
+   Elsewhere rounds will be shared, and the first one may have to wait for a whole round of this
+   node: there it is taken when the others have let it wait as long.
 3. It ends when others are to train, or the host does not give all of its speed any more.
 """
 
+from collections.abc import Container
 from typing import Final
 
 from greedw_p2p.ids import JobId
@@ -32,32 +34,47 @@ class HeadStart:
         self.job: JobId | None = None
         """The one that is trained so."""
 
+        self._due: tuple[JobId, int] | None = None
+        """The one that will be, and from when on."""
+
     def begin(self, spec: JobSpec, round_us: int) -> None:
-        """Train a job that was submitted here, if that is likely to be of use."""
+        """Train a job that was submitted here, as soon as that is likely to be of use."""
         context, ledger = self._context, self._context.ledger
         if ledger is None or ledger.running_job is not None or len(ledger.view.members) < 2:
             return
         if not round_us or context.allowed_percent < 100 or not may_train_alone(spec):
             return
         all_reduce_ns = sending_ns(ledger.view, layout_of(spec).gradient.nbytes)
-        if 1_000 * round_us <= max(ALL_REDUCES_MAX * all_reduce_ns, MOMENT_NS):
-            self._end()
-            self.job = spec.id
-            context.out.emit(SetHeadStart(spec.id, is_on=True))
+        is_short = 1_000 * round_us <= max(ALL_REDUCES_MAX * all_reduce_ns, MOMENT_NS)
+        self._end()
+        self._due = spec.id, context.now_us + (0 if is_short else round_us)
+        self.tick((spec.id,))
 
     def job_began(self) -> None:
         """End it unless this node is to train alone."""
         ledger, me = self._context.ledger, self._context.me.node
         if ledger is None or (ledger.view.alone, ledger.leader) != (me, me):
             self._end()
-        self.job = None
+        self.job = self._due = None
 
-    def tick(self) -> None:
-        """End it if the host wants its processor back."""
+    def tick(self, loaded: Container[JobId]) -> JobId | None:
+        """End it if the host wants its processor back; return the job if it begins just now.
+
+        ``loaded`` are the jobs that may still start.
+        """
         if self._context.allowed_percent < 100:
             self._end()
+        if self._due is None or self._context.now_us < self._due[1]:
+            return None
+        (job, _), self._due = self._due, None
+        if job not in loaded:
+            return None
+        self.job = job
+        self._context.out.emit(SetHeadStart(job, is_on=True))
+        return job
 
     def _end(self) -> None:
+        self._due = None
         if self.job is not None:
             self._context.out.emit(SetHeadStart(self.job, is_on=False))
             self.job = None

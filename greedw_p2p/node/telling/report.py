@@ -20,6 +20,7 @@ from greedw_p2p.node.status import JobStatus, NodeState, NodeStatus, WaysStatus
 from greedw_p2p.node.telling.roll import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.telling.topology import topology_status
 from greedw_p2p.plan.choice import IDLE_BYTES
+from greedw_p2p.plan.alone import hands_head_start_over
 from greedw_p2p.plan.crew import trains_alone, ways_of
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
@@ -237,11 +238,11 @@ def _job(context: Context, state: JobState, pause: str, lacking: str, *, newest:
 
 
 def _ways(context: Context, spec: JobSpec) -> WaysStatus | None:
-    """Return how the running job is trained."""
+    """Return how the running job is trained, once that is settled."""
     assert context.ledger is not None, "a job is in it"
     view, leader = context.ledger.view, context.ledger.leader
     ways = ways_of(view, spec.local_units) if len(view.members) > 1 else None
-    if ways is None:
+    if ways is None or hands_head_start_over(view):
         return None
     alone_ns = ways.alone_ns
     who = min(alone_ns, key=lambda node: (alone_ns[node], node), default=None)

@@ -23,14 +23,14 @@ def formed(*unit_us, load_s=0):
     return cluster
 
 
-def submit(cluster, origin=0):
-    job = cluster.submit(origin, samples=6_400, epochs=15, alone=True)
+def submit(cluster, origin=0, epochs=15):
+    job = cluster.submit(origin, samples=6_400, epochs=epochs, alone=True)
     return cluster.hosts[origin].workers[job]._process
 
 
-def took_us(cluster, origin=0):
+def took_us(cluster, origin=0, epochs=15):
     began_us, ledger = cluster.agenda.now_us, cluster.hosts[origin].node.ledger
-    submit(cluster, origin)
+    submit(cluster, origin, epochs)
     cluster.run_until(
         lambda: ledger.job is not None and ledger.job.phase is JobPhase.FINISHED,
         within_us=100 * SECOND_US,
@@ -48,6 +48,27 @@ def test_job_ends_as_soon_as_on_one_machine(origin, load_s):
     (job,) = cluster.hosts[0].node.jobs(cluster.agenda.now_us)
     assert job.id == ledger.job.spec.id
     assert (len(job.digests), len(set(job.digests.values()))) == (3, 1)
+
+
+@pytest.mark.parametrize(("origin", "load_s"), [(0, 2), (1, 4), (0, 20)])
+@pytest.mark.parametrize("unit_us", [1_500, 5_000])
+def test_shared_rounds_go_on_from_the_head_start(unit_us, origin, load_s):
+    """Without it, all would be later by what the slowest takes to load: often later than one."""
+    cluster = formed(unit_us, unit_us, unit_us, load_s=load_s)
+    one_us, all_us = (took_us(formed(*[unit_us] * count), epochs=1) for count in (1, 3))
+    ahead = min(load_s * SECOND_US / one_us, 1)
+    assert took_us(cluster, origin, epochs=1) <= 1.1 * (ahead * one_us + (1 - ahead) * all_us)
+
+
+def test_head_start_that_is_handed_over_is_not_told_as_the_way_to_train():
+    cluster = formed(5_000, 5_000, 5_000, load_s=3)
+    submit(cluster)
+    node, chosen, told = cluster.hosts[0].node, set(), set()
+    while node.ledger.job is None or node.ledger.job.next_round < 20:
+        cluster.agenda.step()
+        chosen.add(node.ledger.view.alone)
+        told |= {job.ways.alone for job in node.jobs(cluster.agenda.now_us) if job.ways}
+    assert (chosen, told) == ({None, cluster.hosts[0].node_id}, {""})
 
 
 def test_much_faster_machine_is_chosen_all_the_same_and_the_head_start_ends():
@@ -70,11 +91,22 @@ def test_head_start_ends_when_the_host_pauses():
     assert process._lone is None
 
 
-def test_there_is_none_where_rounds_will_be_shared():
-    cluster = formed(100_000, 100_000, load_s=4)
+def test_with_long_rounds_there_is_none_until_the_others_are_a_round_late():
+    cluster = formed(100_000, 100_000, load_s=8)
     process = submit(cluster)
     cluster.run_for(SECOND_US)
     assert process._lone is None
+    cluster.run_for(4 * SECOND_US)
+    assert process._lone.next > 0
+
+
+def test_job_that_is_stopped_before_its_head_start_gets_none():
+    cluster = formed(100_000, 100_000, load_s=8)
+    job = cluster.submit(0, samples=6_400, alone=True)
+    cluster.run_for(SECOND_US)
+    cluster.stop_job(0, job)
+    cluster.run_for(10 * SECOND_US)
+    assert (cluster.hosts[0].workers, cluster.hosts[0].node.ledger.job) == ({}, None)
 
 
 def test_every_member_names_who_is_waited_for():
