@@ -101,12 +101,14 @@ def test_job_begins_without_a_machine_whose_data_takes_long_and_whose_holder_die
     for daemon in (a, b):
         cluster.wait_for(partial(says, daemon, told), WAIT_S, "news of c", concerned=daemon)
 
-    asked = re.findall(r'event="data missing here" .*asked=(\w)', c.log())[-1]
+    # Probes of the link that has just become slow may have held the first one's answer up.
+    before = c.log()
+    asked = re.findall(r'event="data (?:missing here|not fetched)" .*asked=(\w)', before)[-1]
     first, other = (a, b) if asked == "a" else (b, a)
     first.kill()  # c has a part from there, and gets the rest from the other one
     cluster.network.limit("c", 0)
     job.wait_for_rounds((other, c), 2, WAIT_S)
-    assert 'event="data not fetched"' in c.log()
+    assert f'event="data not fetched" peer={first.name}' in c.log()[len(before) :]
     assert re.search(rf'event="data fetched" .*source={other.name}', c.log())
     cluster.start(first.name)
     job.wait_for_rounds((a, b, c), 2, WAIT_S)

@@ -243,22 +243,22 @@ class DataSets:
         window = FetchWindow()
         for file in listing.files:
             while here[file] < file.nbytes:
+                is_gentle, began_us = self._is_busy(), monotonic_us()
+                window.queue_us = GENTLE_QUEUE_US if is_gentle else QUEUE_US_MAX
                 here[file] += await self._bring_part(data, file, here[file], holder, window)
                 self._post(DataComing(spec.id, sum(here.values()), listing.nbytes))
+                if is_gentle and sum(here.values()) < listing.nbytes:
+                    took_s = (monotonic_us() - began_us) / 1e6
+                    await asyncio.sleep(min(REST_TIMES * took_s, REST_S_MAX))
         return await asyncio.to_thread(self._store.complete, data, listing)
 
     async def _bring_part(
         self, data: ContentDigest, file: DataFile, start: int, holder: NodeId, window: FetchWindow
     ) -> int:
         """Fetch the next part of a file and write it; return its bytes."""
-        is_gentle, began_us = self._is_busy(), monotonic_us()
-        window.queue_us = GENTLE_QUEUE_US if is_gentle else QUEUE_US_MAX
         most = min(int(PART_WINDOWS * window.size), max(start, PART_BYTES_MIN), PART_BYTES_MAX)
         content = memoryview(bytearray(min(most, file.nbytes - start)))
         part = ContentPart(start, file.nbytes, window)
         await self._fetch(holder, file_key(data, file), content, has_had=True, part=part)
         await asyncio.to_thread(self._store.write, data, file, start, content)
-        if is_gentle:
-            took_s = (monotonic_us() - began_us) / 1e6
-            await asyncio.sleep(min(REST_TIMES * took_s, REST_S_MAX))
         return len(content)

@@ -168,8 +168,7 @@ class JobData:
         search = self._searches[event.job]
         self._seek(event.job, search)
         if is_new:
-            asked = "" if search.holder is None else context.name_of(search.holder)
-            told = {"job": event.job, "reason": event.reason, "asked": asked}
+            told = {"job": event.job, "reason": event.reason, "asked": self._asked(search)}
             context.out.note(Severity.INFO, "data missing here", **told)
         if event.job in self._searches:
             self._tell(event.job, search)
@@ -213,17 +212,21 @@ class JobData:
             return
         (search.wrong if event.is_wrong else search.failed).add(event.holder)
         name = self._context.name_of(event.holder)
-        if event.is_wrong or search.came:  # else it may never have had any
+        if not search.why or event.holder == search.hint or event.is_wrong:
+            search.why = f"{name}: {event.reason}"  # the others may never have had it
+        self._seek(event.job, search)
+        if event.is_wrong or search.came or event.holder == search.hint:  # else it may have none
             self._context.out.note(
                 Severity.WARNING,
                 "data not fetched",
                 peer=name,
                 job=event.job,
                 reason=event.reason,
+                asked=self._asked(search),
             )
-        if not search.why or event.holder == search.hint or event.is_wrong:
-            search.why = f"{name}: {event.reason}"  # the others may never have had it
-        self._seek(event.job, search)
+
+    def _asked(self, search: _Search) -> str:
+        return "" if search.holder is None else self._context.name_of(search.holder)
 
     def _end(self, job: JobId, search: _Search) -> None:
         del self._searches[job]

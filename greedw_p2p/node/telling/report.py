@@ -19,8 +19,8 @@ from greedw_p2p.node.standing import is_shut_out, quorum_needed, shown_config
 from greedw_p2p.node.status import JobStatus, NodeState, NodeStatus, WaysStatus
 from greedw_p2p.node.telling.roll import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.telling.topology import topology_status
-from greedw_p2p.plan.choice import IDLE_BYTES
 from greedw_p2p.plan.alone import hands_head_start_over
+from greedw_p2p.plan.choice import IDLE_BYTES
 from greedw_p2p.plan.crew import trains_alone, ways_of
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
