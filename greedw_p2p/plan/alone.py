@@ -62,7 +62,7 @@ STRETCH_US: Final = 2_000_000
 
 STRETCH_US_MAX: Final = 600_000_000
 
-HEAD_START_US_MIN: Final = 300_000
+HEAD_START_US_MIN: Final = 100_000
 """So much a head start must save to be kept for others: it takes an entry, and another leader."""
 
 FORGET_PARTS: Final = 32
