@@ -15,6 +15,7 @@ from greedw_p2p.plan.alone import (
     SHARED_LOST_PERCENT_MAX,
     Ahead,
     alone_after,
+    hands_head_start_over,
     keeps_head_start,
     lost_by_sharing,
     surplus_after,
@@ -93,7 +94,9 @@ def next_view(
     bases: _Bases = ((), ())  # without any speeds, shares are equal
     if traffic.shares is Shares.ADAPTIVE:
         shared = bases if before is None else (before.basis, before.next_basis)
-        bases = _decide_bases(shared, speeds, delta.reports, working, traffic)
+        # A head start tells of one node only, and not in the way in which all were timed.
+        reports = () if before is not None and hands_head_start_over(before) else delta.reports
+        bases = _decide_bases(shared, speeds, reports, working, traffic)
     index = EntryIndex(view.entry + 1)
     after = View(
         index,

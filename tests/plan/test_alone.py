@@ -225,11 +225,11 @@ def test_head_start_is_the_first_stretch_if_it_is_worth_handing_over(
     view = next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead)
     view = next_view(view, config, ViewDelta(), TRAFFIC_OF_VIEWS, ahead)  # an evaluation, say
     assert view.alone == (NODES[2] if is_kept else None)
-    stretch = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, lone_rounds=rounds)
+    stretch = RoundReport(NODES[2], 150, 24_000, 0, 0, 0, 0, lone_rounds=rounds)
     if is_kept:
         assert stretch_us(view, config, NODES[2], state_bytes) == 0
-        view = next_view(view, config, ViewDelta((), (stretch,)), TRAFFIC_OF_VIEWS, ahead)
-        assert view.alone is None
+        after = next_view(view, config, ViewDelta((), (stretch,)), TRAFFIC_OF_VIEWS, ahead)
+        assert (after.alone, after.basis) == (None, view.basis)
 
 
 def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones() -> None:

@@ -180,6 +180,19 @@ def test_the_first_stretch_goes_on_from_a_head_start(alone: Handled) -> None:
     assert alone.memory.state_results[REGION].tobytes() == after(alone.spec, first, 0, 6).tobytes()
 
 
+def test_a_head_start_that_others_go_on_from_leaves_the_worker_free(alone: Handled) -> None:
+    first = alone.begin_anew()
+    alone.ask(TrainAhead())
+    alone.runner.train_on()
+    alone.runner.train_on()
+    alone.ask(TrainAlone(1, 0, 0, 0, REGION, trains_on=False))
+    alone.runner.train_on()
+    assert not alone.runner.trains_alone
+    (told,) = only(alone.ask(), TrainedAlone)
+    assert told.rounds == 2
+    assert alone.memory.state_results[REGION].tobytes() == after(alone.spec, first, 0, 2).tobytes()
+
+
 @pytest.mark.parametrize("asked", [CallOff(), Apply(ENTRY, 0, REGION, is_state=True)])
 def test_a_head_start_that_ends_leaves_the_state_as_it_was(alone: Handled, asked) -> None:
     first = alone.begin_anew()

@@ -4,7 +4,7 @@ It trains one round after the other, scores the held-out samples when that is du
 between whether anything is asked. Rules:
 
 1. While a stretch is wanted, anything else that is asked calls it off. When it has been handed over
-   the worker trains on: most likely it is asked to go on from there.
+   the worker trains on, unless told not to: most likely it is asked to go on from there.
 2. A round whose loss or gradient is not finite is not applied. The stretch ends before it, and one
    that begins with it has no round at all.
 3. A head start is trained before any stretch is wanted. Only the first one goes on from it.
@@ -86,14 +86,14 @@ class LoneProgress:
         self._is_at_end = False
         """Whether the next round may not be trained: something is not finite, or all is done."""
 
-        self._percent = 100
+        self._percent, self._trains_on = 100, True
         self._rests = Rests()
         self._fault = WorkerFault.from_environment()
 
     @property
     def has_work(self) -> bool:
         """Tell whether there is anything to be done, asked for or ahead of that."""
-        return self.wanted is not None or not self._pauses
+        return self.wanted is not None or (self._trains_on and not self._pauses)
 
     @property
     def is_head_start(self) -> bool:
@@ -108,7 +108,7 @@ class LoneProgress:
     def ask(self, request: TrainAlone) -> None:
         """Want a stretch."""
         self.wanted, self._ticket = request, request.ticket
-        self._percent = request.allowed_percent
+        self._percent, self._trains_on = request.allowed_percent, request.trains_on
         self._told_ns = time.perf_counter_ns()
 
     def hurry(self) -> None:

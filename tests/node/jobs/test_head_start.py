@@ -71,14 +71,16 @@ def test_head_start_that_is_handed_over_is_not_told_as_the_way_to_train():
     assert (chosen, told) == ({None, cluster.hosts[0].node_id}, {""})
 
 
-def test_much_faster_machine_is_chosen_all_the_same_and_the_head_start_ends():
+def test_much_faster_machine_is_chosen_all_the_same_and_goes_on_from_the_head_start():
     cluster = formed(200, 20, 200, load_s=1)
     process, ledger = submit(cluster), cluster.hosts[0].node.ledger
     cluster.run_for(SECOND_US // 2)
     assert process._lone.next > 0
     cluster.run_for(SECOND_US)
     assert ledger.view.alone == cluster.hosts[1].node_id
-    assert process._lone is None
+    handed = ledger.job.next_round
+    cluster.run_for(3 * SECOND_US)
+    assert ledger.job.next_round > handed == process._lone.next > 0
 
 
 def test_head_start_ends_when_the_host_pauses():
