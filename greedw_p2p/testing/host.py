@@ -288,6 +288,8 @@ class SimHost:
         worker = self.workers.pop(job, None)
         if worker is not None:
             self._worked_before += worker.work.progress
+            if worker.memory.differences > 1:  # the job may have ended before it could say so
+                self.failed_jobs.add(job)
             worker.end()
 
     @property

@@ -18,6 +18,12 @@ class SimState(NamedTuple):
     value: StateDigest
     is_spoiled: bool = False
 
+    @classmethod
+    def of(cls, digest: StateDigest) -> "SimState":
+        """Return the one whose bytes come to a digest."""
+        value = told(digest, is_spoiled=False)
+        return cls(value, is_spoiled=value != digest)
+
     @property
     def digest(self) -> StateDigest:
         """What its bytes come to."""
@@ -50,7 +56,7 @@ class SimMemory:
     def of(cls, state: StateDigest, results: int) -> "SimMemory":
         """Return one whose first copy holds a state."""
         regions = [nonsense() for _ in range(results)]
-        return cls([SimState(state), HALF_WRITTEN], regions)
+        return cls([SimState.of(state), HALF_WRITTEN], regions)
 
     def note_difference(self, current: int) -> None:
         """Take note that the state after the copy ``current`` is not that of the others."""

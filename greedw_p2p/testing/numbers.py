@@ -38,7 +38,8 @@ def digest_of(values: Sums) -> ContentDigest:
 
 def next_state(state: StateDigest, values: Sums) -> StateDigest:
     """Return the state after a result was applied to ``state``."""
-    return StateDigest(hashlib.blake2b(state + _packed(values), digest_size=16).digest())
+    after = hashlib.blake2b(state + _packed(values), digest_size=16).digest()
+    return told(StateDigest(after), is_spoiled=False)
 
 
 def state_values(state: StateDigest) -> Sums:
@@ -52,10 +53,11 @@ def state_of(values: Sequence[int]) -> StateDigest:
 
 
 def told(state: StateDigest, *, is_spoiled: bool) -> StateDigest:
-    """Return the digest of a state's bytes, which is another one where a bit of them flipped."""
-    if not is_spoiled:
-        return state
-    return StateDigest(hashlib.blake2b(state + b"spoiled", digest_size=16).digest())
+    """Return the digest of a state's bytes: its last bit tells whether one of them has flipped.
+
+    So a state that is spoiled stays so on a disk, and at a host that fetches it.
+    """
+    return StateDigest(state[:-1] + bytes([state[-1] & 0xFE | is_spoiled])) if state else state
 
 
 def _packed(values: Sums) -> bytes:

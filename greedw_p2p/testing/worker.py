@@ -304,7 +304,8 @@ class SimWorker:
 
         def written() -> None:
             if order is not None and self._installing is order:
-                self.memory.states[effect.copy] = SimState(effect.state)
+                state = self.memory.states[effect.copy] = SimState.of(effect.state)
+                self.memory.differences += state.is_spoiled
                 self.tell(work.CopyWritten(effect.state))
 
         self._host.when_running(self._copy_us, written)

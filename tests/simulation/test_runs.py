@@ -50,6 +50,13 @@ def test_round_that_lacks_a_member_that_is_down_and_one_without_a_worker_is_not_
     assert (outcome.fault, outcome.demanded, outcome.recoveries) == ("", True, 1)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [3718, 5485, 7936])
+def test_cluster_gets_over_a_spoiled_state_that_is_passed_on_or_outlasts_its_job(seed: int) -> None:
+    outcome = run_seed(CampaignOrder(seed, seed + 1, profile="bad-memory"), seed)
+    assert (outcome.fault, outcome.demanded) == ("", True)
+
+
 def test_same_seed_gives_the_same_trace_and_another_seed_another_one() -> None:
     order = CampaignOrder(0, 100, profile="mixed")
     one = run_seed(order, 7).trace
