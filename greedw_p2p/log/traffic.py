@@ -45,6 +45,7 @@ def ahead_of(job: JobState | None) -> Ahead | None:
     try:
         if not may_train_alone(job.spec):
             return None
-        return Ahead(job.spec.rounds - job.next_round, layout_of(job.spec).state_bytes)
+        spec, is_all = job.spec, job.next_round == job.spec.first_round
+        return Ahead(spec.rounds - job.next_round, layout_of(spec).state_bytes, is_all)
     except JobError:
         return None

@@ -76,6 +76,8 @@ class Ahead:
 
     rounds: int
     state_bytes: int
+    is_all: bool = False
+    """Whether none of its rounds is trained yet."""
 
 
 def alone_after(

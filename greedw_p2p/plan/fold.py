@@ -157,6 +157,8 @@ def _who_trains(
     if view is not None:
         was_alone, surplus_ns, group = view.alone, view.surplus_ns, view.group
         percent, lost = view.sustained_percent, view.lost_percent
+        if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
+            surplus_ns = None  # rounds were counted on a member that took no part in them
         if was_alone is not None:
             percent = percent or sustained_percent(view.speeds, speeds, traffic.alone_units)
     if view is None or was_alone is not None:  # else all have just shown how fast they are
@@ -191,11 +193,13 @@ def _who_trains(
             lost = lost_by_sharing(lost, reports, crew.due_ns(speeds, traffic), min(times.values()))
             if alone is None or lost < SHARED_LOST_PERCENT_MAX:
                 return replace(stays, lost_percent=lost)
+    elif was_alone in times and hands_head_start_over(view) and ahead is not None and ahead.is_all:
+        return replace(stays, lost_percent=lost)  # another entry has come before its stretch
     # What other reports tell counts at once: a newcomer's speed, what a host allows.
     elif was_alone in times and alone != was_alone and all(r.lone_rounds for r in reports):
         better_ns = takes_ns if alone is None else times[alone]
         lost += max(100 - 100 * better_ns // times[was_alone], 0) if reports else 0
-        if lost < LOST_PERCENT_MAX or not reports:
+        if lost < LOST_PERCENT_MAX:
             return replace(stays, lost_percent=lost)
     return replace(stays, alone=alone)
 

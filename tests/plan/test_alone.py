@@ -218,16 +218,18 @@ def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
 def test_head_start_is_the_first_stretch_if_it_is_worth_handing_over(
     rounds: int, state_bytes: int, is_kept: bool
 ) -> None:
-    config, ahead = config_of(3), Ahead(100_000, state_bytes)
+    config, ahead = config_of(3), Ahead(100_000, state_bytes, is_all=True)
     idle = next_view(view_of(4_000), config, ViewDelta(), Traffic())
     origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, ahead_rounds=rounds, is_origin=True)
     delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
     view = next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead)
-    view = next_view(view, config, ViewDelta(), TRAFFIC_OF_VIEWS, ahead)  # an evaluation, say
+    evaluated = tuple(RoundReport(node, 0, 900, 0, 0, 0, 0) for node in NODES[:3])
+    view = next_view(view, config, ViewDelta((), evaluated), TRAFFIC_OF_VIEWS, ahead)
     assert view.alone == (NODES[2] if is_kept else None)
     stretch = RoundReport(NODES[2], 150, 24_000, 0, 0, 0, 0, lone_rounds=rounds)
     if is_kept:
         assert stretch_us(view, config, NODES[2], state_bytes) == 0
+        ahead = Ahead(100_000 - rounds, state_bytes)
         after = next_view(view, config, ViewDelta((), (stretch,)), TRAFFIC_OF_VIEWS, ahead)
         assert (after.alone, after.basis) == (None, view.basis)
 

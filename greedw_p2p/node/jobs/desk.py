@@ -7,7 +7,7 @@ the question until then; a member that is not asked any more unloads the job.
 
 A member that is not heard is not waited for, as long as those that are ready are a quorum: it
 catches up with the job when it is back. So does one that still fetches the job's data after a
-while, or still loads one of greedw's own that is likely to be trained alone. One whose worker has
+while, or still loads one of greedw's own while its origin trains ahead. One whose worker has
 failed for good says so to the leader; the job goes on as long as the others are a quorum. A member
 that the job leaves out is not asked, and counts like one that has failed.
 """

@@ -3,11 +3,12 @@
 Else a job would be later by all that its slowest member takes to load. Rules:
 
 1. Nothing of it counts unless this node is asked for the job's first stretch, which then goes on
-   from there. So a job can still be refused, and anybody else be chosen.
+   from there. So a job can still be refused. ``plan.alone`` says when it is asked.
 2. It is taken at once where a round takes no longer than two all-reduces, or than a moment.
    Elsewhere rounds will be shared, and the first one may have to wait for a whole round of this
    node: there it is taken when the others have let it wait as long.
-3. It ends when others are to train, or the host does not give all of its speed any more.
+3. It is dropped if the first entry that trains is not this node's stretch, or if the host does not
+   give all of its speed any more.
 """
 
 from collections.abc import Container

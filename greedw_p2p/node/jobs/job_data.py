@@ -55,6 +55,7 @@ class _Search:
     holder: NodeId | None = None
     failed: set[NodeId] = field(default_factory=set[NodeId])
     wrong: set[NodeId] = field(default_factory=set[NodeId])
+    has_hint_failed: bool = False
     why: str = ""
     came: int = 0
     nbytes: int = 0
@@ -215,7 +216,10 @@ class JobData:
         if not search.why or event.holder == search.hint or event.is_wrong:
             search.why = f"{name}: {event.reason}"  # the others may never have had it
         self._seek(event.job, search)
-        if event.is_wrong or search.came or event.holder == search.hint:  # else it may have none
+        # Others may never have had any. Who should is asked again and again, but told of once.
+        is_news = event.holder == search.hint and not search.has_hint_failed
+        search.has_hint_failed |= is_news
+        if event.is_wrong or search.came or is_news:
             self._context.out.note(
                 Severity.WARNING,
                 "data not fetched",

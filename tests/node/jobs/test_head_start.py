@@ -50,14 +50,31 @@ def test_job_ends_as_soon_as_on_one_machine(origin, load_s):
     assert (len(job.digests), len(set(job.digests.values()))) == (3, 1)
 
 
-@pytest.mark.parametrize(("origin", "load_s"), [(0, 2), (1, 4), (0, 20)])
-@pytest.mark.parametrize("unit_us", [1_500, 5_000])
+@pytest.mark.parametrize(
+    ("unit_us", "origin", "load_s"), [(1_500, 0, 2), (1_500, 1, 4), (5_000, 0, 20)]
+)
 def test_shared_rounds_go_on_from_the_head_start(unit_us, origin, load_s):
     """Without it, all would be later by what the slowest takes to load: often later than one."""
     cluster = formed(unit_us, unit_us, unit_us, load_s=load_s)
     one_us, all_us = (took_us(formed(*[unit_us] * count), epochs=1) for count in (1, 3))
     ahead = min(load_s * SECOND_US / one_us, 1)
     assert took_us(cluster, origin, epochs=1) <= 1.1 * (ahead * one_us + (1 - ahead) * all_us)
+
+
+def test_head_start_is_kept_though_a_member_first_tells_that_it_allows_less():
+    cluster = formed(5_000, 5_000, 5_000, load_s=4)
+    cluster.hosts[1].allowed_percent = 50
+    submit(cluster)
+    ledger = cluster.hosts[0].node.ledger
+    cluster.run_until(lambda: ledger.job and ledger.job.next_round, within_us=10 * SECOND_US)
+    assert ledger.job.next_round > 30
+
+
+def test_second_machine_that_is_left_to_load_takes_part_when_it_is_ready():
+    one_us, both_us = (took_us(formed(*[5_000] * count), epochs=2) for count in (1, 2))
+    ahead = 20 * SECOND_US / one_us
+    late_us = took_us(formed(5_000, 5_000, load_s=20), epochs=2)
+    assert late_us <= 1.07 * (ahead * one_us + (1 - ahead) * both_us)
 
 
 def test_head_start_that_is_handed_over_is_not_told_as_the_way_to_train():

@@ -77,3 +77,12 @@ def test_member_that_cannot_run_a_job_does_not_keep_others_from_saying_so() -> N
     assert cluster.hosts[0].replies[0].error == (
         "host-1 and host-3 cannot run it: no data\nhost-2 cannot run it: no room"
     )
+
+
+def test_origin_that_does_not_give_its_data_is_told_of_once() -> None:
+    cluster = without_data(2, 5, 1)
+    cluster.submit(0, epochs=LONG)
+    cluster.hosts[0].data.is_here = False
+    cluster.run_for(PATIENCE_US)
+    noted = [note for note in cluster.hosts[1].notes if note.event == "data not fetched"]
+    assert [note.fields["peer"] for note in noted] == ["host-0"]
