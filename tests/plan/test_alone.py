@@ -293,6 +293,16 @@ def test_shared_rounds_may_be_only_a_little_slower_than_one_machine(
     assert (chosen[-1] is not None) == ends
 
 
+def test_what_rounds_lost_without_a_member_is_forgotten_when_it_tells_its_speed() -> None:
+    view = view_of(4_000)
+    others = tuple(speed for speed in view.speeds if speed.node != NODES[2])
+    view = msgspec.structs.replace(view, alone=NODES[0], surplus_ns=20 * MS)
+    told = ViewDelta((), (report(NODES[2]),))
+    assert next_view(view, config_of(3), told, TRAFFIC_OF_VIEWS).alone is not None
+    without = msgspec.structs.replace(view, speeds=others)
+    assert next_view(without, config_of(3), told, TRAFFIC_OF_VIEWS).alone is None
+
+
 def test_rounds_are_not_shared_again_where_that_does_not_pay_before_the_end() -> None:
     known, members = speeds(100, 100, 100), NODES[:3]  # 10 ms a round
     assert alone_after(NODES[0], members, known, TRAFFIC, 6 * MS, handing=[MS] * 3) is None
