@@ -1,9 +1,9 @@
-"""One bulk connection, for one stripe: frames in, bodies straight into place; frames out, whole.
+"""One bulk connection, for one stripe: frames in, bodies into place; frames out, whole.
 
 The link knows frames and nothing of attempts. For each frame it asks its owner where the body goes
-and fills exactly that; what the owner does not want is read into a scratch buffer, and what it
-cannot take yet is left in the socket, unread, until ``retry``. So the bytes that one link holds in
-this process are bounded by one header.
+and fills exactly that; what the owner does not want is passed over, and at what it cannot take yet
+reading stops until ``retry``. So the bytes that one link holds in this process are bounded by its
+inbox: ``INBOX_BYTES``, or one head where that is longer.
 
 Frames are written whole and in one call. A sender that gives up an attempt therefore never leaves
 half a frame behind, and the connection can carry the next one, unless frames still wait in this
@@ -29,11 +29,12 @@ from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import KIB
 from greedw_p2p.wire.codec import BULK_LIMITS
-from greedw_p2p.wire.framing import PREFIX_BYTES, Prefix, parse_prefix
+from greedw_p2p.wire.framing import PREFIX_BYTES, parse_prefix
 
-SCRATCH_BYTES: Final = 64 * KIB
-"""Unwanted bodies are read in pieces of this size. What is in it is never looked at, so one buffer
-serves all links."""
+INBOX_BYTES: Final = 32 * KIB
+"""What has come is read in one go, up to this, whatever frames it is: a call of the loop and of the
+kernel for each head and each body took far longer than to copy so much. The rest of a longer body
+is read straight into its place."""
 
 STUCK_US: Final = 1_500_000
 """A connection that has bytes to deliver and gets none acknowledged for so long is of no use: after
@@ -42,8 +43,6 @@ A slow link acknowledges some in that time."""
 
 LinkKey: TypeAlias = tuple[NodeId, int]
 """Which connections can take each other's place: the peer, and the number of the stripe."""
-
-_SCRATCH: Final = memoryview(bytearray(SCRATCH_BYTES))
 
 
 class FrameVerdict(Enum):
@@ -90,10 +89,8 @@ class BulkLink(asyncio.BufferedProtocol):
     """A bulk connection whose handshake is done.
 
     Nearly always it is known which frames can come next (``expect``): by their whole heads, prefix
-    and header. There are two of them where the peer sends both sums and results. Then the head is
-    read in one go and compared, not parsed, and who expects the frame takes it without asking the
-    owner. Should other frames come, shorter ones even, what was read too far is kept and read again
-    from memory: frame by frame, part by part, as if it came from the socket only now.
+    and header. There are two of them where the peer sends both sums and results. Such a head is
+    compared, not parsed, and who expects the frame takes it without asking the owner.
     """
 
     def __init__(self, peer: NodeId, stripe: int, owner: LinkOwner) -> None:
@@ -111,18 +108,21 @@ class BulkLink(asyncio.BufferedProtocol):
         self._due: tuple[bytes, ...] = ()
         self._taker: ChunkTaker | None = None
         self._transport: asyncio.Transport | None = None
-        self._prefix_bytes = memoryview(bytearray(PREFIX_BYTES))
-        self._prefix: Prefix | None = None
-        self._head_bytes = memoryview(b"")
-        self._target = self._prefix_bytes
-        self._filled = 0
-        self._is_at_due = False
-        """What is being read is the head of a frame that is due."""
+        self._inbox = memoryview(bytearray(INBOX_BYTES))
+        self._start = self._stop = 0
+        """What is in the inbox between them has come, and was not taken yet."""
 
-        self._on_whole: Callable[[], None] = self._prefix_whole
-        self._ahead: bytes = b""
-        self._held: bytes = b""
-        self._to_skip = 0
+        self._missing = 0
+        """Bytes of a body that are still to be taken; 0 between frames."""
+
+        self._body: memoryview | None = None
+        """Where that body goes, whole; None if it is passed over."""
+
+        self._on_whole: Callable[[BulkLink], None] = owner.frame_received
+        self._is_direct = False
+        """The transport was given the body's place, not the inbox."""
+
+        self._is_held = False
         self._send_buffer_bytes = 0
         self._is_encrypted = False
         self._is_full = False
@@ -223,14 +223,11 @@ class BulkLink(asyncio.BufferedProtocol):
 
     def retry(self) -> None:
         """Ask the owner again about the frame that was held; nothing happens if there is none."""
-        if not self._held:
+        if not self._is_held:
             return
-        try:
-            self._judge(self._held, parse_prefix(self._held, BULK_LIMITS))
-            self._read_ahead()
-        except PeerError as error:
-            self.drop(error)
-        if not self._held and self.is_open:
+        self._is_held = False
+        self._take_all()
+        if not self._is_held and self.is_open:
             self._open_transport().resume_reading()
 
     def expect(self, taker: ChunkTaker, due: tuple[bytes, ...]) -> None:
@@ -239,9 +236,7 @@ class BulkLink(asyncio.BufferedProtocol):
 
     def forget(self) -> None:
         """Expect nothing, and skip the rest of a body that is coming in: its place is taken."""
-        self._due = ()
-        if self._on_whole in (self._chunk_whole, self._body_whole):
-            self._skip(len(self._target) - self._filled)
+        self._due, self._body = (), None
 
     def drop(self, error: PeerError) -> None:
         """Cut the connection because of what the peer did, and tell the owner."""
@@ -274,25 +269,35 @@ class BulkLink(asyncio.BufferedProtocol):
     # -- asyncio.BufferedProtocol -----------------------------------------------------------
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where the next bytes go: exactly the rest of what is being read."""
+        """Return where the next bytes go: the rest of a long body, or the inbox."""
         del sizehint  # the frame decides
-        filled = self._filled
-        return self._target[filled:] if filled else self._target
+        self._is_direct = self._missing >= INBOX_BYTES and self._body is not None
+        if self._is_direct:
+            assert self._body is not None
+            return self._body[-self._missing :]
+        if self._start == self._stop:
+            self._start = self._stop = 0
+            return self._inbox
+        self._move_to_front(self._inbox)
+        return self._inbox[self._stop :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Go on when what was being read is whole."""
+        """Take what has come."""
+        if self._is_lost:
+            return  # a dying transport may still deliver
         self.has_spoken = True
         self.received_bytes += nbytes
-        self._filled = filled = self._filled + nbytes
-        if filled < len(self._target) and not (self._is_at_due and self._is_other_head()):
-            return
-        try:
-            self._on_whole()
-            if self._ahead:
-                self._read_ahead()
-        except PeerError as error:
-            self.drop(error)
-        if self._held and self.is_open:
+        if not self._is_direct:
+            self._stop += nbytes
+            self._take_all()
+        else:
+            self._missing -= nbytes
+            if not self._missing:
+                try:
+                    self._end_body()
+                except PeerError as error:
+                    self.drop(error)
+        if self._is_held and self.is_open:
             self._open_transport().pause_reading()
 
     def pause_writing(self) -> None:
@@ -312,125 +317,85 @@ class BulkLink(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell the owner, unless the end was its own wish."""
         self._closed.set()
-        is_at_head = self._on_whole in (self._prefix_whole, self._head_whole) and not self._held
-        at = "" if is_at_head and not self._filled else " in the middle of a frame"
+        at = " in the middle of a frame" if self._missing or self._start < self._stop else ""
         self._lose(f"connection lost{at}: {exc}" if exc else f"the peer closed the connection{at}")
 
     # -- reading ----------------------------------------------------------------------------
 
-    def _expect_frame(self) -> None:
-        """Aim at the next head: at the whole of it if one is due, else at its prefix."""
-        due = self._due
-        if not due or self._ahead:
-            self._aim(self._prefix_bytes, self._prefix_whole)
-            return
-        if len(self._head_bytes) != len(due[0]):
-            self._head_bytes = memoryview(bytearray(len(due[0])))
-        self._target, self._filled, self._on_whole = self._head_bytes, 0, self._head_whole
-        self._is_at_due = True
+    def _take_all(self) -> None:
+        """Take from the inbox until it is empty, a head is not whole, or a frame must wait."""
+        try:
+            while self._start < self._stop and not self._is_held:
+                if self._missing:
+                    self._take_body()
+                elif not self._take_head():
+                    return
+        except PeerError as error:
+            self.drop(error)
 
-    def _is_other_head(self) -> bool:
-        """Tell whether what has come of a head shows already that it is none of those due."""
-        begun = bytes(self._begun())
-        return not any(head.startswith(begun) for head in self._due)
-
-    def _head_whole(self) -> None:
-        """Take a head that is due; anything else, whole or not, is read again part by part."""
-        self._is_at_due = False
-        head = bytes(self._head_bytes if self._filled == len(self._head_bytes) else self._begun())
-        if head in self._due:
-            self._take_due(head)
-        else:
-            self._ahead = head
-            self._aim(self._prefix_bytes, self._prefix_whole)
-
-    def _begun(self) -> memoryview:
-        """Return what has come of a head so far."""
-        return self._head_bytes[: self._filled]
-
-    def _take_due(self, head: bytes) -> None:
-        """Ask where the body of a frame goes that was due; or stop until ``retry``."""
-        assert self._taker is not None
-        answer = self._taker.chunk_began(self, head)
-        if self._is_lost:
-            return
-        if answer is FrameVerdict.HOLD:
-            self._held = head
-        else:
-            assert isinstance(answer, memoryview), "what is due is wanted"
-            self._target, self._filled, self._on_whole = answer, 0, self._chunk_whole
-
-    def _chunk_whole(self) -> None:
-        """Pass the chunk on, and only then aim at the next head: now it is known what is due."""
-        assert self._taker is not None
-        self._on_whole = self._prefix_whole
-        self._taker.chunk_ended(self)
-        if not self._is_lost:
-            self._expect_frame()
-
-    def _prefix_whole(self) -> None:
-        """Check what the prefix announces before anything is allocated, and aim at the header."""
-        self._prefix = parse_prefix(self._prefix_bytes, BULK_LIMITS)
-        self._aim(memoryview(bytearray(self._prefix.header_bytes)), self._header_whole)
-
-    def _header_whole(self) -> None:
-        """Join the parts of the head."""
-        assert self._prefix is not None, "it came first"
-        self._judge(bytes(self._prefix_bytes) + bytes(self._target), self._prefix)
-
-    def _judge(self, head: bytes, prefix: Prefix) -> None:
-        """Ask where the body goes, and aim there; or stop until ``retry``."""
-        self._held = b""
-        if head in self._due:
-            self._take_due(head)
-            return
-        header = head[PREFIX_BYTES:]
+    def _take_head(self) -> bool:
+        """Ask what is to become of the frame at the front; tell whether its head is whole."""
+        come = self._inbox[self._start : self._stop]
+        for head in self._due:
+            if come[: len(head)].tobytes() == head:
+                assert self._taker is not None
+                self._on_whole = self._taker.chunk_ended
+                self._begin_body(self._taker.chunk_began(self, head), len(head))
+                return True
+        if len(come) < PREFIX_BYTES:
+            return False
+        prefix = parse_prefix(come, BULK_LIMITS)  # before anything is allocated
+        head_bytes = PREFIX_BYTES + prefix.header_bytes
+        if len(come) < head_bytes:
+            if head_bytes > len(self._inbox):
+                self._move_to_front(memoryview(bytearray(head_bytes)))
+            return False
+        header = come[PREFIX_BYTES:head_bytes].tobytes()
+        self._on_whole = self._owner.frame_received
         answer = self._owner.frame_announced(self, prefix.kind, header, prefix.body_bytes)
+        self._begin_body(answer, head_bytes, prefix.body_bytes)
+        return True
+
+    def _begin_body(
+        self, answer: memoryview | FrameVerdict, head_bytes: int, body_bytes: int = 0
+    ) -> None:
+        """Go on behind a head as was answered; one that must wait stays in the inbox."""
         if self._is_lost:
             return
         if isinstance(answer, memoryview):
-            self._aim(answer, self._body_whole)
+            self._start += head_bytes
+            self._body, self._missing = answer, len(answer)
+            if not answer:
+                self._end_body()
         elif answer is FrameVerdict.SKIP:
-            self._skip(prefix.body_bytes)
+            self._start += head_bytes
+            self._missing = body_bytes
         else:
-            self._held = head
+            self._is_held = True
 
-    def _body_whole(self) -> None:
-        """Pass the frame on, and only then aim at the next head: now it is known what is due."""
-        self._on_whole = self._prefix_whole
-        self._owner.frame_received(self)
-        if not self._is_lost:
-            self._expect_frame()
+    def _take_body(self) -> None:
+        """Move what the inbox has of a body into its place."""
+        start, body = self._start, self._body
+        count = min(self._stop - start, self._missing)
+        if body is not None:
+            filled = len(body) - self._missing
+            body[filled : filled + count] = self._inbox[start : start + count]
+        self._start += count
+        self._missing -= count
+        if not self._missing:
+            self._end_body()
 
-    def _skip(self, nbytes: int) -> None:
-        """Read ``nbytes`` of a body into the scratch buffer, a piece at a time."""
-        if not nbytes:
-            self._expect_frame()
-            return
-        piece = min(nbytes, SCRATCH_BYTES)
-        self._to_skip = nbytes - piece
-        self._aim(_SCRATCH[:piece], self._skipped_whole)
+    def _end_body(self) -> None:
+        """Tell of a body that is whole in its place."""
+        if self._body is not None:
+            self._body = None
+            self._on_whole(self)
 
-    def _skipped_whole(self) -> None:
-        """Skip the rest."""
-        self._skip(self._to_skip)
-
-    def _read_ahead(self) -> None:
-        """Read from memory what was taken from the socket too early."""
-        while self._ahead and not self._held and not self._is_lost:
-            room = len(self._target) - self._filled
-            piece, self._ahead = self._ahead[:room], self._ahead[room:]
-            self._target[self._filled : self._filled + len(piece)] = piece
-            self._filled += len(piece)
-            if self._filled == len(self._target):
-                self._on_whole()
-
-    def _aim(self, target: memoryview, on_whole: Callable[[], None]) -> None:
-        """Read ``target`` full, then call ``on_whole``; at once if there is nothing to read."""
-        self._target, self._filled, self._on_whole = target, 0, on_whole
-        self._is_at_due = False
-        if not target:
-            on_whole()
+    def _move_to_front(self, inbox: memoryview) -> None:
+        """Put what was not taken yet at the beginning of this inbox, and go on with that."""
+        left = self._stop - self._start
+        inbox[:left] = self._inbox[self._start : self._stop]
+        self._inbox, self._start, self._stop = inbox, 0, left
 
     # -- the end ----------------------------------------------------------------------------
 
@@ -445,12 +410,9 @@ class BulkLink(asyncio.BufferedProtocol):
         """Take nothing in any more: what was aimed at may soon have another use."""
         self._is_lost = True
         self._unsent.clear()
-        self._due, self._ahead, self._held = (), b"", b""
-        self._aim(_SCRATCH, self._ignore)
-
-    def _ignore(self) -> None:
-        """Read over what a dying transport still delivers."""
-        self._filled = 0
+        self.forget()
+        self._start = self._stop = 0
+        self._is_held = False
 
     def _open_transport(self) -> asyncio.Transport:
         """Return the transport, which is there from ``attach`` on."""

@@ -170,6 +170,7 @@ class StripeReduce:
         self._arrived = [attempt.ChildChunkArrived(n) for n in range(len(stripe.up_children))]
         self._events: deque[tuple[attempt.Event, BulkLink | None]] = deque()
         self._is_draining = False
+        self._resumed: list[BulkLink] = []
         self._lanes: dict[BulkLink, Lane] = {}
         self._link_to: dict[NodeId, BulkLink] = {}
         self._up_link: BulkLink | None = None
@@ -405,9 +406,10 @@ class StripeReduce:
     def _feed(self, event: attempt.Event, source: BulkLink | None = None) -> None:
         """Give an event to the machine and do what it says, one event after the other.
 
-        An action may bring in the next event (a child that is read again has its summary waiting),
-        so events queue up: the actions of one are done before the next is looked at. Nothing is
-        done any more once the attempt is over, which any step may bring about.
+        An action may bring in the next event, so events queue up: the actions of one are done
+        before the next is looked at. Children that have a slot again are read only then: whether
+        their next chunk has one too shows when the machine knows of this one. Nothing is done any
+        more once the attempt is over, which any step may bring about.
         """
         events, owner = self._events, self._owner
         events.append((event, source))
@@ -425,6 +427,8 @@ class StripeReduce:
             owner.stripe_failed(self, source, error)
         finally:
             self._is_draining = False
+        while self._resumed and not owner.is_over:
+            self._resumed.pop().retry()
 
     def _perform(self, action: attempt.Action) -> None:
         """Carry out one action of the machine."""
@@ -437,7 +441,7 @@ class StripeReduce:
             case attempt.ResumeChild(child):
                 link = self._link_to.get(self.order.up_children[child])
                 if link is not None:
-                    link.retry()
+                    self._resumed.append(link)
             case attempt.CloseUp(part):
                 self._up_summary = encode(self.frames.part_summary(part))
                 if self._up_link is not None:
