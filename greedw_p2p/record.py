@@ -9,7 +9,8 @@ field refuse the record, so it changes the protocol (CONTRIBUTING.md).
 """
 
 import hashlib
-from typing import Final, TypeVar
+from functools import cache
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -48,9 +49,15 @@ def unpack(data: bytes | memoryview, kind: type[RecordT]) -> RecordT:
             and their bounds.
     """
     try:
-        return msgspec.msgpack.decode(data, type=kind)
+        record: RecordT = _decoder_of(kind).decode(data)
     except msgspec.DecodeError as error:  # malformed msgpack, and its subclass for mismatches
         raise MalformedMessageError(f"not a {kind.__name__}: {error}") from error
+    return record
+
+
+@cache
+def _decoder_of(kind: type[Record]) -> "msgspec.msgpack.Decoder[Any]":
+    return msgspec.msgpack.Decoder(kind)
 
 
 def digest(record: Record) -> bytes:

@@ -56,6 +56,7 @@ class NodeDriver:
         durable: Durable | None,
     ) -> None:
         """``end`` is called if the node cannot go on; ``durable`` is on the disk already."""
+        self._loop = asyncio.get_running_loop()
         self._node = node
         self._directory = directory
         self._peers = peers
@@ -115,7 +116,7 @@ class NodeDriver:
     def _schedule(self) -> None:
         if not self._is_scheduled and not self._is_persisting and not self._is_halted:
             self._is_scheduled = True
-            asyncio.get_running_loop().call_soon(self._turn)
+            self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
         """Handle what waits, for a while."""
@@ -156,9 +157,8 @@ class NodeDriver:
 
     async def _persist(self, effect: fx.Persist) -> None:
         """Write in a thread, because a slow disk must not stop heartbeats."""
-        loop = asyncio.get_running_loop()
         self._durable = effect.durable
-        writing = loop.run_in_executor(None, self._directory.write_agreement, effect.durable)
+        writing = self._loop.run_in_executor(None, self._directory.write_agreement, effect.durable)
         self._writing = writing
         # Not cancelled with this task: the thread would go on, and write after we are gone.
         await asyncio.wait((writing,))

@@ -239,7 +239,7 @@ class NodeRuntime:
         """Return the node's status as plain values, with what only the shell knows."""
         status: dict[str, Any] = msgspec.to_builtins(self._node.status(monotonic_us()))
         status["phase"] = self.data_plane.phase()
-        status["totals"] = msgspec.to_builtins(self._totals)
+        status["totals"] = msgspec.to_builtins(self._totals.shown())
         status["identity_conflict"] = self._alarm.text
         listed = {job["id"] for job in status["jobs"]}
         before, coming = self._book.described(listed), self._jobs.preparing(listed)

@@ -39,10 +39,9 @@ class EntryKind(StrEnum):
     STRETCH = "stretch"
     """Several rounds that one node has trained by itself: its result is the state after them."""
 
-    @property
-    def trains(self) -> bool:
-        """Tell whether a result leads to another state."""
-        return self is EntryKind.ROUND or self is EntryKind.STRETCH
+    def __init__(self, value: str) -> None:
+        self.trains = value in {"round", "stretch"}
+        """Whether a result leads to another state. No property: a round asks twenty times."""
 
 
 EVALUATIONS_MAX = 64

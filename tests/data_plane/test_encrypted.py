@@ -56,7 +56,7 @@ def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on
         (link,) = raw.plane.flows()
         theirs.abort()
         await until(lambda: transport.get_extra_info("socket") is None)
-        assert raw.plane._all_links() == [link], "it was told already: no such moment any more?"
+        assert raw.plane._every == (link,), "it was told already: no such moment any more?"
         match meets:
             case "tick":
                 raw.plane.tick(monotonic_us())
@@ -70,7 +70,7 @@ def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on
                 await asyncio.sleep(0)
             case _:
                 await raw.connect()
-        assert link not in raw.plane._all_links()
+        assert link not in raw.plane._every
         assert told == []
 
     run_raw(test)
@@ -82,9 +82,9 @@ def test_a_connection_that_was_lost_during_its_handshake_is_none(contexts: Conte
         theirs.abort()
         await until(lambda: transport.get_extra_info("socket") is None)
         await asyncio.sleep(0)
-        assert raw.plane._all_links() == []
+        assert raw.plane._every == ()
         raw.plane.adopt(PEER, 0, transport)
-        assert raw.plane._all_links() == []
+        assert raw.plane._every == ()
 
     run_raw(test)
 

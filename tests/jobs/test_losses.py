@@ -20,7 +20,9 @@ from greedw_p2p.view import RoundReport
 
 def shown(losses: list[float], epoch: int = 32) -> SmoothedLoss:
     window = LossWindow(epoch)
-    told = [window.add(loss) for loss in losses][-1]
+    for loss in losses:
+        window.add(loss)
+    told = window.shown()
     assert told is not None
     return told
 
@@ -58,9 +60,11 @@ def test_noise_alone_is_level() -> None:
 
 def test_what_is_no_number_is_passed_over() -> None:
     window = LossWindow(32)
-    assert window.add(math.nan) is None
-    assert window.add(1e300) == SmoothedLoss(1e300, "", 1)
-    assert window.add(math.inf) == SmoothedLoss(1e300, "", 1)
+    window.add(math.nan)
+    assert window.shown() is None
+    for loss in (1e300, math.inf):
+        window.add(loss)
+        assert window.shown() == SmoothedLoss(1e300, "", 1)
 
 
 def report(name: str, compute_us: int, transfer_us: int) -> RoundReport:
@@ -69,10 +73,11 @@ def report(name: str, compute_us: int, transfer_us: int) -> RoundReport:
 
 def test_time_is_computing_waiting_for_the_slowest_and_transferring() -> None:
     times = WorkTimes()
-    assert times.add(()) is None
+    times.add(())
+    assert times.shown() is None
     # Both take 100 ms: b computes for 60 of them, a for 20, and then the sums travel.
-    told = times.add((report("a", 20_000, 80_000), report("b", 60_000, 40_000)))
-    assert told == WorkTime(computing=0.4, waiting=0.2, transferring=0.4)
+    times.add((report("a", 20_000, 80_000), report("b", 60_000, 40_000)))
+    assert times.shown() == WorkTime(computing=0.4, waiting=0.2, transferring=0.4)
     for _ in range(ROUNDS):
-        told = times.add((report("a", 50_000, 50_000),))
-    assert told == WorkTime(0.5, 0, 0.5)
+        times.add((report("a", 50_000, 50_000),))
+    assert times.shown() == WorkTime(0.5, 0, 0.5)

@@ -54,6 +54,7 @@ class AllReduce:
         own = whole_vector(regions.own, elements)
         result = whole_vector(regions.result, elements)
         self.order: Final = order
+        self.key: Final = order.key
         self.is_over = False
         """The attempt has ended: nothing of it may be done any more."""
 
@@ -185,7 +186,7 @@ class AllReduce:
         first = self._stripes[0]
         assert first.finished is not None
         figures, part = first.finished
-        index, ballot = self.order.key
+        index, ballot = self.key
         finished = AttemptFinished(index, ballot, self._hash.digest(), figures)
         if part is not None:
             summary = first.frames.part_summary(part)

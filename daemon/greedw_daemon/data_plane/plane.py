@@ -85,12 +85,17 @@ class DataPlane:
         self._on_finished = on_finished
         self._on_broken = on_broken
         self._links: dict[LinkKey, list[BulkLink]] = {}
+        self._every: tuple[BulkLink, ...] = ()
+        """All of those, by peer and stripe; replaced when they change."""
+
         self._running: AllReduce | None = None
         self._lineage: LineageId | None = None
         self._old_lineages: tuple[LineageId, ...] = ()
         self._newest: AttemptKey | None = None
         self._slots = Slots()
-        self._pieces: Pieces | None = None
+        self._pieces: dict[bool, Pieces] = {}
+        """The newest ones of attempts that sum something, and of those that do not."""
+
         self._seekers = Seekers(dial)
         self._redials: Counter[LinkKey] = Counter()
         self._is_closing = False
@@ -126,9 +131,8 @@ class DataPlane:
         self._give_up()
         self._newest = order.key
         self._redials.clear()
-        pieces = Pieces.of(order, self._pieces)
-        if order.layout.buckets:
-            self._pieces = pieces  # an evaluation has none, and a round follows it
+        sums = bool(order.layout.buckets)
+        pieces = self._pieces[sums] = Pieces.of(order, self._pieces.get(sums))
         self._running = AllReduce(
             order,
             regions,
@@ -189,13 +193,13 @@ class DataPlane:
         """Look for connections on which nothing arrives; those that no attempt needs are cut."""
         self._is_awake()
         self._ticked_s = boot_time_s()
-        for link in self._all_links():
+        for link in self._every:
             carry_on("looking after a connection", partial(self._look_after, link, now_us))
 
     @property
     def progress(self) -> int:
         """Bytes that were taken in or left this process; it only grows."""
-        links = self._all_links()
+        links = self._every
         received = self._received_by_lost_links + sum(link.received_bytes for link in links)
         return received + self._sent_bytes() - sum(link.queued_bytes for link in links)
 
@@ -243,18 +247,18 @@ class DataPlane:
 
     def flows(self) -> list[BulkLink]:
         """Return the connections on which something may move, for sampling."""
-        return [link for link in self._all_links() if link.is_open and not link.is_superseded]
+        return [link for link in self._every if link.is_open and not link.is_superseded]
 
     def take_heard(self) -> tuple[NodeId, ...]:
         """Return the peers from which bytes came in since this was last asked, by node id."""
-        spoken = [link for link in self._all_links() if link.has_spoken]
+        spoken = [link for link in self._every if link.has_spoken]
         for link in spoken:
             link.has_spoken = False
         return tuple(dict.fromkeys(link.peer for link in spoken))
 
     def peer_lost(self, peer: NodeId, reason: str) -> None:
         """Drop the connections to a peer of which nothing is expected any more."""
-        for link in self._all_links():
+        for link in self._every:
             if link.peer == peer:
                 link.drop(PeerError(reason))
 
@@ -262,8 +266,8 @@ class DataPlane:
         """End the attempt, send what is queued, close every connection."""
         self._is_closing = True
         self._give_up()
-        links = self._all_links()
-        self._links.clear()
+        links = self._every
+        self._set_links({})
         await asyncio.gather(*(link.close(CLOSE_TIMEOUT_S) for link in links))
         await self._seekers.close()
 
@@ -302,10 +306,7 @@ class DataPlane:
         self._received_by_lost_links += link.received_bytes
         key = link.peer, link.stripe
         kept = [other for other in self._links.get(key, ()) if other is not link]
-        if kept:
-            self._links[key] = kept
-        else:
-            self._links.pop(key, None)
+        self._set_links(self._links | {key: kept})
         running = self._running
         if running is None or not running.is_using(link):
             log.debug("bulk link closed", peer=self._name_of(link.peer), reason=reason)
@@ -338,7 +339,7 @@ class DataPlane:
         if message.lineage != self._lineage:
             return FrameVerdict.SKIP if message.lineage in self._old_lineages else FrameVerdict.HOLD
         key = message.index, message.ballot
-        if self._running is not None and key == self._running.order.key:
+        if self._running is not None and key == self._running.key:
             return None
         return (
             FrameVerdict.HOLD if self._newest is None or key > self._newest else FrameVerdict.SKIP
@@ -347,7 +348,7 @@ class DataPlane:
     def _run_of(self, index: EntryIndex, ballot: Ballot) -> AllReduce | None:
         """Return the running attempt if it is this one."""
         running = self._running
-        return running if running is not None and running.order.key == (index, ballot) else None
+        return running if running is not None and running.key == (index, ballot) else None
 
     def _finished(self, running: AllReduce, finished: AttemptFinished) -> None:
         """Note the figures and tell that the result is whole."""
@@ -378,7 +379,7 @@ class DataPlane:
         self, running: AllReduce, peer: NodeId, reason: str, phase: str | None = None
     ) -> None:
         """End the running attempt and tell whom it broke on, and in which phase."""
-        index, ballot = running.order.key
+        index, ballot = running.key
         phase = running.phase() if phase is None else phase
         self._give_up()
         log.warning(
@@ -412,16 +413,16 @@ class DataPlane:
         running = self._running
         self._end()
         if running is not None:
-            for link in self._all_links():
+            for link in self._every:
                 if running.has_used(link):
                     link.drop(PeerError("this node stood still"))
 
     def _give_up(self) -> None:
         """Stop the running attempt, if any, before its end (rule 5)."""
         running = self._running
-        self._end()
         if running is not None:
-            for link in self._all_links():
+            self._end()
+            for link in self._every:
                 if running.has_used(link) and link.queued_bytes:
                     link.drop(PeerError("the attempt was given up before it had read all"))
 
@@ -431,22 +432,22 @@ class DataPlane:
             self._running.is_over = True
         self._running = None
         self._seekers.stop_all()
-        for link in self._all_links():
+        for link in self._every:
             link.forget()
             if link.is_superseded:
                 link.drop(PeerError(_SUPERSEDED))
 
-    def _all_links(self) -> list[BulkLink]:
-        """Return every connection, by peer and stripe."""
-        return [link for links in self._links.values() for link in links]
+    def _set_links(self, links: dict[LinkKey, list[BulkLink]]) -> None:
+        self._links = {key: links[key] for key in sorted(links) if links[key]}
+        self._every = tuple(link for same in self._links.values() for link in same)
 
     def _sent_bytes(self) -> int:
         """Return the bytes sent since this life began."""
-        return self._sent_by_lost_links + sum(link.sent_bytes for link in self._all_links())
+        return self._sent_by_lost_links + sum(link.sent_bytes for link in self._every)
 
     def _retry_all(self) -> None:
         """Look again at every frame that is held: what it belongs to may have begun or ended."""
-        for link in self._all_links():
+        for link in self._every:
             link.retry()
 
     # -- the way to the parents -----------------------------------------------------------------
@@ -483,6 +484,5 @@ class DataPlane:
     def _add_link(self, key: LinkKey, transport: asyncio.Transport) -> None:
         """Keep a connection and read what comes."""
         link = BulkLink(*key, self)
-        self._links.setdefault(key, []).append(link)
-        self._links = dict(sorted(self._links.items()))
+        self._set_links(self._links | {key: [*self._links.get(key, ()), link]})
         link.attach(transport)

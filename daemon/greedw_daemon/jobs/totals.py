@@ -5,12 +5,13 @@ from collections import deque
 from collections.abc import Sequence
 from itertools import islice
 from math import isfinite, sqrt
-from typing import Final
+from typing import Final, Self
 
 import msgspec
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.kinds import only_measures, ranks_nodes
+from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import LOSS_BYTES, Entry
 from greedw_p2p.view import RoundReport
 
@@ -32,25 +33,28 @@ class WorkTime(msgspec.Struct, frozen=True):
 
 
 class WorkTimes:
-    """Sums over the newest rounds."""
+    """What was told of the newest rounds."""
 
     def __init__(self) -> None:
-        self._rounds: deque[tuple[int, int, int]] = deque(maxlen=ROUNDS)
+        self._rounds: deque[Sequence[RoundReport]] = deque(maxlen=ROUNDS)
 
-    def add(self, reports: Sequence[RoundReport]) -> WorkTime | None:
-        """Take in what the nodes told of a round; None while nobody has told anything."""
-        told = [report for report in reports if report.units]
-        slowest_us = max((report.compute_us for report in told), default=0)
-        computing = sum(report.compute_us for report in told)
-        waiting = transferring = 0
-        for report in told:
-            idle_us = min(slowest_us - report.compute_us, report.transfer_us)
-            waiting += idle_us
-            transferring += report.transfer_us - idle_us
-        self._rounds.append((computing, waiting, transferring))
-        sums = [sum(column) for column in zip(*self._rounds, strict=True)]
-        whole = sum(sums)
-        return WorkTime(*(part / whole for part in sums)) if whole else None
+    def add(self, reports: Sequence[RoundReport]) -> None:
+        """Take in what the nodes told of a round."""
+        self._rounds.append(reports)
+
+    def shown(self) -> WorkTime | None:
+        """Return the parts of their time; None while nobody has told anything."""
+        computing = waiting = transferring = 0
+        for reports in self._rounds:
+            told = [report for report in reports if report.units]
+            slowest_us = max((report.compute_us for report in told), default=0)
+            for report in told:
+                idle_us = min(slowest_us - report.compute_us, report.transfer_us)
+                computing += report.compute_us
+                waiting += idle_us
+                transferring += report.transfer_us - idle_us
+        whole = computing + waiting + transferring
+        return WorkTime(computing / whole, waiting / whole, transferring / whole) if whole else None
 
 
 # The loss of one round is that of one batch, and jumps from batch to batch by more than it changes
@@ -92,9 +96,12 @@ class LossWindow:
         self._span = min(max(rounds_per_epoch, ROUNDS_MIN), ROUNDS_MAX)
         self._losses: deque[float] = deque(maxlen=TREND_SPANS * self._span)
 
-    def add(self, *losses: float) -> SmoothedLoss | None:
-        """Take in the losses of the next rounds; None while there was none that is a number."""
+    def add(self, *losses: float) -> None:
+        """Take in the losses of the next rounds."""
         self._losses.extend(filter(isfinite, losses))
+
+    def shown(self) -> SmoothedLoss | None:
+        """Return their mean and trend; None while there was none that is a number."""
         count = min(len(self._losses), self._span)
         if not count:
             return None
@@ -128,7 +135,8 @@ class RoundTotals(msgspec.Struct, dict=True):
     the last byte of the result, ``wait_us`` the part of it in which nothing had come yet.
 
     Beside them is what people are shown of the newest rounds, because a single one says little:
-    ``work`` for all nodes, ``losses`` by job.
+    ``work`` for all nodes, ``losses`` by job. ``shown`` works that out: rounds may follow each
+    other within milliseconds, and nobody looks so often.
     """
 
     rounds: int = 0
@@ -149,9 +157,10 @@ class RoundTotals(msgspec.Struct, dict=True):
     def committed(self, entry: Entry, me: NodeId) -> None:
         """Take in a decided entry of the log."""
         if entry.kind.trains and entry.job is not None and entry.outcome is not None:
-            self.rounds += len(_losses_of(entry))
+            losses = _losses_of(entry)
+            self.rounds += len(losses)
             self.samples += entry.outcome.samples
-            self._smooth(entry)
+            self._keep(entry.job.spec, entry.delta.reports, losses)
         for report in entry.delta.reports:
             if report.node == me:
                 self.compute_us += report.compute_us * max(report.lone_rounds, 1)
@@ -159,20 +168,26 @@ class RoundTotals(msgspec.Struct, dict=True):
                 self.wait_us += report.wait_us
                 self.sent_bytes += report.sent_bytes
 
-    def _smooth(self, entry: Entry) -> None:
+    def shown(self) -> Self:
+        """Return the totals with ``work`` and ``losses`` as of the newest round."""
+        self.work = self._times.shown()
+        self._show_loss()
+        return self
+
+    def _keep(self, spec: JobSpec, reports: Sequence[RoundReport], losses: Sequence[float]) -> None:
         """Take in what a round tells of its job and of the nodes' time."""
-        job, outcome = entry.job, entry.outcome
-        if job is None or outcome is None:
-            return
-        if job.spec.id != self._job:  # one runs at a time
-            self._job = job.spec.id
-            self._times, self._window = WorkTimes(), LossWindow(job.spec.rounds_per_epoch)
-        self.work = self._times.add(entry.delta.reports)
-        if only_measures(job.spec.kind) or ranks_nodes(job.spec.kind):
-            return
-        loss = self._window.add(*_losses_of(entry))
-        if loss is not None:
-            self.losses[job.spec.id] = loss
+        if spec.id != self._job:  # one runs at a time
+            self._show_loss()
+            self._job = spec.id
+            self._times, self._window = WorkTimes(), LossWindow(spec.rounds_per_epoch)
+        self._times.add(reports)
+        if not only_measures(spec.kind) and not ranks_nodes(spec.kind):
+            self._window.add(*losses)
+
+    def _show_loss(self) -> None:
+        loss = self._window.shown()
+        if self._job is not None and loss is not None:
+            self.losses[self._job] = loss
         while len(self.losses) > JOBS_KEPT:
             del self.losses[next(iter(self.losses))]
 

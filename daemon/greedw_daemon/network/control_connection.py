@@ -41,7 +41,8 @@ class ControlConnection(asyncio.Protocol):
         self.process = process
         self.dialled_by = dialled_by
         self.is_open = True
-        self.heard_s = asyncio.get_running_loop().time()
+        self._loop = asyncio.get_running_loop()  # each such call asks the kernel
+        self.heard_s = self._loop.time()
         self.has_spoken = False
         """Bytes have come in since this was last set to False."""
 
@@ -70,7 +71,7 @@ class ControlConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Take in what has come, message by message."""
-        self.heard_s = asyncio.get_running_loop().time()
+        self.heard_s = self._loop.time()
         self.has_spoken = True
         try:
             for frame in self._decoder.feed(data):
@@ -102,8 +103,7 @@ class ControlConnection(asyncio.Protocol):
             return
         if self._transport.can_write_eof():
             self._transport.write_eof()
-        loop = asyncio.get_running_loop()
-        self._retirement = loop.call_later(RETIRE_S, self._transport.abort)
+        self._retirement = self._loop.call_later(RETIRE_S, self._transport.abort)
 
     def abort(self, reason: str) -> None:
         """Drop the connection and tell why."""

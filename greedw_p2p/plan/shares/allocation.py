@@ -223,17 +223,22 @@ def _proportional_start(paces: Sequence[tuple[int, int]], units: int) -> list[in
     """Return shares that the greedy rule is sure to reach, so that few units remain to hand out.
 
     These are the units that every node finishes by a time before which not all units can be
-    finished: found by bisection. The greedy rule hands them out first, in some order.
+    finished. The greedy rule hands them out first, in some order. The time is found by bisection,
+    between the first and the last end of equal shares, and no more exactly than that needs.
     """
 
     def finished(time_ns: int) -> list[int]:
         return [max((time_ns - fixed) // unit, 1) for fixed, unit in paces]
 
-    low, high = 0, max(fixed + units * unit for fixed, unit in paces)
-    while low < high:
+    each = units // len(paces)
+    low = min(fixed + each * unit for fixed, unit in paces)
+    high = max(fixed + (each + 1) * unit for fixed, unit in paces)
+    shares = finished(low)
+    while low < high and units - sum(shares) > 2 * len(paces):
         middle = (low + high + 1) // 2
-        if sum(finished(middle)) <= units:
-            low = middle
+        tried = finished(middle)
+        if sum(tried) <= units:
+            low, shares = middle, tried
         else:
             high = middle - 1
-    return finished(low)
+    return shares

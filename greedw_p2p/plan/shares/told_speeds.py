@@ -5,9 +5,11 @@ machine of the cluster can have is brought back to one that it might, on every n
 it is named in the events.
 """
 
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Final
+
+import msgspec
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.view import RoundReport
@@ -20,8 +22,7 @@ TIME_NS_MAX: Final = 86_400 * 10**9
 """A day: more than any round takes, and small enough for every product in a plan."""
 
 
-@dataclass(frozen=True, slots=True)
-class ToldSpeed:
+class ToldSpeed(msgspec.Struct, frozen=True, gc=False):
     """What a report says of a speed: ``fixed_ns`` before the first unit, ``unit_ns`` for each.
 
     That is while it has a core: it had one for ``ran_us``, and waited for one for ``waited_us``.
@@ -37,11 +38,16 @@ class ToldSpeed:
     is_of_stretch: bool
 
 
-def told_speeds(reports: Iterable[RoundReport]) -> dict[NodeId, ToldSpeed]:
+def told_speeds(reports: Iterable[RoundReport]) -> Mapping[NodeId, ToldSpeed]:
     """Return the speeds that the reports of one entry tell, of those that computed anything.
 
     Who says that it took no time at all tells none.
     """
+    return _told_speeds(tuple(reports))
+
+
+@lru_cache(1)  # the view asks, and then who tells people
+def _told_speeds(reports: tuple[RoundReport, ...]) -> dict[NodeId, ToldSpeed]:
     told = {r.node: _told(r) for r in sorted(reports) if r.units and r.compute_us}
     paces = sorted(speed.unit_ns for speed in told.values())
     if len(paces) < 2:
@@ -52,7 +58,7 @@ def told_speeds(reports: Iterable[RoundReport]) -> dict[NodeId, ToldSpeed]:
         node: (
             speed
             if speed.unit_ns >= least_ns
-            else replace(speed, unit_ns=least_ns, is_plausible=False)
+            else msgspec.structs.replace(speed, unit_ns=least_ns, is_plausible=False)
         )
         for node, speed in told.items()
     }
