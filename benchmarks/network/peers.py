@@ -21,7 +21,11 @@ LOOK_S: Final = 0.05
 TOLD_BYTES: Final = 2000
 """The end of what a failed program wrote, which its error quotes."""
 
-NAMES: Final = {"gloo": "torch.distributed", "openmpi": "mpi4py.MPI"}
+NAMES: Final = {
+    "gloo": "torch.distributed",
+    "openmpi": "mpi4py.MPI",
+    "bare_ring": "torch.distributed, xxhash",
+}
 """The peers that are known, and what must be importable for each."""
 
 Times = dict[int, list[float]]
@@ -61,9 +65,11 @@ def measure(name: str, bed: Bed, python: str, work: Work, timeout_s: float) -> T
         PeerError: it failed, took too long, or its result was wrong.
     """
     words = [f"{nbytes}:{repetitions}" for nbytes, repetitions in work.items()]
-    run = {"gloo": _run_gloo, "openmpi": _run_open_mpi}[name]
     with tempfile.TemporaryDirectory(dir=bed.scratch) as scratch:
-        answer = run(bed, python, words, Path(scratch), timeout_s)
+        if name == "openmpi":
+            answer = _run_open_mpi(bed, python, words, Path(scratch), timeout_s)
+        else:
+            answer = _run_ranks(bed, python, name, words, Path(scratch), timeout_s)
     times: dict[str, list[float]] = json.loads(answer)
     return {int(nbytes): seconds for nbytes, seconds in times.items()}
 
@@ -80,10 +86,6 @@ def run_torch(
         answer = _run_ranks(bed, python, program, words, Path(scratch), timeout_s)
     told: dict[str, Any] = json.loads(answer)
     return told
-
-
-def _run_gloo(bed: Bed, python: str, words: Sequence[str], scratch: Path, timeout_s: float) -> str:
-    return _run_ranks(bed, python, "gloo", words, scratch, timeout_s)
 
 
 def _run_ranks(

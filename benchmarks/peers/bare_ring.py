@@ -1,0 +1,80 @@
+"""Times the least that Python can do for an all-reduce as greedw's: what is left to gain at most.
+
+A ring on blocking sockets, without frames, a loop, a worker or an agreement. As in greedw the own
+sum stays as it is, for an attempt may be repeated, and a digest is taken of the result. One chunk
+at a time goes all the way round, which suits the caches and no link that is slow. It is started as
+gloo.py is, whose group tells the addresses and the common start.
+"""
+
+import os
+import socket
+from collections.abc import Callable
+from typing import Any, Final
+
+import numpy as np
+import torch.distributed as dist
+import xxhash
+from gloo import Gloo
+from timing import Buffer, serve
+
+CHUNK_BYTES: Final = 512 << 10
+SEND_BUFFER_BYTES: Final = 2 << 20
+
+
+class BareRing(Gloo):
+    """Each rank sends to the next one."""
+
+    def __init__(self) -> None:
+        """Connect the ring."""
+        super().__init__()
+        addresses: list[Any] = [None] * self.size
+        with socket.create_server((_own_host(), 0)) as listener:
+            dist.all_gather_object(addresses, listener.getsockname())
+            self._out = socket.create_connection(addresses[(self.rank + 1) % self.size])
+            self._in, _ = listener.accept()
+        self._out.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._out.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        # All send before any receives: a chunk must fit, and the kernel may have given less.
+        given = self._out.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
+        self._slot = np.zeros(min(CHUNK_BYTES, given // 2) // 4, np.float32)
+
+    def reducer(self, buffer: Buffer) -> Callable[[], object]:
+        """Return what sums; the own part is what the buffer holds at the first, uncounted call."""
+        own: list[Buffer] = []
+
+        def reduce() -> None:
+            if not own:
+                own.append(buffer.copy())
+            stripes = np.array_split(own[0], self.size), np.array_split(buffer, self.size)
+            for start in range(0, len(stripes[0][0]), len(self._slot)):
+                chunk = slice(start, start + len(self._slot))
+                self._go_round(*([stripe[chunk] for stripe in some] for some in stripes))
+
+        return reduce
+
+    def _go_round(self, own: list[Buffer], result: list[Buffer]) -> None:
+        """Sum one chunk of each stripe, and spread the sums."""
+        sent = own[self.rank]
+        for step in range(1, 2 * self.size - 1):
+            self._out.sendall(sent.data)
+            stripe = (self.rank - step) % self.size
+            sent = result[stripe]
+            place = self._slot[: len(sent)] if step < self.size else sent
+            self._in.recv_into(place.data, 0, socket.MSG_WAITALL)
+            if step < self.size:
+                np.add(own[stripe], place, out=sent)
+            if step >= self.size - 1:
+                xxhash.xxh3_128_digest(sent.data)
+
+
+def _own_host() -> str:
+    """Return the address from which rank 0 is reached; nothing is sent for that."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
+        asked.connect((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
+        return str(asked.getsockname()[0])
+
+
+if __name__ == "__main__":
+    serve(BareRing())
+    dist.barrier()
+    dist.destroy_process_group()

@@ -1,0 +1,136 @@
+"""A link takes the same frames out of a stream, however that was cut on its way."""
+
+from dataclasses import dataclass
+from itertools import cycle
+
+import numpy as np
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from greedw_daemon.data_plane.links import INBOX_BYTES, BulkLink, FrameVerdict
+from greedw_p2p.limits import BULK_HEADER_BYTES_MAX
+from greedw_p2p.wire.framing import PREFIX_BYTES, pack_prefix
+
+from .conftest import PEER
+
+
+@dataclass(frozen=True)
+class Sent:
+    header_bytes: int
+    body_bytes: int
+    is_due: bool = False
+    holds: int = 0
+    is_skipped: bool = False
+
+
+class Reader:
+    """Owns a link, answers for each frame as its ``Sent`` says, and stands for the transport."""
+
+    def __init__(self, frames: list[Sent]) -> None:
+        dice = np.random.default_rng(1)
+        self.frames = frames
+        self.heads = [
+            pack_prefix(65, sent.header_bytes, sent.body_bytes) + dice.bytes(sent.header_bytes)
+            for sent in frames
+        ]
+        self.bodies = [dice.bytes(sent.body_bytes) for sent in frames]
+        self.stream = b"".join(map(bytes.__add__, self.heads, self.bodies))
+        self.taken: list[tuple[bool, bytes]] = []
+        self.place = memoryview(b"")
+        self.is_held = False
+        self.lost: list[str] = []
+        self.link = BulkLink(PEER.node, 0, self)
+        self._next = self._held = 0
+        self._expect()
+
+    def deliver(self, stream: bytes, sizes: list[int]) -> None:
+        cuts = cycle(sizes)
+        while stream:
+            room = self.link.get_buffer(-1)
+            count = min(len(room), len(stream), next(cuts))
+            assert count, "a transport cannot do with an empty buffer"
+            room[:count], stream = stream[:count], stream[count:]
+            self.link.buffer_updated(count)
+            while self.is_held:
+                self.is_held = False
+                self.link.retry()
+
+    def frame_announced(self, link, kind, header, body_bytes):
+        assert not self.frames[self._next].is_due
+        return self._answer(pack_prefix(kind, len(header), body_bytes) + header)
+
+    def chunk_began(self, link, head):
+        return self._answer(head)
+
+    def frame_received(self, link):
+        self.taken.append((False, bytes(self.place)))
+
+    def chunk_ended(self, link):
+        self.taken.append((True, bytes(self.place)))
+
+    def link_lost(self, link, reason):
+        self.lost.append(reason)
+
+    def _answer(self, head: bytes) -> memoryview | FrameVerdict:
+        sent = self.frames[self._next]
+        assert head == self.heads[self._next]
+        if self._held < sent.holds:
+            self._held, self.is_held = self._held + 1, True
+            return FrameVerdict.HOLD
+        self._next, self._held = self._next + 1, 0
+        self._expect()
+        self.place = memoryview(bytearray(sent.body_bytes))
+        return FrameVerdict.SKIP if sent.is_skipped else self.place
+
+    def _expect(self) -> None:
+        is_due = self._next < len(self.frames) and self.frames[self._next].is_due
+        other = pack_prefix(68, 30, 64) + bytes(30)
+        self.link.expect(self, (other, self.heads[self._next]) if is_due else (other,))
+
+
+NEAR_THE_INBOX = st.integers(INBOX_BYTES - 2 * PREFIX_BYTES, INBOX_BYTES + 2)
+BODIES = st.integers(0, 100) | NEAR_THE_INBOX | st.just(3 * INBOX_BYTES)
+HEADERS = st.integers(0, 100) | NEAR_THE_INBOX | st.just(BULK_HEADER_BYTES_MAX)
+HOLDS = st.integers(0, 2)
+FRAMES = st.builds(Sent, HEADERS, BODIES, holds=HOLDS, is_skipped=st.booleans()) | st.builds(
+    Sent, st.integers(1, 100), BODIES, is_due=st.just(value=True), holds=HOLDS
+)
+
+
+@given(st.lists(FRAMES, max_size=8), st.lists(st.integers(1, 60) | NEAR_THE_INBOX, max_size=5))
+@example([Sent(20, 30, is_due=True, holds=1), Sent(5, 0), Sent(0, 0, is_skipped=True)], [1] * 99)
+def test_frames_come_whole_and_in_order_however_the_stream_is_cut(
+    frames: list[Sent], sizes: list[int]
+) -> None:
+    reader = Reader(frames)
+    reader.deliver(reader.stream, [*sizes, 4 * INBOX_BYTES])
+    wanted = zip(frames, reader.bodies, strict=True)
+    assert reader.taken == [(sent.is_due, body) for sent, body in wanted if not sent.is_skipped]
+    reader.link.connection_lost(None)
+    assert reader.lost == ["the peer closed the connection"]
+
+
+@given(BODIES.filter(bool), st.floats(0, 1, exclude_max=True))
+def test_a_place_that_is_forgotten_gets_no_further_byte(body_bytes: int, part: float) -> None:
+    reader = Reader([Sent(20, body_bytes, is_due=True), Sent(20, 8)])
+    come = int(part * body_bytes)
+    at = len(reader.heads[0]) + come
+    reader.deliver(reader.stream[:at], [at])
+    place = reader.place
+    reader.link.forget()
+    reader.deliver(reader.stream[at:], [len(reader.stream)])
+    assert place == reader.bodies[0][:come] + bytes(body_bytes - come)
+    assert reader.taken == [(False, reader.bodies[1])]
+
+
+def test_small_frames_that_have_come_together_are_read_at_once() -> None:
+    reader = Reader([Sent(80, 0), Sent(80, 16_384, is_due=True), Sent(200, 0)])
+    reader.link.get_buffer(-1)[: len(reader.stream)] = reader.stream
+    reader.link.buffer_updated(len(reader.stream))
+    assert [body for _, body in reader.taken] == reader.bodies
+
+
+def test_the_rest_of_a_long_body_is_read_straight_into_its_place() -> None:
+    reader = Reader([Sent(80, 8 * INBOX_BYTES, is_due=True)])
+    reader.deliver(reader.stream[:INBOX_BYTES], [INBOX_BYTES])
+    assert reader.link.get_buffer(-1).obj is reader.place.obj
