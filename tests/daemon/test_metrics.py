@@ -14,6 +14,7 @@ import pytest
 from greedw_daemon.jobs import metrics
 from greedw_daemon.jobs.curves import JobCurves
 from greedw_daemon.jobs.metrics import DIRECTORY, JOBS_KEPT, MetricsLog
+from greedw_daemon.jobs.totals import RoundTotals, SmoothedLoss
 from greedw_p2p.ids import Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
@@ -54,6 +55,16 @@ def write(state_dir: Path, *entries: Entry, wall_s: Callable[[], float] = lambda
 
 def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def test_totals_keep_the_loss_of_a_job_at_which_nobody_looked_while_it_ran() -> None:
+    totals = RoundTotals()
+    for one in (entry(1), entry(2), entry(1, job="job-2")):
+        totals.committed(one, NodeId("1" * 32))
+    assert totals.shown().losses == {
+        "job-1": SmoothedLoss(0.5, "", 2),
+        "job-2": SmoothedLoss(0.5, "", 1),
+    }
 
 
 def test_a_line_says_what_came_of_a_round_or_an_evaluation(tmp_path: Path) -> None:
