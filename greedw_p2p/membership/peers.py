@@ -285,6 +285,21 @@ class Peers:
             known = self._heard_quorum = config, hears
         return known[1]
 
+    def is_gone(self, member: MemberId, config: Config) -> bool:
+        """Tell whether a quorum of the config does not hear a member, this node among them."""
+        # Whom others reach is not gone: it is a link that is down.
+        if self.is_reachable(member) or self.through(member):
+            return False
+        newest = self._peers.get(member.node)
+        # Where it has restarted, whom the others hear is a later life.
+        has_restarted = newest is not None and newest.member.incarnation > member.incarnation
+        return config.is_quorum(
+            voter
+            for voter in config.ids
+            if self.is_reachable(voter)
+            and (voter == self._me or has_restarted or member.node in self.deaf.get(voter, ()))
+        )
+
     def deaf_to(self, config: Config) -> tuple[NodeId, ...]:
         """Return the config's nodes that this one does not hear in any life, sorted.
 

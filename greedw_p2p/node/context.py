@@ -239,6 +239,24 @@ class Context:
         return peer is not None and peer.heartbeat is not None and peer.heartbeat.hears_quorum
 
     @property
+    def successors(self) -> tuple[MemberId, ...]:
+        """Who may end the running job's round in the place of a leader that is gone for a quorum.
+
+        That takes as long as the round does, and only its entry names another leader.
+        """
+        leader, ledger = self.leader, self.ledger
+        if leader is None or ledger is None or ledger.running_job is None:
+            return ()
+        if not self.peers.is_gone(leader, ledger.config):
+            return ()
+        return tuple(member for member in ledger.config.ids if self.peers.is_reachable(member))
+
+    @property
+    def leader_will_act(self) -> bool:
+        """Tell whether what is asked for is done once the round in progress has ended."""
+        return self.leader_acts or bool(self.successors)
+
+    @property
     def hears_quorum(self) -> bool:
         """Tell whether this node hears a quorum of the committed config, both ways.
 

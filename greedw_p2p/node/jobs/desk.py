@@ -175,15 +175,18 @@ class JobDesk:
             self.lost.lose(event.job, f"cannot join the running job: {event.reason}")
 
     def on_propose(self, sender: MemberId, message: Propose, *, leads: bool) -> None:
-        """Take a request as the leader; others ignore it, for it will be repeated."""
-        ledger = self._context.ledger
-        if not leads or ledger is None:
+        """Take a request as the leader; others ignore it, for it will be repeated.
+
+        Not one to stop: who ends a round in a leader's place is not to begin the next one.
+        """
+        if message.kind is RequestKind.STOP_JOB and self._runs(message.job):
+            self._stop_wanted[message.job] = message.reason
+            return
+        if not leads or self._context.ledger is None:
             return
         match message.kind:
             case RequestKind.START_JOB:
                 self._gather(sender, message)
-            case RequestKind.STOP_JOB if self._runs(message.job):
-                self._stop_wanted[message.job] = message.reason
             case RequestKind.STOP_JOB:
                 if self._starting is not None and self._starting.spec.id == message.job:
                     self._stop_wanted[message.job] = message.reason  # its entry may be on its way
@@ -290,8 +293,8 @@ class JobDesk:
         for request in sorted(self._requests):
             pending = self._requests[request]
             if leader is not None:
-                self._context.out.send(leader, pending.propose)
-            if self._context.leader_acts and self._will_be_answered(pending.propose):
+                self._context.out.send_all(self._context.successors or (leader,), pending.propose)
+            if self._context.leader_will_act and self._will_be_answered(pending.propose):
                 pending.deadline_us = now_us + ANSWER_WITHIN_US
             elif now_us >= pending.deadline_us:
                 self._give_up(request, leader)

@@ -75,7 +75,7 @@ class Departure:
                 self._deadline_us = context.now_us + LEAVE_WITHIN_US
             elif context.now_us >= self._deadline_us:
                 self._stop()
-        elif context.leader_acts and self._hears_who_stays():
+        elif context.leader_will_act and self._hears_who_stays():
             # It comes when the round in progress has ended, and the others have the job's state.
             self._deadline_us = context.now_us + LEAVE_WITHIN_US
         elif self._request is not None and context.now_us >= self._deadline_us:

@@ -7,14 +7,14 @@ Rules:
 2. Unasked it is removed once that has lasted for ``EVICT_AFTER_US``; where an operator asks, at
    once. The node that is asked must not hear it either: the shell sees to that, for it ends all
    connections to the member first, and has the others do so (``find`` says whether it may).
-3. The leader proposes it.
+3. The leader proposes it, or who takes the place of one that is gone.
 4. What is removed is one life. To the log a machine that comes back is a newcomer; one that an
    operator evicted does not get so far.
 """
 
 from dataclasses import dataclass
 
-from greedw_p2p.config import Config, Member
+from greedw_p2p.config import Member
 from greedw_p2p.ids import MemberId, NodeId, is_node_id
 from greedw_p2p.limits import EVICT_AFTER_US, TICK_US
 from greedw_p2p.log.entry import Entry
@@ -24,7 +24,7 @@ from greedw_p2p.node.events import EvictMember
 from greedw_p2p.wire.messages import Evict, RequestFault
 
 ANSWER_WITHIN_US = 15_000_000
-"""How long a request waits for a quorum to notice the loss, and for the entry."""
+"""How long a request waits for a quorum to notice the loss, and for a leader that can act."""
 
 WANTED_TICKS = 8
 """How long a word counts at the leader; whoever was asked repeats it each tick."""
@@ -88,7 +88,9 @@ class Evictions:
         self._repeat()
         for request in sorted(self._requests):
             pending = self._requests[request]
-            if context.now_us >= pending.deadline_us:
+            if pending.member.id in self._unheard_since_us and context.leader_will_act:
+                pending.deadline_us = context.now_us + ANSWER_WITHIN_US
+            elif context.now_us >= pending.deadline_us:
                 del self._requests[request]
                 context.out.emit(
                     Reply(request, self._why_not(pending.member), fault=RequestFault.UNREACHABLE)
@@ -114,23 +116,16 @@ class Evictions:
         config = self._context.config
         if config is None or not self._context.is_member:
             return ()
-        return tuple(
-            member
-            for member in config.ids
-            if not self._context.peers.is_reachable(member)
-            # Whom others reach is not gone: it is a link that is down.
-            and not self._context.peers.through(member)
-            and config.is_quorum(self._deaf_to(config, member))
-        )
+        return tuple(m for m in config.ids if self._context.peers.is_gone(m, config))
 
     def _repeat(self) -> None:
         """Tell the leader, and remember here too: this node may have to act itself."""
-        leader = self._context.leader
+        context, leader = self._context, self._context.leader
         for request in sorted(self._requests):
             message = Evict(self._requests[request].member.id)
             self.on_evict(message)
-            if leader is not None and leader != self._context.id:
-                self._context.out.send(leader, message)
+            if leader is not None:
+                context.out.send_all(context.successors or (leader,), message)
 
     def find(self, who: str) -> Member | Refusal:
         """Return the member that an operator means, or why it cannot be evicted.
@@ -186,28 +181,6 @@ class Evictions:
         if len(named) == 1:
             return named[0]
         return NodeId(who) if not named and is_node_id(who) else None
-
-    def _deaf_to(self, config: Config, member: MemberId) -> tuple[MemberId, ...]:
-        """Return the members that say they do not hear ``member``, this node included."""
-        peers = self._context.peers
-        return tuple(
-            voter
-            for voter in config.ids
-            if voter != member
-            and peers.is_reachable(voter)
-            and (
-                not peers.is_reachable(member)
-                if voter == self._context.id
-                else self._says_deaf(voter, member)
-            )
-        )
-
-    def _says_deaf(self, voter: MemberId, member: MemberId) -> bool:
-        peers = self._context.peers
-        newest = peers.find(member.node)
-        if newest is not None and newest.member.incarnation > member.incarnation:
-            return True  # it has restarted: whom that voter hears is a later life
-        return member.node in peers.deaf.get(voter, ())
 
     def _why_not(self, member: Member) -> str:
         context = self._context

@@ -289,6 +289,56 @@ def test_stop_waits_for_a_round_that_takes_long() -> None:
     assert cluster.job_state(2) == "stopped"
 
 
+def ask(cluster: SimCluster, wish: str, number: int, victim: int) -> None:
+    if wish == "stop":
+        cluster.stop_job(number, cluster.hosts[number].node.ledger.job.spec.id)
+    elif wish == "leave":
+        cluster.leave(number)
+    else:
+        cluster.evict(number, victim)
+
+
+def in_a_long_round() -> tuple[SimCluster, int, list[int]]:
+    """Return five that have just begun a round of 40 s, their leader, and the others."""
+    cluster = SimCluster.formed(5, seed=4)
+    for host in cluster.hosts:
+        host.unit_us = 10 * SECOND_US
+    cluster.submit(0, samples=400, batch=20)
+    ledger = cluster.hosts[0].node.ledger
+    cluster.run_until(lambda: ledger.job and ledger.job.next_round, within_us=60 * SECOND_US)
+    cluster.run_for(2 * SECOND_US)
+    leader = leader_of(cluster)
+    return cluster, leader, [number for number in range(5) if number != leader]
+
+
+@pytest.mark.parametrize("wish", ["stop", "leave", "evict"])
+@pytest.mark.parametrize("leader_dies", [False, True])
+def test_request_waits_for_a_long_round_whoever_ends_it(wish: str, leader_dies: bool) -> None:
+    cluster, leader, (other, *_, asker) = in_a_long_round()
+    victim = leader if leader_dies else other
+    cluster.crash(victim)
+    cluster.run_for(12 * SECOND_US)
+    ask(cluster, wish, asker, victim)
+    asked_us, before = cluster.agenda.now_us, len(errors_of(cluster, asker))
+    ledger = cluster.hosts[asker].node.ledger
+    rounds = ledger.job.next_round
+    cluster.run_until(lambda: errors_of(cluster, asker)[before:], within_us=200 * SECOND_US)
+    assert ledger.job.next_round == rounds + 1
+    assert errors_of(cluster, asker)[before:] == [""]
+    assert cluster.agenda.now_us - asked_us > 15 * SECOND_US, "or it has not had to wait"
+
+
+@pytest.mark.parametrize("wish", ["stop", "leave", "evict"])
+def test_request_is_given_up_where_the_leader_lives_and_cannot_be_told(wish: str) -> None:
+    cluster, leader, (other, *_, asker) = in_a_long_round()
+    cluster.crash(other)
+    cluster.block(leader, asker)
+    cluster.block(asker, leader)
+    cluster.run_for(12 * SECOND_US)
+    ask(cluster, wish, asker, other)
+    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
+
+
 @pytest.mark.parametrize("stopper", [0, 1, 2])
 def test_job_that_is_only_preparing_can_be_stopped(stopper: int) -> None:
     cluster = SimCluster.formed(3, seed=4)
