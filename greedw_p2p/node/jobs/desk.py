@@ -44,6 +44,9 @@ ANSWER_WITHIN_US = 15_000_000
 """How long a request waits for a leader that can act, before it is given up; and how long a job
 stays loaded that no leader asks for."""
 
+HEARD_TICKS = 8
+"""How long a request to stop counts at who does not lead: one that is not repeated has failed."""
+
 WARNINGS_MAX = MEMBERS_MAX
 """Of one job: one of each member."""
 
@@ -106,6 +109,9 @@ class JobDesk:
         self._requests: dict[int, _Request] = {}
         self._starting: _Starting | None = None
         self._stop_wanted: dict[JobId, str] = {}
+        self._stop_heard: tuple[Propose, int] | None = None
+        """A request to stop that came while this node did not lead, and until when it counts."""
+
         self._loading: dict[JobId, _Loading] = {}
         self._declined: dict[JobId, tuple[RequestFault, str]] = {}
         self._begun: JobId | None = None
@@ -179,14 +185,15 @@ class JobDesk:
 
         Not one to stop: who ends a round in a leader's place is not to begin the next one.
         """
-        if message.kind is RequestKind.STOP_JOB and self._runs(message.job):
-            self._stop_wanted[message.job] = message.reason
-            return
         if not leads or self._context.ledger is None:
+            if message.kind is RequestKind.STOP_JOB:
+                self._stop_heard = message, self._context.now_us + HEARD_TICKS * TICK_US
             return
         match message.kind:
             case RequestKind.START_JOB:
                 self._gather(sender, message)
+            case RequestKind.STOP_JOB if self._runs(message.job):
+                self._stop_wanted[message.job] = message.reason
             case RequestKind.STOP_JOB:
                 if self._starting is not None and self._starting.spec.id == message.job:
                     self._stop_wanted[message.job] = message.reason  # its entry may be on its way
@@ -294,7 +301,7 @@ class JobDesk:
             pending = self._requests[request]
             if leader is not None:
                 self._context.out.send_all(self._context.successors or (leader,), pending.propose)
-            if self._context.leader_will_act and self._will_be_answered(pending.propose):
+            if self._will_be_answered(pending.propose):
                 pending.deadline_us = now_us + ANSWER_WITHIN_US
             elif now_us >= pending.deadline_us:
                 self._give_up(request, leader)
@@ -316,7 +323,7 @@ class JobDesk:
             return None
         job = ledger.running_job
         if job is not None:
-            reason = self._stop_wanted.get(job.spec.id)
+            reason = self._why_stop(job.spec.id)
             return None if reason is None else job.ended(JobPhase.STOPPED, reason)
         starting = self._starting
         if starting is None or self._awaited(starting, ledger.config):
@@ -361,6 +368,13 @@ class JobDesk:
         told = (found[job] for job in sorted(found))
         return tuple((spec, tuple(map(self._context.name_of, nodes))) for spec, nodes in told)
 
+    def _why_stop(self, job: JobId) -> str | None:
+        """Return why a job is to be stopped, None if nobody wants that."""
+        heard = self._stop_heard
+        if heard is not None and heard[0].job == job and self._context.now_us < heard[1]:
+            return heard[0].reason
+        return self._stop_wanted.get(job)
+
     def _enter(self, propose: Propose) -> None:
         deadline_us = self._context.now_us + ANSWER_WITHIN_US
         self._requests[propose.request] = _Request(propose, deadline_us)
@@ -383,8 +397,10 @@ class JobDesk:
         )
 
     def _will_be_answered(self, propose: Propose) -> bool:
-        """Tell whether a leader that acts is sure to answer, however long it takes."""
-        return propose.kind is RequestKind.START_JOB or self._runs(propose.job)
+        """Tell whether a leader is sure to answer, however long it takes."""
+        if propose.kind is RequestKind.START_JOB:
+            return self._context.leader_acts
+        return self._runs(propose.job) and self._context.leader_will_act
 
     def _awaited(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
         """Return the members whose readiness the job's beginning waits for."""

@@ -339,6 +339,30 @@ def test_request_is_given_up_where_the_leader_lives_and_cannot_be_told(wish: str
     cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
 
 
+def test_stop_that_has_failed_is_not_carried_out_by_a_later_leader() -> None:
+    cluster, leader, others = in_a_long_round()
+    cluster.crash(leader)
+    cluster.run_for(8 * SECOND_US)
+    owner = cluster.hosts[others[0]].node._voting.open.active.owner
+    successor = next(n for n in others if cluster.hosts[n].node_id == owner)
+    other, *_, asker = (n for n in others if n != successor)
+    cluster.block(successor, asker)
+    cluster.block(asker, successor)
+    cluster.run_for(5 * SECOND_US)
+    ask(cluster, "stop", asker, leader)
+    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=200 * SECOND_US)
+    cluster.run_for(240 * SECOND_US)
+    assert cluster.job_state(other) == "running"
+
+
+def test_second_job_does_not_wait_for_the_round_of_a_dead_leader() -> None:
+    cluster, leader, (*_, asker) = in_a_long_round()
+    cluster.crash(leader)
+    cluster.run_for(8 * SECOND_US)
+    cluster.submit(asker)
+    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
+
+
 @pytest.mark.parametrize("stopper", [0, 1, 2])
 def test_job_that_is_only_preparing_can_be_stopped(stopper: int) -> None:
     cluster = SimCluster.formed(3, seed=4)
