@@ -13,6 +13,7 @@ from greedw_p2p.ids import (
     EntryIndex,
     LineageId,
 )
+from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, Tally
 
@@ -367,3 +368,18 @@ def test_many_rounds_over_random_trees_and_pieces_all_end_with_the_right_bytes()
                 await cluster.check_result(orders)
 
     run(scenario())
+
+
+def test_root_of_the_largest_star_goes_on_with_all_children_that_have_waited() -> None:
+    async def test() -> None:
+        async with Cluster(MEMBERS_MAX) as cluster:
+            sizes = {"window_chunks": 64, "chunk_bytes": 1024, "send_buffer_bytes": 0}
+            orders = cluster.orders(star(MEMBERS_MAX), **sizes)
+            cluster.begin(orders)
+            cluster.compute(range(1, MEMBERS_MAX))
+            links = cluster.hosts[0].plane.flows
+            await until(lambda: sum(link._is_held for link in links()) == MEMBERS_MAX - 1)
+            cluster.compute([0])
+            await cluster.check_result(orders)
+
+    run(test())

@@ -67,6 +67,10 @@ def test_what_is_no_number_is_passed_over() -> None:
         assert window.shown() == SmoothedLoss(1e300, "", 1)
 
 
+def test_a_loss_whose_square_is_no_number_is_shown_all_the_same() -> None:
+    assert shown([1.0] * 8 + [1e160]).mean == pytest.approx(1e160 / 9)
+
+
 def report(name: str, compute_us: int, transfer_us: int) -> RoundReport:
     return RoundReport(NodeId(name * 32), 8, compute_us, 0, 0, transfer_us, 0)
 

@@ -171,6 +171,7 @@ class StripeReduce:
         self._events: deque[tuple[attempt.Event, BulkLink | None]] = deque()
         self._is_draining = False
         self._resumed: list[BulkLink] = []
+        self._is_resuming = False
         self._lanes: dict[BulkLink, Lane] = {}
         self._link_to: dict[NodeId, BulkLink] = {}
         self._up_link: BulkLink | None = None
@@ -427,8 +428,17 @@ class StripeReduce:
             owner.stripe_failed(self, source, error)
         finally:
             self._is_draining = False
-        while self._resumed and not owner.is_over:
-            self._resumed.pop().retry()
+        if self._resumed and not self._is_resuming:
+            self._resume()
+
+    def _resume(self) -> None:
+        """Read the children again, in turn: nested, those of a large star overflow the stack."""
+        self._is_resuming = True
+        try:
+            while self._resumed and not self._owner.is_over:
+                self._resumed.pop().retry()
+        finally:
+            self._is_resuming = False
 
     def _perform(self, action: attempt.Action) -> None:
         """Carry out one action of the machine."""

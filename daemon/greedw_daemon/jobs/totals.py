@@ -116,7 +116,7 @@ class LossWindow:
         mean, middle = sum(self._losses) / count, (count - 1) / 2
         squares = count * (count * count - 1) / 12
         slope = sum((x - middle) * y for x, y in enumerate(self._losses)) / squares
-        spread = sum((y - mean) ** 2 for y in self._losses)
+        spread = sum((y - mean) * (y - mean) for y in self._losses)  # ** raises where * gives inf
         error = sqrt(max(0.0, spread - slope * slope * squares) / (count - 2) / squares)
         if abs(slope) <= SURE_ERRORS * error or abs(slope) * count <= LEVEL_PART * abs(mean):
             return "level"
