@@ -138,7 +138,7 @@ def test_totals_count_each_round_once_and_only_the_own_part_of_it() -> None:
     totals = RoundTotals()
     for kind in (EntryKind.ROUND, EntryKind.EVALUATION, EntryKind.ROUND):
         totals.committed(msgspec.structs.replace(entry, kind=kind), me)
-    assert totals == RoundTotals(
+    assert totals.shown() == RoundTotals(
         2,
         20,
         30,
