@@ -27,8 +27,14 @@ def start() -> Iterator[Start]:
 def test_daemon_ends_with_an_error_when_its_directory_is_removed(
     tmp_path: Path, start: Start
 ) -> None:
-    daemon = start(tmp_path / "a", "--name", "a").started()
-    shutil.rmtree(tmp_path / "a")
+    path = tmp_path / "a"
+    daemon = start(path, "--name", "a").started()
+
+    def is_removed() -> bool:
+        shutil.rmtree(path, ignore_errors=True)  # the daemon may write a file meanwhile
+        return not path.exists()
+
+    wait_for(is_removed)
     _, log = daemon.process.communicate(timeout=WAIT_S)
     assert daemon.process.returncode == 1
     assert 'level=error node=a event="state directory lost"' in log
