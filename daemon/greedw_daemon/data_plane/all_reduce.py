@@ -53,7 +53,6 @@ class AllReduce:
         elements = order.layout.elements
         own = whole_vector(regions.own, elements)
         result = whole_vector(regions.result, elements)
-        self.order: Final = order
         self.key: Final = order.key
         self.is_over = False
         """The attempt has ended: nothing of it may be done any more."""
