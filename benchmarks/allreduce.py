@@ -235,7 +235,8 @@ def parse() -> argparse.Namespace:
         parser.error(f"--bytes: {error}")
     options.peers = options.peers.split(",")
     if unknown := [name for name in options.peers if name not in (GREEDW, *peers.NAMES)]:
-        parser.error(f"--peers: there is no {unknown[0]}")
+        known = ", ".join((GREEDW, *peers.NAMES))
+        parser.error(f"--peers: there is no {unknown[0]}; choose from {known}")
     if min(options.repetitions, options.large_repetitions, options.blocks) < 1:
         parser.error("repetitions and blocks must be at least 1")
     return options

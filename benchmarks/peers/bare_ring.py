@@ -1,4 +1,4 @@
-"""Times the least that Python can do for an all-reduce as greedw's: what is left to gain at most.
+"""Times the sums and copies of an all-reduce as greedw's alone: about what is left to gain.
 
 A ring on blocking sockets, without frames, a loop, a worker or an agreement. As in greedw the own
 sum stays as it is, for an attempt may be repeated, and a digest is taken of the result. One chunk
