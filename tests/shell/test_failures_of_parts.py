@@ -17,7 +17,9 @@ from .ordeal import GO_ON_S, Ordeal
 pytestmark = pytest.mark.slow
 
 MEMBERS: Final = "abc"
-FAST_MBIT: Final = 100.0
+FAST_MBIT: Final = 50.0
+"""So slow that the joiner's rounds are long beside what a busy host adds to a pause."""
+
 NOTICE_S: Final = 5.0
 
 Run = Callable[..., Any]
