@@ -258,6 +258,17 @@ class ProbeSchedule:
             return None
         return self._send(peer, table, now_us, is_check_of_sender=False)
 
+    def is_rough(self, peer: NodeId, table: LinkTable, now_us: int) -> bool:
+        """Tell whether the first probes of a peer go on, or the last one's word may be on its way.
+
+        Until then the link's figure may be many times too fast, of a burst, or too slow.
+        """
+        probed, cell = self._probed.get(peer), table.get(writer=peer, peer=self._me)
+        if probed is None or cell is None or cell.cost == CODE_UNKNOWN:
+            return True
+        is_last = probed.times == PROBES_OF_LAST_SIZE
+        return not _is_trusted(probed, cell.cost) or (is_last and not self._rested(peer, now_us))
+
     def void(self, peer: NodeId) -> None:
         """Take back that a peer was probed, as little can be made of it: the next is larger.
 

@@ -191,6 +191,11 @@ class Node:
         self._context.now_us = max(now_us, self._context.now_us)
         return take_survey(self._context)
 
+    def has_rough_links(self, now_us: int) -> bool:
+        """Tell whether a link from here is so new that the survey's figure may be far off."""
+        self._context.now_us = max(now_us, self._context.now_us)
+        return self._measuring.has_rough_links()
+
     def standstill(self, now_us: int) -> str:
         """Say why no job can start from here now, empty where one can."""
         self._context.now_us = max(now_us, self._context.now_us)

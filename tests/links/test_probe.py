@@ -117,6 +117,20 @@ def test_probes_of_a_slow_link_stay_small() -> None:
     assert _sizes(ProbeSchedule(ME), table) == [PROBE_BYTES_FIRST] * PROBES_OF_LAST_SIZE
 
 
+@pytest.mark.parametrize(("cost", "probes"), [(0, 6), (code_of_cost(10**9 // 6), 3)])
+def test_a_link_is_rough_until_the_word_of_its_last_first_probe_can_be_back(cost, probes) -> None:
+    schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, cost)])
+    rough: list[int] = []
+    for now_us in range(0, 3 * LOOK_AGAIN_AFTER_US, TICK_US):
+        schedule.due([PEER], table, now_us)
+        if schedule.is_rough(PEER, table, now_us):
+            rough.append(now_us)
+    assert rough == list(range(0, probes * PAIR_INTERVAL_US, TICK_US))
+    assert schedule.is_rough(PEER, LinkTable(), now_us)
+    schedule.forget(PEER)
+    assert schedule.is_rough(PEER, table, now_us)
+
+
 def test_a_stale_link_is_probed_again_at_its_last_size() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, 0)])
     _sizes(schedule, table)

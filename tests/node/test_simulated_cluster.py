@@ -125,6 +125,18 @@ def test_all_links_are_measured_within_seconds_of_forming() -> None:
     )
 
 
+def test_links_are_rough_for_seconds_after_forming_and_that_to_a_dead_member_is_not() -> None:
+    cluster = formed(4, seed=5)
+
+    def is_rough() -> bool:
+        return cluster.hosts[2].node.has_rough_links(0)
+
+    assert is_rough()
+    cluster.crash(3)
+    cluster.run_until(lambda: not is_rough(), within_us=10 * SECOND_US)
+    assert cluster.status(2).topology.links_known == 6  # those among the three that live
+
+
 def test_founder_leaves_and_the_others_train_on() -> None:
     cluster = training(4, seed=11, epochs=20)
     cluster.run_for(200_000)

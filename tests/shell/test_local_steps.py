@@ -75,21 +75,18 @@ def test_the_soonest_way_is_chosen_and_steps_may_be_others_later(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:
     cluster = prepare(*"ab")
-    slow = NodeConditions(200.0, 200.0, slowdown=20.0)
+    # Local steps win where sending takes from a quarter of a step to six steps: aim at the middle.
+    slow = NodeConditions(200.0, 200.0, slowdown=40.0)
     conditions = set_conditions(cluster, dict.fromkeys("ab", slow))
     cluster.start()
     cluster.form()
-
-    def links_are_known() -> bool:
-        told = cluster.first.call("topology")
-        return bool(told["links_known"] >= told["links_wanted"])
-
-    cluster.wait_for(links_are_known, ROUNDS_S, "the links to be measured")
     here = "--json", "--state-dir", cluster.first.state_dir
     trained = greedw("train", "mnist-2nn", "--epochs", 2, "--local-steps", "auto", *here)
     job = trained.json()["job"]
     assert "all with local steps: " in trained.err
-    assert re.search(r"Sending takes .+, a step .+: \d+ steps? a round\.", trained.err)
+    why = re.search(r"Sending takes (.+) ms, a step .+: \d+ steps? a round\.", trained.err)
+    assert why, trained.err
+    assert float(why[1]) > 25  # 0.8 MB need 32 ms here; by the first probe, of a burst, some 6
     assert job["rounds"] >= 30
     resumed = greedw("resume", "--epochs", 3, "--local-steps", 50, *here).json()["job"]
     assert (resumed["batch"], resumed["rounds"]) == (50 * 32 * 2, 9)

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, Final
 
@@ -104,7 +104,7 @@ class JobHosts:
     async def found(
         self,
         order: JobOrder | PageRankOrder,
-        choose: Callable[[JobOrder, JobSpec, int], JobOrder] | None = None,
+        choose: Callable[[JobOrder, JobSpec, int], Awaitable[JobOrder]] | None = None,
         fit: Callable[[JobSpec], JobSpec] = lambda spec: spec,
     ) -> tuple[JobSpec, StateDigest]:
         """Prepare a job that a user submits here: worker, data, code, initial state.
@@ -124,7 +124,8 @@ class JobHosts:
             self.about = facts.about
             spec = order.spec(job, facts)
             if isinstance(order, JobOrder) and order.local_steps == 0 and choose is not None:
-                spec = choose(order, spec, await hosted.time_step(spec)).spec(job, facts)
+                chosen = await choose(order, spec, await hosted.time_step(spec))
+                spec = chosen.spec(job, facts)
             spec = fit(spec)
             return spec, await hosted.initialise(spec)
 

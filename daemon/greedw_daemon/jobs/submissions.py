@@ -1,6 +1,7 @@
 """Jobs that users submit at this node: checked, prepared here, and brought into the log."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -37,6 +38,7 @@ from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId, NodeId, StateDigest
 from greedw_p2p.jobs.registry import layout_of, may_train_alone
 from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.limits import TICK_US
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
@@ -46,6 +48,9 @@ from greedw_p2p.plan.choice import sending_ns
 SUBMIT_S: Final = 240.0
 """Limit of a new job's way into the log: every member may have to compile kernels first. It does
 not hold while the job's data is sent to some."""
+
+NEW_LINKS_S: Final = 10.0
+"""Limit of the wait for links that have just come about, before a job's way is chosen by them."""
 
 
 class Submissions:
@@ -192,10 +197,11 @@ class Submissions:
         free, names = self._node.free_mib(), self._names_of(spec.without)
         return with_room(spec, {name: free[node] for node, name in names.items() if node in free})
 
-    def _choose_way(self, order: JobOrder, spec: JobSpec, step_ns: int) -> JobOrder:
+    async def _choose_way(self, order: JobOrder, spec: JobSpec, step_ns: int) -> JobOrder:
         """Choose how many steps each node takes in a round, or plain rounds if they are sooner."""
         local = spec.local
         assert local is not None, "it has one step"
+        await self._wait_for_new_links()
         told = {"optimizer": local.optimizer, "momentum": local.momentum, "local": None}
         plain = msgspec.structs.replace(spec, **told)
         chosen = self.chosen = self._compare(spec, plain, spec.batch, step_ns)
@@ -203,6 +209,13 @@ class Submissions:
             return msgspec.structs.replace(order, local_steps=chosen.steps)
         for_all = chosen.best is Way.TOGETHER
         return order.without_local_steps(chosen.steps, spec.grain, for_all=for_all)
+
+    async def _wait_for_new_links(self) -> None:
+        """Let the first probes end: plans follow later figures, but the number of steps stays."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(NEW_LINKS_S):
+                while self._node.has_rough_links(monotonic_us()):  # noqa: ASYNC110 - time ends it
+                    await asyncio.sleep(TICK_US / 1e6)
 
     def _times_with_local_steps(self, spec: JobSpec) -> float:
         """Return how many times as fast they would make a job of plain rounds; 0 if hardly."""

@@ -89,7 +89,7 @@ class Measuring:
             if context.now_us < self._look_us:
                 return
             self._look_us = context.now_us + LOOK_US
-        peers = [peer.member for peer in context.peers.all() if peer.connected and not peer.silent]
+        peers = self._reached()
         up, now_us = self._estimator.up, context.now_us
         checks = Checks(up.check_is_due(now_us), self._neighbours, sparing=not quiet)
         nodes = [member.node for member in peers]
@@ -99,6 +99,15 @@ class Measuring:
         if probe.is_check_of_sender:
             up.checked(now_us)
         self._send(probe, peers)
+
+    def has_rough_links(self) -> bool:
+        """Tell whether a link from here is so new that its figure may be far off."""
+        links, now_us = self._context.links, self._context.now_us
+        return any(self._schedule.is_rough(peer.node, links, now_us) for peer in self._reached())
+
+    def _reached(self) -> list[Member]:
+        peers = self._context.peers.all()
+        return [peer.member for peer in peers if peer.connected and not peer.silent]
 
     def took_round_trip(self, peer: NodeId, rtt_us: int) -> None:
         """Take in a round trip of a heartbeat."""
