@@ -183,7 +183,8 @@ def rated(sample: Sample, kernel_bytes_per_s: int) -> Sample:
 class _Probed:
     """What was last done to a peer: when, how big, how often at that size, how often in vain.
 
-    ``looks`` counts the further probes since the pair is bad, or since it is not.
+    ``looks`` counts the further probes since the pair is bad, or since it is not. ``is_short``: the
+    last one took too little time to prove anything. ``is_further``: the first ones were over.
     """
 
     at_us: int
@@ -192,6 +193,8 @@ class _Probed:
     voids: int
     looks: int = 0
     was_bad: bool = False
+    is_further: bool = False
+    is_short: bool = False
 
     def looks_at(self, *, is_bad: bool) -> int:
         """Return how many further probes there were of the pair as it is now."""
@@ -266,8 +269,18 @@ class ProbeSchedule:
         probed, cell = self._probed.get(peer), table.get(writer=peer, peer=self._me)
         if probed is None or cell is None or cell.cost == CODE_UNKNOWN:
             return True
-        is_last = probed.times == PROBES_OF_LAST_SIZE
-        return not _is_trusted(probed, cell.cost) or (is_last and not self._rested(peer, now_us))
+        if probed.is_further:
+            return False
+        return not (_is_trusted(probed, cell.cost) and self._rested(peer, now_us))
+
+    def was_short(self, peer: NodeId) -> None:
+        """Take in that a probe was too short to prove anything: the next is larger.
+
+        Its receiver may publish nothing of it, where rounds have shown the limit of either end.
+        """
+        probed = self._probed.get(peer)
+        if probed is not None:
+            self._probed[peer] = replace(probed, is_short=True)
 
     def void(self, peer: NodeId) -> None:
         """Take back that a peer was probed, as little can be made of it: the next is larger.
@@ -366,21 +379,23 @@ class ProbeSchedule:
     ) -> Probe:
         probed = self._probed.get(peer)
         cell = table.get(writer=peer, peer=self._me)
-        nbytes, times = PROBE_BYTES_FIRST, 1
+        nbytes, times, is_further = PROBE_BYTES_FIRST, 1, False
         if probed is not None:
             void, took_us = not probed.times, self._took_us(peer, table) // 2
             known = cell is not None and cell.cost != CODE_UNKNOWN
-            grows = (known or void) and took_us < (VOID_US_MAX if void else TRUSTED_US)
+            has_word = known or void or probed.is_short
+            grows = has_word and took_us < (VOID_US_MAX if void else TRUSTED_US)
             nbytes = min(probed.nbytes * 2, PROBE_BYTES_MAX) if grows else probed.nbytes
             again = nbytes == probed.nbytes and now_us - probed.at_us < STALE_AFTER_US
             times = probed.times + 1 if again else 1
+            is_further = not self.is_rough(peer, table, now_us)
         is_bad = cell is not None and self._is_bad(cell, table)
         voids, looks = 0, 0
         if probed is not None:
             voids = probed.voids
             if times > PROBES_OF_LAST_SIZE:
                 looks = probed.looks_at(is_bad=is_bad) + 1
-        self._probed[peer] = _Probed(now_us, nbytes, times, voids, looks, is_bad)
+        self._probed[peer] = _Probed(now_us, nbytes, times, voids, looks, is_bad, is_further)
         self._last, self._last_us = peer, now_us
         self._sent += 1
         pieces = nbytes // PIECE_BYTES

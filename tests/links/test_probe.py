@@ -121,14 +121,26 @@ def test_probes_of_a_slow_link_stay_small() -> None:
 def test_a_link_is_rough_until_the_word_of_its_last_first_probe_can_be_back(cost, probes) -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, cost)])
     rough: list[int] = []
-    for now_us in range(0, 3 * LOOK_AGAIN_AFTER_US, TICK_US):
+    for now_us in range(0, 4 * STALE_AFTER_US, TICK_US):
         schedule.due([PEER], table, now_us)
         if schedule.is_rough(PEER, table, now_us):
             rough.append(now_us)
     assert rough == list(range(0, probes * PAIR_INTERVAL_US, TICK_US))
-    assert schedule.is_rough(PEER, LinkTable(), now_us)
     schedule.forget(PEER)
     assert schedule.is_rough(PEER, table, now_us)
+
+
+def test_probes_of_an_unknown_link_grow_only_after_one_that_proved_too_short() -> None:
+    schedule, table = ProbeSchedule(ME), LinkTable()
+    sizes: list[int] = []
+    for turn in range(4):
+        probe = schedule.due([PEER], table, turn * PAIR_INTERVAL_US)
+        assert probe is not None
+        sizes.append(probe.pieces * probe.size)
+        if turn == 1:
+            schedule.was_short(PEER)
+    assert sizes == [128 * KIB, 128 * KIB, 256 * KIB, 256 * KIB]
+    assert schedule.is_rough(PEER, table, STALE_AFTER_US)
 
 
 def test_a_stale_link_is_probed_again_at_its_last_size() -> None:

@@ -49,6 +49,19 @@ def test_short_attempts_raise_what_probes_have_found_and_never_lower_it(
     assert found == pytest.approx([believed] * 3 + [100], rel=0.05)
 
 
+@pytest.mark.parametrize("mbit", [50, 200, 900])
+def test_links_are_measured_whose_ends_knew_their_limits_of_rounds_before(mbit: int) -> None:
+    bed = Bed(_network([mbit] * 4))
+    bed.is_probing = False  # as if node 3 joined later
+    for _ in range(4):
+        bed.all_reduce(MIDDLING * mbit // 200, [(0, 0, 0)])
+    bed.is_probing = True
+    bed.idle(12_000_000)
+    found = [bed.pair(*way) / MBIT for n in range(3) for way in ((3, n), (n, 3))]
+    assert found == pytest.approx([mbit] * 6, rel=0.1)
+    assert not any(node.has_rough_links() for node in bed.nodes)
+
+
 @st.composite
 def _trees(draw: st.DrawFn, count: int) -> tuple[int, ...]:
     parents = [0, *(draw(st.integers(0, n - 1)) for n in range(1, count))]

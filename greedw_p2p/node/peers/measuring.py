@@ -182,6 +182,8 @@ class Measuring:
         if trust is Trust.CHECKED and is_trusted(sample):
             level = Level(rate_codes(sample.nbytes, sample.elapsed_us), 2)
             self._estimator.up.reached(level, self._context.now_us)
+        elif trust is Trust.CHECKED:
+            self._schedule.was_short(receiver.node)
         if trust is not Trust.FIRST_LOOK and receiver.node != self._blamer.up_doubt.peer:
             codes = rate_codes(sample.nbytes, sample.elapsed_us)
             self._blamer.up_doubt.settle(codes, self._context.now_us)
