@@ -179,6 +179,17 @@ def checked_rate(value: float | None) -> float | None:
     return value
 
 
+def parse_resumed_steps(told: str) -> int:
+    """Return the local steps with which a job goes on, for an option's ``parser``.
+
+    Raises:
+        typer.BadParameter: it is no such number.
+    """
+    words = f"must be a whole number from 1 to {LOCAL_STEPS_MAX:,}; only greedw train takes auto"
+    rule = _Rule(int, lambda value: 1 <= value <= LOCAL_STEPS_MAX, words)
+    return cast("int", _checked(rule, told, "--local-steps"))
+
+
 def _checked(rule: _Rule, value: object, where: str) -> Value:
     """Return a value in the rule's type; numbers may be in quotes, and whole ones end with .0."""
     if rule.type in {int, float} and isinstance(value, str) and _NUMBER.fullmatch(value.strip()):

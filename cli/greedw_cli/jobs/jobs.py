@@ -15,7 +15,7 @@ from greedw_cli import figures
 from greedw_cli.console import explain, make_console, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, ask_status, connect, convert
 from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
-from greedw_cli.jobs.job_options import checked_rate
+from greedw_cli.jobs.job_options import checked_rate, parse_resumed_steps
 from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.job_words import RANKING, loss_text, score_text, words_of
 from greedw_cli.jobs.pace import Pace
@@ -23,7 +23,7 @@ from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.late_commands import Late, LateGroup
 from greedw_cli.seen import JobSeen
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.local_order import LOCAL_STEPS_MAX, Choice, Way
+from greedw_daemon.jobs.local_order import Choice, Way
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
 
@@ -100,8 +100,8 @@ def resume(
     local_steps: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=LOCAL_STEPS_MAX,
+            parser=parse_resumed_steps,
+            metavar="N",
             show_default=False,
             help="Steps that each node takes by itself in a round from now on. Default: as before.",
         ),
