@@ -202,6 +202,8 @@ class Changes:
             return
         if view.alone is not None and len(view.members) > 1:
             return  # nothing is shared
+        if set(job.spec.without).issuperset(view.members):
+            return  # all who trained have left
         basis = (view.members, view.basis, job.spec.id)
         if basis != self._basis:  # else nothing of it was worth telling, or it was not yet
             self._basis = basis

@@ -32,14 +32,15 @@ def report_status(context: Context, entry: OpenEntry | None, desk: JobDesk) -> N
     plan = shared = None
     if ledger is not None and context.is_member:
         view = ledger.view
-        taking_part = (
+        taking_part = tuple(
             node
             for node in view.members
             if node not in view.resting and not context.leaves_out(node)
         )
-        plan = _plan_in_force(ledger, tuple(taking_part))
-        here = _reachable_of(context, plan.nodes)
-        shared = plan if here == plan.nodes else _plan_in_force(ledger, here)
+        # Where this node rests or is left out, all who train may have left, or be out of reach.
+        plan = _plan_in_force(ledger, taking_part) if taking_part else None
+        if plan is not None and (here := _reachable_of(context, plan.nodes)):
+            shared = plan if here == plan.nodes else _plan_in_force(ledger, here)
     pause = pause_reason(context, entry)
     config = None if ledger is None and not is_shut_out(context) else shown_config(context)
     return NodeStatus(

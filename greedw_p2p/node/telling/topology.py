@@ -19,21 +19,22 @@ Cells = Mapping[LinkKey, LinkCell]
 def topology_status(context: Context, plan: Plan | None, shared: Plan | None) -> TopologyStatus:
     """Describe the agreed trees, and the shares of those who can take part."""
     ledger = context.ledger
-    if plan is None or shared is None or ledger is None:
+    if plan is None or ledger is None:
         return TopologyStatus(0, None, (), {}, None, None, 0, 0)
     cells = {(cell.writer, cell.peer): cell for cell in ledger.view.links}
     count = len(ledger.view.members)
     first = plan.stripes[0]
+    shares = {} if shared is None else {node: shared.units_of(node) for node in shared.nodes}
     return TopologyStatus(
         entry=plan.entry,
         root=context.name_of(plan.root),
         edges=_edges(context, cells, plan, first.up),
-        shares={context.name_of(node): shared.units_of(node) for node in shared.nodes},
+        shares={context.name_of(node): units for node, units in shares.items()},
         predicted_ms=plan.predicted_ns / 1e6,
         bound_ms=plan.bound_ns / 1e6,
         links_known=sum(1 for cell in ledger.view.links if _is_measured_pair(cell)),
         links_wanted=count * (count - 1) - int(network_of(ledger.view).shut.sum()),
-        unreachable=tuple(context.name_of(node) for node in plan.nodes if node not in shared.nodes),
+        unreachable=tuple(context.name_of(node) for node in plan.nodes if node not in shares),
         down_edges=() if first.up == first.down else _edges(context, cells, plan, first.down),
         form=form_of(plan.stripes),
         stripes=len(plan.stripes),

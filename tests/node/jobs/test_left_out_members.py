@@ -69,6 +69,33 @@ def test_member_left_out_says_so_and_is_no_trouble_to_anybody() -> None:
         assert sum(status.topology.shares.values()) == 16
 
 
+def test_member_left_out_tells_its_status_when_it_reaches_none_of_those_who_train() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    submit(cluster, 1, 2, epochs=10_000)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.crash(0)
+    cluster.crash(1)
+    cluster.run_for(10 * SECOND_US)
+    status = cluster.status(2)
+    assert status.state is NodeState.FROZEN
+    assert sorted(status.topology.unreachable) == ["host-0", "host-1"]
+    assert status.topology.shares == {}
+    assert [member.share for member in status.members] == [0, 0, 0]
+
+
+def test_member_left_out_tells_its_status_while_all_who_train_leave() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    submit(cluster, 1, 2, epochs=10_000)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.leave(0)
+    cluster.leave(1)
+    for _ in range(400):
+        cluster.run_for(SECOND_US // 10)
+        assert "host-2" in [member.name for member in cluster.status(2).members]
+    job = cluster.jobs(2)[-1]
+    assert (job.state, job.reason) == ("failed", "host-2 is left out (--without)")
+
+
 def test_job_without_a_quorum_of_members_is_refused_with_the_figures() -> None:
     cluster = SimCluster.formed(3, seed=5)
     submit(cluster, 1, 0, 2)
