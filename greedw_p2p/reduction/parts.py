@@ -6,12 +6,16 @@ the sum must show, too.
 """
 
 from collections.abc import Iterable, Sequence
+from typing import Annotated, Final
 
 import msgspec
 
 from greedw_p2p.errors import ContributionError
 from greedw_p2p.ids import Counter, MemberId
 from greedw_p2p.record import Record
+
+FAULT_CHARS_MAX: Final = 300
+"""Enough for sample numbers and an exception's first line. The machine's log has the rest."""
 
 
 class UnitRun(Record, frozen=True):
@@ -35,11 +39,24 @@ class Tally(Record, frozen=True):
     ``loss_sum`` is NaN or infinite where the state or the samples gave a loss that is; nothing
     replaces it by a number. Floats are added in the order of the tree, and the root's figure is
     what counts. ``correct`` counts samples whose most likely class is the right one.
+
+    ``weight`` is the sum of the weights that a program's loss returned, or 0 if it returns none.
+    ``skipped`` counts the samples that are missing from ``loss_sum``: those of local steps that
+    were not taken, and held-out samples whose loss is not finite. ``fault`` names the first cause
+    of skipped samples or of a loss that is not finite, if the job knows it.
     """
 
     samples: Counter
     loss_sum: float
     correct: Counter
+    weight: float = 0.0
+    skipped: Counter = 0
+    fault: Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)] = ""
+
+    @property
+    def mean_loss(self) -> float:
+        """The loss per unit of weight, or else per sample that was not skipped."""
+        return self.loss_sum / (self.weight or max(self.samples - self.skipped, 1))
 
     def plus(self, other: "Tally") -> "Tally":
         """Return the sum, ``self`` first."""
@@ -47,6 +64,9 @@ class Tally(Record, frozen=True):
             self.samples + other.samples,
             self.loss_sum + other.loss_sum,
             self.correct + other.correct,
+            self.weight + other.weight,
+            self.skipped + other.skipped,
+            self.fault or other.fault,
         )
 
 
