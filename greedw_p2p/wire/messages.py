@@ -46,7 +46,7 @@ from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, Tally
 from greedw_p2p.view import RoundReport, View
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
 
 ATTEMPTS_KEPT = 7
 """Attempts at one entry whose shares are kept for the next one."""
