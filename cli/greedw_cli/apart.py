@@ -1,10 +1,14 @@
 """Running a user's program in a process of its own: it may crash, print, or take all memory."""
 
+import codecs
+import contextlib
 import os
+import selectors
 import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -12,11 +16,23 @@ from typing import Any, Final
 import msgspec
 
 from greedw_daemon.configuration.settings import read_settings, told_settings
+from greedw_daemon.system.terminal_text import plain
 from greedw_daemon.worker.equipment import threads_of
 from greedw_daemon.worker.hosting.process import ProcessEnd, worker_environment
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.limits import MIB
 
 _FLAGS: Final = ("-P", "-m")
+
+_READ_BYTES: Final = 1 * MIB
+"""The largest capacity of a pipe, so that one read empties it."""
+
+_POLL_S: Final = 0.05
+_PARTIAL_LINE_S: Final = 1.0
+"""An unfinished line, such as a progress bar, is shown at most once in this interval."""
+
+_LINE_CHARS_MAX: Final = 65_536
+"""A longer line is written in pieces."""
 
 
 def answer_of(
@@ -29,7 +45,8 @@ def answer_of(
 ) -> bytes:
     """Run a module that calls ``serve`` with an order, and return its answer.
 
-    It computes where and with as many threads as this machine's daemon lets programs do it.
+    It computes where and with as many threads as this machine's daemon lets programs do it. Its
+    stdout and stderr are copied to this process's stderr, without control characters.
 
     Args:
         module: its name.
@@ -48,12 +65,12 @@ def answer_of(
     equipment = settings.equipment
     answer, end = os.pipe()
     try:
-        # What the program prints goes to stderr: the answer is for others to read.
         arguments = str(end), msgspec.json.encode(order).decode(), equipment.device
         process = subprocess.Popen(  # noqa: S603 - the interpreter of this machine's owner
             [equipment.interpreter, *_FLAGS, module, *arguments],
             stdin=subprocess.PIPE,
-            stdout=sys.stderr.fileno(),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             pass_fds=(end, *given),
             env=worker_environment(threads_of(settings.threads)),
             **_rights_of(owner),
@@ -62,14 +79,14 @@ def answer_of(
         os.close(answer)
         os.close(end)
         raise DaemonError(f"no process can be started for the program: {error.strerror}") from error
-    try:
-        os.close(end)
-        with open(answer, "rb") as told:
-            found = told.read()
-        code = process.wait()
-    finally:
-        process.kill()
-        process.wait()
+    with process:
+        try:
+            os.close(end)
+            found = _collect(process, answer)
+            code = process.wait()
+        finally:
+            os.close(answer)
+            process.kill()
     if found:
         return found
     if code == -signal.SIGINT:
@@ -79,6 +96,68 @@ def answer_of(
         hint="what it said is above",
         exit_code=Exit.FAILED,
     )
+
+
+def _collect(process: subprocess.Popen[bytes], answer: int) -> bytes:
+    """Relay a process's output until it exits, and return the bytes from the pipe ``answer``.
+
+    End of file is not enough: children that the program leaves behind keep both pipes open.
+    """
+    assert process.stdout is not None
+    found, output = bytearray(), _OutputRelay()
+    with selectors.DefaultSelector() as pipes, contextlib.closing(output):
+        pipes.register(answer, selectors.EVENT_READ, found.extend)
+        pipes.register(process.stdout, selectors.EVENT_READ, output.feed)
+        has_exited = False
+        while pipes.get_map() and not has_exited:
+            has_exited = process.poll() is not None  # before the reads, which then get the rest
+            for pipe, _ in pipes.select(0 if has_exited else _POLL_S):
+                if data := os.read(pipe.fd, _READ_BYTES):
+                    pipe.data(data)
+                else:
+                    pipes.unregister(pipe.fileobj)
+            output.show_partial_line()
+    return bytes(found)
+
+
+class _OutputRelay:
+    """Copies a program's output to stderr as plain text."""
+
+    def __init__(self) -> None:
+        self._decoder = codecs.getincrementaldecoder("utf-8")(errors="backslashreplace")
+        self._line = ""
+        self._shown = ""
+        self._due_s = time.monotonic() + _PARTIAL_LINE_S
+
+    def feed(self, data: bytes) -> None:
+        """Write the lines that these bytes complete."""
+        *lines, self._line = (self._line + self._decoder.decode(data)).split("\n")
+        for line in lines:
+            self._show(line, end="\n")
+            self._shown, self._due_s = "", time.monotonic() + _PARTIAL_LINE_S
+        if len(self._line) > _LINE_CHARS_MAX:
+            self._show(self._line)
+            self._line = self._shown = ""
+
+    def show_partial_line(self) -> None:
+        """Write the unfinished line, if it is due."""
+        if self._line and time.monotonic() >= self._due_s:
+            self._show(self._line)
+            self._due_s = time.monotonic() + _PARTIAL_LINE_S
+
+    def close(self) -> None:
+        """Write the last line, even if it has no newline."""
+        if line := self._line + self._decoder.decode(b"", final=True):
+            self._show(line, end="\n")
+
+    def _show(self, line: str, end: str = "") -> None:
+        """Write the new part of a line; a line that was overwritten starts on the next one."""
+        text = plain(line)
+        new = text.removeprefix(self._shown) if text.startswith(self._shown) else f"\n{text}"
+        self._shown = text
+        with contextlib.suppress(OSError):  # a closed stderr must not cost the answer
+            sys.stderr.write(new + end)
+            sys.stderr.flush()
 
 
 def _rights_of(owner: Path | None) -> dict[str, Any]:

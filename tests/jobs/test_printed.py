@@ -2,8 +2,8 @@
 
 import pytest
 
-from greedw_cli.jobs.program_output import plain
 from greedw_daemon.jobs.printed import JOBS_KEPT, LINES_KEPT, Printed
+from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.ids import JobId
 
 JOB = JobId("tiny-1")

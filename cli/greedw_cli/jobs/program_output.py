@@ -1,6 +1,5 @@
 """What a user's program prints on this machine, shown to whoever follows its job."""
 
-import re
 import time
 from typing import Final
 
@@ -9,14 +8,13 @@ import msgspec
 from greedw_cli import figures
 from greedw_cli.daemon import convert
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.errors import DaemonError, Exit
 
 _REST_S: Final = 2.0
 """How long the last lines of a program that has ended are waited for."""
 
 _AGAIN_S: Final = 0.05
-_ESCAPES: Final = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)?|[ -/]*[0-~])?")
-"""Sequences of a terminal: those with figures, titles, and all others."""
 
 
 class _Page(msgspec.Struct, frozen=True):
@@ -66,9 +64,3 @@ class ProgramOutput:
         self._newest = page.newest
         gap = [f"({figures.plural(page.dropped, 'older line')} left out)"] if page.dropped else []
         return [*gap, *map(plain, page.lines)], page.ended
-
-
-def plain(line: str) -> str:
-    """Return a line as a terminal would leave it, without what moves its cursor or colours."""
-    shown = _ESCAPES.sub("", line.rstrip("\r").rpartition("\r")[2])
-    return "".join(char if char.isprintable() or char == "\t" else "?" for char in shown)
