@@ -98,7 +98,7 @@ def answer_of(
     )
 
 
-def _collect(process: subprocess.Popen[bytes], answer: int) -> bytes:
+def _collect(process: subprocess.Popen[Any], answer: int) -> bytes:
     """Relay a process's output until it exits, and return the bytes from the pipe ``answer``.
 
     End of file is not enough: children that the program leaves behind keep both pipes open.

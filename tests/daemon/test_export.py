@@ -156,6 +156,18 @@ def test_table_is_of_ranks_the_highest_first_and_never_of_a_model(
     assert table.read_text() == "node\trank\n3\t0.5\n0\t0.25\n1\t0.125\n4\t0.125\n"
     export(found, store.load(found), table, whole=False, names=("zero", "one", "", "three", "4"))
     assert table.read_text().splitlines()[:2] == ["node\trank\tname", "3\t0.5\tthree"]
+    notes: list[str] = []
+    formulas, sheet = ("zero", "one", "@unused", "=1+1", "4"), tmp_path / "ranks.csv"
+    export(found, store.load(found), sheet, whole=False, names=formulas, notes=notes)
+    assert (sheet.read_text().splitlines()[1], notes) == ('3,0.5,"\'=1+1"', [])
+    export(found, store.load(found), table, whole=False, names=formulas, notes=notes)
+    assert table.read_text().splitlines()[1] == "3\t0.5\t=1+1"
+    assert notes == [
+        (
+            f"a spreadsheet would run 1 of the names in {table} as a formula, such as '=1+1'; "
+            "for spreadsheets, write a .csv file"
+        )
+    ]
     with pytest.raises(DataSetError, match="none for node 3"):
         export(found, store.load(found), table, whole=False, names=("zero", "one"))
     assert loaded_ranks(found, store, tmp_path / "ranks.npz") == [

@@ -18,7 +18,7 @@ from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_text
 from greedw_p2p.data.stored_text import Notes
-from greedw_p2p.errors import DaemonError
+from greedw_p2p.errors import CheckpointError, DaemonError
 
 WRITTEN_S: Final = 60.0
 """Limit for the last checkpoint, which the daemon begins to write when the job ends."""
@@ -86,7 +86,8 @@ def pagerank(
             "-o",
             metavar="FILE",
             show_default=False,
-            help="Write all ranks: a table (.tsv), or arrays (.npz, .safetensors).",
+            help="Write all ranks: a table with exact names (.tsv), a table for spreadsheets "
+            "(.csv), or arrays (.npz, .safetensors).",
         ),
     ] = None,
     detach: Detach = False,
@@ -137,8 +138,8 @@ def _results(
     store: CheckpointStore, job: JobSeen, top: int, names: Path | None, output: Path | None
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the highest ranks, as fields and as lines, and write all where that is wanted."""
-    stored = _last_checkpoint(store, job)
-    state, entry_job = store.load(stored), stored.checkpoint.entry.job
+    stored, state = _last_checkpoint(store, job)
+    entry_job = stored.checkpoint.entry.job
     assert entry_job is not None, "it was found by its job"
     named = names_of(entry_job.spec, names)
     rows = list(ranking_of(entry_job.spec, state).rows(named, top))
@@ -151,14 +152,17 @@ def _results(
     width = max((len(str(node)) for node, _, _ in rows), default=0)
     lines = [f"{rank:.9f}  {node:>{width}}  {name}".rstrip() for node, rank, name in rows]
     if output is not None:
-        export(stored, state, output, whole=False, names=named)
+        notes: Notes = []
+        export(stored, state, output, whole=False, names=named, notes=notes)
+        for note in notes:
+            explain(f"warning: {note}")
         fields["output"] = str(output)
         lines.append(f"All ranks are in {path_text(output)}.")
     return fields, lines
 
 
-def _last_checkpoint(store: CheckpointStore, job: JobSeen) -> StoredCheckpoint:
-    """Wait until the daemon has written the last state of a job, and return it.
+def _last_checkpoint(store: CheckpointStore, job: JobSeen) -> tuple[StoredCheckpoint, bytearray]:
+    """Wait until the daemon has written the last state of a job, and read it.
 
     Raises:
         DaemonError: it does not come; the daemon's log and ``greedw status`` say why.
@@ -169,7 +173,11 @@ def _last_checkpoint(store: CheckpointStore, job: JobSeen) -> StoredCheckpoint:
             for stored in store.listed(job.id):
                 state = stored.checkpoint.entry.job
                 if state is not None and state.next_round == job.round:
-                    return stored
+                    try:
+                        return stored, store.load(stored)
+                    except CheckpointError:
+                        if not stored.is_removed:  # the agreed state replaces an early result
+                            raise
             time.sleep(_LOOK_S)
     raise DaemonError(
         f"the ranks are not in {store.root / job.id} after {WRITTEN_S:.0f} s",

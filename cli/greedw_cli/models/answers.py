@@ -12,7 +12,7 @@ import typer
 
 from greedw_cli import figures
 from greedw_cli.console import explain, print_json, print_line
-from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import ConfigError, DaemonError, DataSetError, Exit, GreedwError, JobError
@@ -51,18 +51,15 @@ class Subject:
     explained: Callable[[GreedwError], GreedwError]
 
 
-def stored_subject(
-    store: CheckpointStore, stored: StoredCheckpoint, question: Question, *, is_newest: bool
-) -> Subject:
+def stored_subject(loaded: LoadedCheckpoint, question: Question, *, is_newest: bool) -> Subject:
     """Return the model of a checkpoint, which is just the newest one unless a user has named it."""
-    state = stored.checkpoint.entry.job
-    assert state is not None, "a checkpoint that was chosen has a job"
+    state = loaded.job
     spec = state.spec
 
     def load() -> "TrainedModel":
         from greedw_p2p.jobs.built_in.trained import trained_by  # noqa: PLC0415
 
-        return trained_by(spec, store.load(stored), store.legend_of(stored), question.data)
+        return trained_by(spec, loaded.state, loaded.legend, question.data)
 
     def explained(error: GreedwError) -> GreedwError:
         if not is_newest:

@@ -8,14 +8,14 @@ import typer
 from greedw_cli import figures
 from greedw_cli.console import explain, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
-from greedw_cli.models.checkpoint_choice import chosen_checkpoint
+from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, chosen_checkpoint
 from greedw_cli.models.export_program import export_program
 from greedw_daemon.checkpoints.export import Format
 from greedw_daemon.checkpoints.export import export as write_export
-from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_p2p.data.graphs.edge_form import form_of_file
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
+from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, WEIGHTED_PAGERANK, ranks_nodes, training_kinds
 from greedw_p2p.jobs.legend import Legend
@@ -51,7 +51,7 @@ def export(
             "-o",
             metavar="FILE",
             help="File to write. Its ending decides the format: .safetensors, .npz for "
-            "numpy, or .tsv, a table, for ranks only.",
+            "numpy; for ranks also .tsv, a table with exact names, or .csv for spreadsheets.",
         ),
     ],
     names: Names = None,
@@ -67,14 +67,24 @@ def export(
     """
     check_output(output)
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
-    store = CheckpointStore(directory)
-    stored, state = chosen_checkpoint(directory, job)
+    loaded = chosen_checkpoint(directory, job)
+    state = loaded.job
     named = names_of(state.spec, names)
     if state.spec.kind == PROGRAM:
-        arrays = export_program(directory, stored, output, whole=whole)
+        arrays = export_program(directory, loaded, output, whole=whole)
     else:
-        content, legend = store.load(stored), _legend_of(store, stored, state.spec)
-        arrays = write_export(stored, content, output, whole=whole, names=named, legend=legend)
+        notes: Notes = []
+        arrays = write_export(
+            loaded.stored,
+            loaded.state,
+            output,
+            whole=whole,
+            names=named,
+            legend=_legend_of(loaded),
+            notes=notes,
+        )
+        for note in notes:
+            explain(f"warning: {note}")
     if as_json:
         print_json(
             {
@@ -94,9 +104,9 @@ def export(
     )
 
 
-def _legend_of(store: CheckpointStore, stored: StoredCheckpoint, spec: JobSpec) -> Legend | None:
+def _legend_of(loaded: LoadedCheckpoint) -> Legend | None:
     """Return what a model's numbers stand for; None where that is not known any more."""
-    legend = store.legend_of(stored)
+    legend, spec = loaded.legend, loaded.job.spec
     if legend is not None or spec.kind not in training_kinds():
         return legend
     # Not at the top: it brings numba, for which no other export should wait.

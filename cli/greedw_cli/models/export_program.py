@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from greedw_cli.apart import serve
+from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_cli.models.trained_program import (
     ProgramAnswer,
     ProgramOrder,
@@ -16,7 +17,6 @@ from greedw_cli.models.trained_program import (
     order_for,
 )
 from greedw_daemon.checkpoints.export import Format, replacing
-from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.errors import CheckpointError
 
 
@@ -35,7 +35,7 @@ class _Exported(ProgramAnswer, frozen=True, kw_only=True):
 
 
 def export_program(
-    state_dir: Path, stored: StoredCheckpoint, output: Path, *, whole: bool
+    state_dir: Path, loaded: LoadedCheckpoint, output: Path, *, whole: bool
 ) -> tuple[str, ...]:
     """Write a trained model as its framework loads it; return the arrays' names.
 
@@ -44,10 +44,10 @@ def export_program(
         CheckpointError: the file cannot be written.
     """
     form = Format(output.suffix)
-    if form is Format.TABLE:
+    if form.is_table:
         raise CheckpointError(f"only ranks make a table ({output})")
-    with replacing(output) as file:
-        common, descriptor = order_for(state_dir, stored), file.fileno()
+    with order_for(state_dir, loaded) as common, replacing(output) as file:
+        descriptor = file.fileno()
         order = _Export(**common, descriptor=descriptor, form=form, whole=whole)
         return ask("greedw_cli.models.export_program", order, _Exported, (descriptor,)).arrays
 

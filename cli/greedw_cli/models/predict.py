@@ -11,7 +11,6 @@ from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.models.answers import Question, about, answer, exported_subject, stored_subject
 from greedw_cli.models.checkpoint_choice import chosen_checkpoint
 from greedw_cli.models.predict_program import ARRAY, Predictions, predict_by_program
-from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import JobState
@@ -110,16 +109,17 @@ def predict(
         answer(exported_subject(model, question), question, as_json=as_json)
         return
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
-    stored, state = chosen_checkpoint(directory, job)
+    loaded = chosen_checkpoint(directory, job)
+    state = loaded.job
     if state.spec.kind == PROGRAM:
         others = (labels, "--labels"), (text, "--text"), (data, "--data")
         _refuse(*others, reason="a program of yours takes none")
         _check_output(output)
-        told = predict_by_program(directory, stored, files or (), program=program, output=output)
+        told = predict_by_program(directory, loaded, files or (), program=program, output=output)
         _tell(state, told, output, as_json=as_json)
         return
     _refuse(*own, reason=f"{state.spec.id} has trained a model of greedw's own")
-    subject = stored_subject(CheckpointStore(directory), stored, question, is_newest=job is None)
+    subject = stored_subject(loaded, question, is_newest=job is None)
     answer(subject, question, as_json=as_json)
 
 

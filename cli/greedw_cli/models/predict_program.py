@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from greedw_cli.apart import serve
+from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_cli.models.trained_program import (
     ProgramAnswer,
     ProgramOrder,
@@ -17,7 +18,6 @@ from greedw_cli.models.trained_program import (
     order_for,
 )
 from greedw_daemon.checkpoints.export import replacing
-from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.data.paths import absolute_text, path_of
 from greedw_p2p.errors import DataSetError
 
@@ -46,7 +46,7 @@ class Predictions(ProgramAnswer, frozen=True, kw_only=True):
 
 def predict_by_program(
     state_dir: Path,
-    stored: StoredCheckpoint,
+    loaded: LoadedCheckpoint,
     files: Sequence[str],
     *,
     program: Path | None = None,
@@ -56,7 +56,7 @@ def predict_by_program(
 
     Args:
         state_dir: this machine's.
-        stored: the checkpoint.
+        loaded: the checkpoint.
         files: paths as they were typed.
         program: a changed file of the program, which runs in its place.
         output: a file for all entries as an array.
@@ -65,11 +65,17 @@ def predict_by_program(
         DataSetError: the program may not run on this machine, or fails on it.
         CheckpointError: the output cannot be written.
     """
-    order = _Question(
-        **order_for(state_dir, stored),
-        program="" if program is None else absolute_text(str(program)),
-        files=os.memfd_create("files"),
-    )
+    with order_for(state_dir, loaded) as common:
+        order = _Question(
+            **common,
+            program="" if program is None else absolute_text(str(program)),
+            files=os.memfd_create("files"),
+        )
+        return _ask_about(order, files, output)
+
+
+def _ask_about(order: _Question, files: Sequence[str], output: Path | None) -> Predictions:
+    """Pass the files and the output to the program's process; close ``order.files``."""
     given = [order.files]
     try:
         paths: list[str] = []

@@ -1,6 +1,8 @@
 """A user's program that a checkpoint here was trained with, in a process of its own."""
 
-from collections.abc import Callable, Sequence
+import contextlib
+import mmap
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
@@ -8,24 +10,30 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 import msgspec
 
 from greedw_cli.apart import answer_of
-from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_daemon.configuration.consent import SETTING, WhosePrograms
 from greedw_daemon.configuration.settings import told_settings
 from greedw_daemon.jobs.program_files import ProgramFiles
+from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
-from greedw_p2p.errors import ConfigError, DataSetError, GreedwError
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.errors import CheckpointError, ConfigError, DataSetError, GreedwError
+from greedw_p2p.jobs.spec import JobSpec, JobState
 
 if TYPE_CHECKING:
     from greedw_p2p.jobs.job import StateBytes
 
 
 class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """Which program is to be run. ``program`` is the path of a changed one, empty for its own."""
+    """Which program is to be run. ``program`` is the path of a changed one, empty for its own.
+
+    ``checkpoint`` is the descriptor of a memory file: ``state_bytes`` of state, then the job as
+    MessagePack. A path would not do, because a running job removes its older checkpoints.
+    """
 
     state_dir: str
     allowed: bool
-    checkpoint: str
+    checkpoint: int
+    state_bytes: int
     program: str = ""
 
 
@@ -39,11 +47,29 @@ class ProgramAnswer(msgspec.Struct, frozen=True, kw_only=True):
 AnswerT = TypeVar("AnswerT", bound=ProgramAnswer)
 
 
-def order_for(state_dir: Path, stored: StoredCheckpoint) -> dict[str, Any]:
-    """Return the fields of an order, but for what is wanted of the program."""
+@contextlib.contextmanager
+def order_for(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, Any]]:
+    """Yield the fields that all orders share; their descriptor is open inside the context.
+
+    Raises:
+        CheckpointError: there is no memory for a copy of the state.
+    """
     said = told_settings({"state-dir": str(state_dir)})[SETTING]
     allowed = said is not None and said.text == WhosePrograms.MEMBERS
-    return {"state_dir": str(state_dir), "allowed": allowed, "checkpoint": str(stored.path)}
+    with contextlib.ExitStack() as stack:
+        try:
+            file = stack.enter_context(open(memfd_create("checkpoint", MFD_CLOEXEC), "wb", 0))
+            with open(file.fileno(), "wb", closefd=False) as buffered:
+                buffered.writelines((loaded.state, msgspec.msgpack.encode(loaded.job)))
+        except OSError as error:
+            reason = f"the checkpoint cannot be passed to the program: {error.strerror}"
+            raise CheckpointError(reason) from error
+        yield {
+            "state_dir": str(state_dir),
+            "allowed": allowed,
+            "checkpoint": file.fileno(),
+            "state_bytes": len(loaded.state),
+        }
 
 
 def ask(module: str, order: ProgramOrder, kind: type[AnswerT], given: Sequence[int]) -> AnswerT:
@@ -57,6 +83,7 @@ def ask(module: str, order: ProgramOrder, kind: type[AnswerT], given: Sequence[i
     """
     state_dir = Path(order.state_dir)
     owner = None if order.program else state_dir
+    given = (order.checkpoint, *given)
     answer = answer_of(module, order, given=given, owner=owner, state_dir=state_dir)
     found = msgspec.json.decode(answer, type=kind)
     if found.error:
@@ -84,22 +111,20 @@ class TrainedProgram:
 
     @classmethod
     def of(cls, order: ProgramOrder) -> Self:
-        """Read the checkpoint, and lay out its program.
+        """Map the checkpoint that the command has read, and lay out its program.
 
         Raises:
-            GreedwError: either is not there, or may not be used.
+            GreedwError: the program is not on this machine, or may not run on it.
         """
         # Not at the top: the command itself needs no arrays.
         import numpy as np  # noqa: PLC0415
 
         state_dir = Path(order.state_dir)
-        store = CheckpointStore(state_dir)
-        stored = store.read(Path(order.checkpoint))
-        state, job = store.load(stored), stored.checkpoint.entry.job
-        assert job is not None, "it was chosen for its job"
+        content = mmap.mmap(order.checkpoint, 0, access=mmap.ACCESS_COPY)
+        job = msgspec.msgpack.decode(content[order.state_bytes :], type=JobState)
         path = str(path_of(order.program)) if order.program else ""
         if not path:
             files = ProgramFiles(state_dir, "this machine", lambda: order.allowed)
             _, path = files.lay_out(files.check(job.spec))
         spec = msgspec.structs.replace(job.spec, data_dir=path)
-        return cls(spec, job.next_round, np.frombuffer(state, np.uint8))
+        return cls(spec, job.next_round, np.frombuffer(content, np.uint8, order.state_bytes))

@@ -13,6 +13,7 @@ from greedw_daemon.checkpoints.arrays import fits_header, named_arrays, save_saf
 from greedw_daemon.checkpoints.exported import ABOUT, About
 from greedw_daemon.checkpoints.ranks import ranking_of
 from greedw_daemon.checkpoints.store import StoredCheckpoint
+from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.jobs.kinds import ranks_nodes
 from greedw_p2p.jobs.legend import Legend
@@ -21,13 +22,21 @@ from greedw_p2p.jobs.registry import parameter_arrays, state_arrays
 # numpy's stub does not say that arrays may be given by any name.
 _savez: Final = cast("Callable[..., None]", np.savez)
 
+_SHOWN_CHARS: Final = 60
+
 
 class Format(StrEnum):
     """What a file may be, by the end of its name. Only ranks make a table."""
 
     SAFETENSORS = ".safetensors"
     NPZ = ".npz"
-    TABLE = ".tsv"
+    TSV = ".tsv"
+    CSV = ".csv"
+
+    @property
+    def is_table(self) -> bool:
+        """Return whether the format is a table of ranks."""
+        return self in {Format.TSV, Format.CSV}
 
 
 def export(
@@ -38,6 +47,7 @@ def export(
     whole: bool,
     names: Sequence[str] = (),
     legend: Legend | None = None,
+    notes: Notes | None = None,
 ) -> tuple[str, ...]:
     """Write the parameters, the ranks, or the ``whole`` state, to a file; return the arrays' names.
 
@@ -50,6 +60,7 @@ def export(
         whole: whether what the optimizer remembers is written, too.
         names: those of a graph's nodes, for a table of their ranks; empty where there are none.
         legend: what the model's numbers stand for; None where that is not known.
+        notes: receives warnings about the file.
 
     Raises:
         CheckpointError: the checkpoint holds no model, or the file cannot be written.
@@ -67,13 +78,20 @@ def export(
         arrays = state_arrays(job.spec) if whole else parameter_arrays(job.spec)
         named = named_arrays(memoryview(state), arrays)
         described = About.of(job, legend).as_text()
-    if form is not Format.TABLE:
+    if not form.is_table:
         about = {"format": "greedw", "job": job.spec.id, "kind": job.spec.kind}
         content = encoded(named, about | {"round": str(job.next_round)}, form, described)
-    elif ranking is not None:
-        content = ranking.table(names)
-    else:
+    elif ranking is None:
         raise CheckpointError(f"{job.spec.id} has a model, and only ranks make a table ({output})")
+    elif form is Format.CSV:
+        content = ranking.csv(names)
+    else:
+        content = ranking.table(names)
+        if notes is not None and (formulas := ranking.formula_names(names)):
+            notes.append(
+                f"a spreadsheet would run {len(formulas):,} of the names in {output} as a formula, "
+                f"such as {formulas[0][:_SHOWN_CHARS]!r}; for spreadsheets, write a .csv file"
+            )
     with replacing(output) as file:
         file.write(content)
     return tuple(named)

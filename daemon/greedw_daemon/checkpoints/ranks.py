@@ -1,7 +1,9 @@
 """The ranks of a PageRank job's checkpoint: as floats, the highest first, and as a table."""
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,6 +12,14 @@ from greedw_daemon.checkpoints.arrays import named_arrays
 from greedw_p2p.data.graphs.node_names import name_of
 from greedw_p2p.jobs.registry import state_arrays
 from greedw_p2p.jobs.spec import JobSpec
+
+_FORMULA: Final = re.compile(r"""[\s"']*[-=+@\t\r\n\uff0b\uff0d\uff1d\uff20]""")
+"""The start of a cell that a spreadsheet may evaluate, including the full-width signs.
+
+Spreadsheets may strip leading blanks and quotes first.
+"""
+
+_TSV_SEPARATORS: Final = re.compile(r"[\t\r\n]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +42,51 @@ class Ranking:
     def table(self, names: Sequence[str]) -> bytes:
         """Return all as a table: a line of headings, then one for each node, tabs between.
 
+        Names are exact. Only a name with a tab or a line break is quoted, as in CSV.
+
         Raises:
             DataSetError: a node has no name among those given.
         """
         lines = ["node\trank\tname" if names else "node\trank"]
         # repr gives as many digits as tell a float from all others.
         lines += [
-            f"{node}\t{rank!r}\t{name}" if names else f"{node}\t{rank!r}"
+            f"{node}\t{rank!r}\t{_tsv_cell(name)}" if names else f"{node}\t{rank!r}"
             for node, rank, name in self.rows(names, len(self.nodes))
         ]
         return ("\n".join(lines) + "\n").encode()
+
+    def csv(self, names: Sequence[str]) -> bytes:
+        """Return the table for spreadsheets: an apostrophe precedes names that look like formulas.
+
+        Raises:
+            DataSetError: a node has no name among those given.
+        """
+        lines = ["node,rank,name" if names else "node,rank"]
+        lines += [
+            f"{node},{rank!r},{_csv_cell(name)}" if names else f"{node},{rank!r}"
+            for node, rank, name in self.rows(names, len(self.nodes))
+        ]
+        text = "\r\n".join(lines) + "\r\n"
+        # Excel reads UTF-8 only after a byte order mark, which some other readers do not expect.
+        return text.encode("ascii" if text.isascii() else "utf-8-sig")
+
+    def formula_names(self, names: Sequence[str]) -> list[str]:
+        """Return the ranked nodes' names that a spreadsheet may evaluate as formulas."""
+        rows = self.rows(names, len(self.nodes) if names else 0)
+        return [name for _, _, name in rows if _FORMULA.match(name)]
+
+
+def _tsv_cell(name: str) -> str:
+    return _quoted(name) if _TSV_SEPARATORS.search(name) else name
+
+
+def _csv_cell(name: str) -> str:
+    """Always quote: some spreadsheets also split at semicolons, tabs or blanks."""
+    return _quoted(f"'{name}" if _FORMULA.match(name) else name)
+
+
+def _quoted(cell: str) -> str:
+    return '"' + cell.replace('"', '""') + '"'
 
 
 def ranking_of(spec: JobSpec, state: bytearray) -> Ranking:

@@ -13,6 +13,9 @@ gone on from. What does not verify is named in the log and passed over.
 An early result (``greedw_daemon.jobs.early_results``) is of no lineage, so no cluster goes on from
 it. It is the newest of its job until the job's last state is here, and is kept beside the others.
 
+Readers take no lock, so a writer may remove a checkpoint that a reader has listed. Such a
+checkpoint is not damaged: the reader lists the directory again and finds its successor.
+
 All methods block; those that read or write states do so for as long as the disk takes.
 """
 
@@ -73,6 +76,9 @@ NO_JOB: Final = "_"
 NO_LINEAGE: Final = LineageId("0" * 32)
 """That of an early result."""
 
+READ_ATTEMPTS: Final = 20
+"""How often a reader starts again because a writer removed the checkpoint that it was reading."""
+
 _LEGEND: Final = "legend"
 """Where in the header of the state's file the job's legend is."""
 
@@ -99,6 +105,11 @@ class StoredCheckpoint:
     def is_early(self) -> bool:
         """Tell whether it is a job's result that the members had not agreed on."""
         return self.checkpoint.lineage == NO_LINEAGE
+
+    @property
+    def is_removed(self) -> bool:
+        """Return whether it has been removed from the disk since it was listed."""
+        return not os.path.lexists(self.path)
 
 
 class CheckpointStore:
@@ -193,11 +204,19 @@ class CheckpointStore:
         Of a lineage that is the one of the highest entry, of a job the one that was written last.
         Newer ones that are damaged are named: to ``on_damaged``, else in the log.
         """
-        found = list(self.listed(job, on_damaged))
-        if lineage is not None:
-            found = [stored for stored in found if stored.checkpoint.lineage == lineage]
-            found.sort(key=lambda stored: stored.checkpoint.index, reverse=True)
-        return next((stored for stored in found if self._verifies(stored, on_damaged)), None)
+        for _ in range(READ_ATTEMPTS):
+            found = list(self.listed(job, on_damaged))
+            if lineage is not None:
+                found = [stored for stored in found if stored.checkpoint.lineage == lineage]
+                found.sort(key=lambda stored: stored.checkpoint.index, reverse=True)
+            for stored in found:
+                if self._verifies(stored, on_damaged):
+                    return stored
+                if stored.is_removed:
+                    break
+            else:
+                break
+        return None
 
     def find(self, state: StateDigest) -> StoredCheckpoint | None:
         """Return a checkpoint of the state with this digest that verifies, None without one."""
@@ -211,7 +230,8 @@ class CheckpointStore:
                 try:
                     return self.load(stored)
                 except CheckpointError as error:
-                    _skip(stored.path, error)
+                    if not stored.is_removed:
+                        _skip(stored.path, error)
         return None
 
     def load(self, stored: StoredCheckpoint) -> bytearray:
@@ -388,7 +408,8 @@ class CheckpointStore:
         try:
             self.load(stored)
         except CheckpointError as error:
-            (on_damaged or _skip)(stored.path, error)
+            if not stored.is_removed:
+                (on_damaged or _skip)(stored.path, error)
             return False
         return True
 
@@ -406,13 +427,21 @@ def _rank(newest: Manifest) -> tuple[int, int]:
 def _readable(directory: Path, on_damaged: OnDamaged | None = None) -> list[StoredCheckpoint]:
     """Return the checkpoints of one job whose manifests are sound, newest first."""
     found: list[StoredCheckpoint] = []
-    for path in _children(directory):
-        if path.name.startswith((_TEMPORARY, _REMOVED)):
-            continue
-        try:
-            found.append(_read(path))
-        except CheckpointError as error:
-            (on_damaged or _skip)(path, error)
+    failed: dict[Path, CheckpointError] = {}
+    for _ in range(READ_ATTEMPTS):
+        found, failed = [], {}
+        for path in _children(directory):
+            if path.name.startswith((_TEMPORARY, _REMOVED)):
+                continue
+            try:
+                found.append(_read(path))
+            except CheckpointError as error:
+                failed[path] = error
+        if all(map(os.path.lexists, failed)):
+            break
+    for path, reason in failed.items():
+        if os.path.lexists(path):
+            (on_damaged or _skip)(path, reason)
     return sorted(found, key=lambda stored: (stored.is_early, stored.manifest.number), reverse=True)
 
 

@@ -1,0 +1,96 @@
+"""``export`` and ``predict`` work while a running job replaces its checkpoints."""
+
+import json
+import os
+import shutil
+import threading
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+import xxhash
+
+from greedw_cli.models.checkpoint_choice import chosen_checkpoint
+from greedw_cli.models.export_program import export_program
+from greedw_cli.models.predict_program import predict_by_program
+from greedw_daemon.checkpoints.store import MANIFEST, STATE, CheckpointStore
+from greedw_daemon.jobs.program_files import ProgramFiles
+from greedw_p2p.ids import StateDigest
+from greedw_p2p.jobs.spec import JobState
+from greedw_p2p.programs.bundle import collect, digest_of, pack
+from greedw_p2p.programs.settings import ProgramSettings
+from tests.daemon.checkpoint_victim import checkpoint_at
+
+from .conftest import MakeProgram, RunCommand
+from .rounds import Rounds, spec_of
+from .tiny import TINY
+
+PREDICT = "def predict(model, batch):\n    return scores(model, batch[0])\n"
+
+
+@pytest.fixture
+def rounds(make_program: MakeProgram, tmp_path: Path) -> Rounds:
+    """A program that may run in the state directory ``tmp_path``."""
+    path = make_program(TINY + PREDICT)
+    packed = pack(collect(path))
+    digest = digest_of(packed)
+    ProgramFiles(tmp_path, "here", lambda: False).keep(digest, packed, is_own=True)
+    return Rounds(spec_of(path, program=ProgramSettings(digest=digest, nbytes=len(packed))))
+
+
+def next_checkpoint(rounds: Rounds, state_dir: Path) -> Path:
+    """Train one round and write its checkpoint."""
+    rounds.step()
+    spec = msgspec.structs.replace(rounds.spec, data_dir="")
+    state = StateDigest(xxhash.xxh3_128(rounds.state.data).digest())
+    job = msgspec.structs.replace(JobState.started(spec, state), next_round=rounds.number)
+    checkpoint = checkpoint_at(rounds.number)
+    entry = msgspec.structs.replace(checkpoint.entry, job=job)
+    checkpoint = msgspec.structs.replace(checkpoint, entry=entry, state=state)
+    return CheckpointStore(state_dir).write(checkpoint, rounds.state.data)
+
+
+def replace_when_read(file: Path, successor: Path, *, is_delivered: bool) -> threading.Thread:
+    """Turn a checkpoint's file into a FIFO, and replace the checkpoint when that is opened."""
+    content = file.read_bytes()
+    file.unlink()
+    os.mkfifo(file)
+
+    def replace() -> None:
+        with file.open("wb") as reader:
+            successor.rename(file.parent.with_name(successor.name))
+            shutil.rmtree(file.parent)
+            reader.write(content if is_delivered else b"")
+
+    thread = threading.Thread(target=replace, daemon=True)
+    thread.start()
+    return thread
+
+
+@pytest.mark.parametrize("is_delivered", [True, False])
+@pytest.mark.parametrize("name", [MANIFEST, STATE])
+def test_export_takes_the_successor_of_a_checkpoint_that_is_replaced_while_it_is_read(
+    rounds: Rounds, run_greedw: RunCommand, tmp_path: Path, name: str, is_delivered: bool
+) -> None:
+    first, second = next_checkpoint(rounds, tmp_path), next_checkpoint(rounds, tmp_path / "later")
+    writer = replace_when_read(first / name, second, is_delivered=is_delivered)
+    output = tmp_path / "model.npz"
+    done = run_greedw("export", "--state-dir", tmp_path, "-o", output, "--json")
+    writer.join(10)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert json.loads(done.stdout)["round"] == 2
+    with np.load(output) as arrays:
+        np.testing.assert_array_equal(arrays["weights"], rounds.arrays()["weights"])
+
+
+@pytest.mark.usefixtures("fork")
+def test_program_does_not_need_the_directory_of_its_checkpoint(
+    rounds: Rounds, tmp_path: Path
+) -> None:
+    directory = next_checkpoint(rounds, tmp_path)
+    loaded = chosen_checkpoint(tmp_path, None)
+    shutil.rmtree(directory)
+    arrays = export_program(tmp_path, loaded, tmp_path / "model.npz", whole=False)
+    assert sorted(arrays) == ["bias", "weights"]
+    assert len(predict_by_program(tmp_path, loaded, ()).entries) == 40
