@@ -160,6 +160,7 @@ def test_what_people_should_know_is_noted(file: Path) -> None:
     texts = read(file, PLAIN + "Good\tsoup\ngood.\tsoup\nbad\t \n")
     assert texts.notes == (
         "1 row without a text left out",
+        f"2 classes have a single text in {file}: 'Good' (line 61), 'good.' (line 62)",
         "these labels are different classes: 'Good' (1) and 'good' (20) and 'good.' (1)",
     )
 

@@ -50,6 +50,9 @@ _NAME_WORDS_MAX: Final = 3
 _SAMPLE_ROWS: Final = 1000
 """So many rows tell how many columns a table has."""
 
+_REPEATED_PART: Final = 0.8
+"""In a column of labels, at least this part of the rows has a value that another row has too."""
+
 _AS_CSV: Final = "write label and text as CSV, with names of columns"
 _OTHER_FORMS: Final = tuple(
     (re.compile(pattern, re.IGNORECASE), f"it is in the form of {what}", hint)
@@ -160,23 +163,53 @@ def _are_columns(rows: list[Row], width: int) -> bool:
     )
 
 
-def labelled_rows(table: Table, columns: TextColumns) -> Iterator[tuple[int, str, str]]:
+def has_label_column(table: Table) -> bool:
+    """Return whether one of the first two columns is named like labels or repeats a few values."""
+    rows = [row for _, row in islice(table.rows(), _SAMPLE_ROWS) if _used(row) > 1]
+    is_prose = any(row[1].startswith(" ") for row in rows)  # a blank follows its commas
+    for column in (0, 1):
+        values = [value for row in rows if (value := row[column].strip())]
+        if len(values) < 2:
+            continue
+        counts = Counter(values).values()
+        repeated = [count for count in counts if count > 1]
+        has_classes = len(repeated) > 1 and sum(repeated) >= _REPEATED_PART * len(rows)
+        has_one_class = len(counts) == 1 and not is_prose
+        if has_classes or has_one_class or name_in(rows[0][column]) in LABEL_NAMES:
+            return True
+    return False
+
+
+def labelled_rows(
+    table: Table, columns: TextColumns, notes: Notes | None = None
+) -> Iterator[tuple[int, str, str]]:
     """Yield number, label and text of each row; the label is empty where there are none.
+
+    ``notes`` receives a note if rows have cells beyond the last named column.
 
     Raises:
         DataSetError: naming the file and its line, if a row has other columns.
     """
     label_at, text_at, width = columns.label, columns.text, columns.width
     names = list(columns.names)
+    spilled: list[int] = []
     for number, row in table.rows():
         if number <= columns.heading or row == names:  # again, where tables were put together
             continue
         fields = row if len(row) == width else _fitted(table, number, row, columns)
+        if columns.needed < width and _used(fields) > columns.needed:
+            spilled.append(number)
         label = "" if label_at is None else fields[label_at].strip()
         if label or (label_at is None and not has_nothing(row)):
             yield number, label, fields[text_at]
         elif label_at is not None and any(map(str.strip, fields)):
             raise malformed(table.file, number, "its label is empty", HINT)
+    if spilled and notes is not None:
+        more = f" and {len(spilled) - 1:,} more" if len(spilled) > 1 else ""
+        notes.append(
+            f"cells in columns without a name are left out: line {spilled[0]:,}{more} of "
+            f"{path_text(table.file)}"
+        )
 
 
 def folded(label: str) -> str:

@@ -15,10 +15,12 @@ from numpy.typing import NDArray
 
 from greedw_p2p.data.language.labelled import (
     HINT,
+    LABEL_AND_TEXT,
     alike,
     columns_of,
     columns_of_new,
     folded,
+    has_label_column,
     labelled_rows,
 )
 from greedw_p2p.data.language.tokens import (
@@ -45,6 +47,10 @@ TIMES_MIN: Final = 2
 """Times that a word must occur among the texts to train on, to be in the vocabulary."""
 
 _CLASSES_SHOWN: Final = 5
+_LABEL_CHARS_SHOWN: Final = 30
+_CLASSES_PER_NOTE: Final = 50
+"""A note must fit into one message from a worker."""
+
 _FORMS: Final = ("tsv", "csv", "txt")
 _PACKED: Final = ("", ".gz", ".bz2", ".xz")
 _FOLDER_HINT: Final = (
@@ -131,12 +137,14 @@ def _embedded() -> TextSet:
 class _Texts:
     """Texts while words and labels have the numbers of a :class:`_Reader`.
 
-    Text i is ``words[starts[i] : starts[i + 1] - 1]``; a 0 is behind each.
+    Text i is ``words[starts[i] : starts[i + 1] - 1]``; a 0 is behind each. ``lines`` has the
+    line of each text in its file.
     """
 
     words: NDArray[np.int32]
     starts: NDArray[np.int64]
     labels: NDArray[np.int64]
+    lines: NDArray[np.int64]
 
     def __len__(self) -> int:
         return len(self.labels)
@@ -145,7 +153,8 @@ class _Texts:
         """Return some of the texts."""
         lengths = np.diff(self.starts)
         starts = np.append(0, np.cumsum(lengths[are_chosen]))
-        return _Texts(self.words[np.repeat(are_chosen, lengths)], starts, self.labels[are_chosen])
+        words = self.words[np.repeat(are_chosen, lengths)]
+        return _Texts(words, starts, self.labels[are_chosen], self.lines[are_chosen])
 
 
 class _Reader:
@@ -160,13 +169,15 @@ class _Reader:
         """The words by their numbers; the first one is none."""
         return self._texts.words
 
-    def read(self, rows: Iterable[tuple[str, str]]) -> _Texts:
-        """Take in labels and texts."""
+    def read(self, rows: Iterable[tuple[int, str, str]]) -> _Texts:
+        """Take in line numbers, labels and texts."""
         labels: list[int] = []
-        for label, text in rows:
+        lines: list[int] = []
+        for line, label, text in rows:
+            lines.append(line)
             labels.append(self.labels.setdefault(label, len(self.labels)))
             self._texts.add(text)
-        return _Texts(*self._texts.taken(), np.array(labels, np.int64))
+        return _Texts(*self._texts.taken(), np.array(labels, np.int64), np.array(lines, np.int64))
 
 
 def _text_set(data_dir: str) -> TextSet:
@@ -182,8 +193,10 @@ def _text_set(data_dir: str) -> TextSet:
         )
     strange = {names[int(number)] for number in np.unique(held_out.labels)}.difference(classes)
     if strange:
+        line = held_out.lines[held_out.labels == reader.labels[min(strange)]][0]
         raise DataSetError(
-            f"{data_dir} has the label {min(strange)!r} among the held-out texts alone",
+            f"{data_dir} has the label {min(strange)!r} among the held-out texts alone "
+            f"(line {line:,})",
             hint="add texts with that label to train on, or leave it out",
         )
     words = reader.words
@@ -220,13 +233,13 @@ def read_new_texts(
     has_labels = columns.label is not None
     by_folded = {folded(name): name for name in texts.classes}
 
-    def rows() -> Iterable[tuple[str, str]]:
+    def rows() -> Iterable[tuple[int, str, str]]:
         for number, label, text in labelled_rows(table, columns):
             known = label if label in texts.classes else by_folded.get(folded(label))
             if has_labels and known is None:
                 hint = f"there are: {', '.join(texts.classes)}"
                 raise malformed(file, number, f"there is no label {label!r}", hint)
-            yield known or texts.classes[0], text
+            yield number, known or texts.classes[0], text
 
     reader = _Reader()
     new = reader.read(rows())
@@ -238,13 +251,19 @@ def read_new_texts(
 def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
     """Return how many texts a file has to classify, and their digest; 0 if it has labels.
 
+    A table with a column of labels counts as labelled even if it cannot be read as such.
+
     Raises:
         DataSetError: naming the file and its line, if it is malformed.
     """
     table = Table(file, [])
+    looks_labelled = has_label_column(table)  # first: the next call may change the separator
     columns = columns_of_new(table, (), [])
+    is_labelled = columns.label is not None or (
+        looks_labelled and (not columns.heading or columns.needed == LABEL_AND_TEXT)
+    )
     content, count = hashlib.blake2b(b"greedw new texts 1\0", digest_size=DIGEST_BYTES), 0
-    if columns.label is None:
+    if not is_labelled:
         for _, _, text in labelled_rows(table, columns):
             content.update(" ".join([*words_of(text), "\n"]).encode())
             count += 1
@@ -264,9 +283,29 @@ def _parts(data_dir: str, reader: _Reader, notes: Notes) -> tuple[_Texts, _Texts
     if not is_there:
         raise DataSetError(f"there is no {data_dir} on this host", hint=_FOLDER_HINT)
     if not is_folder:
-        return _divided(_read(path, reader, notes), path)
-    train, held_out = (_find(path, name) for name in ("train", "test"))
-    return _read(train, reader, notes), _read(held_out, reader, notes)
+        texts = _read(path, reader, notes)
+        notes += _single_samples(texts, reader, path)
+        return _divided(texts, path)
+    train_file, test_file = (_find(path, name) for name in ("train", "test"))
+    train = _read(train_file, reader, notes)
+    notes += _single_samples(train, reader, train_file)
+    return train, _read(test_file, reader, notes)
+
+
+def _single_samples(texts: _Texts, reader: _Reader, file: Path) -> Notes:
+    """Name each class with one text in a file: often a total row, a heading or a typing error."""
+    are_single = np.bincount(texts.labels)[texts.labels] == 1
+    if not 0 < np.count_nonzero(are_single) <= CLASSES_MAX:  # more are refused anyway
+        return []
+    names = list(reader.labels)
+    places = zip(texts.labels[are_single].tolist(), texts.lines[are_single].tolist(), strict=True)
+    found = [f"{names[label][:_LABEL_CHARS_SHOWN]!r} (line {line:,})" for label, line in places]
+    groups = (found[at : at + _CLASSES_PER_NOTE] for at in range(0, len(found), _CLASSES_PER_NOTE))
+    return [
+        f"{'1 class has' if len(group) == 1 else f'{len(group)} classes have'} a single text in "
+        f"{path_text(file)}: {', '.join(group)}"
+        for group in groups
+    ]
 
 
 def _find(folder: Path, name: str) -> Path:
@@ -308,7 +347,7 @@ def _read(file: Traversable, reader: _Reader, notes: Notes) -> _Texts:
     """Return the labelled texts of a file, without those that have no word."""
     table = Table(file, notes)
     columns = columns_of(table, notes)
-    texts = reader.read((label, text) for _, label, text in labelled_rows(table, columns))
+    texts = reader.read(labelled_rows(table, columns, notes))
     have_words = np.diff(texts.starts) > 1
     if not have_words.all():
         left_out = len(texts) - int(have_words.sum())
