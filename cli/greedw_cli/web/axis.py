@@ -25,7 +25,7 @@ MARK_PERCENT: Final = 1.2
 
 @dataclass(frozen=True, slots=True)
 class Happened:
-    """Something that may show in the curves; ``is_loss`` where there was less to train with."""
+    """Something that may show in the curves; ``is_loss`` if a machine was lost."""
 
     at_s: float
     told: str

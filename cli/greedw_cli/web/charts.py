@@ -39,17 +39,26 @@ class Chart:
 
 
 def line_chart(
-    title: str, curves: Sequence[Curve], axis: Axis, words: Words, *, newest: float | None = None
+    title: str,
+    curves: Sequence[Curve],
+    axis: Axis,
+    words: Words,
+    *,
+    newest: float | None = None,
+    is_fraction: bool = False,
 ) -> Chart | None:
     """Draw means, of each job a line. ``newest`` is what is known better than from the curves.
 
-    The first epoch may take hours, so a single value shows too: as a dash.
+    The first epoch may take hours, so a single value shows too: as a dash. The scale of a chart
+    that ``is_fraction`` stays between 0 and 1, as long as its values do.
     """
     lines = [line for curve in curves if (line := _finite(curve))]
     values = [point.mean for line in lines for point in line]
     if not values:
         return None
     scale = Scale.of(values)
+    if is_fraction and 0 <= min(values) <= max(values) <= 1:
+        scale = Scale(max(scale.low, 0.0), min(scale.high, 1.0), scale.log)
     path = "".join(
         "M"
         + "L".join(

@@ -93,7 +93,7 @@ def _running(node: NodeSeen, job: JobSeen, here: int, machines: str) -> str:
         return f"{name_of(job)} {verb} on {works_on}: {told} {rests}, as that is sooner."
     where = machines if here == len(node.members) else f"{here} of {machines}"
     if len(node.members) == 1:
-        where = "this machine"
+        where = node.name
     return f"{name_of(job)} {verb} on {where}."
 
 

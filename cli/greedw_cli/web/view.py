@@ -1,6 +1,7 @@
 """What the page shows: from what the daemon tells, and from the job's metrics log."""
 
 import contextlib
+import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -32,6 +33,8 @@ _GAINS: Final = frozenset(
     {"job goes on", "member admitted", "member replaced", "peer heard again", "quorum back"}
 )
 """Events that show in the curves, and are marked there."""
+
+_THIS_MACHINE: Final = re.compile(r"\bthis (?:machine|node)\b")
 
 EVENTS_KEPT: Final = 1000
 EVENTS_SHOWN: Final = 15
@@ -110,7 +113,7 @@ class PageView:
             "alone": "" if job is None or job.ways is None else job.ways.alone,
             "members": self._members(node, job),
             "network": self._network(node, job),
-            "events": [_told(event) for event in shown[: -EVENTS_SHOWN - 1 : -1]],
+            "events": [_told(event, node.name) for event in shown[: -EVENTS_SHOWN - 1 : -1]],
             "version": answer["version"],
         } | ({} if job is None else self._progress(node, job))
 
@@ -139,7 +142,7 @@ class PageView:
             pieces[-1] = pieces[-1][0], max(last_s, time.time())
         axis = Axis(pieces)
         happened = [
-            Happened(_time_of(event), _plainly(event), event.event in _LOSSES)
+            Happened(_time_of(event), _plainly(event, node.name), event.event in _LOSSES)
             for event in self._events
             if event.event in _LOSSES | _GAINS
         ]
@@ -249,6 +252,7 @@ def _charts(job: JobSeen, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.
                 axis,
                 charts.accuracy,
                 newest=job.accuracy,
+                is_fraction=True,
             )
             if has_accuracy
             else charts.line_chart("Loss on held-out samples", held_out, axis, figures.loss)
@@ -269,14 +273,19 @@ def _slow_round_s(curves: JobCurves) -> float | None:
     return took_s / rounds if rounds and took_s / rounds > SLOW_ROUND_S else None
 
 
-def _told(event: event_text.Event) -> tuple[float, str, str]:
-    return _time_of(event), event.severity, _plainly(event)
+def _told(event: event_text.Event, machine: str) -> tuple[float, str, str]:
+    return _time_of(event), event.severity, _plainly(event, machine)
 
 
 def _time_of(event: event_text.Event) -> float:
     return datetime.fromisoformat(event.time).timestamp()
 
 
-def _plainly(event: event_text.Event) -> str:
-    told = event_text.plainly(event.event, event.fields)
-    return shorten(told, EVENT_CHARS_MAX, placeholder=" ...")
+def _plainly(event: event_text.Event, machine: str) -> str:
+    """Return an event as a sentence that names this machine: the reader may be at another one."""
+    text = event_text.plainly(event.event, event.fields)
+    # Fields stay unchanged: a peer's reason may say "this machine" of that peer.
+    quoted = [re.escape(f) for f in map(str, event.fields.values()) if _THIS_MACHINE.search(f)]
+    pattern = "|".join([*quoted, f"(?P<own>{_THIS_MACHINE.pattern})"])
+    named = re.sub(pattern, lambda found: machine if found["own"] else found[0], text)
+    return shorten(named, EVENT_CHARS_MAX, placeholder=" ...")

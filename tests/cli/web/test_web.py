@@ -241,6 +241,17 @@ def test_curves_stay_in_the_picture_and_their_ticks_are_few() -> None:
     assert speed.newest == "10"
 
 
+@pytest.mark.parametrize("values", [(0.5, 0.9, 1.0), (1.0,), (0.0,), (0.1, 0.99), (0.0, 1.0)])
+def test_accuracy_axis_stays_between_0_and_100_percent(values: tuple[float, ...]) -> None:
+    curves = JobCurves()
+    for number, value in enumerate(values, 1):
+        curves.accuracy.add(100 * number, number, 10, value)
+    chart = line_chart("Accuracy", [curves.accuracy], Axis([(0, 400)]), accuracy, is_fraction=True)
+    assert chart is not None
+    assert 0 <= chart.scale.low <= min(values) <= max(values) <= chart.scale.high <= 1
+    assert chart.ticks
+
+
 def test_only_value_so_far_is_a_dash() -> None:
     only = curves_of(1_000, range(2, 3))
     chart = line_chart("Accuracy", [only.rounds], Axis([(1_000, 1_004)]), accuracy, newest=0.5)
@@ -353,6 +364,18 @@ def test_names_and_reasons_of_others_are_text_and_never_markup(tmp_path: Path) -
         html = page_of(tmp_path)
     assert "<img" not in html
     assert html.count("&lt;img src=x onerror=alert(1)&gt;&#34;&#39;&amp;") > 5
+
+
+def test_events_name_the_machine_and_leave_reasons_of_peers_unchanged(tmp_path: Path) -> None:
+    feed = EventFeed()
+    feed.note(Severity.INFO, "caught up", entry=3)
+    feed.note(Severity.WARNING, "member cannot compute", peer="pi", reason="this machine is full")
+    with daemon(tmp_path, answers_of(node()), feed):
+        seen = PageView(tmp_path, ControlClient(tmp_path, LIMIT_S, starting_s=0)).look()
+    assert [words for _, _, words in seen["events"]] == [
+        "pi cannot compute: this machine is full",
+        "desk has caught up",
+    ]
 
 
 def test_events_of_which_nobody_was_told_before_a_restart_are_shown_after_it(
