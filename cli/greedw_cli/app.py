@@ -14,6 +14,11 @@ def main() -> None:
         run()
     except KeyboardInterrupt:
         sys.exit(Exit.INTERRUPTED)
+    except Exception:
+        from greedw_cli.console import report_crash  # noqa: PLC0415
+
+        sys.excepthook = report_crash  # not earlier: typer installs its own hook
+        raise
 
 
 if __name__ == "__main__":

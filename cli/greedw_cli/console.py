@@ -1,17 +1,25 @@
-"""Where output goes: the answer to stdout, everything else to stderr."""
+"""Where output goes: the answer to stdout, everything else to stderr.
+
+Any text may come from a program, a data file or a peer. So everything here escapes control
+characters and ignores rich's markup; callers set colours with ``Text`` and styles.
+"""
 
 import codecs
 import io
 import json
 import os
 import sys
-from collections.abc import Mapping
+import traceback
+from collections.abc import Iterable, Mapping
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from rich.console import Console
-from rich.text import Text
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.segment import Segment
+from rich.text import Span, Text
 
+from greedw_daemon.system.terminal_text import escape_controls, escape_json_controls
 from greedw_p2p.errors import DaemonError
 
 if TYPE_CHECKING:
@@ -85,16 +93,47 @@ def stop_writing() -> None:
     os.close(nowhere)
 
 
+class _EscapingConsole(Console):
+    """A console that escapes control characters before it lays text out."""
+
+    def render_str(self, text: str, **options: Any) -> Text:  # noqa: ANN401 - rich's own
+        """Convert a string; rich calls this to print one and to measure one."""
+        return super().render_str(escape_controls(text), **options)
+
+    def render(
+        self, renderable: RenderableType, options: ConsoleOptions | None = None
+    ) -> Iterable[Segment]:
+        """Render an object; rich calls this for each part of a table, group or live display."""
+        escaped = _escaped(renderable) if isinstance(renderable, Text) else renderable
+        return super().render(escaped, options)
+
+
+def _escaped(text: Text) -> Text:
+    """Return text with its control characters escaped and its styles on the same words."""
+    shown = escape_controls(text.plain)
+    if shown == text.plain:
+        return text
+
+    def moved(offset: int) -> int:
+        return len(escape_controls(text.plain[:offset]))
+
+    escaped = text.blank_copy(shown)
+    escaped.spans = [Span(moved(span.start), moved(span.end), span.style) for span in text.spans]
+    return escaped
+
+
 def make_console(*, stderr: bool = False) -> Console:
     """Return a console that never colours figures by itself; NO_COLOR is rich's own business."""
     stream = sys.stderr if stderr else sys.stdout
     width = None if stream.isatty() else _WIDTH_WITHOUT_TERMINAL
-    return Console(stderr=stderr, highlight=False, width=width, soft_wrap=False)
+    return _EscapingConsole(
+        stderr=stderr, highlight=False, markup=False, emoji=False, width=width, soft_wrap=False
+    )
 
 
 def print_line(text: str) -> None:
-    """Write one line of the answer as it is, never wrapped, so that it can be copied or parsed."""
-    sys.stdout.write(text + "\n")
+    """Write one line of the answer, never wrapped, so that it can be copied or parsed."""
+    sys.stdout.write(escape_controls(text) + "\n")
     sys.stdout.flush()
 
 
@@ -105,20 +144,30 @@ def print_json(answer: dict[str, Any]) -> None:
 
 def explain(text: str) -> None:
     """Write a line for people to stderr, beside an answer that a program may read."""
-    sys.stderr.write(text + "\n")
+    sys.stderr.write(escape_controls(text) + "\n")
     sys.stderr.flush()
 
 
 def report_error(message: str, hint: str = "") -> None:
     """Write what failed, and on the next lines what to try."""
     console = make_console(stderr=True)
-    console.print(Text.assemble(("error: ", "bold red"), message), soft_wrap=True)
+    # Escaped here because Text would drop some control characters, and join the words around them.
+    console.print(Text.assemble(("error: ", "bold red"), escape_controls(message)), soft_wrap=True)
     if hint:
-        console.print(Text(hint), soft_wrap=True)
+        console.print(hint, soft_wrap=True)
+
+
+def report_crash(
+    kind: type[BaseException], error: BaseException, trace: TracebackType | None
+) -> None:
+    """Write the traceback of an unexpected exception; a replacement for ``sys.excepthook``."""
+    explain("".join(traceback.format_exception(kind, error, trace)).rstrip("\n"))
 
 
 def json_text(answer: Mapping[str, Any], *, indent: int | None = None) -> str:
     r"""Return an object as JSON: on one line, unless ``indent`` says by how much lines begin later.
+
+    Control characters are written as ``\uXXXX``, so values stay exact.
 
     Python has each byte of a path that is no UTF-8 as a lone surrogate, and no encoding has a place
     for that. As ``\udcXX`` it is written all the same, as on the control socket: Python reads the
@@ -129,4 +178,5 @@ def json_text(answer: Mapping[str, Any], *, indent: int | None = None) -> str:
     except UnicodeEncodeError:
         separators = (",", ":") if indent is None else None
         return json.dumps(msgspec.to_builtins(answer), indent=indent, separators=separators)
-    return (encoded if indent is None else msgspec.json.format(encoded, indent=indent)).decode()
+    formatted = encoded if indent is None else msgspec.json.format(encoded, indent=indent)
+    return escape_json_controls(formatted.decode())

@@ -2,7 +2,8 @@
 
 import inspect
 from collections import UserDict
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
@@ -12,6 +13,7 @@ import typer.main
 from typer.core import TyperGroup
 
 from greedw_cli.loading import loading
+from greedw_daemon.system.terminal_text import escape_controls
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,29 @@ class LateGroup(TyperGroup):
         """Make the group as typer does, and let it know its commands by name."""
         super().__init__(**settings)
         self.commands = _Commands(self.late)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
+        """Parse the group's own options."""
+        with _escaping_usage_errors():
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:  # noqa: ANN401
+        """Parse the subcommand's arguments and run it."""
+        with _escaping_usage_errors():
+            return super().invoke(ctx)
+
+
+@contextmanager
+def _escaping_usage_errors() -> Generator[None]:
+    """Escape control characters in errors that typer prints: they quote file names and values."""
+    try:
+        yield
+    except Exception as error:
+        # By attribute: the base class of these errors is in click or in typer, by typer's version.
+        if format_message := getattr(error, "format_message", None):
+            message = escape_controls(format_message())
+            vars(error)["format_message"] = lambda: message
+        raise
 
 
 def late_group(commands: Mapping[str, Late]) -> type[LateGroup]:

@@ -24,6 +24,7 @@ from greedw_daemon.network.listener import check_port
 from greedw_daemon.process.late_address import LateAddress
 from greedw_daemon.system import log_setup
 from greedw_daemon.system.notify import Notifier
+from greedw_daemon.system.terminal_text import escape_controls
 from greedw_p2p.errors import ConfigError, DaemonError, StateDirInUseError
 from greedw_p2p.kernels import places
 
@@ -140,7 +141,7 @@ def _fill_closed_streams() -> None:
 
 
 def _explain(error: Exception, hint: str) -> None:
-    text = f"greedwd: {error}\n{hint}".strip()
+    text = escape_controls(f"greedwd: {error}\n{hint}".strip())
     if log_setup.is_journal(sys.stderr):
         text = log_setup.for_journal(text, "error")
     sys.stderr.write(f"{text}\n")

@@ -3,18 +3,21 @@
 import os
 import signal
 import stat
+import subprocess
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
-from greedw_cli.console import explain
+from greedw_cli.console import explain, print_line
 from greedw_cli.daemon import QUICK_S, StateDir, chosen_state_dir
 from greedw_cli.diagnosis.daemon_traces import is_of_a_user, stderr_of
 from greedw_cli.machine.service import UNIT, unit_path
 from greedw_cli.waiting import PatientClient
 from greedw_daemon.cluster.state_dir import LOCK
 from greedw_p2p.errors import DaemonError, Exit
+
+_TAIL: Final = "tail"
 
 
 def logs(
@@ -39,13 +42,30 @@ def logs(
     else:
         command = _command_of_service(directory)
     command += [f"--lines={lines}", *(["--follow"] if follow else [])]
-    # In the place of this process, so that nothing goes on when it is killed. Python ignores a pipe
-    # that nobody reads any more, and what it becomes would inherit that.
+    # Python ignores SIGPIPE; both ways of showing the log should end when their reader does.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     try:
+        if command[0] == _TAIL:
+            raise typer.Exit(_relay([*command, *([f"--pid={os.getpid()}"] if follow else [])]))
+        # journalctl hides control characters itself, and keeps its pager and colours this way.
         os.execvp(command[0], command)  # noqa: S606 - a program of the system
     except FileNotFoundError:
         raise DaemonError(f"this machine has no {command[0]}") from None
+
+
+def _relay(command: list[str]) -> int:
+    """Print a command's output with control characters escaped, and return its exit code.
+
+    A log file may hold them: older versions and other programs may have written to it.
+    """
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:  # noqa: S603 - tail
+        assert process.stdout is not None
+        try:
+            for line in process.stdout:
+                print_line(line.rstrip(b"\r\n").decode(errors="backslashreplace"))
+            return process.wait()
+        finally:
+            process.kill()
 
 
 def command_of_running(pid: int) -> list[str]:
@@ -63,7 +83,7 @@ def command_of_running(pid: int) -> list[str]:
             hint="is the daemon still there? greedw status",
         ) from error
     if stat.S_ISREG(mode):
-        return ["tail", str(target)]
+        return [_TAIL, str(target)]
     if stat.S_ISSOCK(mode):
         return _journal(user=is_of_a_user(pid))
     raise DaemonError(

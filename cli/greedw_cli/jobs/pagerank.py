@@ -15,6 +15,7 @@ from greedw_cli.waiting import telling
 from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.ranks import ranking_of
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_daemon.system.terminal_text import single_line
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_text
 from greedw_p2p.data.stored_text import Notes
@@ -150,7 +151,9 @@ def _results(
         ]
     }
     width = max((len(str(node)) for node, _, _ in rows), default=0)
-    lines = [f"{rank:.9f}  {node:>{width}}  {name}".rstrip() for node, rank, name in rows]
+    lines = [
+        f"{rank:.9f}  {node:>{width}}  {single_line(name)}".rstrip() for node, rank, name in rows
+    ]
     if output is not None:
         notes: Notes = []
         export(stored, state, output, whole=False, names=named, notes=notes)

@@ -13,6 +13,7 @@ import typer
 from greedw_cli import figures
 from greedw_cli.console import explain, print_json, print_line
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
+from greedw_daemon.system.terminal_text import single_line
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import ConfigError, DaemonError, DataSetError, Exit, GreedwError, JobError
@@ -192,8 +193,8 @@ def _entry(answer: "Answer") -> dict[str, Any]:
 
 
 def _line(answer: "Answer") -> str:
-    line = f"{answer.label}\t{answer.probability:.4f}"
-    return f"{line}\t{answer.file}" if answer.file else line
+    line = f"{single_line(answer.label)}\t{answer.probability:.4f}"
+    return f"{line}\t{single_line(answer.file)}" if answer.file else line
 
 
 def _changes(answers: "Iterable[Answer]") -> list[str]:

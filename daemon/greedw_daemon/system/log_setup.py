@@ -1,4 +1,7 @@
-"""Logging of the daemon: one line per event on stderr, key=value, always with the node's name."""
+"""Logging of the daemon: one line per event on stderr, key=value, always with the node's name.
+
+Events quote programs and peers, so every format escapes control characters.
+"""
 
 import contextlib
 import errno
@@ -11,6 +14,8 @@ from typing import Final, TextIO, cast
 
 import structlog
 from structlog.typing import EventDict, FilteringBoundLogger, Processor, WrappedLogger
+
+from greedw_daemon.system.terminal_text import escape_controls
 
 FORMATS: Final = ("auto", "text", "json")
 LEVELS: Final = ("debug", "info", "warning", "error")
@@ -94,11 +99,25 @@ def _renderers(log_format: str, stream: TextIO) -> list[Processor]:
         return [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     if log_format == "auto" and stream.isatty():
         colors = not os.environ.get("NO_COLOR")
-        return [structlog.dev.ConsoleRenderer(colors=colors)]
-    return [
-        structlog.processors.format_exc_info,
-        structlog.processors.LogfmtRenderer(key_order=_KEY_ORDER, drop_missing=True),
-    ]
+        renderer = structlog.dev.ConsoleRenderer(
+            colors=colors, exception_formatter=structlog.dev.plain_traceback
+        )
+        return [structlog.processors.format_exc_info, _escape_values, renderer]
+    logfmt = structlog.processors.LogfmtRenderer(key_order=_KEY_ORDER, drop_missing=True)
+
+    def escaped_line(logger: WrappedLogger, method: str, event: EventDict) -> str:
+        return escape_controls(logfmt(logger, method, event))
+
+    return [structlog.processors.format_exc_info, escaped_line]
+
+
+def _escape_values(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
+    """Escape control characters before the renderer adds its own colours."""
+    for key, value in event.items():
+        text = value if isinstance(value, str) else repr(value)
+        if (escaped := escape_controls(text)) != text:
+            event[key] = escaped
+    return event
 
 
 class _Unfailing:

@@ -28,6 +28,11 @@ def escape_controls(text: str) -> str:
     )
 
 
+def single_line(text: str) -> str:
+    """Return a label or name for one cell of a line: tab and newline are spelled out too."""
+    return escape_controls(text.replace("\t", r"\t").replace("\n", r"\n"))
+
+
 def escape_json_controls(encoded: str) -> str:
     """Return JSON with the same values and no raw control character; encoders escape only C0."""
     return _CONTROLS.sub(lambda found: rf"\u{ord(found[0]):04x}", encoded)

@@ -57,6 +57,23 @@ def test_file_that_the_daemon_logs_to_is_shown_even_if_it_hangs(node: Path) -> N
     assert (done.returncode, done.stdout, done.stderr) == (Exit.DONE, "two\nthree\n", "")
 
 
+def test_control_characters_in_a_followed_log_are_escaped_and_tail_ends_with_the_command(
+    node: Path, tmp_path: Path
+) -> None:
+    command = [sys.executable, "-P", "-m", "greedw_cli", "logs", "-fn1", "--state-dir", str(node)]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdout=pipe, stderr=pipe) as process:
+        try:
+            assert process.stdout is not None
+            assert process.stdout.readline() == b"three\n"
+            with (tmp_path / "log").open("ab") as log:
+                log.write(b"a\x1b[2J\rb\x9b\n")
+            assert process.stdout.readline() == rb"a\x1b[2J\rb\x9b" + b"\n"
+        finally:
+            process.kill()
+        assert process.communicate(timeout=30) == (b"", b"")  # tail holds stderr while it runs
+
+
 def test_journal_of_the_installed_service_is_shown_the_user_s_first(
     greedw: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
