@@ -129,7 +129,7 @@ def test_page_follows_a_training_in_which_a_machine_dies_and_comes_back(
     cluster.start("pi")
     shown(page, "#state", "Healthy.*trains on 3 machines")
     shown(page, "#events", "pi is back after a restart.*lost the connection with pi")
-    shown(page, "#charts .legend", "less to train with")
+    shown(page, "#charts .legend", "machine lost")
     assert page.locator("#said").inner_text().startswith("Healthy")
 
 
