@@ -4,6 +4,7 @@ All is done by that commit's own commands, so that this goes on working with lat
 """
 
 import argparse
+import hashlib
 import json
 import os
 import shutil
@@ -84,7 +85,7 @@ class Release:
             wait_for(lambda name=name: are_there(name))
 
     def wait_for_end(self, job):
-        for name in MEMBERS:
+        for name in self.daemons:
             wait_for(lambda name=name: name in self.job(name, job).get("digests", ()))
             wait_for(lambda name=name: self.checkpoints(name, job))
 
@@ -104,7 +105,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", help="the release; or a folder with its source")
     parser.add_argument("name", help="of the sample: the release's version")
+    parser.add_argument("--jobs", action="store_true", help="make the sample in jobs/")
     options = parser.parse_args()
+    scenario, target = (run_jobs, HERE / "jobs") if options.jobs else (live, HERE)
     with tempfile.TemporaryDirectory() as scratch:
         source, sample = Path(scratch) / "source", Path(scratch) / "sample"
         sample.mkdir()
@@ -118,14 +121,14 @@ def main():
             subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True)
         release = Release(source, sample)
         try:
-            live(release)
+            scenario(release)
         except BaseException:
             for log in sorted(Path(scratch).glob("*.log")):
                 sys.stderr.write(f"--- {log.name}\n{log.read_text()[-3000:]}\n")
             raise
         finally:
             release.kill()
-        pack(HERE / f"{options.name}.tar.xz", {path.name: path for path in sample.iterdir()})
+        pack(target / f"{options.name}.tar.xz", {path.name: path for path in sample.iterdir()})
         pack(HERE / "code" / f"{options.name}.tar.xz", code_of(source))
 
 
@@ -197,14 +200,66 @@ def live(release):
         )
     }
     (release.sample / "told.json").write_text(json.dumps(told, indent=2) + "\n")
-    thin_out(release)
+    thin_out(release, MEMBERS[:2])
 
 
-def thin_out(release):
-    """Keep two members, and the newest checkpoint of each job."""
-    for name in (GUEST, *MEMBERS[2:]):
-        shutil.rmtree(release.sample / name)
-    for name in MEMBERS[:2]:
+def run_jobs(release):
+    """Run a finished and a stopped job of each kind on two members, and record their exports."""
+    write_digits(release.sample / "digits")
+    first, second = MEMBERS[:2]
+    release.start(first, second)
+    release.run(first, "init", "--name", "house")
+    release.run(second, "join", "--programs", release.ask(first, "invite")["token"])
+    release.wait_for_members(first, second)
+    arrays, layers = (HERE / "programs" / name for name in ("arrays.py", "layers.py"))
+    adamw = ("--optimizer", "adamw", "--lr", 0.01)
+    # This weight decay zeroes the parameters that have no gradient, so they compress well.
+    digits = ("mnist-2nn", "--data", f"{DATA}/digits", *adamw, "--weight-decay", 99)
+    kinds = {
+        "built-in": (*digits, "--batch", 30, "--together"),
+        "numpy": (arrays, "--batch", 30, "--together"),
+        "local": (arrays, "--batch", 5, "--local-steps", 3),
+        "torch": (layers, *adamw, "--weight-decay", 0.01, "--batch", 30, "--together"),
+    }
+
+    def start(kind, epochs):
+        return release.run(first, "train", *kinds[kind], "--epochs", epochs, "--detach")
+
+    ids = {}
+    for kind in kinds:
+        job = ids[f"{kind} finished"] = start(kind, 3)
+        release.wait_for_end(job)
+        job = ids[f"{kind} stopped"] = start(kind, 9999)
+        wait_for(lambda job=job: release.job(first, job).get("round", 0) > 30)
+        release.run(first, "stop", job)
+        release.wait_for_end(job)
+    cut = ids["numpy interrupted"] = start("numpy", 9999)
+    wait_for(lambda: len(release.checkpoints(first, cut)) > 1)
+    jobs = {case: release.job(first, job) for case, job in ids.items()}
+    release.kill()
+    exported = release.sample.parent / "exported.npz"
+    for job in jobs.values():
+        answer = release.ask(first, "export", job["id"], "--optimizer-state", "-o", exported)
+        job["export"] = {"round": answer["round"], "arrays": digests_of(exported)}
+        exported.unlink()
+    (release.sample / "jobs.json").write_text(json.dumps(jobs, indent=2) + "\n")
+    thin_out(release, (first,))
+
+
+def digests_of(file):
+    """Return the type, shape and SHA-256 of each array in an ``.npz`` file."""
+    with np.load(file) as arrays:
+        return {
+            name: f"{array.dtype} {array.shape} {hashlib.sha256(array.tobytes()).hexdigest()}"
+            for name, array in arrays.items()
+        }
+
+
+def thin_out(release, kept):
+    """Keep some members, and the newest checkpoint of each job."""
+    for name in {GUEST, *MEMBERS} - set(kept):
+        shutil.rmtree(release.sample / name, ignore_errors=True)
+    for name in kept:
         for left_out in LEFT_OUT:
             (release.sample / name / left_out).unlink(missing_ok=True)
         for job in (release.sample / name / "checkpoints").iterdir():
