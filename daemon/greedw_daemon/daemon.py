@@ -36,6 +36,7 @@ from greedw_daemon.network.reach import LISTEN_HINT, ONLY_HERE, is_cut_off
 from greedw_daemon.politeness import Politeness
 from greedw_daemon.process.ending import Ending
 from greedw_daemon.process.late_address import connection_concerns
+from greedw_daemon.process.previous_run import RESTARTS, STARTED, open_again, previous_run
 from greedw_daemon.process.pulse import Pulse
 from greedw_daemon.process.reloading import reload
 from greedw_daemon.process.safekeeping import StateKeeper
@@ -103,6 +104,10 @@ class Daemon:
         self._process = os.urandom(PROCESS_BYTES)
         self._bound: Address | None = None
         self._address: Address | None = None
+        self._listening: dict[str, str] = {}
+        """The bound addresses, as fields of the events from which the next run reads its ports."""
+
+        self._follows_upgrade = False
         self._runtime: NodeRuntime | None = None
         self._read_book: JobBook | None = None
         self._leaving: NodeRuntime | None = None
@@ -187,10 +192,15 @@ class Daemon:
         self._directory.check_keys()
         # Before anything slow: a command that comes now waits for what follows.
         await self._control.open()
-        bound = self._bound = await self._listener.open(*settings.listen)
+        previous = previous_run(self._feed, self._directory)
+        self._follows_upgrade = previous.ended_for_upgrade
+        bound = self._bound = await open_again(self._listener.open, settings.listen, previous.port)
+        self._listening["listening"] = str(bound)
         self._address = address_for_peers(bound, settings.advertise)
         self._guard.listen_at(bound.host, self._address.host)
-        await self._metrics.open(settings.metrics_listen)
+        if (place := settings.metrics_listen) is not None:
+            served = await open_again(self._metrics.open, place, previous.metrics_port)
+            self._listening["metrics"] = str(served)
         self._pulse.start()
         loop = asyncio.get_running_loop()
         loading = loop.run_in_executor(None, self._kernels.load)
@@ -203,12 +213,13 @@ class Daemon:
             wanted = record is not None and not self._ending.is_asked
             if wanted and self._runtime is None:
                 await self._begin_life()
+        self._follows_upgrade = False
         self._feed.note(
             Severity.INFO,
-            "daemon started",
+            STARTED,
             version=version("greedw-p2p"),
             pid=os.getpid(),
-            listening=str(bound),
+            **self._listening,
             address=str(self._address),
             state_dir=str(self._directory.path),
             cluster=None if record is None else record.name,
@@ -271,6 +282,7 @@ class Daemon:
             guard=self._guard,
             process=self._process,
             checkpoint=checkpoint,
+            follows_upgrade=self._follows_upgrade,
             book=self._book,
             checkpoints_kept=self._settings.keep_checkpoints,
             politeness=self._politeness,
@@ -310,7 +322,7 @@ class Daemon:
         """End the process when its node ends of itself, unless it is to begin a new life."""
         stopped: Stopped = await asyncio.shield(runtime.ended)
         if stopped.restarts and not self._is_stopping:
-            self._feed.note(Severity.WARNING, "daemon restarts", reason=stopped.reason)
+            self._feed.note(Severity.INFO, RESTARTS, reason=stopped.reason, **self._listening)
             self._ending.restart()
             return
         if stopped.reborn and not self._is_stopping:

@@ -24,6 +24,7 @@ from greedw_daemon.jobs.data_sets import DataSets
 from greedw_daemon.jobs.data_store import DataStore
 from greedw_daemon.jobs.early_results import EarlyResults
 from greedw_daemon.jobs.hosts import JobHosts
+from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.metrics import MetricsLog
 from greedw_daemon.jobs.program_files import ProgramFiles
 from greedw_daemon.jobs.programs import Programs
@@ -69,6 +70,12 @@ ROUND_TRIPS_EVERY_TICKS: Final = 8
 log = get_logger()
 
 
+def _cleaned_store(directory: StateDir) -> CheckpointStore:
+    store = CheckpointStore(directory.path)
+    store.clean()
+    return store
+
+
 class NodeRuntime:
     """One life of this node in one cluster."""
 
@@ -82,6 +89,7 @@ class NodeRuntime:
         guard: Guard,
         process: bytes,
         checkpoint: Checkpoint | None,
+        follows_upgrade: bool,
         book: JobBook,
         checkpoints_kept: int,
         politeness: Politeness,
@@ -114,7 +122,9 @@ class NodeRuntime:
         self.member = Member(identity.node, directory.next_incarnation(), identity.name, address)
         self.me: MemberId = self.member.id
         self.ended: asyncio.Future[fx.Stopped] = asyncio.get_running_loop().create_future()
-        self.boot = read_boot(directory, record, self.member, checkpoint)
+        self.boot = read_boot(
+            directory, record, self.member, checkpoint, follows_upgrade=follows_upgrade
+        )
         self._node = Node(
             self.member,
             self.boot,
@@ -167,9 +177,9 @@ class NodeRuntime:
             self.post,
             is_busy=self._is_busy,
         )
-        self._checkpoints = CheckpointStore(directory.path)
-        self._checkpoints.clean()
+        self._checkpoints = _cleaned_store(directory)
         self.early_results = EarlyResults(self._node, self._checkpoints, book, self._metrics, feed)
+        self._last_checkpoint = LastCheckpoint(self._node, self.early_results)
         self._jobs = JobHosts(self)
         self._jobs.guesses.update(self._checkpoints.guesses())
         self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post)
@@ -184,6 +194,7 @@ class NodeRuntime:
             feed,
             book,
             self.early_results,
+            last_checkpoint=self._last_checkpoint,
             status=self.status,
         )
         self._closing: asyncio.Task[None] | None = None
@@ -244,7 +255,8 @@ class NodeRuntime:
         listed = {job["id"] for job in status["jobs"]}
         before, coming = self._book.described(listed), self._jobs.preparing(listed)
         jobs = [*before, *status["jobs"], *coming]
-        status["jobs"] = self.early_results.described(jobs, status["name"])
+        jobs = self.early_results.described(jobs, status["name"])
+        status["jobs"] = [self._last_checkpoint.described(job) for job in jobs]
         for job in status["jobs"]:
             job["about"] = self._book.about(job["id"])
             job["guess"] = msgspec.to_builtins(self._jobs.guess_of(job["id"]))

@@ -36,6 +36,7 @@ class Boot:
     ``durable.config`` is the founder's own at the beginning, None for a newcomer, and one with an
     older life of this node after a restart. ``contacts`` are whom to dial first. ``checkpoint`` is
     the newest one of the lineage that verifies; the shell finds its bytes by their digest.
+    ``follows_upgrade`` is set if the previous life ended for an upgrade; it affects messages only.
     """
 
     cluster: ClusterId
@@ -43,6 +44,7 @@ class Boot:
     durable: Durable
     contacts: tuple[Member, ...]
     checkpoint: Checkpoint | None = None
+    follows_upgrade: bool = False
 
     @property
     def lineage(self) -> LineageId:
@@ -66,6 +68,9 @@ class Context:
     durable: Durable
     now_us: int
     leaving: bool = False
+    follows_upgrade: bool = False
+    """This life began with an upgrade, and has not been a member yet."""
+
     state: StateDigest | None = NO_STATE
     """Digest of the running job's state after the newest committed entry; None until computed."""
 

@@ -39,7 +39,7 @@ from greedw_p2p.node.peers.vigilance import Vigilance
 from greedw_p2p.node.recovery.recovery import Recovery
 from greedw_p2p.node.states.catching_up import CatchingUp
 from greedw_p2p.node.states.checkpointing import Checkpointing
-from greedw_p2p.node.states.last_state import LastState
+from greedw_p2p.node.states.last_state import LastState, SaveStatus
 from greedw_p2p.node.states.replicas import Replicas
 from greedw_p2p.node.status import JobStatus, NodeStatus
 from greedw_p2p.node.telling.changes import Changes
@@ -94,6 +94,7 @@ class Node:
             lineage=boot.lineage,
             ledger=ledger,
             durable=boot.durable,
+            follows_upgrade=boot.follows_upgrade,
             now_us=now_us,
         )
         self._desk = JobDesk(self._context)
@@ -133,9 +134,9 @@ class Node:
             forget_held=self._gate.forget,
             greet=self._contacts.send_heartbeats,
         )
-        last_state = LastState(self._context, self._checkpointing)
+        self._last_state = LastState(self._context, self._checkpointing)
         greet = self._contacts.send_heartbeat
-        self._catching_up = CatchingUp(self._context, self._voting, last_state, greet)
+        self._catching_up = CatchingUp(self._context, self._voting, self._last_state, greet)
         self._departure = Departure(self._context, self._checkpointing.waits_for_state)
         if ledger is not None:
             # What it decides alone is decided: a later life must know that there was this one.
@@ -181,6 +182,10 @@ class Node:
         """Return the jobs of the status, for who asks for them all the time."""
         self._context.now_us = max(now_us, self._context.now_us)
         return report_jobs(self._context, self._voting.open, self._desk)
+
+    def save_status(self, job: JobId) -> SaveStatus:
+        """Return the progress of a job's last checkpoint on this node."""
+        return self._last_state.save_status(job)
 
     def survey(self, now_us: int) -> Survey:
         """Return what this node knows of the network and the plan, to be asked about.

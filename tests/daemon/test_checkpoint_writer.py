@@ -166,3 +166,43 @@ def test_checkpoint_carries_what_its_numbers_stand_for_also_where_the_data_are_g
     guesses = store.guesses()
     assert list(guesses) == [JOB]
     assert (guesses[JOB].classes, guesses[JOB].share) == (2, 0.7)
+
+
+def test_last_checkpoint_of_a_job_is_not_replaced_while_it_waits(tmp_path: Path) -> None:
+    gate = Gate()
+    store = store_of(tmp_path, gate)
+    running = checkpoint_at(2)
+    assert running.entry.job is not None
+    stopped = running.entry.job.ended(JobPhase.STOPPED, "by a user")
+    last = msgspec.structs.replace(
+        running, entry=msgspec.structs.replace(running.entry, job=stopped)
+    )
+
+    async def run() -> None:
+        writer = CheckpointWriter(store, lambda _: None)
+        writer.write(checkpoint_at(1), state_bytes(1), 3)
+        writer.write(last, state_bytes(2), 3)
+        writer.write(checkpoint_at(3), state_bytes(3), 3)
+        gate.open()
+        async with asyncio.timeout(LIMIT_S):
+            await writer.finish()
+
+    asyncio.run(run())
+    assert [stored.checkpoint.index for stored in store.listed(JOB)] == [3, 2, 1]
+
+
+def test_copies_that_end_out_of_order_are_written_in_order(tmp_path: Path) -> None:
+    store = store_of(tmp_path, lambda _step, _path: None)
+
+    async def run() -> None:
+        writer = CheckpointWriter(store, lambda _: None)
+        copies = {index: asyncio.Future[memoryview]() for index in (1, 2)}
+        for index in (1, 2):
+            writer.write_copy(checkpoint_at(index), copies[index], 3)
+        for index in (2, 1):
+            copies[index].set_result(memoryview(state_bytes(index)))
+        async with asyncio.timeout(LIMIT_S):
+            await writer.finish()
+
+    asyncio.run(run())
+    assert next(store.listed(JOB)).checkpoint.index == 2

@@ -2,9 +2,12 @@
 
 import contextlib
 import hashlib
+import os
 import shutil
 import signal
 import socket
+import subprocess
+import sys
 import tarfile
 from functools import partial
 from pathlib import Path
@@ -18,7 +21,8 @@ from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.lab import set_conditions
 from greedw_p2p.wire.messages import PROTOCOL_VERSION
 
-RELEASED = Path(__file__).parents[1] / "stored" / "code" / "0.1.0.tar.xz"
+STORED = Path(__file__).parents[1] / "stored"
+PROGRAM = STORED / "programs" / "arrays.py"
 PACKAGES = [
     Path(str(package.__file__)).parent for package in (greedw_p2p, greedw_daemon, greedw_cli)
 ]
@@ -34,14 +38,20 @@ STOP_S = 30.0
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def released(pytestconfig):
-    """Unpack the first release where the next run finds it, with what it has compiled."""
-    digest = hashlib.sha256(RELEASED.read_bytes()).hexdigest()[:8]
-    place = Path(pytestconfig.cache.mkdir(f"greedw-0.1.0-{digest}"))
-    with tarfile.open(RELEASED) as packed:
+def unpack(version, pytestconfig):
+    """Unpack a release where the next run finds it, with the kernels that it has compiled."""
+    archive = STORED / "code" / f"{version}.tar.xz"
+    digest = hashlib.sha256(archive.read_bytes()).hexdigest()[:8]
+    place = Path(pytestconfig.cache.mkdir(f"greedw-{version}-{digest}"))
+    with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         packed.extractall(place / "code")  # noqa: S202 - it is our own
+    return place
+
+
+@pytest.fixture(scope="module")
+def released(pytestconfig):
+    place = unpack("0.1.0", pytestconfig)
     for folder in (PACKAGES[0] / "data").iterdir():
         if folder.is_dir() and folder.name != "__pycache__":
             link = place / "code" / "greedw_p2p" / "data" / folder.name
@@ -142,6 +152,60 @@ def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
     cluster.start("a")
     cluster.wait_for_members("abc", UPGRADE_S)
     wait_for_round(cluster, c, job, reached + 3)
+    assert is_whole(greedw, cluster, job)
+
+
+def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
+    prepare, greedw, pytestconfig, tmp_path
+):
+    release = unpack("0.2.0", pytestconfig)
+    installed = tmp_path / "installed"
+    installed.symlink_to(release / "code")
+    cluster = prepare("a", "b")
+    run_from(cluster, installed, release / "kernels")
+    cluster.start("a")  # it compiles for both
+    cluster.start("b")
+    a, b = cluster.daemons.values()
+    at_a = ("--state-dir", a.state_dir)
+    assert greedw("init", *at_a).code == 0
+    token = greedw("invite", "--json", *at_a).json()["token"]
+    assert greedw("join", "--programs", token, "--state-dir", b.state_dir).code == 0
+    options = ("--batch", "30", "--epochs", "100000", "--together", "--detach")
+    job = subprocess.run(
+        [sys.executable, "-P", "-m", "greedw_cli", "train", PROGRAM, *options, *at_a],
+        env=os.environ | {"PYTHONPATH": str(installed)},
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+        timeout=TRAIN_S,
+    ).stdout.strip()
+    wait_for_round(cluster, b, job, 5)
+    listening = [daemon.status()["listening"] for daemon in (a, b)]
+    checked = greedw("upgrade", "--check", *at_a)
+    assert (checked.code, "which is what is installed" in checked.out) == (0, True)
+
+    def install(folder):
+        installed.unlink()
+        installed.symlink_to(folder)
+
+    broken = shutil.copytree(release / "code", tmp_path / "broken")
+    (broken / "greedw_daemon" / "__init__.py").write_text("import missing_dependency")
+    install(broken)
+    checked = greedw("upgrade", "--check", *at_a)
+    assert (checked.code, "missing_dependency" in checked.err) == (6, True)
+
+    (tmp_path / "new").mkdir()
+    for package in PACKAGES:
+        (tmp_path / "new" / package.name).symlink_to(package)
+    install(tmp_path / "new")
+    greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()
+    assert [daemon.status()["listening"] for daemon in (a, b)] == listening
+    wait_for_round(cluster, b, job, round_at(a, job) + 5)
+    for daemon in (a, b):
+        events = daemon.call("events")["events"]
+        (begun,) = [event for event in events if event["event"].startswith("lineage ")]
+        assert (begun["severity"], begun["fields"]["reason"]) == ("info", "after a planned upgrade")
+        assert "lost its memory" not in daemon.log()
     assert is_whole(greedw, cluster, job)
 
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from greedw_daemon.upgrading.command import Readiness, check, look_ahead
+from greedw_cli.cluster.upgrade import lines_of, summary_of
+from greedw_daemon.upgrading.command import Readiness, check, check_trials, look_ahead
 from greedw_daemon.upgrading.upgrader import Trial
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import DaemonError
@@ -63,3 +64,27 @@ def test_nothing_restarts_that_could_not_go_on_without_the_rest():
     found = prospect(attic=READY, desk=LEFT_BEHIND, pi=LEFT_BEHIND)
     with pytest.raises(DaemonError, match="could not go on without the others: desk, pi"):
         check(found, CONFIG, leave_out=True)
+
+
+def test_check_fails_where_a_damaged_installation_has_another_digest():
+    damaged = Trial("0.2.0 (aa)", "0.3.0 (cc)", "SyntaxError")
+    found = prospect(attic=READY, desk=READY, pi=damaged)
+    with pytest.raises(DaemonError, match="pi: SyntaxError"):
+        check_trials(found, leave_out=False)
+    check_trials(found, leave_out=True)
+    assert lines_of(found.machines)[2].endswith("does not start: SyntaxError")
+
+
+@pytest.mark.parametrize(
+    ("trials", "expected"),
+    [
+        ((READY, READY, READY), "greedw upgrade does it"),
+        ((LEFT_BEHIND,) * 3, "All machines run greedw 0.2.0 (aa) already, which is what is"),
+        ((LEFT_BEHIND,) * 2, "All machines that answer run"),
+        ((READY, READY, LEFT_BEHIND), "pi has another version installed"),
+        ((LEFT_BEHIND, READY, READY), "desk and pi have another version installed"),
+    ],
+)
+def test_summary_recommends_an_upgrade_only_if_it_would_restart_the_machines(trials, expected):
+    found = prospect(**dict(zip(NAMES.values(), trials, strict=False)))
+    assert expected in summary_of(found, leave_out=False)

@@ -22,7 +22,7 @@ from greedw_cli.daemon import (
 from greedw_cli.seen import NodeSeen, newest_job
 from greedw_cli.waiting import PatientClient
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.upgrading.command import MemberBuild, Readiness
+from greedw_daemon.upgrading.command import MemberBuild, Prospect, Readiness, check_trials
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NodeId
 from greedw_p2p.node.status import NodeState
@@ -58,7 +58,12 @@ def upgrade(
     context: typer.Context,
     *,
     check: Annotated[
-        bool, typer.Option("--check", help="Only look which machines are ready; restart nothing.")
+        bool,
+        typer.Option(
+            "--check",
+            help="Only look which machines are ready; restart nothing. Exits with code 6 if the "
+            "installed version does not start on a machine.",
+        ),
     ] = False,
     leave_out: Annotated[
         bool,
@@ -95,10 +100,11 @@ def upgrade(
     if answer.after is None:
         if as_json:
             print_json(_as_json(answer, None))
-        elif check:
-            print_line("Nothing was restarted; greedw upgrade does it.")
-        else:
-            print_line(f"All machines run greedw {answer.target} already.")
+        prospect = Prospect(answer.target, answer.machines)
+        if check:
+            check_trials(prospect, leave_out=leave_out)
+        if not as_json:
+            print_line(summary_of(prospect, leave_out=leave_out))
         return
     if not as_json:
         explain(f"All restart after entry {answer.after:,} ...")
@@ -117,6 +123,22 @@ def upgrade(
     )
 
 
+def summary_of(prospect: Prospect, *, leave_out: bool) -> str:
+    """Return the last line of a run that restarts nothing."""
+    others = [machine.name for machine in prospect.of(Readiness.OTHER)]
+    if others and not (leave_out and prospect.is_news):
+        verb = "has" if len(others) == 1 else "have"
+        return (
+            f"Nothing was restarted. {figures.listing(others)} {verb} another version installed "
+            "than this machine: install the same one everywhere."
+        )
+    if prospect.is_news:
+        option = " --leave-out" if others else ""
+        return f"Nothing was restarted; greedw upgrade{option} does it."
+    who = "All machines that answer" if prospect.of(Readiness.SILENT) else "All machines"
+    return f"{who} run greedw {prospect.target} already, which is what is installed."
+
+
 def lines_of(machines: Sequence[MemberBuild]) -> list[str]:
     """Return a line for each machine."""
     width = max(len(machine.name) for machine in machines)
@@ -128,8 +150,10 @@ def _state_of(machine: MemberBuild) -> str:
         return _WORDS[machine.readiness]
     if machine.running == machine.installed:
         return f"runs {machine.running}"
-    text = f"runs {machine.running}, has {machine.installed}: {_WORDS[machine.readiness]}"
-    return f"{text}: {machine.failure}" if machine.failure else text
+    text = f"runs {machine.running}, has {machine.installed}"
+    if machine.failure:
+        return f"{text}: {_WORDS[Readiness.BROKEN]}: {machine.failure}"
+    return f"{text}: {_WORDS[machine.readiness]}"
 
 
 def _as_json(answer: _Answer, took_s: float | None) -> dict[str, Any]:

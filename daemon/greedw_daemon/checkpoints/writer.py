@@ -5,6 +5,7 @@ machine, so while it cannot be written it is kept in memory, and tried again.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -46,8 +47,8 @@ class CheckpointWriter:
     def __init__(self, store: CheckpointStore, tell: Callable[[CheckpointEnded], None]) -> None:
         self._store = store
         self._tell = tell
-        self._copying: set[asyncio.Future[memoryview]] = set()
-        self._waiting: _Order | None = None
+        self._copying: deque[tuple[asyncio.Future[memoryview], Checkpoint, int, str]] = deque()
+        self._waiting: deque[_Order] = deque()
         self._failed: _Order | None = None
         """The newest last state of a job that could not be written."""
 
@@ -59,10 +60,15 @@ class CheckpointWriter:
     def write(
         self, checkpoint: Checkpoint, state: bytes | memoryview, keep: int, legend: str = ""
     ) -> None:
-        """Write it now, or after the one that is being written; it replaces another that waits."""
-        waiting = self._waiting
-        replaces = () if waiting is None else (*waiting.replaces, waiting.checkpoint.index)
-        self._waiting = _Order(checkpoint, state, keep, legend, replaces)
+        """Write it now, or after the one that is being written.
+
+        It replaces a waiting checkpoint, unless that is the last one of its job.
+        """
+        replaces: tuple[EntryIndex, ...] = ()
+        if self._waiting and not self._waiting[-1].is_last:
+            replaced = self._waiting.pop()
+            replaces = (*replaced.replaces, replaced.checkpoint.index)
+        self._waiting.append(_Order(checkpoint, state, keep, legend, replaces))
         self._idle.clear()
         if not self._is_writing:
             self._write_next()
@@ -78,19 +84,13 @@ class CheckpointWriter:
 
         ``legend`` is that of the job, where its data are known here (``greedw_p2p.jobs.legend``).
         """
-
-        def copied(copy: "asyncio.Future[memoryview]") -> None:
-            self._copying.discard(copy)
-            if not copy.cancelled():
-                self.write(checkpoint, copy.result(), keep, legend)
-
-        self._copying.add(copying)
-        copying.add_done_callback(copied)
+        self._copying.append((copying, checkpoint, keep, legend))
+        copying.add_done_callback(lambda _: self._write_copied())
 
     async def finish(self) -> None:
         """Wait until everything is written or has failed; a thread cannot be cancelled."""
         if self._copying:
-            await asyncio.wait(self._copying)
+            await asyncio.wait([copy for copy, *_ in self._copying])
         await self._idle.wait()
         self._try_again()
         await self._idle.wait()
@@ -101,8 +101,15 @@ class CheckpointWriter:
         if self._again is not None:
             self._again.cancel()
 
+    def _write_copied(self) -> None:
+        """Keep the order of the requests: the checkpoint written last counts as the newest."""
+        while self._copying and self._copying[0][0].done():
+            copy, checkpoint, keep, legend = self._copying.popleft()
+            if not copy.cancelled():
+                self.write(checkpoint, copy.result(), keep, legend)
+
     def _write_next(self) -> None:
-        order, self._waiting = self._waiting, None
+        order = self._waiting.popleft() if self._waiting else None
         self._is_writing = order is not None
         if order is None:
             self._idle.set()
@@ -116,6 +123,8 @@ class CheckpointWriter:
         reason = ""
         if isinstance(error, CheckpointError):
             reason = f"{error}. The job goes on without them. To be safe again: {error.hint}"
+            if order.is_last:
+                reason = f"{error}. The daemon retries every {AGAIN_S:.0f} s; {error.hint}"
         elif error is not None:
             log.error("checkpoint could not be written", exc_info=error)
             reason = f"internal error: {error!r}"

@@ -34,6 +34,8 @@ def read_boot(
     record: ClusterRecord,
     me: Member,
     checkpoint: Checkpoint | None,
+    *,
+    follows_upgrade: bool = False,
 ) -> Boot:
     """Return what this life starts from; a founder begins with nothing but itself.
 
@@ -47,4 +49,5 @@ def read_boot(
         known += durable.accepted.config.members
     contacts = {m.node: m for m in (*record.contacts, *durable.left_out, *known)}
     contacts.pop(me.node, None)
-    return Boot(record.cluster, record.name, durable, tuple(contacts.values()), checkpoint)
+    peers = tuple(contacts.values())
+    return Boot(record.cluster, record.name, durable, peers, checkpoint, follows_upgrade)

@@ -199,7 +199,8 @@ class Settings:
         tuple[str, int],
         Setting(
             _listen,
-            "numeric address (or localhost) and TCP port to listen on; port 0 chooses one",
+            "numeric address (or localhost) and TCP port to listen on; port 0 chooses one, and "
+            "keeps it across restarts if it is free",
             "HOST:PORT",
             f"127.0.0.1:{DEFAULT_PORT}",
         ),

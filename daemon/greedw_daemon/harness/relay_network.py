@@ -47,7 +47,7 @@ class RelayNetwork:
         daemon.options = ["--advertise", str(self.address_of(daemon.name))]
 
     def after_start(self, name: str, listening: Address) -> None:
-        """Lead to where the named daemon listens; after each start it is another port."""
+        """Lead to where the named daemon listens; after a start it may be another port."""
         self._change(lambda: self._relays[name].lead_to(listening))
 
     def partition(self, *groups: Iterable[str]) -> None:

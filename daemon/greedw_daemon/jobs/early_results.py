@@ -82,6 +82,9 @@ class EarlyResults:
         self._taken = set(self._shown)
         """Of a job whose last rounds are trained here more than once, the first result counts."""
 
+        self._on_disk = set(self._shown)
+        """Jobs with an early result. It stays on the disk until the agreed one is written."""
+
         self._submitted: tuple[JobId, int, asyncio.Future[None]] | None = None
         """The newest job that was submitted here, when, and what tells that it is shown."""
 
@@ -99,6 +102,10 @@ class EarlyResults:
         if ledger is not None and not ledger.config.is_quorum((me,)) and job not in self._taken:
             self._taken.add(job)
             self._tasks.start(self._keep(report, state, legend), "keep an early result")
+
+    def is_on_disk(self, job: JobId) -> bool:
+        """Return whether an early result of a job was written."""
+        return job in self._on_disk
 
     def stays_here(self, job: JobId, why: str) -> None:
         """Remember why a job that is shown as finished will not enter the log."""
@@ -195,6 +202,7 @@ class EarlyResults:
 
     def _show(self, job: JobState, state: StateDigest) -> None:
         self._shown[job.spec.id], self._newest = (job, state), job.spec.id
+        self._on_disk.add(job.spec.id)
         # Else a crash would leave no word of it. What the log says takes the place of this.
         self._remember(job, "the daemon ended before the others had it")
         self._feed.note(Severity.INFO, "job trained", job=job.spec.id, round=job.next_round)

@@ -14,6 +14,7 @@ from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.jobs.book import JobBook
 from greedw_daemon.jobs.early_results import BUSY_STATES, EarlyResults
 from greedw_daemon.jobs.hosts import JobHosts
+from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
 from greedw_daemon.jobs.local_choice import compare_ways
 from greedw_daemon.jobs.local_order import (
     LOCAL_BATCH,
@@ -67,6 +68,7 @@ class Submissions:
         book: JobBook,
         early: EarlyResults,
         *,
+        last_checkpoint: LastCheckpoint,
         status: Callable[[], dict[str, Any]],
     ) -> None:
         """Note who does what; ``status`` gives the node's status with all jobs."""
@@ -78,6 +80,7 @@ class Submissions:
         self._feed = feed
         self._book = book
         self._early = early
+        self._last_checkpoint = last_checkpoint
         self._status = status
         self.chosen: Choice | None = None
         """How the newest job is trained, and why, if greedw was to choose."""
@@ -139,7 +142,10 @@ class Submissions:
                 node or another one cannot run the job, or one is running already.
         """
         await self._check_free()
-        await self._writer.finish()  # the job may have ended just now
+        for job in self._status()["jobs"]:
+            if job["saving"] and job["id"].startswith(order.job) and not order.checkpoint:
+                await self._last_checkpoint.wait(job["id"], monotonic_us())
+        await self._writer.finish()  # this also retries a last checkpoint that has failed
         damaged: dict[str, str] = {}
         try:
             stored = await asyncio.to_thread(choose_checkpoint, self._checkpoints, order, damaged)
@@ -171,11 +177,23 @@ class Submissions:
     async def stop(self, job: str) -> None:
         """End a job after the round in progress, or before it begins.
 
+        Returns when the job's last checkpoint is on this disk, if this member takes part in it.
+
         Raises:
-            DaemonError: there is no such job, or the leader does not answer.
+            DaemonError: there is no such job, the leader does not answer, or the last checkpoint
+                cannot be written in time.
         """
-        if not await self._jobs.stop_preparing(JobId(job)):
-            await self._requests.make(partial(events.StopJob, job=JobId(job)))
+        job_id, began_us = JobId(job), monotonic_us()
+        if await self._jobs.stop_preparing(job_id):
+            return
+        if not self._last_checkpoint.status(job_id).pending:
+            await self._requests.make(partial(events.StopJob, job=job_id))
+        if error := (await self._last_checkpoint.wait(job_id, began_us)).error:
+            raise DaemonError(
+                f"job {job} has ended, but its last checkpoint is not on this machine: {error}",
+                hint="until it is, export and resume here use an older round; other members may "
+                "have the last one",
+            )
 
     def _taking_part(self, without: Collection[NodeId]) -> int:
         """Return how many members can compute a job that leaves some out."""
@@ -309,7 +327,7 @@ class Submissions:
                     hint=f"wait for them, or let them do without: greedw stop {job['id']}",
                     exit_code=Exit.REFUSED,
                 )
-            if job["state"] in BUSY_STATES:
+            if job["state"] in BUSY_STATES and not job["saving"]:
                 raise DaemonError(
                     f"job {job['id']} is {job['state']} already; one job runs at a time",
                     hint=f"wait for it, or end it: greedw stop {job['id']}",

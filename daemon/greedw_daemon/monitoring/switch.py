@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from greedw_daemon.events.feed import EventFeed
+from greedw_p2p.config import Address
 
 if TYPE_CHECKING:
     from greedw_daemon.monitoring.endpoint import MetricsEndpoint
@@ -17,18 +18,18 @@ class Metrics:
         self._feed = feed
         self._endpoint: MetricsEndpoint | None = None
 
-    async def open(self, listen: tuple[str, int] | None) -> None:
-        """Serve them at a host and a port, or not at all.
+    async def open(self, host: str, port: int) -> Address:
+        """Serve them at a host and a port, and return the address.
 
         Raises:
             DaemonError: the address cannot be listened on.
         """
-        if listen is not None:
-            from greedw_daemon.monitoring.endpoint import MetricsEndpoint  # noqa: PLC0415
+        from greedw_daemon.monitoring.endpoint import MetricsEndpoint  # noqa: PLC0415
 
-            endpoint = MetricsEndpoint(self._feed)
-            await endpoint.open(*listen)
-            self._endpoint = endpoint
+        endpoint = MetricsEndpoint(self._feed)
+        address = await endpoint.open(host, port)
+        self._endpoint = endpoint
+        return address
 
     def show(self, status: Mapping[str, Any] | None) -> None:
         """Take the newest status, None while the daemon is in no cluster."""

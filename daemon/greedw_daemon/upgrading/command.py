@@ -84,20 +84,32 @@ def look_ahead(
     return Prospect(here.installed, tuple(machines))
 
 
+def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
+    """Require that the installed version starts on every machine that is not left out.
+
+    A damaged installation has another digest, so it counts as another build that fails.
+
+    Raises:
+        DaemonError: it does not start somewhere.
+    """
+    failed = [machine for machine in prospect.machines if machine.failure]
+    broken = prospect.of(Readiness.BROKEN) if leave_out else failed
+    if broken:
+        causes = "; ".join(f"{machine.name}: {machine.failure}" for machine in broken)
+        raise DaemonError(
+            f"the installed greedw does not start everywhere, so nothing was restarted. {causes}",
+            hint="install it anew there, or the old version everywhere; the running daemons go on",
+            exit_code=Exit.INCOMPATIBLE,
+        )
+
+
 def check(prospect: Prospect, config: Config, *, leave_out: bool) -> None:
     """Let nobody be left behind who was not meant to be, and no quorum be lost.
 
     Raises:
         DaemonError: a machine is not ready, and which one, and what to do there.
     """
-    broken = prospect.of(Readiness.BROKEN)
-    if broken:
-        told = "; ".join(f"{machine.name}: {machine.failure}" for machine in broken)
-        raise DaemonError(
-            f"greedw {prospect.target} does not start everywhere, so nothing was restarted. {told}",
-            hint="install it anew there, or the old version everywhere; the running daemons go on",
-            exit_code=Exit.INCOMPATIBLE,
-        )
+    check_trials(prospect, leave_out=leave_out)
     others = prospect.of(Readiness.OTHER)
     if others and not leave_out:
         told = ", ".join(f"{machine.name} has {machine.installed}" for machine in others)

@@ -18,6 +18,7 @@ from greedw_p2p.log.durable import Succession
 from greedw_p2p.log.succession import SuccessionBallot, SuccessorPromise, promised, qualifies
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, Severity
+from greedw_p2p.node.recovery.lineages import recovery_reason
 from greedw_p2p.node.recovery.rebirth import Rebirth
 from greedw_p2p.node.standing import lineage_peers
 from greedw_p2p.wire.messages import (
@@ -96,7 +97,7 @@ class Choosing:
             "recovery begun",
             ballot=ballot.number,
             lineage=context.lineage,
-            reason="by greedw recover --force" if forced else "a quorum has lost its memory",
+            reason=recovery_reason(context, forced=forced),
         )
         self._ask(self._run)
 

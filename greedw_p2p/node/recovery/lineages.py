@@ -32,10 +32,18 @@ followed. Connections come up one after the other, and a quorum may have one of 
 STRANGER_TICKS = 40
 """How long a peer may speak of an unknown lineage before it is called one of another history."""
 
+_UPGRADE = "after a planned upgrade"
 _THERE = "an operator recovered there by force"
 _HERE = "an operator recovered here by force"
 _STRANGE = "neither history replaced the other"
 _APART = "both go on apart, until greedw leave and greedw join on the machines of one of them"
+
+
+def recovery_reason(context: Context, *, forced: bool) -> str:
+    """Return why the lineage is replaced, for events."""
+    if forced:
+        return "by greedw recover --force"
+    return _UPGRADE if context.follows_upgrade else "a quorum of the members has restarted"
 
 
 class Lineages:
@@ -61,6 +69,8 @@ class Lineages:
     def tick(self) -> None:
         """Remember when a quorum was last in sight; forget who is gone."""
         context = self._context
+        if context.is_member:
+            context.follows_upgrade = False
         if quorum_is_in_sight(context):
             self._quorum_seen_us = context.now_us
         for known in (self._answered_us, self._strange_since_us):
@@ -182,16 +192,17 @@ class Lineages:
         """Tell the others at once: they count on who speaks of their lineage."""
         config = durable.config
         forced = bool(durable.ancestors) and durable.ancestors[-1].forced
+        reason = recovery_reason(self._context, forced=forced)
         self._greet()
         self._context.out.note(
-            Severity.WARNING,
+            Severity.INFO if reason == _UPGRADE else Severity.WARNING,
             event,
             lineage=durable.lineage,
             replaces=durable.ancestors[-1].lineage if durable.ancestors else None,
             members=0 if config is None else len(config.members),
             entry=durable.index,
             forced=int(forced),
-            reason="by greedw recover --force" if forced else "a quorum had lost its memory",
+            reason=reason,
         )
 
     def _named_members(self) -> dict[NodeId, str]:

@@ -189,9 +189,8 @@ class Rebirth:
 
     def _stop(self) -> None:
         self._is_over = True
-        self._context.out.note(
-            Severity.WARNING, "votes given up", life=self._context.me.incarnation
-        )
+        severity = Severity.WARNING if self._restart_after is None else Severity.INFO
+        self._context.out.note(severity, "votes given up", life=self._context.me.incarnation)
         if self._restart_after is None:
             self._context.out.emit(Stopped("its lineage needs a successor", reborn=True))
         else:

@@ -103,6 +103,11 @@ class Checkpointing:
         """Tell whether the state after a job's end is on its way to the disk."""
         return any(checkpoint.entry.job == job for checkpoint in self._orders.values())
 
+    def error_of(self, job: JobState) -> str:
+        """Return why the state after a job's end could not be written; empty if nothing failed."""
+        failed = self._unwritten
+        return self._error if failed is not None and failed.entry.job == job else ""
+
     def waits_for_state(self) -> bool:
         """Tell whether one is due whose state is about to be computed."""
         context = self._context

@@ -40,6 +40,17 @@ PATIENCE_US = 120_000_000
 """How long those that have failed are asked again."""
 
 
+@dataclass(frozen=True, slots=True)
+class SaveStatus:
+    """The progress of a job's last checkpoint: the ``pending`` step, or why it is missing.
+
+    Both are empty if it is written, or if this node is not expected to have one.
+    """
+
+    pending: str = ""
+    error: str = ""
+
+
 @dataclass(slots=True)
 class _Search:
     """A last state that is missing here."""
@@ -89,6 +100,24 @@ class LastState:
         for asker in askers:
             context.out.send(asker, snapshot)
         return []
+
+    def save_status(self, job_id: JobId) -> SaveStatus:
+        """Return the progress of a job's last checkpoint, if it is the newest job and has ended."""
+        context, checkpointing, search = self._context, self._checkpointing, self._search
+        job = None if context.ledger is None else context.ledger.job
+        if job is None or job.spec.id != job_id or job.phase is JobPhase.RUNNING:
+            return SaveStatus()
+        if not leaves_last_state(job) or checkpointing.last_state(job):
+            return SaveStatus()
+        is_computing = context.state is None and context.computes(job_id)
+        if is_computing or (checkpointing.is_writing(job) and job_id != self._older):
+            return SaveStatus(pending="this machine is writing its last checkpoint")
+        if search is None or search.job != job:
+            return SaveStatus(error=checkpointing.error_of(job))
+        # The holders of a job that ended before this life may all be switched off.
+        if search.is_told or job_id == self._older:
+            return SaveStatus(error=f"its last state was not fetched: {search.reason}")
+        return SaveStatus(pending="this machine is fetching its last state")
 
     def tick(self) -> None:
         """Ask the next one; give up on who does not answer, or is not heard any more."""

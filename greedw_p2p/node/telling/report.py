@@ -153,7 +153,7 @@ def _loss_of(context: Context, member: Member) -> str:
     if through:
         return f"{name} is alive, for {through} reach it, but the {link} is down"
     if peer is None:
-        lost = f"{name} has restarted and lost its memory ({link})"
+        lost = f"{name} has restarted ({link})"
         return lost if has_restarted(context, member) else f"{name} was never heard ({link})"
     heard = "" if peer.heard_us is None else f", last heard {_ago(context, peer.heard_us)} ago"
     if not peer.connected:

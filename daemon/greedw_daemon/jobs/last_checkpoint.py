@@ -1,0 +1,59 @@
+"""The last checkpoint of a job: commands report the job's end only when it is on this disk.
+
+The log ends a job before this machine has written its final state, or has fetched it from the
+member that trained alone. An ``export`` or ``resume`` in that interval would read an older round.
+"""
+
+import asyncio
+from typing import Any, Final
+
+from greedw_daemon.jobs.early_results import LOOK_S, EarlyResults
+from greedw_daemon.system.clock import monotonic_us
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import JobId
+from greedw_p2p.jobs.spec import JobPhase
+from greedw_p2p.node.core import Node
+from greedw_p2p.node.states.last_state import SaveStatus
+
+SAVE_S: Final = 55.0
+"""Limit of a call that waits for the last checkpoint. ``greedw stop`` waits 60 s for the answer."""
+
+_DELAYED: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
+
+
+class LastCheckpoint:
+    """Delays the reported end of the newest job until its final state is saved here."""
+
+    def __init__(self, node: Node, early: EarlyResults) -> None:
+        self._node = node
+        self._early = early
+
+    def described(self, job: dict[str, Any]) -> dict[str, Any]:
+        """Return a job of the status with ``saving`` and ``save_error``; it runs while it saves."""
+        status = self.status(job["id"])
+        job = job | {"saving": False, "save_error": status.error}
+        if status.pending and job["state"] in _DELAYED:
+            reason = f"it is {job['state']}; {status.pending}"
+            job |= {"state": JobPhase.RUNNING.value, "reason": reason, "saving": True}
+        return job
+
+    def status(self, job: JobId) -> SaveStatus:
+        """Return the progress of a job's last checkpoint. An early result counts as one."""
+        return SaveStatus() if self._early.is_on_disk(job) else self._node.save_status(job)
+
+    async def wait(self, job: JobId, began_us: int) -> SaveStatus:
+        """Wait until the checkpoint is written or has failed, ``SAVE_S`` from ``began_us`` at most.
+
+        Raises:
+            DaemonError: the time is up.
+        """
+        while (status := self.status(job)).pending:
+            if monotonic_us() >= began_us + SAVE_S * 1e6:
+                raise DaemonError(
+                    f"job {job} has ended, but its last checkpoint is not on this machine after "
+                    f"{SAVE_S:.0f} s: {status.pending}",
+                    hint=f"to wait for it: greedw jobs {job} --follow",
+                    exit_code=Exit.UNREACHABLE,
+                )
+            await asyncio.sleep(LOOK_S)
+        return status

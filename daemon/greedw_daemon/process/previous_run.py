@@ -1,0 +1,78 @@
+"""Facts about the previous run of the daemon: its ports, and whether it ended for an upgrade.
+
+They come from the event record, which version 0.2.0 writes too, so they are available directly
+after an upgrade from it. All of them are hints: the daemon also starts without them.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.events.feed import EventFeed
+from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.config import Address
+from greedw_p2p.errors import ConfigError, DaemonError
+
+STARTED: Final = "daemon started"
+RESTARTS: Final = "daemon restarts"
+
+_PORT_MAX: Final = 65_535
+
+log = get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class PreviousRun:
+    """How the previous daemon of this state directory ran. An unknown port is 0."""
+
+    port: int
+    metrics_port: int
+    ended_for_upgrade: bool
+
+
+def previous_run(feed: EventFeed, directory: StateDir) -> PreviousRun:
+    """Read the previous run from a feed to which this process has not added its start yet.
+
+    Raises:
+        StateDirError: the directory cannot be read, or is damaged.
+    """
+    marks = [event for event in feed.newest_first() if event.event in {STARTED, RESTARTS}]
+    fields = next((event.fields for event in marks if "listening" in event.fields), {})
+    return PreviousRun(
+        port=_port_in(fields.get("listening")) or _port_in_config(directory),
+        metrics_port=_port_in(fields.get("metrics")),
+        ended_for_upgrade=bool(marks) and marks[0].event == RESTARTS,
+    )
+
+
+async def open_again(
+    listen: Callable[[str, int], Awaitable[Address]], place: tuple[str, int], previous_port: int
+) -> Address:
+    """Listen at a host and port. Port 0 means the previous port if it is free, else any.
+
+    Peers know only the previous port: if all members took new ones, none could dial another.
+
+    Raises:
+        ConfigError, DaemonError: the address cannot be listened on.
+    """
+    host, port = place
+    if port == 0 and previous_port:
+        try:
+            return await listen(host, previous_port)
+        except (ConfigError, DaemonError) as error:
+            log.warning("previous port not available", reason=str(error))
+    return await listen(host, port)
+
+
+def _port_in(address: object) -> int:
+    text = str(address).rpartition(":")[2]
+    return int(text) if text.isdecimal() and int(text) <= _PORT_MAX else 0
+
+
+def _port_in_config(directory: StateDir) -> int:
+    """Return the port that peers dial: the event record may have dropped the last start."""
+    durable = directory.agreement()
+    config = None if durable is None else durable.config
+    member = None if config is None else config.find(directory.identity.node)
+    return 0 if member is None else member.address.port
