@@ -12,6 +12,9 @@ Field = str | int | float | None
 
 _ONE: Final = re.compile(r"(?<![\d,])1 (member|round)s\b")
 
+_WORKER: Final = re.compile(r"\b(?:the )?worker of job [\w-]+ (failed: )?")
+_PLACE: Final = re.compile(r"\b(round [\d,]+: samples? [\d, ]+(?:and [\d,]+ more)?): (.+)")
+
 _SENTENCES: Final = {
     "address changed": "this machine was at {before}, and is at {now} now",
     "attempt broken": "the attempt at entry {entry} broke, {link}: {reason} ({phase})",
@@ -43,12 +46,15 @@ _SENTENCES: Final = {
     "job failed": "job {job} failed after round {round:,}: {reason}",
     "job finished": "job {job} finished after round {round:,}",
     "job goes on": "job {job} goes on",
+    "job is loaded after all": "job {job} is loaded on this machine after all",
     "job paused": "job {job} is paused after round {round:,}: {reason}",
     "job started": "job {job} started, {rounds:,} rounds on {members} members",
     "job trained": "job {job} is trained after round {round:,}; the others still get the result",
     "job waits": "job {job} waits: {reason}",
     "job refused here": "this machine cannot run job {job}: {reason}",
     "job stopped": "job {job} stopped after round {round:,}: {reason}",
+    "last state fetched": "fetched the last state of job {job} from {source} in {seconds:.1f} s",
+    "last state missing": "the last state of job {job} is missing here: {reason}",
     "leave given up": "this node stays a member, its leave was given up: {reason}",
     "result replaced": "the end of job {job} was trained again, to other bits: export it anew",
     "result not handed over": "only this machine has the result of job {job}: {reason}",
@@ -155,11 +161,25 @@ def sentence(event: str, fields: Mapping[str, Field]) -> str:
     form = _SENTENCES.get(event)
     if form is not None:
         try:
-            return _in_singular(form.format_map(fields))
+            return _in_singular(form.format_map(_with_cause_first(fields)))
         except (KeyError, ValueError):  # another version's event of that name
             pass
     listed = ", ".join(f"{n} {value}" for n, value in fields.items() if value not in ("", None))
     return f"{event} ({listed})" if listed else event
+
+
+def _with_cause_first(fields: Mapping[str, Field]) -> Mapping[str, Field]:
+    """Return the fields with a reason that begins with its cause.
+
+    A reason also serves outside events, so it names the member and the job, as the sentence does.
+    """
+    reason = fields.get("reason")
+    if not isinstance(reason, str):
+        return fields
+    if "peer" in fields:
+        reason = reason.removeprefix(f"{fields['peer']}: ")
+    reason = _WORKER.sub(lambda found: "" if found[1] else "the process ", reason)
+    return {**fields, "reason": _PLACE.sub(r"\2 (\1)", reason)}
 
 
 def _in_singular(text: str) -> str:
@@ -177,8 +197,9 @@ def plainly(event: str, fields: Mapping[str, Field]) -> str:
 
 
 def line(event: Event, tell: Callable[[str, Mapping[str, Field]], str] = sentence) -> str:
-    """Return an event as a line with its local time and number."""
+    """Return an event with its local time and number. Further lines of its text are indented."""
     when = datetime.fromisoformat(event.time).astimezone()
     mark = "" if event.severity == "info" else f"{event.severity}: "
-    text = tell(event.event, event.fields)
-    return f"{when:%Y-%m-%d %H:%M:%S}  {event.sequence:>6}  {mark}{text}"
+    head = f"{when:%Y-%m-%d %H:%M:%S}  {event.sequence:>6}  "
+    text = tell(event.event, event.fields).replace("\n", "\n" + " " * len(head))
+    return f"{head}{mark}{text}"

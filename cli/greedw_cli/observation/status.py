@@ -23,6 +23,7 @@ from greedw_cli.page_place import whole_or_hidden
 from greedw_cli.seen import TAKES_PART, JobSeen, NodeSeen, newest_job, unwell
 from greedw_daemon.network.reach import LISTEN_HINT, ONLY_HERE
 from greedw_p2p.errors import Exit
+from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.node.status import (
     Concern,
@@ -31,6 +32,7 @@ from greedw_p2p.node.status import (
     NodeState,
     NodeStatus,
     TopologyStatus,
+    WaysStatus,
 )
 from greedw_p2p.node.telling.explanation import BurdenStatus
 
@@ -42,7 +44,7 @@ _TREE_NODES_MAX: Final = 16
 _TEXT_COLUMNS: Final = 88
 """Of a text that others wrote, and that may be long."""
 
-_EVENT_CHARS_MAX: Final = 160
+_EVENT_LINES_MAX: Final = 8
 _SUMMED: Final = {
     Reduction.FLOAT32: "",
     Reduction.EXACT: ", summed exactly",
@@ -179,7 +181,7 @@ def describe(
         lines.append(("job", _job_text(job)))
         if job.state == "running":
             if job.ways is not None:
-                lines.append(("work", ways_text(job.ways, len(node.members))))
+                lines.append(("work", work_text(job.ways, node.members)))
             if job.ways is None or not job.ways.alone:
                 lines += _balance(node, job)
                 if not unwell(node.members):  # rounds are done without whoever is
@@ -188,9 +190,9 @@ def describe(
     lines += _checkpoint(node)
     if node.last_event is not None:
         event = node.last_event
-        told = event_text.plainly(event.event, event.fields)
-        text = textwrap.shorten(told, _EVENT_CHARS_MAX, placeholder=" ...")
-        lines.append(("last event", f"{figures.ago(event.age_ms)}: {text}"))
+        summary = event_text.plainly(event.event, event.fields).partition("\n")[0]
+        text = f"{figures.ago(event.age_ms)}: {summary}"
+        lines.append(("last event", "\n".join(_wrapped(text)[:_EVENT_LINES_MAX])))
     if node.identity_conflict:
         lines.append(("next", "do as it says above; the others go on without this process"))
     elif verdict not in _NOT_A_MEMBER:
@@ -376,10 +378,39 @@ def _last_heard(member: MemberStatus) -> str:
 
 
 def _job_text(job: JobSeen) -> str:
-    text = f"{job.kind} ({job.id}) {job.state}{_SUMMED[job.reduction]}, {loss_text(job)}"
+    # The id of a program's job is the name of its file and a random suffix.
+    name = job.id.rpartition("-")[0] if job.kind == PROGRAM else job.kind
+    text = f"{name} ({job.id}) {job.state}{_SUMMED[job.reduction]}, {loss_text(job)}"
     if job.accuracy is not None:
         text += f", {score_text(job)} (round {job.accuracy_round:,})"
     return f"{text}\n{job.reason}" if job.reason and job.state != "waiting" else text
+
+
+def work_text(ways: WaysStatus, members: Sequence[MemberStatus]) -> str:
+    """Say how many members train.
+
+    The predicted round times assume all members, so they are omitted when some cannot train.
+    """
+    able = [member.name for member in members if _can_train(member)]
+    if len(able) == len(members):
+        return ways_text(ways, len(members))
+    if ways.alone in able:
+        return f"{ways.alone} trains alone: {figures.millis(ways.alone_ms)} a round"
+    if ways.alone:
+        return f"{ways.alone} was training alone and is not available"
+    resting = [name for name in able if name in ways.resting]
+    training = len(able) - len(resting)
+    verb = "trains" if training == 1 else "train together"
+    text = f"{training} of {len(members)} {verb}"
+    if resting:
+        text += f"; {', '.join(resting)} {'rests' if len(resting) == 1 else 'rest'}"
+    return text
+
+
+def _can_train(member: MemberStatus) -> bool:
+    # Plans route around a broken link, so a member that only others reach still trains.
+    is_up = member.state in TAKES_PART or member.state == "indirect"
+    return is_up and member.can_compute and not member.left_out
 
 
 def _balance(node: NodeSeen, job: JobSeen) -> list[Line]:

@@ -240,3 +240,32 @@ def test_event_is_a_sentence_or_told_with_its_fields(
     event: str, fields: dict[str, Any], text: str
 ) -> None:
     assert sentence(event, fields) == text
+
+
+@pytest.mark.parametrize(
+    ("event", "reason", "expected"),
+    [
+        (
+            "member cannot compute",
+            "c: worker of job x-1 failed: round 12: samples 2 and 8 more: loss() failed: KeyError",
+            "c cannot compute: loss() failed: KeyError (round 12: samples 2 and 8 more)",
+        ),
+        (
+            "worker failed",
+            "worker of job x-1 ended with exit status 3",
+            "the worker of job x-1 failed: the process ended with exit status 3",
+        ),
+        (
+            "job failed",
+            "c: worker of job x-1 failed: MemoryError",
+            "job x-1 failed after round 4: c: MemoryError",
+        ),
+    ],
+)
+def test_reason_begins_with_the_cause_and_repeats_no_prefix(
+    event: str, reason: str, expected: str
+) -> None:
+    fields: dict[str, event_text.Field] = {"job": "x-1", "round": 4, "reason": reason}
+    if event == "member cannot compute":
+        fields["peer"] = "c"
+    assert event_text.plainly(event, fields) == expected

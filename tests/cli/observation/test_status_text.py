@@ -21,6 +21,7 @@ from greedw_p2p.node.status import (
     NewcomerStatus,
     NodeState,
     TopologyStatus,
+    WaysStatus,
 )
 
 
@@ -366,3 +367,39 @@ def test_a_concern_is_shown_with_its_remedy_and_the_cluster_is_not_healthy():
     assert lines["next"] == "slow: restart greedwd\nclock: set the clock"
     assert max(map(len, lines["clock"].splitlines())) < 90
     assert "restart greedwd" in text_of(node(state=NodeState.LEAVING, concerns=(late,)))["next"]
+
+
+@pytest.mark.parametrize(
+    ("third", "ways", "expected"),
+    [
+        ({}, {}, "all 3 train together: 9.0 ms a round"),
+        ({"state": "failed"}, {}, "2 of 3 train together"),
+        ({"left_out": True}, {}, "2 of 3 train together"),
+        ({"can_compute": False}, {}, "2 of 3 train together"),
+        ({"state": "failed"}, {"resting": ("pi-2",)}, "2 of 3 train together"),
+        ({"state": "failed"}, {"resting": ("pi-1",)}, "1 of 3 trains; pi-1 rests"),
+        ({"state": "failed"}, {"alone": "attic"}, "attic trains alone: 5.0 ms a round"),
+        ({"state": "failed"}, {"alone": "pi-2"}, "pi-2 was training alone and is not available"),
+    ],
+)
+def test_work_line_counts_only_members_that_train(
+    third: dict[str, Any], ways: dict[str, Any], expected: str
+) -> None:
+    members = member("attic"), member("pi-1"), member("pi-2", **third)
+    running = job(ways=msgspec.structs.replace(WaysStatus("", "", 5.0, 9.0), **ways))
+    assert text_of(node(members=members, jobs=(running,)))["work"] == expected
+
+
+def test_job_of_a_program_is_named_after_its_file() -> None:
+    lines = text_of(node(jobs=(job(kind="program", id="my-net-1a2b3c"),)))
+    assert lines["job"].startswith("my-net (my-net-1a2b3c) running")
+
+
+def test_last_event_keeps_a_cause_at_the_end_of_a_long_line() -> None:
+    fields = {"job": "job-1", "round": 3, "reason": "a long way " * 20 + "ValueError: cause\n  at"}
+    event = msgspec.convert(
+        {"sequence": 1, "time": "", "severity": "error", "event": "job failed", "age_ms": 5}
+        | {"fields": fields},
+        EventStatus,
+    )
+    assert text_of(node(last_event=event))["last event"].split()[-2:] == ["ValueError:", "cause"]
