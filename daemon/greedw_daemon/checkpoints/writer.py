@@ -122,9 +122,7 @@ class CheckpointWriter:
     def _written(self, order: _Order, error: BaseException | None) -> None:
         reason = ""
         if isinstance(error, CheckpointError):
-            reason = f"{error}. The job goes on without them. To be safe again: {error.hint}"
-            if order.is_last:
-                reason = f"{error}. The daemon retries every {AGAIN_S:.0f} s; {error.hint}"
+            reason = f"{error}. This does not stop training. To be safe again: {error.hint}"
         elif error is not None:
             log.error("checkpoint could not be written", exc_info=error)
             reason = f"internal error: {error!r}"
