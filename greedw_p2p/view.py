@@ -13,6 +13,7 @@ from greedw_p2p.jobs.spec import Grain, PlanStyle, Shares
 from greedw_p2p.limits import ENTRY_LINKS_MAX, MESSAGE_ITEMS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.record import Record, digest
+from greedw_p2p.reduction.parts import FaultText
 
 Percent = Annotated[int, msgspec.Meta(ge=0, le=100)]
 
@@ -68,6 +69,8 @@ class RoundReport(Record, frozen=True, order=True):
 
     Of a stretch, units and times are the means of its ``lone_rounds``. When a job begins, the node
     has trained about ``ahead_rounds`` of it already, and ``is_origin`` if it was started there.
+
+    ``fault`` is that of the node's own tally. Only the root reads it; an entry's reports omit it.
     """
 
     node: NodeIdField
@@ -86,6 +89,7 @@ class RoundReport(Record, frozen=True, order=True):
     lone_rounds: Counter = 0
     ahead_rounds: Counter = 0
     is_origin: bool = False
+    fault: FaultText = ""
 
     @property
     def busy_us(self) -> int:

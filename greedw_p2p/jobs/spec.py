@@ -13,6 +13,7 @@ from greedw_p2p.optim.schedule import rate_factor
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings, ScheduleSettings
 from greedw_p2p.programs.settings import ProgramSettings
 from greedw_p2p.record import Record
+from greedw_p2p.reduction.faults import Fault, grouped
 from greedw_p2p.reduction.parts import Evaluation
 
 OUTER: Final = OptimizerSettings(OptimizerKind.SGD)
@@ -39,8 +40,11 @@ EvaluateEvery = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
 
 
 PASSED_OVER_MAX = 3
-"""Rounds in a row whose gradients are not finite before the job pauses: one alone may be a sample's
-fault, several are the model's."""
+"""Skipped rounds in a row before the job pauses: one may be a sample's fault, several are the
+model's or the program's."""
+
+SKIPS_MAX = 4
+"""Distinct causes of skipped work that a job's state keeps. Every entry repeats them."""
 
 
 class JobPhase(StrEnum):
@@ -216,6 +220,20 @@ class JobSpec(Record, frozen=True):
         return self.learning_rate * rate_factor(self.schedule, round_number, self.rounds)
 
 
+class Skip(Record, frozen=True):
+    """A cause of skipped rounds, or else of skipped local steps, and its first round (from 1)."""
+
+    fault: Fault
+    round: Counter
+    is_whole_round: bool
+
+    def __str__(self) -> str:
+        """Return the warning for the job's user."""
+        if self.is_whole_round:
+            return f"round {self.round} was skipped: {self.fault}"
+        return f"local steps were skipped in round {self.round}: {self.fault}"
+
+
 class JobState(Record, frozen=True):
     """A job after one entry of the log.
 
@@ -224,7 +242,10 @@ class JobState(Record, frozen=True):
     newest entry has trained on, each before its round's update. Floats here are for people and take
     part in no plan.
 
-    Of the last ``passed_over`` rounds nothing was applied, because their gradients were not finite.
+    The last ``passed_over`` rounds were skipped: nothing of them was applied. In the whole job,
+    ``skipped_rounds`` were, and the local steps of ``skipped_samples`` in other rounds; ``skips``
+    are the newest causes. ``held_out_loss`` omits ``held_out_skipped`` samples, which
+    ``held_out_fault`` names.
     """
 
     spec: JobSpec
@@ -237,6 +258,11 @@ class JobState(Record, frozen=True):
     reason: Text
     passed_over: Counter = 0
     held_out_loss: float | None = None
+    skipped_rounds: Counter = 0
+    skipped_samples: Counter = 0
+    skips: Annotated[tuple[Skip, ...], msgspec.Meta(max_length=SKIPS_MAX)] = ()
+    held_out_skipped: Counter = 0
+    held_out_fault: Text = ""
 
     @classmethod
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:
@@ -258,41 +284,67 @@ class JobState(Record, frozen=True):
         )
         if evaluations:
             done, tally = evaluations[-1].rounds_done, evaluations[-1].tally
-            score = tally.correct / tally.samples, tally.loss_sum / tally.samples
             after = msgspec.structs.replace(
-                after, evaluated=done, accuracy=score[0], held_out_loss=score[1]
+                after.without_held_out(tally.skipped, [tally.fault]),
+                evaluated=done,
+                accuracy=tally.correct / tally.samples,
+                held_out_loss=tally.mean_loss,
             )
         is_scored = after.next_round == after.spec.rounds == after.evaluated
         is_done = after.has_no_round_left or after.has_reached_target or is_scored
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
 
-    def without_round(self, whose: str, failures: str = "") -> "JobState":
-        """Return the job after one more round of which nothing was applied.
+    def without_round(self, faults: Sequence[Fault], failures: Sequence[Fault] = ()) -> "JobState":
+        """Return the job after a skipped round, of which nothing was applied.
 
         Args:
-            whose: names of the nodes whose gradients were not finite.
-            failures: why members do not compute any more, in words.
+            faults: why the round's result is unusable.
+            failures: why members have stopped computing the job.
         """
         done, in_row = self.next_round + 1, self.passed_over + 1
-        what = f"the gradients of {whose} were not finite"
         after = msgspec.structs.replace(
             self,
             next_round=done,
             passed_over=in_row,
-            reason=f"round {done} was passed over: {what}",
+            reason=f"round {done} was skipped: {'; '.join(map(str, faults))}"[:TEXT_CHARS_MAX],
+            skipped_rounds=self.skipped_rounds + 1,
+            skips=self._skips_with(faults, is_whole_round=True),
         )
         if in_row < PASSED_OVER_MAX:
             is_done = after.has_no_round_left
             return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
-        blamed = f" {failures}." if failures else ""
-        if self.spec.program is not None and not failures:
-            blamed = " If the program failed there, greedw logs on that machine has its lines."
-        return after.ended(
-            JobPhase.PAUSED,
-            f"{what} in {in_row} rounds in a row.{blamed} To go on from the newest checkpoint with"
-            f" a smaller learning rate: greedw resume {self.spec.id} --lr"
-            f" {self.spec.learning_rate / 10:g}",
+        resume = f"greedw resume {self.spec.id}"
+        advice = f"Fix the error and train again. Or continue from the newest checkpoint: {resume}"
+        if all(fault.is_numeric for fault in faults):
+            advice = (
+                "To continue from the newest checkpoint with a smaller learning rate:"
+                f" {resume} --lr {self.spec.learning_rate / 10:g}"
+            )
+        ending = f"{in_row} rounds in a row were skipped. {advice}"
+        causes = "\n".join(map(str, grouped((*faults, *failures))))
+        causes = causes[: TEXT_CHARS_MAX - len(ending) - 2]
+        return after.ended(JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending)
+
+    def without_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
+        """Return the job with local steps of its next round recorded as skipped."""
+        return msgspec.structs.replace(
+            self,
+            skipped_samples=self.skipped_samples + samples,
+            skips=self._skips_with(faults, is_whole_round=False),
         )
+
+    def without_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
+        """Return the job with the samples recorded that its newest evaluation has skipped."""
+        fault = "; ".join(sorted(set(faults) - {""}))[:TEXT_CHARS_MAX] if samples else ""
+        return msgspec.structs.replace(self, held_out_skipped=samples, held_out_fault=fault)
+
+    def _skips_with(self, faults: Sequence[Fault], *, is_whole_round: bool) -> tuple[Skip, ...]:
+        """Return the causes of skipped work, including those of the next round."""
+        skips = {skip.fault.cause: skip for skip in self.skips}
+        for fault in faults:
+            first = skips.get(fault.cause, Skip(fault, self.next_round + 1, is_whole_round))
+            skips[fault.cause] = msgspec.structs.replace(first, fault=first.fault.merged(fault))
+        return tuple(skips.values())[-SKIPS_MAX:]
 
     @property
     def has_no_round_left(self) -> bool:
@@ -313,7 +365,7 @@ class JobState(Record, frozen=True):
 
     def ended(self, phase: JobPhase, reason: str) -> "JobState":
         """Return the job paused, stopped or failed, and why."""
-        return msgspec.structs.replace(self, phase=phase, reason=reason)
+        return msgspec.structs.replace(self, phase=phase, reason=reason[:TEXT_CHARS_MAX])
 
     @property
     def has_reached_target(self) -> bool:

@@ -17,7 +17,8 @@ from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import Contribution
+from greedw_p2p.reduction.faults import NOT_FINITE, Fault
+from greedw_p2p.reduction.parts import Contribution, Tally
 
 RUNS_MAX: Final = 1024
 FAULTS_MAX: Final = 64
@@ -59,7 +60,10 @@ class FaultKind(StrEnum):
     """What was summed is not each sample of the round once."""
 
     PASSED_OVER = "passed-over"
-    """Its gradients were not finite, and nothing of it was applied."""
+    """It was skipped: its gradients were not finite, or the program raised an exception."""
+
+    SKIPPED_STEPS = "skipped-steps"
+    """Some of its local steps were not taken, so their samples are missing."""
 
     NOT_KEPT = "not-kept"
     """There are more gaps than the trail can hold: the round may look as if it were missing."""
@@ -79,13 +83,17 @@ class AuditFault(Record, frozen=True):
 
 
 class AuditTrail(Record, frozen=True):
-    """What was counted of one job. ``faults`` are the first ones, ``more_faults`` counts others."""
+    """What was counted of one job. ``faults`` are the first ones, ``more_faults`` counts others.
+
+    ``skipped`` of the samples in ``runs`` and ``nodes`` belong to local steps that were not taken.
+    """
 
     job: JobIdField
     runs: Annotated[tuple[AuditRun, ...], msgspec.Meta(max_length=RUNS_MAX)] = ()
     nodes: Annotated[tuple[NodeSamples, ...], msgspec.Meta(max_length=NODES_MAX)] = ()
     faults: Annotated[tuple[AuditFault, ...], msgspec.Meta(max_length=FAULTS_MAX)] = ()
     more_faults: Counter = 0
+    skipped: Counter = 0
 
 
 def folded(trail: AuditTrail | None, before: JobState | None, entry: Entry) -> AuditTrail | None:
@@ -107,14 +115,30 @@ def folded(trail: AuditTrail | None, before: JobState | None, entry: Entry) -> A
         return AuditTrail(job.spec.id)
     if trail is not None and job.next_round > before.next_round and entry.kind is EntryKind.CONFIG:
         number, kind = before.next_round, FaultKind.PASSED_OVER
-        what = job.reason[:WHAT_CHARS_MAX]
+        what = job.reason.partition("\n")[0][:WHAT_CHARS_MAX]
         return _with_fault(trail, AuditFault(entry.index, number, kind, 0, what))
     if trail is None or not entry.kind.trains:
         return trail
     samples = 0 if entry.outcome is None else entry.outcome.samples
     first, parts = before.next_round, entry.contributions
     rounds = job.next_round - first if entry.kind is EntryKind.STRETCH else 1
-    return counted(trail, before.spec, first, entry.index, samples, parts, rounds)
+    trail = counted(trail, before.spec, first, entry.index, samples, parts, rounds)
+    if entry.outcome is None or not entry.outcome.skipped:
+        return trail
+    return _with_skipped_steps(trail, entry.index, first, entry.outcome)
+
+
+def _with_skipped_steps(
+    trail: AuditTrail, index: EntryIndex, round_number: int, outcome: Tally
+) -> AuditTrail:
+    """Return the trail with the samples of a round's skipped local steps recorded as missing."""
+    cause = Fault.parse(outcome.fault or NOT_FINITE)
+    what = f"{outcome.skipped} of {outcome.samples} samples are missing: {cause}"[:WHAT_CHARS_MAX]
+    trained = outcome.samples - outcome.skipped
+    trail = msgspec.structs.replace(trail, skipped=trail.skipped + outcome.skipped)
+    return _with_fault(
+        trail, AuditFault(index, round_number, FaultKind.SKIPPED_STEPS, trained, what)
+    )
 
 
 def counted(

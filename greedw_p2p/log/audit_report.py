@@ -56,6 +56,8 @@ class AuditReport(msgspec.Struct, frozen=True):
     ``known`` is false where this node has no trail of the job, so that nothing can be said.
     ``round`` rounds of ``rounds`` are done, those before ``first_round`` by ``resumed_from``.
     ``not_witnessed`` are rounds whose entries this node was told of later.
+    ``skipped`` samples belong to local steps that were not taken: ``samples`` and ``epochs`` omit
+    them, ``nodes`` include them.
     """
 
     job: JobId
@@ -75,6 +77,7 @@ class AuditReport(msgspec.Struct, frozen=True):
     epochs: tuple[EpochSamples, ...]
     nodes: tuple[NodeShare, ...]
     not_witnessed: tuple[RoundSpan, ...]
+    skipped: int = 0
 
 
 def audit(record: JobRecord, name_of: Callable[[NodeId], str]) -> AuditReport:
@@ -93,7 +96,7 @@ def audit(record: JobRecord, name_of: Callable[[NodeId], str]) -> AuditReport:
         rounds=spec.rounds,
         first_round=spec.first_round + 1,
         resumed_from=spec.resumed_from,
-        samples=sum(node.samples for node in trail.nodes),
+        samples=sum(node.samples for node in trail.nodes) - trail.skipped,
         expected=_samples_of(spec, spec.first_round, state.next_round),
         missing=_spans(missing),
         doubled=tuple(sorted({f.round + 1 for f in trail.faults if f.kind is FaultKind.DOUBLED})),
@@ -102,6 +105,7 @@ def audit(record: JobRecord, name_of: Callable[[NodeId], str]) -> AuditReport:
         epochs=epochs,
         nodes=tuple(sorted(_shares(trail, name_of), key=lambda share: (share.name, share.node))),
         not_witnessed=_spans(record.told),
+        skipped=trail.skipped,
     )
 
 
@@ -136,6 +140,9 @@ def _epochs(trail: AuditTrail, state: JobState) -> Iterator[EpochSamples]:
     marks |= {bound for run in trail.runs for bound in (run.first, run.stop)}
     marks |= {fault.round for fault in trail.faults if fault.kind is not FaultKind.FOREIGN}
     last = spec.epoch_of(max(stop - 1, 0))
+    if trail.skipped and trail.more_faults:
+        # The trail has no room for more faults, so the counts of later epochs are unknown.
+        last = min(last, spec.epoch_of(trail.faults[-1].round + 1) - 1)
     special = sorted({spec.epoch_of(mark) for mark in marks} | {last + 1})
     found: list[EpochSamples] = []
     at = spec.epoch_of(spec.first_round)
@@ -179,7 +186,7 @@ def _merged(found: Iterable[EpochSamples]) -> Iterator[EpochSamples]:
 def _surplus(spec: JobSpec, fault: AuditFault) -> int:
     """Return how many samples a fault has added to those of the rounds in the trail's runs."""
     match fault.kind:
-        case FaultKind.WRONG_SAMPLES | FaultKind.OUT_OF_ORDER:
+        case FaultKind.WRONG_SAMPLES | FaultKind.OUT_OF_ORDER | FaultKind.SKIPPED_STEPS:
             return fault.samples - _samples_of(spec, fault.round, fault.round + 1)
         case FaultKind.DOUBLED | FaultKind.NOT_KEPT:
             return fault.samples

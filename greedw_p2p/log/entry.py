@@ -1,6 +1,7 @@
 """Entries of the replicated log."""
 
 import math
+import struct
 from enum import StrEnum
 from functools import cached_property
 from typing import Annotated
@@ -65,7 +66,8 @@ class Entry(Record, frozen=True, dict=True):
     ``previous`` chains it to the entry before, ``state`` names the job state it starts from,
     ``result`` the bytes that a round applies to that state, ``contributions`` who computed which
     of the round's samples, in their order. A stretch has the ``evaluations`` that were due in it,
-    and the mean loss of each round: ``losses`` are float32, little-endian.
+    and the mean loss of each round: ``losses`` are float32, little-endian. So are the rounds'
+    ``weights``, which are empty unless the program's loss returns weights.
 
     ``config`` and ``leader`` are what holds after it; the leader owns ballot 0 of the next entry.
     """
@@ -84,6 +86,7 @@ class Entry(Record, frozen=True, dict=True):
     delta: ViewDelta
     evaluations: Evaluations = ()
     losses: Losses = b""
+    weights: Losses = b""
 
     def sharing(self, config: Config) -> "Entry":
         """Return the entry with this very config in the place of its own, if they are equal.
@@ -105,6 +108,13 @@ class Entry(Record, frozen=True, dict=True):
     @property
     def is_finite(self) -> bool:
         """Tell whether the figures are numbers; with NaN an entry would not even equal itself."""
-        loss = None if self.job is None else self.job.loss
-        sums = None if self.outcome is None else self.outcome.loss_sum
-        return all(math.isfinite(figure) for figure in (loss, sums) if figure is not None)
+        losses = () if self.job is None else (self.job.loss, self.job.held_out_loss)
+        tallies = (self.outcome, *(found.tally for found in self.evaluations))
+        return all(math.isfinite(loss) for loss in losses if loss is not None) and all(
+            tally.is_usable for tally in tallies if tally is not None
+        )
+
+
+def floats_of(packed: bytes) -> tuple[float, ...]:
+    """Return the ``losses`` or ``weights`` of a stretch as numbers."""
+    return struct.unpack_from(f"<{len(packed) // LOSS_BYTES}f", packed)

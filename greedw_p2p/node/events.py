@@ -88,7 +88,8 @@ class AttemptFinished(msgspec.Struct, frozen=True):
 
     Only the root gets ``contributions``, ``reports`` and ``links``, of all participants. Of a
     stretch there are so many ``rounds``, their ``losses``, and the ``evaluations`` that were due.
-    ``last_loss`` is the last of them, unrounded: it may end the job.
+    ``last_loss`` is the last of them, unrounded: it may end the job. ``weights`` are as in an
+    entry.
     """
 
     index: EntryIndex
@@ -102,6 +103,7 @@ class AttemptFinished(msgspec.Struct, frozen=True):
     evaluations: tuple[Evaluation, ...] = ()
     losses: bytes = b""
     last_loss: float | None = None
+    weights: bytes = b""
 
 
 class AttemptBroken(msgspec.Struct, frozen=True):

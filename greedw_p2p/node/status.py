@@ -110,6 +110,16 @@ class WaysStatus(msgspec.Struct, frozen=True):
     everybody_ms: float = 0.0
 
 
+class SkipStatus(msgspec.Struct, frozen=True):
+    """A warning about skipped rounds, local steps or held-out samples.
+
+    ``text`` may name more machines as the job continues; ``cause`` stays the same.
+    """
+
+    cause: str
+    text: str
+
+
 class JobStatus(msgspec.Struct, frozen=True):
     """One job. ``digests`` maps a node's name to its state digest after its newest round.
 
@@ -117,7 +127,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     ran when this node stopped. What is waiting goes on by itself, what is paused if a user resumes
     it. ``reason`` says why it does not run: which peer, which link, which phase. The rounds before
     ``first_round`` were those of the job ``resumed_from``. ``warnings`` are what the members said
-    when it began, known where it was submitted.
+    when it began, known where it was submitted, and then the texts of ``skips``.
     """
 
     id: JobId
@@ -144,6 +154,15 @@ class JobStatus(msgspec.Struct, frozen=True):
 
     handing_over: bool = False
     """Whether it is finished on this machine alone, and a quorum is still to get the result."""
+
+    skipped_rounds: int = 0
+    skipped_samples: int = 0
+    """Samples of skipped local steps, in rounds that were applied."""
+
+    held_out_skipped: int = 0
+    """Held-out samples that ``held_out_loss`` omits because their loss is not finite."""
+
+    skips: tuple[SkipStatus, ...] = ()
 
 
 class EdgeStatus(msgspec.Struct, frozen=True):

@@ -90,7 +90,7 @@ def check_installed(folder: Path) -> str:
     if lacking := missing(wanted):
         modules = ", ".join(repr(package.module) for package in lacking)
         raise DataSetError(
-            f"no module named {modules} in {sys.executable}",
+            f"no module named {modules} in {sys.executable}, so the data was not checked yet",
             hint=f"install it there: {sys.executable} -m pip install {' '.join(map(str, lacking))}",
         )
     found = [f"{of.distribution} {here} instead of {of.version}" for of, here in others(wanted)]

@@ -5,6 +5,7 @@ dropped out. One without any units still names itself, with an empty run: that i
 the sum must show, too.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Final
 
@@ -16,6 +17,8 @@ from greedw_p2p.record import Record
 
 FAULT_CHARS_MAX: Final = 300
 """Enough for sample numbers and an exception's first line. The machine's log has the rest."""
+
+FaultText = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
 
 
 class UnitRun(Record, frozen=True):
@@ -51,12 +54,28 @@ class Tally(Record, frozen=True):
     correct: Counter
     weight: float = 0.0
     skipped: Counter = 0
-    fault: Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)] = ""
+    fault: FaultText = ""
 
     @property
     def mean_loss(self) -> float:
         """The loss per unit of weight, or else per sample that was not skipped."""
         return self.loss_sum / (self.weight or max(self.samples - self.skipped, 1))
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether the loss is finite and not every sample was skipped."""
+        is_finite = math.isfinite(self.weight) and math.isfinite(self.mean_loss)
+        return is_finite and (self.skipped < self.samples or not self.skipped)
+
+    def sendable(self) -> "Tally":
+        """Return the tally with a fault of at most ``FAULT_CHARS_MAX`` bytes of valid UTF-8.
+
+        An exception may quote a file name that is not UTF-8, and a frame's limit is in bytes.
+        """
+        if not self.fault:
+            return self
+        encoded = self.fault.encode(errors="backslashreplace")[:FAULT_CHARS_MAX]
+        return msgspec.structs.replace(self, fault=encoded.decode(errors="ignore"))
 
     def plus(self, other: "Tally") -> "Tally":
         """Return the sum, ``self`` first."""

@@ -60,6 +60,10 @@ class BulkHost(ExchangeHost, Protocol):
         """Return how long a sample takes another host."""
         ...
 
+    def fault_at(self, node: NodeId) -> str:
+        """Return the fault of a host's newest share, for the report that rides up from it."""
+        ...
+
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
         """Tell whether a round's gradients are finite where a host computes them."""
         ...
@@ -175,7 +179,7 @@ class SimBulk:
             self._report(order, member, units), lone_rounds=report.rounds
         )
         if not report.rounds:
-            told = msgspec.structs.replace(told, is_finite=False)
+            told = msgspec.structs.replace(told, is_finite=False, fault=report.tally.fault)
         parts = (Contribution(member, 0, report.tally.samples),)
         where = order.index, order.ballot, report.result
         finished = events.AttemptFinished(
@@ -360,4 +364,5 @@ class SimBulk:
             round_us=order.round_us,
             is_finite=self._host.is_finite_at(member.node, order.round_number),
             allowed_percent=self._host.allowed_percent_of(member.node),
+            fault=self._host.fault_at(member.node),
         )

@@ -180,13 +180,14 @@ class SimCluster:
         grain: int = 1,
         stealing: bool = True,
         alone: bool = False,
+        data_dir: str = "",
     ) -> JobId:
         """Submit a job at a host."""
         self._requests += 1
         spec = JobSpec(
             id=JobId(f"sim-{self._requests}"),
             kind="mnist-2nn",
-            data_dir="",
+            data_dir=data_dir,
             data_digest=ContentDigest(b"data"),
             samples=samples,
             held_out=8,
@@ -383,6 +384,10 @@ class SimCluster:
     def unit_us_of(self, node: NodeId) -> int:
         """Return how long a host computes at a sample."""
         return self._by_node[node].unit_us
+
+    def fault_at(self, node: NodeId) -> str:
+        """Return the fault of a host's newest share, for the report that rides up from it."""
+        return self._by_node[node].program.fault
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
         """Tell whether a round's gradients are finite where a host computes them."""

@@ -387,6 +387,10 @@ class SimHost:
         """Return how long a sample takes another host."""
         return self._wires.unit_us_of(node)
 
+    def fault_at(self, node: NodeId) -> str:
+        """Return the fault of a host's newest share, for the report that rides up from it."""
+        return self._wires.fault_at(node)
+
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
         """Tell whether a round's gradients are finite where a host computes them."""
         return self._wires.is_finite_at(node, round_number)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from greedw_p2p.ids import NO_CONTENT, EntryId, JobId, NodeId, StateDigest
+from greedw_p2p.ids import NO_CONTENT, Ballot, EntryId, EntryIndex, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.log.entry import EVALUATIONS_MAX, STRETCH_ROUNDS_MAX
 from greedw_p2p.reduction.parts import Evaluation, Tally, UnitRun
@@ -26,7 +26,7 @@ from greedw_p2p.testing.numbers import (
     state_of,
     state_values,
 )
-from greedw_p2p.testing.programs import FaultsInRow, SimProgram, Wrong
+from greedw_p2p.testing.programs import RAISED, FaultsInRow, SimProgram, Wrong
 from greedw_p2p.work.requests import (
     Adopt,
     Applied,
@@ -236,7 +236,8 @@ class SimProcess:
                 for count in _steps(units):
                     yield count * self._host.unit_us
                 took_us = FIXED_US + units * self._host.unit_us
-                self._report(Computed(index, ballot, units, units * 0.5, units // 2, took_us))
+                tally = self._program.reported(None, Tally(units, units * 0.5, units // 2))
+                self._report(_computed(index, ballot, tally, took_us))
             case Apply():
                 yield from self._apply(request)
             case Flip(entry_id):
@@ -372,7 +373,10 @@ class SimProcess:
         self._has_computed = True
         is_finite = self._host.is_finite_at(self._host.node_id, request.round_number)
         loss_sum = units * 0.5 if is_finite else math.inf
-        self._report(Computed(*where, units, loss_sum, units // 2, took_us))
+        fault = f"sample {units}: {RAISED}" if request.round_number in known else ""
+        tally = Tally(units, loss_sum, units // 2, fault=fault)
+        tally = self._program.reported(request.round_number, tally)
+        self._report(_computed(*where, tally, took_us))
 
     def _go_wrong(self, wrong: Wrong, round_number: int | None = None) -> Course:
         """Do what the program does with samples, which are held out if they belong to no round."""
@@ -515,6 +519,11 @@ class SimProcess:
                 self._early = None
                 return False
         return True
+
+
+def _computed(index: EntryIndex, ballot: Ballot, tally: Tally, took_us: int) -> Computed:
+    sums, rest = (tally.samples, tally.loss_sum, tally.correct), (tally.weight, tally.skipped)
+    return Computed(index, ballot, *sums, took_us, 0, 0, *rest, tally.fault)
 
 
 def _steps(units: int) -> Iterator[int]:

@@ -5,14 +5,18 @@ which a sample raises has gradients that are not finite, and the last of a few i
 process for good. One that crashes or hangs is started again, a few times.
 """
 
+from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
 from greedw_p2p.jobs.spec import PASSED_OVER_MAX
-from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.reduction.parts import Tally, UnitRun
 
 ANY_NUMBER: Final = 1 << 30
 """Of workers in the place of lost ones: most runs say themselves which ones are lost for good."""
+
+RAISED: Final = "loss() in sim.py failed: ValueError: bad sample"
+"""The cause that a share reports in which a sample has raised."""
 
 
 class Wrong(StrEnum):
@@ -36,6 +40,12 @@ class SimProgram:
         self.faulty_rounds: set[int] = set()
         """Those in whose newest share here a sample has raised."""
 
+        self.amend: Callable[[int | None, Tally], Tally] = lambda _round, tally: tally
+        """Changes the figures of a round's share, or of held-out samples if the round is None."""
+
+        self.fault = ""
+        """That of its newest share."""
+
         self.revivals_max = ANY_NUMBER
         """How often it may be started again."""
 
@@ -45,6 +55,12 @@ class SimProgram:
             meets = run.start < self.bad.stop and self.bad.start < run.start + run.units
             return Wrong.RAISES if meets else None
         return self.wrong
+
+    def reported(self, round_number: int | None, tally: Tally) -> Tally:
+        """Return the figures that the worker reports for a share, and keep their fault."""
+        tally = self.amend(round_number, tally)
+        self.fault = tally.fault
+        return tally
 
     def mend(self) -> None:
         """Put it in order."""

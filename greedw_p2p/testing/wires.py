@@ -68,6 +68,10 @@ class Wires(Protocol):
         """Return how long a host computes at a sample, for the report that rides up from it."""
         ...
 
+    def fault_at(self, node: NodeId) -> str:
+        """Return the fault of a host's newest share, for the report that rides up from it."""
+        ...
+
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
         """Tell whether a round's gradients are finite where a host computes them."""
         ...

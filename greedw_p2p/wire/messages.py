@@ -591,13 +591,15 @@ class Declined(Record, frozen=True):
 class PrepareJob(Record, frozen=True):
     """Asks every member, before the job enters the log, to load its data and its code.
 
-    ``awaited`` are those who are not ready yet, for people.
+    ``awaited`` members have not answered yet. ``refusers`` cannot run the job: it will be declined
+    when the others have answered.
     """
 
     spec: JobSpec
     state: StateDigestField
     holder: NodeIdField
     awaited: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    refusers: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
 
 class JobPrepared(Record, frozen=True):

@@ -1,4 +1,4 @@
-"""What is asked of a worker that has its job, and what it answers.
+"""Requests to a worker that has opened its job, and its reports.
 
 Requests are carried out one after the other, in order. Gradients, results and states never travel
 here: they are in memory that both sides have, and go by the numbers of their regions.
@@ -20,7 +20,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import ENTRIES_KEPT
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Evaluations, Losses
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import FaultText, Tally, UnitRun
 from greedw_p2p.view import Percent
 
 RANGES_MAX: Final = CONTRIBUTIONS_MAX
@@ -233,11 +233,10 @@ class BucketReady(Record, frozen=True, tag="bucket-ready"):
 
 
 class Computed(Record, frozen=True, tag="computed"):
-    """What was asked for is done, with its figures and how long it took.
+    """A request is done: the fields of its ``Tally``, and how long it took.
 
-    ``apply_us`` is how long the newest result took to be applied, if that was since the share
-    before; else it is 0. Of ``compute_us`` the worker waited ``waited_us`` for a core; in
-    ``apply_us`` there is no such time.
+    ``apply_us`` is the time to apply the newest result, or 0 if none came since the last share.
+    ``compute_us`` includes ``waited_us`` of waiting for a core; ``apply_us`` includes no such time.
     """
 
     index: EntryIndexField
@@ -248,6 +247,15 @@ class Computed(Record, frozen=True, tag="computed"):
     compute_us: Counter
     apply_us: Counter = 0
     waited_us: Counter = 0
+    weight: float = 0.0
+    skipped: Counter = 0
+    fault: FaultText = ""
+
+    @property
+    def tally(self) -> Tally:
+        """The figures without the times."""
+        sums = self.samples, self.loss_sum, self.correct
+        return Tally(*sums, self.weight, self.skipped, self.fault)
 
 
 class Applied(Record, frozen=True, tag="applied"):
@@ -274,6 +282,7 @@ class TrainedAlone(Record, frozen=True, tag="trained-alone"):
     evaluations: Evaluations = ()
     losses: Losses = b""
     last_loss: float = 0.0
+    weights: Losses = b""
 
 
 class WorkedEarly(Record, frozen=True, tag="worked-early"):

@@ -73,9 +73,9 @@ class Share:
     def figures(self) -> Figures:
         """Return the figures of the whole share."""
         first, *others = self.done
-        tally = Tally(first.samples, first.loss_sum, first.correct)
+        tally = first.tally
         for done in others:
-            tally = tally.plus(Tally(done.samples, done.loss_sum, done.correct))
+            tally = tally.plus(done.tally)
         return Figures(
             tally,
             sum(done.compute_us for done in self.done),

@@ -36,7 +36,7 @@ def entry(done: int, kind: EntryKind = EntryKind.ROUND, job: str = "job-1") -> E
     return msgspec.structs.replace(
         found,
         kind=kind,
-        job=msgspec.structs.replace(found.job, spec=spec, accuracy=0.75),
+        job=msgspec.structs.replace(found.job, spec=spec, accuracy=0.7),
         outcome=Tally(10, 5.0, 7),
         contributions=tuple(Contribution(member, 0, count) for member, count in units),
     )
@@ -67,6 +67,23 @@ def test_totals_keep_the_loss_of_a_job_at_which_nobody_looked_while_it_ran() -> 
     }
 
 
+def test_lines_curves_and_totals_weigh_losses_by_the_weights_of_the_program(tmp_path: Path) -> None:
+    one = msgspec.structs.replace(entry(1), outcome=Tally(10, 100.0, 0, weight=100.0, skipped=2))
+    packed = {"losses": struct.pack("<2f", 9, 9), "weights": struct.pack("<2f", 1, 1)}
+    stretch = msgspec.structs.replace(entry(3, EntryKind.STRETCH), **packed)
+    write(tmp_path, one, stretch)
+    path = tmp_path / DIRECTORY / "job-1.jsonl"
+    found = [(line["loss"], line["weight"], line.get("skipped")) for line in lines(path)]
+    assert found == [(1, 100, 2), (9, 1, None), (9, 1, None)]
+    curves, totals = JobCurves(), RoundTotals()
+    for line in path.read_bytes().splitlines():
+        curves.add(line)
+    for decided in (one, stretch):
+        totals.committed(decided, NodeId("1" * 32))
+    assert [point.mean for point in curves.rounds.points] == [118 / 102]
+    assert totals.shown().losses[JobId("job-1")].mean == 118 / 102
+
+
 def test_a_line_says_what_came_of_a_round_or_an_evaluation(tmp_path: Path) -> None:
     write(tmp_path, entry(12), entry(20, EntryKind.EVALUATION), entry(20, EntryKind.CONFIG))
     write(tmp_path, entry(21))
@@ -81,7 +98,7 @@ def test_a_line_says_what_came_of_a_round_or_an_evaluation(tmp_path: Path) -> No
         "learning_rate": 0.05,
         "nodes": 2,
     }
-    assert (second["event"], second["accuracy"], second["round"]) == ("evaluation", 0.75, 20)
+    assert (second["event"], second["accuracy"], second["round"]) == ("evaluation", 0.7, 20)
     assert (third["round"], third["learning_rate"]) == (21, 0.025)
 
 

@@ -85,3 +85,10 @@ def test_time_is_computing_waiting_for_the_slowest_and_transferring() -> None:
     for _ in range(ROUNDS):
         times.add((report("a", 50_000, 50_000),))
     assert times.shown() == WorkTime(0.5, 0, 0.5)
+
+
+def test_mean_weighs_each_round_by_its_weight() -> None:
+    window = LossWindow(2)
+    window.add(1.0, 1600.0)
+    window.add(9.0, 16.0)
+    assert window.shown() == SmoothedLoss(pytest.approx(1744 / 1616), "", 2)

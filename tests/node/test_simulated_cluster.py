@@ -260,8 +260,8 @@ def test_job_fails_with_the_workers_last_words_when_those_left_are_no_quorum() -
         lambda: all(cluster.job_state(n) == "failed" for n in range(4)), within_us=20 * SECOND_US
     )
     reason = cluster.jobs(1)[-1].reason
-    assert "host-0: signal 0" in reason
-    assert "host-3: signal 3" in reason
+    assert "signal 0 (on host-0)" in reason
+    assert "signal 3 (on host-3)" in reason
     cluster.submit(0)
     cluster.run_until(lambda: finished(cluster, *range(4)), within_us=60 * SECOND_US)
 

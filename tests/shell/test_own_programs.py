@@ -167,6 +167,7 @@ def test_machine_that_cannot_run_a_program_is_left_out_of_its_jobs_and_says_so(
     command = ("train", other, *OPTIONS, "--detach", "--state-dir", a.state_dir)
     refused = greedw(*command)
     assert refused.code == 6
+    assert "packages and data were not checked yet" in refused.err
     assert refused.err.endswith("greedw join --programs\nOr train without it: --without c\n")
 
     for begin in ((*command, "--without", "c"), ("resume", "--detach", "--state-dir", b.state_dir)):

@@ -70,6 +70,7 @@ def test_samples_that_raise_on_every_machine_fail_the_job_and_the_next_one_runs(
     for host in cluster.hosts:
         host.program.bad = range(64)
     cluster.run_until(lambda: cluster.job_state(0) == "failed", within_us=20 * SECOND_US)
+    assert cluster.jobs(0)[-1].reason.count("a sample cannot be read (on host-") == 1
     for host in cluster.hosts:
         host.program.mend()
     cluster.submit(0, epochs=100_000)

@@ -26,7 +26,7 @@ from greedw_p2p.ids import (
 from greedw_p2p.limits import CONTROL_BODY_BYTES_MAX, KIB, MEMBERS_MAX, MIB, NAME_CHARS_MAX
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.record import Record, pack
-from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Contribution, Tally
 from greedw_p2p.view import RoundReport, ViewDelta
 from greedw_p2p.wire.codec import (
     BULK_LIMITS,
@@ -343,7 +343,9 @@ def test_join_answer_with_all_members_a_cluster_may_have_fits_its_limit() -> Non
 
 def largest_report(node: NodeId) -> RoundReport:
     most = 2**62 - 1
-    return RoundReport(node, most, most, most, most, most, most, most, most)
+    return RoundReport(
+        node, most, most, most, most, most, most, most, most, fault="x" * FAULT_CHARS_MAX
+    )
 
 
 def test_summary_of_all_members_a_cluster_may_have_fits_the_bulk_limit() -> None:

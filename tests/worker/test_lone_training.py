@@ -1,9 +1,11 @@
 """A worker that trains alone: what it hands over, when it goes on, and what calls it off."""
 
+import dataclasses
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any, cast
 
 import msgspec
 import numpy as np
@@ -12,7 +14,7 @@ from threadpoolctl import threadpool_limits
 
 from greedw_daemon.jobs.order import JobOrder
 from greedw_daemon.worker.fault import FAULT_VARIABLE
-from greedw_daemon.worker.lone import is_last_soon
+from greedw_daemon.worker.lone import LoneProgress, is_last_soon
 from greedw_daemon.worker.messages import (
     Applied,
     Apply,
@@ -31,14 +33,15 @@ from greedw_daemon.worker.messages import (
     TrainedToEnd,
 )
 from greedw_p2p.ids import NO_CONTENT, EntryId, JobId
-from greedw_p2p.jobs.job import StateBytes
+from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.log.entry import floats_of
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.reduction.content import content_digest, state_digest
-from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.reduction.parts import Tally, UnitRun
 
 from .conftest import BALLOT, Handled, only, share
 
@@ -268,3 +271,37 @@ def test_a_round_that_is_not_finite_ends_the_stretch_before_it_and_is_none_by_it
     assert told.rounds == 0
     assert math.isnan(told.tally.loss_sum)
     assert told.result == NO_CONTENT
+
+
+class Amended:
+    """A job whose tallies are changed; the round is None for held-out samples."""
+
+    def __init__(self, job: Job, amend: Callable[[int | None, Tally], Tally]) -> None:
+        self._job, self._amend = job, amend
+        self.layout, self.apply = job.layout, job.apply
+
+    def compute(self, state: StateBytes, number: int, *samples: int, **more: Any) -> Tally:
+        return self._amend(number, self._job.compute(state, number, *samples, **more))
+
+    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+        return self._amend(None, self._job.evaluate(state, start, count))
+
+
+def test_stretches_report_weights_skipped_held_out_samples_and_an_exception(alone: Handled) -> None:
+    def amend(number: int | None, tally: Tally) -> Tally:
+        if number == 5:
+            return Tally(tally.samples, math.nan, 0, fault="sample 3: OSError: \udcff")
+        return Tally(tally.samples, 12.0, 0, weight=4.0, skipped=int(number is None))
+
+    state, reports = alone.begin_anew(), list[Report]()
+    opened = alone.runner._shares().opened
+    opened = dataclasses.replace(opened, job=cast("Job", Amended(opened.job, amend)))
+    lone = LoneProgress(opened, reports.append, lambda *_: None, state, 0)
+    for request in (TrainAlone(1, 0, 0, LONG_US, REGION), TrainAlone(2, 1, 5, LONG_US, REGION)):
+        lone.ask(request)
+        while lone.wanted is not None:
+            lone.go_on()
+    trained, failed = only(reports, TrainedAlone)
+    assert (floats_of(trained.losses), floats_of(trained.weights)) == ((3.0,) * 5, (4.0,) * 5)
+    assert [(one.tally.mean_loss, one.tally.skipped) for one in trained.evaluations] == [(3.0, 1)]
+    assert (failed.rounds, failed.tally.fault) == (0, "sample 3: OSError: \\udcff")

@@ -89,6 +89,9 @@ def audit_lines(report: AuditReport, words: Words = LEARNING) -> Iterator[str]:
         return
     counted = f"{report.samples:,} of {figures.plural(report.expected, words.unit)}"
     yield f"{f'{words.unit}s':<11} {counted} counted"
+    if report.skipped:
+        skipped = figures.plural(report.skipped, words.unit)
+        yield f"missing     {skipped} of local steps that were skipped"
     if report.missing:
         yield f"missing     {_rounds(report.missing)}"
         if not report.faults:
@@ -101,9 +104,10 @@ def audit_lines(report: AuditReport, words: Words = LEARNING) -> Iterator[str]:
     for number, epochs in enumerate(report.epochs):
         head = f"{f'{words.run}s':<12}" if number == 0 else _INDENT
         yield f"{head}{_epochs(epochs, words.unit)}"
+    computed = report.samples + report.skipped
     for number, node in enumerate(report.nodes):
         head = "nodes       " if number == 0 else _INDENT
-        share = figures.percent(node.samples / report.samples if report.samples else None)
+        share = figures.percent(node.samples / computed if computed else None)
         yield f"{head}{node.name}: {figures.plural(node.samples, words.unit)} ({share})"
     yield f"witness     {_witness(report)}"
 

@@ -4,7 +4,14 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from greedw_cli import figures
-from greedw_cli.jobs.job_words import LEARNING, RANKING, short_loss, short_score, words_of
+from greedw_cli.jobs.job_words import (
+    LEARNING,
+    RANKING,
+    short_loss,
+    short_score,
+    skipped_text,
+    words_of,
+)
 from greedw_cli.seen import JobSeen
 
 _HEADER: Final = ("job", "state", "round", "loss", "change", "accuracy", "replica")
@@ -25,6 +32,8 @@ def job_lines(jobs: Sequence[JobSeen]) -> list[str]:
     for job, row in zip(jobs, rows, strict=True):
         lines.append(_format(row, widths))
         lines += [f"  {line}" for line in (*job.about[:1], *job.reason.splitlines())]
+        warnings = [skip.text for skip in job.skips if skip.cause not in job.reason]
+        lines += [f"  warning: {text}" for text in (*warnings, skipped_text(job)) if text]
         lines += [f"  {line}" for line in job.lesson.splitlines()]
     return lines
 

@@ -76,18 +76,27 @@ def _loss_of(job: JobSeen) -> float | None:
 
 def score_text(job: JobSeen) -> str:
     """Return what was measured on the held-out samples."""
-    return (
-        f"held-out {short_score(job)}" if _has_loss_alone(job) else f"accuracy {short_score(job)}"
-    )
+    return f"held-out {short_score(job)}" if has_loss_alone(job) else f"accuracy {short_score(job)}"
 
 
 def short_score(job: JobSeen) -> str:
     """Return the same where there is little room."""
-    if _has_loss_alone(job):
+    if has_loss_alone(job):
         return f"loss {figures.loss(job.held_out_loss)}"
     return figures.percent(job.accuracy)
 
 
-def _has_loss_alone(job: JobSeen) -> bool:
+def has_loss_alone(job: JobSeen) -> bool:
     """Tell whether a program says nothing of what is right, as a language model's does not."""
     return job.kind == PROGRAM and not job.accuracy and job.held_out_loss is not None
+
+
+def skipped_text(job: JobSeen) -> str:
+    """Return how much training a job has skipped; empty if none."""
+    counts: list[str] = []
+    if job.skipped_rounds:
+        done = figures.plural(job.round - job.first_round, "round")
+        counts.append(f"{job.skipped_rounds:,} of {done}")
+    if job.skipped_samples:
+        counts.append(f"local steps with {figures.plural(job.skipped_samples, 'sample')}")
+    return f"skipped {' and '.join(counts)}; see greedw jobs audit {job.id}" if counts else ""

@@ -17,7 +17,7 @@ from greedw_cli.daemon import AsJson, StateDir, ask_status, connect, convert
 from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
 from greedw_cli.jobs.job_options import checked_rate, parse_resumed_steps
 from greedw_cli.jobs.job_table import job_lines
-from greedw_cli.jobs.job_words import RANKING, loss_text, score_text, words_of
+from greedw_cli.jobs.job_words import RANKING, has_loss_alone, loss_text, score_text, words_of
 from greedw_cli.jobs.pace import Pace
 from greedw_cli.jobs.progress import Reporter, follow
 from greedw_cli.late_commands import Late, LateGroup
@@ -272,8 +272,10 @@ class Submission:
             )
         with contextlib.suppress(DaemonError):  # the job runs, whatever comes of this question
             started = [job for job in known_jobs(self._client) if job.id == self._job]
-            for warning in started[0].warnings if started else ():
-                explain(f"warning: {warning}")
+            for job in started:
+                later = {skip.text for skip in job.skips}  # printed while the job is followed
+                for warning in (text for text in job.warnings if text not in later):
+                    explain(f"warning: {warning}")
         return answer
 
     def _explain_interruption(self) -> None:
@@ -378,10 +380,14 @@ def result_sentence(job: JobSeen, seconds: float, *, embedded: bool) -> str:
     what = f"{job.held_out:,} held-out samples"
     if embedded:
         what = f"{job.held_out:,} held-out digits (not the official test set)"
-    return (
-        f"Done: {score_text(job)} on {what}, "
-        f"{figures.plural(job.round - job.first_round, 'round')}, {seconds:.1f} s."
-    )
+    if job.held_out_skipped:
+        # The accuracy counts all samples; only the loss omits some.
+        some = f"{job.held_out - job.held_out_skipped:,} of {what}"
+        what = some if has_loss_alone(job) else f"{what} (loss on {some})"
+    rounds = figures.plural(job.round - job.first_round, "round")
+    if job.skipped_rounds:
+        rounds = f"{rounds} ({job.skipped_rounds:,} skipped)"
+    return f"Done: {score_text(job)} on {what}, {rounds}, {seconds:.1f} s."
 
 
 # ``greedw jobs [JOB] [--follow]`` lists or follows; ``greedw jobs audit [JOB]`` is the sub-command.

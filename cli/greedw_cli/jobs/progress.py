@@ -13,9 +13,17 @@ from rich.table import Table
 from rich.text import Text
 
 from greedw_cli import figures
+from greedw_cli.console import explain
 from greedw_cli.daemon import ask_status, convert
 from greedw_cli.jobs.job_choice import ENDED, JobList
-from greedw_cli.jobs.job_words import loss_text, score_text, short_loss, ways_text, words_of
+from greedw_cli.jobs.job_words import (
+    loss_text,
+    score_text,
+    short_loss,
+    skipped_text,
+    ways_text,
+    words_of,
+)
 from greedw_cli.jobs.pace import Pace
 from greedw_cli.jobs.program_output import ProgramOutput
 from greedw_cli.seen import JobSeen
@@ -26,6 +34,9 @@ from greedw_p2p.node.status import NodeState
 
 LINE_INTERVAL_S: Final = 10.0
 POLL_S: Final = 0.25
+
+WARNING_DELAY_S: Final = 2.0
+"""A cause of skipped rounds often ends the job at once, and the job's error then names it."""
 
 _FIGURES: Final = re.compile(r"\d+")
 _BAR_COLUMNS_MAX: Final = 40
@@ -54,6 +65,30 @@ class _Members(msgspec.Struct, frozen=True):
     """What the answer to ``status`` says of members; none where the machine is in no cluster."""
 
     members: tuple[_Member, ...] = ()
+
+
+class SkipWarnings:
+    """Selects the warnings about a job's skipped work so that each cause is printed once."""
+
+    def __init__(self) -> None:
+        self._pending: dict[str, tuple[float, str]] = {}
+        self._printed: set[str] = set()
+
+    def due(self, job: JobSeen, now_s: float, *, has_ended: bool) -> list[str]:
+        """Return the warnings to print now; at the job's end, all the rest and the totals."""
+        for skip in job.skips:
+            if skip.cause not in self._printed:
+                due_s, _ = self._pending.get(skip.cause, (now_s + WARNING_DELAY_S, ""))
+                self._pending[skip.cause] = due_s, skip.text
+        error = job.reason if has_ended and job.state != "finished" else ""
+        warnings: list[str] = []
+        for cause, (due_s, text) in tuple(self._pending.items()):
+            if has_ended or now_s >= due_s:
+                del self._pending[cause]
+                self._printed.add(cause)
+                warnings += [] if cause in error else [text]
+        totals = skipped_text(job) if has_ended else ""
+        return [*warnings, totals] if totals else warnings
 
 
 class Reporter:
@@ -97,7 +132,7 @@ class Reporter:
                 self._live.start(refresh=True)
             return
         # "Last heard 8 s ago" is no news after "7 s ago".
-        told = job.state, _FIGURES.sub("", job.reason)
+        told = job.state, _FIGURES.sub("", _progress_reason(job))
         if told != self._told or now_s >= self._line_due_s:
             self._console.print(Text(round_text(job, left_s)), soft_wrap=True)
             self._line_due_s = now_s + LINE_INTERVAL_S
@@ -113,15 +148,14 @@ def round_text(job: JobSeen, left_s: float | None) -> str:
         parts.append(loss_text(job))
     if job.accuracy is not None:
         parts.append(score_text(job))
+    reason = _progress_reason(job)
     if job.state == "running":
         if left_s is not None:
             parts.append(f"{figures.duration(left_s)} left")
-        if job.reason:
-            parts.append(job.reason)
+        if reason:
+            parts.append(reason)
     else:
-        parts.append(
-            f"{job.state}: {job.reason}" if job.reason and not job.handing_over else job.state
-        )
+        parts.append(f"{job.state}: {reason}" if reason else job.state)
     return ", ".join(parts)
 
 
@@ -161,7 +195,7 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
     missing_until_s = time.monotonic() + _MISSING_S_MAX
     interrupted_until_s = time.monotonic() + _INTERRUPTED_S_MAX
     others, told_way = False, None
-    output = ProgramOutput(client, job_id)
+    output, warnings = ProgramOutput(client, job_id), SkipWarnings()
     while True:
         try:
             answer = ask_status(client)
@@ -196,6 +230,8 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
             )
             if job.kind == PROGRAM:
                 reporter.say(output.rest() if has_ended else output.news())
+            for warning in warnings.due(job, now_s, has_ended=has_ended):
+                explain(f"warning: {warning}")
             reporter.show(job, pace, now_s)
             if has_ended:
                 return job
@@ -227,8 +263,16 @@ def note_pace(pace: Pace, job: JobSeen, now_s: float) -> None:
         pace.pause()
 
 
+def _progress_reason(job: JobSeen) -> str:
+    """Return the job's reason, unless a warning or the command's error prints it."""
+    is_error = job.state in {"failed", "paused"}
+    is_skip = any(skip.cause in job.reason for skip in job.skips)
+    return "" if job.handing_over or is_error or is_skip else job.reason
+
+
 def _reason(job: JobSeen) -> list[RenderableType]:
-    if not job.reason or job.handing_over:
+    reason = _progress_reason(job)
+    if not reason:
         return []
-    told = job.reason if job.state == "running" else f"{job.state}: {job.reason}"
+    told = reason if job.state == "running" else f"{job.state}: {reason}"
     return [Text(f"  {told}", style="yellow")]

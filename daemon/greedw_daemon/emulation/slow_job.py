@@ -85,12 +85,7 @@ class SlowJob:
         self._pace.begin()
         found = Tally(0, 0.0, 0)
         for first, size in self._scored_at_once(start, count):
-            part = self._job.evaluate(state, first, size)
-            found = Tally(
-                found.samples + part.samples,
-                found.loss_sum + part.loss_sum,
-                found.correct + part.correct,
-            )
+            found = found.plus(self._job.evaluate(state, first, size))
             self._pace.keep()
         return found
 

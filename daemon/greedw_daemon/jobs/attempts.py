@@ -1,6 +1,5 @@
 """A job's attempts, in the data plane's terms."""
 
-import math
 from functools import lru_cache
 from typing import Final
 
@@ -15,7 +14,7 @@ from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.reduction.parts import Contribution, Tally, UnitRun
+from greedw_p2p.reduction.parts import Contribution, UnitRun
 from greedw_p2p.view import RoundReport, Stripe
 from greedw_p2p.work.events import AddOwnSums, StretchEnded
 from greedw_p2p.work.shares import Figures
@@ -61,8 +60,9 @@ def report_of(around: JobSurroundings, finished: AddOwnSums, cost: FixedCost) ->
         sent_bytes=plane.sent_bytes,
         round_us=order.round_us,
         correct=tally.correct,
-        is_finite=math.isfinite(tally.loss_sum),
+        is_finite=tally.is_usable,
         allowed_percent=around.politeness.percent,
+        fault=tally.fault,
     )
 
 
@@ -77,7 +77,7 @@ def stretch_finished(
     rounds, tally = max(told.rounds, 1), told.tally
     units = tally.samples // rounds or order.stop - order.start
     mean = Figures(
-        Tally(units, tally.loss_sum, tally.correct),
+        replace(tally, samples=units),
         told.compute_us // rounds,
         apply_us=0,
         waited_us=told.waited_us // rounds,
@@ -103,6 +103,7 @@ def stretch_finished(
         evaluations=told.evaluations,
         losses=told.losses,
         last_loss=told.last_loss,
+        weights=told.weights,
     )
 
 

@@ -30,7 +30,8 @@ class Point(msgspec.Struct, gc=False):
     At ``begin_s`` the first of them had ended, and ``begun`` rounds were done; at ``end_s`` it was
     ``round`` of them. ``samples`` and ``total`` are summed over the ``count`` values. Of the job's
     time until then, evaluations had taken ``measured_s`` in the beginning, and ``measuring_s`` in
-    the end.
+    the end. ``weight`` is the sum of the weights that the values in ``total`` are multiplied by;
+    older files lack it, and their values have weight 1.
     """
 
     begin_s: float
@@ -42,28 +43,22 @@ class Point(msgspec.Struct, gc=False):
     total: float
     measured_s: float = 0.0
     measuring_s: float = 0.0
+    weight: float = 0.0
 
     @property
     def mean(self) -> float:
-        """The mean value."""
-        return self.total / self.count
+        """The weighted mean of the values."""
+        return self.total / (self.weight or self.count)
 
-    def take(
-        self,
-        end_s: float,
-        number: int,
-        count: int,
-        samples: int,
-        total: float,
-        measuring_s: float,
-    ) -> None:
-        """Become one with what follows."""
-        if end_s == self.begin_s:
-            self.begun = number
-        self.end_s, self.round, self.measuring_s = end_s, number, measuring_s
-        self.count += count
-        self.samples += samples
-        self.total += total
+    def take(self, later: "Point") -> None:
+        """Merge the following point into this one."""
+        if later.end_s == self.begin_s:
+            self.begun = later.round
+        self.end_s, self.round, self.measuring_s = later.end_s, later.round, later.measuring_s
+        self.weight = (self.weight or self.count) + (later.weight or later.count)
+        self.count += later.count
+        self.samples += later.samples
+        self.total += later.total
 
 
 class Curve(msgspec.Struct):
@@ -73,16 +68,22 @@ class Curve(msgspec.Struct):
     span_s: float = 0.0
 
     def add(
-        self, time_s: float, number: int, samples: int, value: float, measured_s: float = 0.0
+        self,
+        time_s: float,
+        number: int,
+        samples: int,
+        value: float,
+        measured_s: float = 0.0,
+        weight: float = 1.0,
     ) -> None:
         """Take in a round or an evaluation."""
         if self.points:
-            last = self.points[-1]
-            time_s = max(time_s, last.end_s)  # the clock was turned back
-            if time_s - last.begin_s <= self.span_s:
-                last.take(time_s, number, 1, samples, value, measured_s)
-                return
-        new = Point(time_s, number, time_s, number, 1, samples, value, measured_s, measured_s)
+            time_s = max(time_s, self.points[-1].end_s)  # the clock was turned back
+        sums = 1, samples, value * weight
+        new = Point(time_s, number, time_s, number, *sums, measured_s, measured_s, weight)
+        if self.points and time_s - self.points[-1].begin_s <= self.span_s:
+            self.points[-1].take(new)
+            return
         self.points.append(new)
         if len(self.points) > POINTS_MAX:
             self._thin()
@@ -93,14 +94,7 @@ class Curve(msgspec.Struct):
         self.points = [first]
         for point in rest:
             if point.end_s - self.points[-1].begin_s <= self.span_s:
-                self.points[-1].take(
-                    point.end_s,
-                    point.round,
-                    point.count,
-                    point.samples,
-                    point.total,
-                    point.measuring_s,
-                )
+                self.points[-1].take(point)
             else:
                 self.points.append(point)
 
@@ -115,6 +109,7 @@ class _Line(msgspec.Struct):
     loss: float | None = None
     change: float | None = None
     accuracy: float | None = None
+    weight: float = 0.0
 
 
 _LINE: Final = msgspec.json.Decoder(_Line)
@@ -162,7 +157,8 @@ class JobCurves(msgspec.Struct):
             if told.accuracy is not None:
                 self.accuracy.add(told.time, told.round, told.samples, told.accuracy)
         elif told.event == "round":
-            self.rounds.add(told.time, told.round, told.samples, value, self.measured_s)
+            weight = told.weight if told.weight > 0 else 1.0
+            self.rounds.add(told.time, told.round, told.samples, value, self.measured_s, weight)
 
     @property
     def end_s(self) -> float:

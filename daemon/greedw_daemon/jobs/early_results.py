@@ -10,7 +10,7 @@ them. So the result is written to this disk at once, and the job is shown as fin
    lives too, and says it if the others never get there. One that ends otherwise before it is shown
    leaves no such checkpoint.
 3. A job with a program or data of its own, which members may have reasons to refuse, gets a moment
-   to enter the log first: its user is to hear what they lack.
+   to enter the log first: its user is to hear what they lack. After a refusal it is not shown.
 """
 
 import asyncio
@@ -37,6 +37,7 @@ from greedw_p2p.log.history import JobRecord
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.jobs.job_data import PATIENCE_US
+from greedw_p2p.node.jobs.refusals import LOADING_US, needs_all_answers
 from greedw_p2p.node.telling.report import job_status
 from greedw_p2p.reduction.content import state_digest
 
@@ -170,16 +171,23 @@ class EarlyResults:
             reason = f"{_NOT_YET}: {job['reason']}" if job["reason"] else _NOT_YET
         status = job_status(finished.spec, FINISHED, finished, {name: state.hex()}, reason)
         told: dict[str, Any] = msgspec.to_builtins(replace(status, handing_over=is_busy))
-        return told | {"warnings": job["warnings"], "ways": job["ways"]}
+        outdated = {skip["text"] for skip in job["skips"]}
+        notes = [warning for warning in job["warnings"] if warning not in outdated]
+        return told | {"warnings": [*notes, *status.warnings], "ways": job["ways"]}
 
     async def _keep(self, report: TrainedToEnd, state: memoryview, legend: str) -> None:
         spec, submitted = report.job.spec, self._submitted
         submitted = submitted if submitted is not None and submitted[0] == spec.id else None
-        if submitted is not None and (spec.program is not None or spec.data_dir):
+        if submitted is not None and needs_all_answers(spec):
             await _wait(lambda: self._state_of(spec.id) != "preparing", submitted[1] + PATIENCE_US)
+            await _wait(lambda: not self._node.is_refused(spec.id), monotonic_us() + 2 * LOADING_US)
         ledger = self._node.ledger
         if ledger is None or self._state_of(spec.id) not in BUSY_STATES:
             return
+        if (agreed := ledger.running_job) is not None and agreed.spec.id == spec.id:
+            # The worker knows only its last stretch; skipped rounds are in the log.
+            job = replace(report.job, skipped_rounds=agreed.skipped_rounds, skips=agreed.skips)
+            report = replace(report, job=job)
         entry = replace(ledger.entry, lineage=NO_LINEAGE, job=report.job)
         view, digest = ledger.view, await asyncio.to_thread(state_digest, state)
         try:

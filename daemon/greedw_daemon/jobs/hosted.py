@@ -210,6 +210,9 @@ class HostedJob:
                 await self._put(order.state, state)
         except (DataSetError, WorkerError, PeerError) as error:
             refusal = refusal_of(error)
+            if self.lacks_program and isinstance(error, DataSetError):
+                unchecked = f"{error}, so packages and data were not checked yet"
+                refusal = refusal_of(DataSetError(unchecked, hint=error.hint))
         else:
             if order.state in {NO_STATE, made}:
                 self.tell(ev.Loaded(order.state))

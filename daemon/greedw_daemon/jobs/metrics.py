@@ -11,10 +11,9 @@ kept.
 import asyncio
 import contextlib
 import os
-import struct
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +29,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import only_measures, ranks_nodes
 from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import MIB
-from greedw_p2p.log.entry import LOSS_BYTES, Entry, EntryKind
+from greedw_p2p.log.entry import Entry, EntryKind, floats_of
 from greedw_p2p.plan.alone import STRETCH_US_MAX
 from greedw_p2p.reduction.parts import Evaluation
 
@@ -48,11 +47,12 @@ LINES_WAITING_MAX: Final = 10_000
 log = get_logger()
 
 
-class RoundMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"):
+class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round", tag_field="event"):
     """A round: ``loss`` is the mean over its samples, before its update.
 
     ``round`` counts from 1, ``epoch`` is what is done of the passes over the data, ``time`` in
-    seconds since 1970 by this node's clock.
+    seconds since 1970 by this node's clock. ``weight`` and ``skipped`` are those of a ``Tally``,
+    and are written unless they are 0.
     """
 
     time: float
@@ -62,6 +62,8 @@ class RoundMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"):
     loss: float
     learning_rate: float
     nodes: int
+    weight: float | None = None
+    skipped: int = 0
 
 
 class RankingMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"):
@@ -77,7 +79,9 @@ class RankingMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"
     nodes: int
 
 
-class EvaluationMetrics(msgspec.Struct, frozen=True, tag="evaluation", tag_field="event"):
+class EvaluationMetrics(
+    msgspec.Struct, frozen=True, omit_defaults=True, tag="evaluation", tag_field="event"
+):
     """The accuracy and the mean loss on the held-out samples after a round."""
 
     time: float
@@ -86,6 +90,8 @@ class EvaluationMetrics(msgspec.Struct, frozen=True, tag="evaluation", tag_field
     samples: int
     loss: float
     accuracy: float
+    weight: float | None = None
+    skipped: int = 0
 
 
 _Line = RoundMetrics | RankingMetrics | EvaluationMetrics
@@ -123,7 +129,7 @@ class MetricsLog:
         job, time_s = report.job, self._wall_s()
         begin_s = max(time_s - report.took_us / 1e6, self._before_s or 0.0)
         self.whole.add(job.spec.id)
-        lines = _stretch(report, job, time_s, begin_s)
+        lines = _stretch(report, job, time_s, begin_s, ())
         self._add(job, (line for line in lines if line.round > committed))
         await self.flush()
 
@@ -204,32 +210,36 @@ def _metrics(entry: Entry, time_s: float, before_s: float) -> list[_Line]:
     assert outcome is not None, "what computes has an outcome"
     spec, done = job.spec, job.next_round
     epoch = done / spec.rounds_per_epoch
-    loss = outcome.loss_sum / max(outcome.samples, 1)
+    loss = outcome.mean_loss
     if entry.kind is EntryKind.EVALUATION:
-        score = loss, job.accuracy or 0.0
-        return [EvaluationMetrics(time_s, done, epoch, outcome.samples, *score)]
+        return [_evaluation(Evaluation(done, outcome), spec, time_s)]
     nodes = len({part.member for part in entry.contributions if part.units})
     if entry.kind is EntryKind.STRETCH:
-        return _stretch(entry, job, time_s, before_s)
+        return _stretch(entry, job, time_s, before_s, floats_of(entry.weights))
     if ranks_nodes(spec.kind):
         return [RankingMetrics(time_s, done, outcome.samples, loss, nodes)]
     rate = spec.learning_rate_of(done - 1)
-    return [RoundMetrics(time_s, done, epoch, outcome.samples, loss, rate, nodes)]
+    counts = outcome.weight or None, outcome.skipped
+    return [RoundMetrics(time_s, done, epoch, outcome.samples, loss, rate, nodes, *counts)]
 
 
 def _stretch(
-    trained: Entry | TrainedToEnd, job: JobState, end_s: float, begin_s: float
+    trained: Entry | TrainedToEnd,
+    job: JobState,
+    end_s: float,
+    begin_s: float,
+    weights: Sequence[float],
 ) -> list[_Line]:
     """Return what one node has trained alone, round by round, with each evaluation in its place.
 
     The others only hear of it in the end: each round counts as an equal part of the time.
     """
-    spec, losses = job.spec, struct.iter_unpack("<f", trained.losses)
+    spec, losses = job.spec, floats_of(trained.losses)
     scores = {found.rounds_done: found for found in trained.evaluations}
     told: list[_Line] = []
-    rounds = len(trained.losses) // LOSS_BYTES
+    rounds = len(losses)
     begin_s = min(end_s, max(begin_s, end_s - STRETCH_US_MAX / 1e6))  # it may have waited before
-    for place, (loss,) in enumerate(losses, 1):
+    for place, loss in enumerate(losses, 1):
         number = job.next_round - rounds + place - 1
         time_s = begin_s + (end_s - begin_s) * place / rounds
         done, (start, stop) = number + 1, spec.batch_range(number)
@@ -237,14 +247,16 @@ def _stretch(
             told.append(RankingMetrics(time_s, done, stop - start, loss, 1))
             continue
         epoch, rate = done / spec.rounds_per_epoch, spec.learning_rate_of(number)
-        told.append(RoundMetrics(time_s, done, epoch, stop - start, loss, rate, 1))
+        weight = weights[place - 1] if len(weights) == rounds else None
+        told.append(RoundMetrics(time_s, done, epoch, stop - start, loss, rate, 1, weight))
         if done in scores:
             told.append(_evaluation(scores[done], spec, time_s))
     return told
 
 
 def _evaluation(found: Evaluation, spec: JobSpec, time_s: float) -> EvaluationMetrics:
-    """Return what one node has scored in the middle of a stretch."""
+    """Return the line of an evaluation."""
     done, tally = found.rounds_done, found.tally
-    score = tally.loss_sum / tally.samples, tally.correct / tally.samples
-    return EvaluationMetrics(time_s, done, done / spec.rounds_per_epoch, tally.samples, *score)
+    epoch, counts = done / spec.rounds_per_epoch, (tally.weight or None, tally.skipped)
+    score = tally.mean_loss, tally.correct / max(tally.samples, 1)
+    return EvaluationMetrics(time_s, done, epoch, tally.samples, *score, *counts)

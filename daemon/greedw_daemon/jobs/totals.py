@@ -1,9 +1,7 @@
 """What rounds came to, summed up as they are decided: counters and means of the status."""
 
-import struct
 from collections import deque
 from collections.abc import Sequence
-from itertools import islice
 from math import isfinite, sqrt
 from typing import Final, Self
 
@@ -12,7 +10,7 @@ import msgspec
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.kinds import only_measures, ranks_nodes
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.log.entry import LOSS_BYTES, Entry
+from greedw_p2p.log.entry import Entry, floats_of
 from greedw_p2p.view import RoundReport
 
 ROUNDS: Final = 32
@@ -95,17 +93,21 @@ class LossWindow:
     def __init__(self, rounds_per_epoch: int) -> None:
         self._span = min(max(rounds_per_epoch, ROUNDS_MIN), ROUNDS_MAX)
         self._losses: deque[float] = deque(maxlen=TREND_SPANS * self._span)
+        self._weights: deque[float] = deque(maxlen=self._span)
 
-    def add(self, *losses: float) -> None:
-        """Take in the losses of the next rounds."""
-        self._losses.extend(filter(isfinite, losses))
+    def add(self, loss: float, weight: float = 1.0) -> None:
+        """Add the next round's mean loss, and the weight that it is the mean over."""
+        if isfinite(loss) and isfinite(weight) and weight > 0:
+            self._losses.append(loss)
+            self._weights.append(weight)
 
     def shown(self) -> SmoothedLoss | None:
-        """Return their mean and trend; None while there was none that is a number."""
+        """Return their weighted mean and trend; None while there was none that is a number."""
         count = min(len(self._losses), self._span)
         if not count:
             return None
-        mean = sum(islice(reversed(self._losses), count)) / count
+        newest = zip(reversed(self._losses), reversed(self._weights), strict=False)
+        mean = sum(loss * weight for loss, weight in newest) / sum(self._weights)
         return SmoothedLoss(mean, self._trend(), count)
 
     def _trend(self) -> str:
@@ -174,7 +176,9 @@ class RoundTotals(msgspec.Struct, dict=True):
         self._show_loss()
         return self
 
-    def _keep(self, spec: JobSpec, reports: Sequence[RoundReport], losses: Sequence[float]) -> None:
+    def _keep(
+        self, spec: JobSpec, reports: Sequence[RoundReport], losses: Sequence[tuple[float, float]]
+    ) -> None:
         """Take in what a round tells of its job and of the nodes' time."""
         if spec.id != self._job:  # one runs at a time
             self._show_loss()
@@ -182,7 +186,8 @@ class RoundTotals(msgspec.Struct, dict=True):
             self._times, self._window = WorkTimes(), LossWindow(spec.rounds_per_epoch)
         self._times.add(reports)
         if not only_measures(spec.kind) and not ranks_nodes(spec.kind):
-            self._window.add(*losses)
+            for loss, weight in losses:
+                self._window.add(loss, weight)
 
     def _show_loss(self) -> None:
         loss = self._window.shown()
@@ -192,9 +197,18 @@ class RoundTotals(msgspec.Struct, dict=True):
             del self.losses[next(iter(self.losses))]
 
 
-def _losses_of(entry: Entry) -> tuple[float, ...]:
-    """Return the mean loss of each round that an entry has decided."""
-    if entry.losses:
-        return struct.unpack(f"<{len(entry.losses) // LOSS_BYTES}f", entry.losses)
-    outcome = entry.outcome
-    return () if outcome is None else (outcome.loss_sum / max(outcome.samples, 1),)
+def _losses_of(entry: Entry) -> list[tuple[float, float]]:
+    """Return the mean loss of each round that an entry has decided, and its weight.
+
+    The weight is the program's, or else the number of samples that the loss covers.
+    """
+    job, outcome = entry.job, entry.outcome
+    if job is None or outcome is None:
+        return []
+    losses, weights = floats_of(entry.losses), floats_of(entry.weights)
+    if not losses:
+        return [(outcome.mean_loss, outcome.weight or outcome.samples - outcome.skipped)]
+    if len(weights) != len(losses):
+        rounds = range(job.next_round - len(losses), job.next_round)
+        weights = tuple(job.spec.samples_between(number, number + 1) for number in rounds)
+    return list(zip(losses, weights, strict=True))

@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import Final
 
 import msgspec
@@ -145,17 +146,12 @@ def computed(
     """Return the report on a share that was begun at ``began_ns`` and has these parts."""
     waited_us = opened.waits.since_ns() // 1000
     compute_us = (time.perf_counter_ns() - began_ns) // 1000
-    return Computed(
-        request.index,
-        request.ballot,
-        sum(partial.samples for partial in partials),
-        # From left to right: floats are added in a fixed order.
-        sum((partial.loss_sum for partial in partials), start=0.0),
-        sum(partial.correct for partial in partials),
-        compute_us,
-        applied_ns // 1000,
-        waited_us,
-    )
+    # From left to right: floats are added in a fixed order.
+    total = reduce(Tally.plus, partials, Tally(0, 0.0, 0)).sendable()
+    times_us = compute_us, applied_ns // 1000, waited_us
+    sums = total.samples, total.loss_sum, total.correct
+    rest = total.weight, total.skipped, total.fault
+    return Computed(request.index, request.ballot, *sums, *times_us, *rest)
 
 
 def _marked(partial: Tally, *, is_finite: bool) -> Tally:

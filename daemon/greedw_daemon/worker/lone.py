@@ -5,8 +5,8 @@ between whether anything is asked. Rules:
 
 1. While a stretch is wanted, anything else that is asked calls it off. When it has been handed over
    the worker trains on, unless told not to: most likely it is asked to go on from there.
-2. A round whose loss or gradient is not finite is not applied. The stretch ends before it, and one
-   that begins with it has no round at all.
+2. A round that raises, or whose loss or gradient is not finite, is not applied. The stretch ends
+   before it. A stretch that begins with it has no round at all, and reports the round's fault.
 3. A head start is trained before any stretch is wanted. Only the first one goes on from it.
 4. The end of the job is told as soon as it is reached, with the last state: the daemon need not
    wait until that is asked for, and the others have it.
@@ -76,6 +76,10 @@ class LoneProgress:
         self._tally = NOTHING
         self._evaluations: list[Evaluation] = []
         self._losses: list[float] = []
+        self._weights: list[float] = []
+        self._cause = ""
+        """The fault of the newest round that was not applied."""
+
         self._handed: TrainedAlone | None = None
         """The stretch before, which may not be chosen yet."""
 
@@ -156,17 +160,18 @@ class LoneProgress:
         began_ns = opened.waits.begin()
         found = opened.job.compute(
             self._here, number, start, stop - start, gradient=own, ready=_is_there
-        )
+        ).sendable()
         self._fault.strike(number)
-        if math.isfinite(found.loss_sum) and _divide(opened, own, stop - start, mean):
+        if found.is_usable and _divide(opened, own, stop - start, mean):
             opened.job.apply(self._here, number, mean, self._next)
             self._here, self._next = self._next, self._here
             self._round += 1
             self._tally = self._tally.plus(found)
-            self._losses.append(found.loss_sum / found.samples)
-            self._is_at_end = spec.held_out == 0 and _has_reached(found, spec.target_loss)
+            self._losses.append(found.mean_loss)
+            self._weights.append(found.weight)
+            self._is_at_end = spec.held_out == 0 and found.mean_loss <= spec.target_loss > 0
         else:
-            self._is_at_end = True
+            self._is_at_end, self._cause = True, found.fault
         self._waited_ns += opened.waits.since_ns()
         self._took_ns += time.perf_counter_ns() - began_ns
         if self._round > number and spec.is_evaluated_after(self._round):
@@ -192,12 +197,12 @@ class LoneProgress:
         """Score the held-out samples; where their loss is not finite, all nodes are to see that."""
         spec = self._opened.spec
         self._report(StageReached(Stage.SCORING))
-        found = self._opened.job.evaluate(self._here, 0, spec.held_out)
+        found = self._opened.job.evaluate(self._here, 0, spec.held_out).sendable()
         self._report(StageReached(Stage.READY))
-        if math.isfinite(found.loss_sum):
+        if found.is_usable:
             self._evaluations.append(Evaluation(self._round, found))
         accuracy = found.correct / found.samples
-        self._is_at_end = not math.isfinite(found.loss_sum) or accuracy >= spec.target_accuracy > 0
+        self._is_at_end = not found.is_usable or accuracy >= spec.target_accuracy > 0
 
     def _hand_over(self, request: TrainAlone) -> None:
         """Write the state to where it is wanted, and tell."""
@@ -207,16 +212,19 @@ class LoneProgress:
             region[:] = self._here
             result = content_digest(region.data)
         else:
-            tally = Tally(0, math.nan, 0)
+            tally = Tally(0, math.nan, 0, fault=self._cause)
         times_us = self._took_ns // 1000, self._waited_ns // 1000
         last_loss = self._losses[-1] if rounds else 0.0
         told = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
-        self._evaluations, self._losses = [], []
+        weights = np.array(self._weights, "<f4").tobytes() if any(self._weights) else b""
+        self._evaluations, self._losses, self._weights, self._cause = [], [], [], ""
         self.wanted = None
         self._first, self._tally, self._is_at_end = self._round, NOTHING, False
         self._took_ns = self._waited_ns = 0
         self._since_ns = time.perf_counter_ns()
-        self._handed = TrainedAlone(rounds, tally, result, *times_us, *told, last_loss=last_loss)
+        self._handed = TrainedAlone(
+            rounds, tally, result, *times_us, *told, last_loss=last_loss, weights=weights
+        )
         self._report(self._handed)
 
 
@@ -255,10 +263,6 @@ def _divide(opened: OpenedJob, own: Gradient, samples: int, mean: Gradient) -> b
 
     team.each(len(runs), write)
     return all(finite)
-
-
-def _has_reached(found: Tally, target_loss: float) -> bool:
-    return found.loss_sum <= target_loss * found.samples and target_loss > 0
 
 
 def _is_there(_bucket: int) -> None:

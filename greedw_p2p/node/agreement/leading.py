@@ -19,8 +19,6 @@ Rules:
    in its sockets. It hears in heartbeats how far the others are.
 """
 
-import math
-
 import msgspec
 
 from greedw_p2p.ids import MemberId
@@ -338,10 +336,10 @@ class Leading:
         job = self._ledger().running_job
         assert job is not None, "an attempt belongs to a running job"
         entry.campaign.result = None
-        if math.isfinite(event.outcome.loss_sum):
+        if event.outcome.is_usable:
             self._propose(entry, self._proposals.round_entry(entry, event, job))
         elif job.evaluation_due:
-            self._propose(entry, self._proposals.failure_entry(entry, job))
+            self._propose(entry, self._proposals.failure_entry(entry, event, job))
         else:
             self._propose(entry, self._proposals.passing_entry(entry, event, job))
 

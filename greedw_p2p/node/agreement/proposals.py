@@ -17,6 +17,7 @@ Rules:
    speed of a newcomer, or what a host allows. Where the chosen one cannot lead, the next best does.
 """
 
+from collections.abc import Sequence
 from typing import TypeAlias
 
 import msgspec
@@ -36,14 +37,13 @@ from greedw_p2p.node.agreement.participants import Mustering
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.node.jobs.desk import JobDesk
-from greedw_p2p.node.noted.plan_news import listed
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reach import Reach
 from greedw_p2p.plan.alone import substitutes
 from greedw_p2p.plan.fold import preferred_root
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import Tally
+from greedw_p2p.reduction.faults import NOT_FINITE, Fault, grouped
 from greedw_p2p.view import RoundReport, ViewDelta
 
 Cells: TypeAlias = tuple[LinkCell, ...]
@@ -117,34 +117,43 @@ class Proposals:
         return self._entry(entry, EntryKind.CONFIG, config, job, delta)
 
     def passing_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
-        """Pass a round over whose gradients are not finite: they would poison the state."""
-        whose = [report.node for report in event.reports if not report.is_finite]
-        named = listed(whose, self._context.name_of) or "all nodes together"
-        failures = "; ".join(self._desk.lost.all().values())
-        return self.config_entry(entry, Change(job=job.without_round(named, failures)))
+        """Skip a round whose result is unusable: applying it would corrupt the state."""
+        faults = self._faults(event, [report for report in event.reports if not report.is_finite])
+        after = job.without_round(faults, self._desk.lost.faults())
+        return self.config_entry(entry, Change(job=after))
 
-    def failure_entry(self, entry: OpenEntry, job: JobState) -> Entry:
-        """End a job whose state gives a loss on the held-out samples that is not finite."""
-        reason = (
-            f"after round {job.next_round} the loss on the held-out samples is not finite. Try a"
-            " smaller learning rate."
-        )
-        return self.config_entry(entry, Change(job=job.ended(JobPhase.FAILED, reason)))
+    def failure_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
+        """End a job whose state gives no finite loss on the held-out samples."""
+        outcome = event.outcome
+        cause = ". Try a smaller learning rate."
+        if 0 < outcome.skipped < outcome.samples:
+            cause = f": {outcome.fault}"
+        reason = f"after round {job.next_round} the loss on the held-out samples is not finite"
+        return self.config_entry(entry, Change(job=job.ended(JobPhase.FAILED, reason + cause)))
+
+    def _faults(self, event: AttemptFinished, reports: Sequence[RoundReport]) -> tuple[Fault, ...]:
+        """Return the distinct errors of these reports, or else the error of the sum."""
+        named = sorted((self._context.name_of(report.node), report.fault) for report in reports)
+        faults = grouped(Fault.parse(fault or NOT_FINITE, name) for name, fault in named)
+        return faults or (Fault.parse(event.outcome.fault or NOT_FINITE),)
 
     def round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
         """Return the entry that an attempt of which this node is the root has come to."""
-        attempt = entry.attempt
+        attempt, outcome = entry.attempt, event.outcome
         assert attempt is not None, "a round is proposed by the root of its attempt"
         self._context.links.merge(event.links)
-        reports = tuple(sorted(event.reports))
+        faulty = [report for report in event.reports if report.fault]
         if attempt.kind.trains:
-            mean = event.outcome.loss_sum / event.outcome.samples
-            loss = mean if event.last_loss is None else event.last_loss
-            after = job.after_round(loss, event.rounds, event.evaluations)
+            after = job
+            if outcome.skipped:
+                after = job.without_steps(outcome.skipped, self._faults(event, faulty))
+            loss = outcome.mean_loss if event.last_loss is None else event.last_loss
+            after = after.after_round(loss, event.rounds, event.evaluations)
         else:
-            samples = event.outcome.samples
-            score = event.outcome.correct / samples, event.outcome.loss_sum / samples
-            after = job.after_evaluation(*score)
+            faults = [outcome.fault, *(report.fault for report in faulty)]
+            after = job.without_held_out(outcome.skipped, faults)
+            after = after.after_evaluation(outcome.correct / outcome.samples, outcome.mean_loss)
+        reports = tuple(sorted(map(_without_fault, event.reports)))
         if attempt.kind is EntryKind.EVALUATION or only_measures(job.spec.kind):
             reports = tuple(_without_pace(report) for report in reports)
         config = self._ledger().config
@@ -153,10 +162,11 @@ class Proposals:
                 entry, attempt.kind, config, after, ViewDelta(self._link_news(config), reports)
             ),
             result=event.digest,
-            outcome=Tally(event.outcome.samples, event.outcome.loss_sum, event.outcome.correct),
+            outcome=outcome,
             contributions=event.contributions,
             evaluations=event.evaluations,
             losses=event.losses,
+            weights=event.weights,
         )
         fault = fault_of(value, config, job)
         assert not fault, f"the root proposes what it must not: {fault}"
@@ -270,8 +280,7 @@ class Proposals:
         job, failed = ledger.running_job, self._desk.lost.all()
         if job is None or ledger.config.is_quorum(m for m in ledger.config.ids if m not in failed):
             return self._desk.wanted_job()
-        reasons = "; ".join(failed[m] for m in ledger.config.ids if m in failed)
-        return job.ended(JobPhase.FAILED, reasons[:4000])
+        return job.ended(JobPhase.FAILED, self._desk.lost.summary())
 
     def _removed(self) -> tuple[MemberId, ...]:
         """Return who leaves and who is evicted; not all together, for a config is not empty."""
@@ -357,6 +366,11 @@ class Proposals:
     def _ledger(self) -> Ledger:
         assert self._context.ledger is not None, "a proposer knows the log"
         return self._context.ledger
+
+
+def _without_fault(report: RoundReport) -> RoundReport:
+    """Return a report for an entry, whose job state has each distinct fault once."""
+    return msgspec.structs.replace(report, fault="") if report.fault else report
 
 
 def _without_pace(report: RoundReport) -> RoundReport:

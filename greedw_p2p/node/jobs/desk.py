@@ -25,7 +25,7 @@ from greedw_p2p.node.events import JobLoaded, JobRefused, StopJob, SubmitJob, Wo
 from greedw_p2p.node.jobs.head_start import HeadStart, has_waited_enough, rounds_ahead
 from greedw_p2p.node.jobs.job_data import PATIENCE_US, JobData
 from greedw_p2p.node.jobs.lost_workers import LostWorkers, too_few_left
-from greedw_p2p.node.jobs.refusals import Refusals
+from greedw_p2p.node.jobs.refusals import Refusals, needs_all_answers
 from greedw_p2p.node.peers.reach import split_by_reach
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import (
@@ -78,6 +78,7 @@ class _Starting:
     ahead_since_us: int | None = None
     """Since when its origin trains meanwhile, if it does."""
 
+    asked: set[MemberId] = field(default_factory=set[MemberId])
     refusals: Refusals = field(default_factory=Refusals)
 
     def ahead_us(self, now_us: int) -> int:
@@ -96,6 +97,7 @@ class _Loading:
     note: str = ""
     round_us: int = 0
     awaited: tuple[NodeId, ...] = ()
+    refusers: tuple[NodeId, ...] = ()
 
 
 class JobDesk:
@@ -228,6 +230,7 @@ class JobDesk:
             self._context.out.emit(LoadJob(message.spec, message.state, message.holder))
             return
         loading.leader, loading.asked_us, loading.awaited = sender, now_us, message.awaited
+        loading.refusers = message.refusers
         if loading.loaded:
             self._tell_ready(sender, loading)
 
@@ -328,6 +331,8 @@ class JobDesk:
         starting = self._starting
         if starting is None or self._awaited(starting, ledger.config):
             return None
+        if starting.refusals.reasons and needs_all_answers(starting.spec):
+            return None
         ready = (m for m in starting.prepared if self._context.peers.is_reachable(m))
         if not ledger.config.is_quorum(ready):
             return None
@@ -363,10 +368,19 @@ class JobDesk:
         starting, config = self._starting, self._context.config
         found = {job: (loading.spec, loading.awaited) for job, loading in self._loading.items()}
         if starting is not None and config is not None:
-            awaited = tuple(member.node for member in self._awaited(starting, config))
+            refused = starting.refusals.reasons
+            awaited = tuple(m.node for m in self._awaited(starting, config) if m not in refused)
             found[starting.spec.id] = starting.spec, awaited
         told = (found[job] for job in sorted(found))
         return tuple((spec, tuple(map(self._context.name_of, nodes))) for spec, nodes in told)
+
+    def refusers(self, job: JobId) -> tuple[str, ...]:
+        """Return the names of the members known to have refused a job that is being prepared."""
+        loading, starting = self._loading.get(job), self._starting
+        nodes = () if loading is None else loading.refusers
+        if starting is not None and starting.spec.id == job:
+            nodes = tuple(member.node for member in starting.refusals.reasons)
+        return tuple(sorted(map(self._context.name_of, nodes)))
 
     def _why_stop(self, job: JobId) -> str | None:
         """Return why a job is to be stopped, None if nobody wants that."""
@@ -493,20 +507,44 @@ class JobDesk:
             tuple(member for member in members if member.node not in spec.without)
             for members in split_by_reach(self._context, origin)
         )
-        awaited = tuple(m.node for m in self._unready(starting, config) if m != origin)
-        self._context.out.send_all(near, PrepareJob(spec, starting.state, origin.node, awaited))
+        awaited = tuple(m.node for m in self._unanswered(starting, config) if m != origin)
+        refused = starting.refusals.reasons
+        refusers = tuple(member.node for member in config.ids if member in refused)
+
+        def ask(members: tuple[MemberId, ...], holder: MemberId) -> None:
+            # A member that has refused would run the program again, and refuse again.
+            members = tuple(member for member in members if member not in refused)
+            starting.asked.update(members)
+            question = PrepareJob(spec, starting.state, holder.node, awaited, refusers)
+            self._context.out.send_all(members, question)
+
+        ask(near, origin)
         # All reach the leader. If it is left out, another one passes the initial state on.
         others = (member for member in near if member in starting.prepared and member != origin)
         relay = next(others, None) if self._context.id not in near else self._context.id
-        if relay in starting.prepared:  # it has the initial state by now
-            self._context.out.send_all(far, PrepareJob(spec, starting.state, relay.node, awaited))
+        if relay is not None and relay in starting.prepared:  # it has the initial state by now
+            ask(far, relay)
+
+    def _unanswered(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
+        """Return the unready members that have not refused the job."""
+        refused = starting.refusals.reasons
+        return tuple(m for m in self._unready(starting, config) if m not in refused)
 
     def _heed_refusals(self, starting: _Starting) -> None:
-        """Decline a job that members cannot run, as soon as all have answered or soon after."""
+        """Decline a job that members cannot run, when all have answered or the wait is over."""
         context, config, refusals = self._context, self._context.config, starting.refusals
-        if config and refusals.are_due(self._unready(starting, config), context.now_us):
-            told = refusals.text(context, starting.spec, starting.origin)
-            self._decline_start(RequestFault.UNFIT, told)
+        if config is None or not refusals.reasons:
+            return
+        spec, awaited = starting.spec, self._unanswered(starting, config)
+        # The origin has answered its user already if it refused, and a transfer may take hours.
+        is_loading = (
+            needs_all_answers(spec)
+            and starting.origin not in refusals.reasons
+            and any(m in starting.asked and not self.data.is_lacking(spec.id, m) for m in awaited)
+        )
+        if refusals.are_due(awaited, context.now_us, is_loading=is_loading):
+            text = refusals.text(context, spec, starting.origin, awaited)
+            self._decline_start(RequestFault.UNFIT, text)
 
     def _decline_start(self, fault: RequestFault, reason: str) -> None:
         starting = self._starting

@@ -13,6 +13,7 @@ from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Severity
+from greedw_p2p.reduction.faults import Fault, grouped
 from greedw_p2p.wire.messages import Propose, RequestKind
 
 
@@ -26,7 +27,10 @@ class LostWorkers:
 
     def lose(self, job: JobId, why: str) -> None:
         """Go on without the job's worker, and tell the leader."""
-        self._mine = (job, f"{self._context.my_name}: {why}"[:4000])
+        # Every message that quotes the reason already says that the worker has failed.
+        why = why.removeprefix(f"worker of job {job} failed: ")[:4000]
+        self._mine = (job, why)
+        why = str(Fault.parse(why))
         self._context.lost_job = job
         self._context.why_lost = why
         self._context.out.note(Severity.ERROR, "worker failed", job=job, reason=why)
@@ -63,8 +67,9 @@ class LostWorkers:
         told = self._told.setdefault(message.job, {})
         if sender not in told and sender != self._context.id:
             name = self._context.name_of(sender.node)
+            reason = str(Fault.parse(message.reason))
             self._context.out.note(
-                Severity.WARNING, "member cannot compute", peer=name, reason=message.reason
+                Severity.WARNING, "member cannot compute", peer=name, reason=reason
             )
         told[sender] = message.reason
 
@@ -80,6 +85,22 @@ class LostWorkers:
         }
         told = self._told.get(running.spec.id, {})
         return left_out | {m: why for m, why in told.items() if not self._computes_again(m)}
+
+    def faults(self) -> tuple[Fault, ...]:
+        """Return the distinct errors of the members whose worker has failed."""
+        context = self._context
+        members = () if context.config is None else context.config.ids
+        named = sorted(
+            (context.name_of(member.node), why)
+            for member, why in self.all().items()
+            if member in members and not context.leaves_out(member.node)
+        )
+        return grouped(Fault.parse(why, name) for name, why in named)
+
+    def summary(self) -> str:
+        """Return why members do not compute the job: each error once, then those left out."""
+        left_out = (why for m, why in self.all().items() if self._context.leaves_out(m.node))
+        return "\n".join((*map(str, self.faults()), *left_out))
 
     def committed(self, job: JobState, *, begins: bool) -> None:
         """Note that a job begins without this node, or that one has ended."""

@@ -1,6 +1,7 @@
-"""Why a job does not start: what members that cannot run it say, once for all of them."""
+"""Collects the members' reasons for refusing a job into one message, with equal reasons grouped."""
 
-from collections.abc import Collection, Iterable
+import re
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -13,42 +14,72 @@ from greedw_p2p.node.jobs.job_data import listed
 from greedw_p2p.node.jobs.lost_workers import too_few_left
 
 TOGETHER_US: Final = 2_000_000
-"""How long others may take to say why they cannot run a job, once one has said so."""
+"""How long the leader waits for any other member's answer after the first refusal."""
+
+LOADING_US: Final = 60_000_000
+"""How long it waits for members that are loading a user's program or data. A member without
+consent refuses at once, but a missing file shows only after PyTorch has been imported."""
 
 _AROUND_CHARS: Final = 100
 """What stands around a reason, beside names."""
+
+_UNPACKED: Final = re.compile(r"/[^\s'\"]*/programs/[0-9a-f]{32}/files/")
+"""The folder of a program's files. It is in the state directory, so it differs between members."""
+
+
+def needs_all_answers(spec: JobSpec) -> bool:
+    """Return whether a job has a program or data of its own, which any member may lack."""
+    return spec.program is not None or bool(spec.data_dir)
 
 
 @dataclass(slots=True)
 class Refusals:
     """The members that cannot run a job which is to start, and why."""
 
-    _told: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
+    reasons: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
     _since_us: int = 0
 
     def add(self, member: MemberId, reason: str, now_us: int) -> None:
         """Note what a member says."""
-        if not self._told:
+        if not self.reasons:
             self._since_us = now_us
-        self._told[member] = reason
+        self.reasons[member] = reason
 
-    def are_due(self, awaited: Iterable[MemberId], now_us: int) -> bool:
-        """Tell whether to decline the job: all have answered, or have had the time for it."""
-        is_over = now_us - self._since_us >= TOGETHER_US
-        return bool(self._told) and (is_over or all(member in self._told for member in awaited))
+    def are_due(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
+        """Return whether to decline the job now; ``is_loading`` if an awaited member is."""
+        is_over = now_us - self._since_us >= (LOADING_US if is_loading else TOGETHER_US)
+        return bool(self.reasons) and (is_over or not awaited)
 
-    def text(self, context: Context, spec: JobSpec, origin: MemberId) -> str:
-        """Return what the job's user is told, and how it starts anyhow."""
-        names: dict[str, list[str]] = {}
-        for member in sorted(self._told, key=lambda member: context.name_of(member.node)):
-            names.setdefault(self._told[member], []).append(context.name_of(member.node))
-        way_out = _way_out(context, spec, origin, self._told)
-        room = (TEXT_CHARS_MAX - len(way_out)) // len(names)
-        told = [
-            f"{who} cannot run it: {reason[: max(room - len(who) - _AROUND_CHARS, 0)]}"
-            for reason, who in ((reason, listed(named)) for reason, named in names.items())
+    def text(
+        self, context: Context, spec: JobSpec, origin: MemberId, awaited: Sequence[MemberId]
+    ) -> str:
+        """Return the refusal for the job's user; the ``awaited`` members have not answered."""
+        groups = _grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
+        ending = _way_out(context, spec, origin, self.reasons)
+        if awaited and needs_all_answers(spec):
+            names = listed(sorted(context.name_of(member.node) for member in awaited))
+            ending = f"\nNot checked, for lack of an answer in time: {names}{ending}"
+        room = (TEXT_CHARS_MAX - len(ending)) // len(groups)
+        lines = [
+            f"{names} cannot run it: {reason[: max(room - len(names) - _AROUND_CHARS, 0)]}"
+            for names, reason in groups
         ]
-        return "\n".join(told) + way_out
+        return ("\n".join(lines) + ending)[:TEXT_CHARS_MAX]
+
+
+def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Merge (name, reason) pairs whose reasons differ only in the member's name or folder."""
+    plain = [_UNPACKED.sub("", reason) for _, reason in reasons]
+    groups: dict[str, list[tuple[str, str]]] = {}
+    for (name, reason), text in zip(reasons, plain, strict=True):
+        # A name may also be a word, such as "a": a text that several members share names none.
+        own_name = rf"(?:^|(?<=\bon )|(?<=\band )){re.escape(name)}(?=[ :;,.]|$)"
+        general = text if plain.count(text) > 1 else re.sub(own_name, "each", text)
+        groups.setdefault(general, []).append((name, reason))
+    return [
+        (listed([name for name, _ in group]), general if len(group) > 1 else group[0][1])
+        for general, group in groups.items()
+    ]
 
 
 def _way_out(

@@ -1,5 +1,7 @@
 """The node's status, put together from what its parts know. For people; nothing depends on it."""
 
+from collections.abc import Iterator
+
 import msgspec
 
 from greedw_p2p.config import Member
@@ -16,7 +18,7 @@ from greedw_p2p.node.peers.departure import phase_of
 from greedw_p2p.node.peers.reach import is_in_touch, met_through
 from greedw_p2p.node.peers.versions import what_to_upgrade, who_differs
 from greedw_p2p.node.standing import is_shut_out, quorum_needed, shown_config
-from greedw_p2p.node.status import JobStatus, NodeState, NodeStatus, WaysStatus
+from greedw_p2p.node.status import JobStatus, NodeState, NodeStatus, SkipStatus, WaysStatus
 from greedw_p2p.node.telling.roll import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.telling.topology import topology_status
 from greedw_p2p.plan.alone import hands_head_start_over
@@ -210,16 +212,18 @@ def _jobs(context: Context, desk: JobDesk, pause: str) -> tuple[JobStatus, ...]:
     if ledger is None:
         return ()
     told = list(ledger.jobs())
-    jobs = [
-        msgspec.structs.replace(
-            _job(context, state, pause, desk.data.text_of(state.spec.id), newest=state is told[-1]),
-            warnings=desk.warnings_of(state.spec.id),
+    jobs: list[JobStatus] = []
+    for state in told:
+        job = _job(
+            context, state, pause, desk.data.text_of(state.spec.id), newest=state is told[-1]
         )
-        for state in told
-    ]
+        warnings = *desk.warnings_of(job.id), *job.warnings
+        jobs.append(msgspec.structs.replace(job, warnings=warnings))
     for spec, missing in desk.preparing():
         waits = f"waiting for {', '.join(missing)}" if missing else ""
         reason = desk.data.text_of(spec.id) or waits
+        if refusers := desk.refusers(spec.id):
+            reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
         jobs.append(job_status(spec, "preparing", None, {}, reason))
     return tuple(jobs)
 
@@ -263,6 +267,7 @@ def job_status(
     spec: JobSpec, name: str, state: JobState | None, digests: dict[str, str], reason: str
 ) -> JobStatus:
     """Describe a job, which ``state`` is None of while it is not in the log."""
+    skips = () if state is None else tuple(_skips(state))
     return JobStatus(
         id=spec.id,
         kind=spec.kind,
@@ -282,7 +287,21 @@ def job_status(
         resumed_from=spec.resumed_from,
         reduction=spec.reduction,
         held_out_loss=None if state is None else state.held_out_loss,
+        warnings=tuple(skip.text for skip in skips),
+        skipped_rounds=0 if state is None else state.skipped_rounds,
+        skipped_samples=0 if state is None else state.skipped_samples,
+        held_out_skipped=0 if state is None else state.held_out_skipped,
+        skips=skips,
     )
+
+
+def _skips(state: JobState) -> Iterator[SkipStatus]:
+    for skip in state.skips:
+        yield SkipStatus(skip.fault.cause, str(skip))
+    if state.held_out_skipped:
+        counts = f"{state.held_out_skipped:,} of {state.spec.held_out:,}"
+        cause = f"the held-out loss omits {counts} samples"
+        yield SkipStatus(cause, f"{cause}: {state.held_out_fault or 'their loss is not finite'}")
 
 
 def state_digests(context: Context) -> dict[str, str]:

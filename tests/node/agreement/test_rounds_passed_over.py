@@ -33,8 +33,8 @@ def test_single_rounds_are_passed_over_and_the_job_goes_on() -> None:
     assert [cluster.job_state(n) for n in range(3)] == ["finished"] * 3
     told = passed_over(cluster, 0)
     assert [reason.partition(" was")[0] for reason in told] == ["round 3", "round 4", "round 7"]
-    assert "gradients of host-1 were" in told[0]
-    assert "gradients of host-1, host-2 were" in told[1]
+    assert told[0] == "round 3 was skipped: the gradients were not finite (on host-1)"
+    assert "(on host-1, host-2)" in told[1]
     assert cluster.jobs(0)[-1].reason == ""
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from greedw_p2p.node.jobs.job_data import GIVEN_UP_US, PATIENCE_US
+from greedw_p2p.node.jobs.refusals import LOADING_US
 from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000
@@ -86,3 +87,37 @@ def test_origin_that_does_not_give_its_data_is_told_of_once() -> None:
     cluster.run_for(PATIENCE_US)
     noted = [note for note in cluster.hosts[1].notes if note.event == "data not fetched"]
     assert [note.fields["peer"] for note in noted] == ["host-0"]
+
+
+def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -> None:
+    cluster = SimCluster.formed(6, seed=3)
+    for number in (1, 2):
+        cluster.hosts[number].refusal = f"host-{number} forbids it. Type on host-{number}: allow"
+    for number in (3, 4):
+        host = cluster.hosts[number]
+        host.refusal = f"no file '/{host.name}/programs/{'0' * 32}/files/x.csv'"
+        host.load_us = 5 * number * SECOND_US
+    cluster.submit(0, data_dir="/data")
+    cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=25 * SECOND_US)
+    assert cluster.hosts[0].replies[0].error == (
+        "host-1 and host-2 cannot run it: each forbids it. Type on each: allow\n"
+        "host-3 and host-4 cannot run it: no file 'x.csv'"
+    )
+    assert [note.event for note in cluster.hosts[1].notes].count("job refused here") == 1
+
+
+def test_refusal_names_a_member_that_has_not_answered_when_the_wait_is_over() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    cluster.hosts[1].refusal = "no data"
+    cluster.hosts[2].load_us = 2 * LOADING_US
+    job = cluster.submit(0, data_dir="/data")
+    cluster.run_for(3 * SECOND_US)
+    assert cluster.jobs(0)[-1].reason == "host-1 cannot run it; waiting for host-2"
+    node = cluster.hosts[0].node
+    assert node is not None
+    assert node.is_refused(job)
+    cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=LOADING_US)
+    assert cluster.hosts[0].replies[0].error.splitlines()[:2] == [
+        "host-1 cannot run it: no data",
+        "Not checked, for lack of an answer in time: host-2",
+    ]

@@ -1,0 +1,73 @@
+"""Errors of a job's computation, grouped by cause so that each is reported once.
+
+Every machine computes different samples, so the same error has a different text on each:
+``round 7: samples 3, 9: loss() in x.py failed: ValueError: boom``. The leading round and sample
+numbers are its location, the rest of the first line is its cause, and further lines are details.
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from greedw_p2p.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
+from greedw_p2p.record import Record
+
+NOT_FINITE: Final = "the gradients were not finite"
+"""The cause of an unusable result for which the job gives no other."""
+
+MACHINES_NAMED_MAX: Final = 8
+"""Names that a message lists. One more is stored, to show that there are others."""
+
+_LOCATION: Final = re.compile(r"^round \d+$|\bsamples? \d")
+
+_Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
+_Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
+
+
+class Fault(Record, frozen=True):
+    """An error, the location of its first occurrence, and the names of the machines that had it."""
+
+    cause: _Text
+    location: _Text = ""
+    details: _Text = ""
+    machines: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=MACHINES_NAMED_MAX + 1)] = ()
+
+    @classmethod
+    def parse(cls, text: str, machine: str = "") -> "Fault":
+        """Split an error's text into location, cause and details."""
+        line, _, details = text.strip().partition("\n")
+        parts = line.split(": ")
+        first = 0
+        while first < len(parts) - 1 and _LOCATION.search(parts[first]):
+            first += 1
+        machines = (machine[:NAME_CHARS_MAX],) if machine else ()
+        return cls(": ".join(parts[first:]), ", ".join(parts[:first]), details, machines)
+
+    @property
+    def is_numeric(self) -> bool:
+        """Whether a value was not finite. An exception's text has a colon, whatever it says."""
+        return "not finite" in self.cause and ": " not in self.cause
+
+    def merged(self, other: "Fault") -> "Fault":
+        """Return this fault with the machines of a later one that has the same cause."""
+        machines = sorted({*self.machines, *other.machines})[: MACHINES_NAMED_MAX + 1]
+        details = self.details or other.details
+        return Fault(self.cause, self.location, details, tuple(machines))
+
+    def __str__(self) -> str:
+        """Return the cause, then location and machines, then the details on their own lines."""
+        names = ", ".join(self.machines[:MACHINES_NAMED_MAX])
+        others = " and others" if len(self.machines) > MACHINES_NAMED_MAX else ""
+        where = "; ".join(filter(None, (self.location, names and f"on {names}{others}")))
+        line = f"{self.cause} ({where})" if where else self.cause
+        return f"{line}\n{self.details}" if self.details else line
+
+
+def grouped(faults: Iterable[Fault]) -> tuple[Fault, ...]:
+    """Merge faults with the same cause. Exceptions come before non-finite values."""
+    by_cause: dict[str, Fault] = {}
+    for fault in faults:
+        by_cause[fault.cause] = by_cause.get(fault.cause, fault).merged(fault)
+    return tuple(sorted(by_cause.values(), key=lambda fault: fault.is_numeric))
