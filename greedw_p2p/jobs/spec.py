@@ -321,9 +321,14 @@ class JobState(Record, frozen=True):
                 f" {resume} --lr {self.spec.learning_rate / 10:g}"
             )
         ending = f"{in_row} rounds in a row were skipped. {advice}"
-        causes = "\n".join(map(str, grouped((*faults, *failures))))
+        causes = "\n".join(map(str, self.with_earlier_machines((*faults, *failures))))
         causes = causes[: TEXT_CHARS_MAX - len(ending) - 2]
         return after.ended(JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending)
+
+    def with_earlier_machines(self, faults: Sequence[Fault]) -> tuple[Fault, ...]:
+        """Group faults, and add the machines that have skipped work for the same causes."""
+        causes = {fault.cause for fault in faults}
+        return grouped((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
 
     def without_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
         """Return the job with local steps of its next round recorded as skipped."""

@@ -132,7 +132,7 @@ def _with_skipped_steps(
     trail: AuditTrail, index: EntryIndex, round_number: int, outcome: Tally
 ) -> AuditTrail:
     """Return the trail with the samples of a round's skipped local steps recorded as missing."""
-    cause = Fault.parse(outcome.fault or NOT_FINITE)
+    cause = Fault.parse(outcome.fault.partition("\n")[0] or NOT_FINITE)
     what = f"{outcome.skipped} of {outcome.samples} samples are missing: {cause}"[:WHAT_CHARS_MAX]
     trained = outcome.samples - outcome.skipped
     trail = msgspec.structs.replace(trail, skipped=trail.skipped + outcome.skipped)

@@ -13,6 +13,7 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.plan.plan import Plan
+from greedw_p2p.reduction.faults import NOT_FINITE
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, UnitRun
 from greedw_p2p.view import RoundReport, Stripe
@@ -62,7 +63,7 @@ def report_of(around: JobSurroundings, finished: AddOwnSums, cost: FixedCost) ->
         correct=tally.correct,
         is_finite=tally.is_usable,
         allowed_percent=around.politeness.percent,
-        fault=tally.fault,
+        fault=tally.fault or (NOT_FINITE if tally.skipped and order.kind.trains else ""),
     )
 
 

@@ -280,7 +280,7 @@ class Proposals:
         job, failed = ledger.running_job, self._desk.lost.all()
         if job is None or ledger.config.is_quorum(m for m in ledger.config.ids if m not in failed):
             return self._desk.wanted_job()
-        return job.ended(JobPhase.FAILED, self._desk.lost.summary())
+        return job.ended(JobPhase.FAILED, self._desk.lost.summary(job))
 
     def _removed(self) -> tuple[MemberId, ...]:
         """Return who leaves and who is evicted; not all together, for a config is not empty."""

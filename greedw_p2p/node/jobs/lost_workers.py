@@ -97,10 +97,10 @@ class LostWorkers:
         )
         return grouped(Fault.parse(why, name) for name, why in named)
 
-    def summary(self) -> str:
+    def summary(self, job: JobState) -> str:
         """Return why members do not compute the job: each error once, then those left out."""
         left_out = (why for m, why in self.all().items() if self._context.leaves_out(m.node))
-        return "\n".join((*map(str, self.faults()), *left_out))
+        return "\n".join((*map(str, job.with_earlier_machines(self.faults())), *left_out))
 
     def committed(self, job: JobState, *, begins: bool) -> None:
         """Note that a job begins without this node, or that one has ended."""

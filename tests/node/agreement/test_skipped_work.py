@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Mapping
 
 import pytest
+from msgspec.structs import replace
 
 from greedw_p2p.log.audit import FAULTS_MAX, FaultKind
 from greedw_p2p.log.audit_report import AuditReport, audit
@@ -116,3 +117,12 @@ def test_exception_on_other_members_is_the_cause_everywhere() -> None:
         assert cause in text
         assert "finite" not in text
         assert "learning rate" not in text
+
+
+def test_reason_of_a_pause_names_the_machines_of_the_earlier_rounds_too() -> None:
+    def raises_in(*rounds: int) -> Amend:
+        failed = {"loss_sum": math.nan, "fault": f"sample 1: {BOOM}"}
+        return lambda n, tally: replace(tally, **(failed if n in rounds else {"loss_sum": 1.0}))
+
+    job = ended({1: raises_in(0), 2: raises_in(1, 2)}, faulty=range(3)).jobs(0)[-1]
+    assert job.reason.startswith(f"{BOOM} (sample 1; on host-1, host-2). 3 rounds")
