@@ -24,6 +24,7 @@ from typing import Final
 import numpy as np
 from threadpoolctl import threadpool_limits
 
+from greedw_cli.jobs.program_start import PackedProgram
 from greedw_cli.jobs.train import hand_over
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.emulation.conditions import NodeConditions
@@ -135,7 +136,9 @@ def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
         cluster.form()
         time.sleep(LINKS_S)
         first = cluster.first
-        order = hand_over(ControlClient(first.state_dir, START_S), program, ())
+        order = hand_over(
+            ControlClient(first.state_dir, START_S), PackedProgram.of(program, (), (), ())
+        )
         told = first.call(
             "train", timeout_s=START_S, **order, reduction=reduction, optimizer="sgd", batch=64
         )

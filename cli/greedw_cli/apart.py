@@ -9,13 +9,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from greedw_daemon.configuration.settings import read_settings, told_settings
+from greedw_daemon.control.client import ControlClient
 from greedw_daemon.system.terminal_text import plain
 from greedw_daemon.worker.equipment import threads_of
 from greedw_daemon.worker.hosting.process import ProcessEnd, worker_environment
@@ -27,12 +28,28 @@ _FLAGS: Final = ("-P", "-m")
 _READ_BYTES: Final = 1 * MIB
 """The largest capacity of a pipe, so that one read empties it."""
 
+_ASK_S: Final = 2.0
 _POLL_S: Final = 0.05
 _PARTIAL_LINE_S: Final = 1.0
 """An unfinished line, such as a progress bar, is shown at most once in this interval."""
 
 _LINE_CHARS_MAX: Final = 65_536
 """A longer line is written in pieces."""
+
+
+def daemon_environment(state_dir: Path, *, as_owner: bool = False) -> dict[str, str] | None:
+    """Return the environment that a job's program gets on this machine; None without a daemon.
+
+    Another user's daemon must not choose the environment of this user's process. So that gives
+    None too, unless the process is to run ``as_owner`` of the state directory.
+    """
+    try:
+        if not as_owner and state_dir.stat().st_uid != os.geteuid():
+            return None
+        answer = ControlClient(state_dir, _ASK_S, starting_s=0).call("environment")
+    except (DaemonError, OSError):
+        return None
+    return dict(answer["variables"])
 
 
 def answer_of(
@@ -42,6 +59,7 @@ def answer_of(
     given: Sequence[int] = (),
     owner: Path | None = None,
     state_dir: Path | None = None,
+    environment: Mapping[str, str] = os.environ,
 ) -> bytes:
     """Run a module that calls ``serve`` with an order, and return its answer.
 
@@ -55,6 +73,7 @@ def answer_of(
         owner: whose file or folder this is does not get more rights by it: root's command runs the
             program as that user.
         state_dir: that of the daemon whose settings count, if not the usual one.
+        environment: that of the daemon, or what stands in for it.
 
     Raises:
         ConfigError: a setting cannot be used.
@@ -72,7 +91,7 @@ def answer_of(
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             pass_fds=(end, *given),
-            env=worker_environment(threads_of(settings.threads)),
+            env=worker_environment(threads_of(settings.threads), equipment, environment),
             **_rights_of(owner),
         )
     except OSError as error:
@@ -171,7 +190,8 @@ def _rights_of(owner: Path | None) -> dict[str, Any]:
 def serve(work: Callable[[bytes], msgspec.Struct]) -> None:
     """Do what the command asks for, answer, and end."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C is for the command to tell of
-    threading.Thread(target=_end_with_the_command, daemon=True).start()
+    threading.Thread(target=_end_with_the_command, args=(os.dup(0),), daemon=True).start()
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # as in a worker, input() finds nothing
     # Not at the top: it brings numpy, which the command itself does without.
     from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
 
@@ -183,7 +203,7 @@ def serve(work: Callable[[bytes], msgspec.Struct]) -> None:
     os._exit(0)  # whatever threads and processes the program has left
 
 
-def _end_with_the_command() -> None:
-    while os.read(0, 1):  # not by sys.stdin, whose lock would be held when the process ends
+def _end_with_the_command(pipe: int) -> None:
+    while os.read(pipe, 1):
         pass
     os._exit(1)

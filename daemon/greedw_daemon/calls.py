@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +41,7 @@ class NodeCalls:
         }
         return {name: _as_started(begin) for name, begin in beginnings.items()} | {
             "program": self._program,
+            "environment": _environment,
             "measurements": self._measurements,
             "printed": self._printed,
             "explain": self._explain,
@@ -159,6 +161,12 @@ class NodeCalls:
     async def _recover(self, arguments: dict[str, Any]) -> dict[str, Any]:
         is_confirmed = arguments.get("confirmed") is True
         return {"text": await self._prepared().recover(is_confirmed=is_confirmed)}
+
+
+async def _environment(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the environment of workers, for commands that run a program as a worker would."""
+    del arguments
+    return {"variables": dict(os.environ)}
 
 
 def _as_started(begin: Call) -> Call:

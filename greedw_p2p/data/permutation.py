@@ -4,7 +4,7 @@ Integers only, and no library's generator: the order must be the same on every n
 version of numpy it has, and stay the same for ever.
 """
 
-from typing import Final
+from typing import Final, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +13,10 @@ _WORD: Final = (1 << 64) - 1
 _GAMMA: Final = 0x9E3779B97F4A7C15
 _FIRST_FACTOR: Final = 0xBF58476D1CE4E5B9
 _SECOND_FACTOR: Final = 0x94D049BB133111EB
+_FEISTEL_ROUNDS: Final = 6
+
+SORTED_SAMPLES_MAX: Final = 2**22
+"""Programs with more samples use ``permuted``. Sorting this many takes 100 MB and half a second."""
 
 
 def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
@@ -23,29 +27,71 @@ def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
 
     Source: G. L. Steele, D. Lea, C. H. Flood, OOPSLA 2014, doi 10.1145/2660193.2660195.
     """
-    stream = _mixed(_mixed(seed & _WORD) ^ (epoch & _WORD))
-    counters = np.arange(1, samples + 1, dtype=np.uint64)
+    keys = hashed(np.arange(1, samples + 1, dtype=np.uint64), _stream(seed, epoch))
+    return np.argsort(keys, kind="stable")
+
+
+def permuted(seed: int, epoch: int, samples: int, places: range) -> NDArray[np.int64]:
+    """Return the samples at some places of an epoch, in memory that does not grow with the set.
+
+    The order is not that of ``epoch_permutation``. A Feistel network permutes the numbers below the
+    next power of four. Results beyond the set go through it again until they are inside.
+
+    Source: J. Black, P. Rogaway, CT-RSA 2002, doi 10.1007/3-540-45760-7_9 (cycle walking).
+    """
+    bits = np.uint64(max(-(-(samples - 1).bit_length() // 2), 1))
+    mask = (np.uint64(1) << bits) - np.uint64(1)
+    keys = [_mixed(_stream(seed, epoch) ^ turn) for turn in range(_FEISTEL_ROUNDS)]
+    numbers = np.arange(places.start, places.stop, dtype=np.uint64)
+    outside = np.ones(len(numbers), np.bool_)
+    while outside.any():
+        left, right = numbers[outside] >> bits, numbers[outside] & mask
+        for key in keys:
+            left, right = right, left ^ (hashed(right, key) & mask)
+        numbers[outside] = (left << bits) | right
+        outside = numbers >= samples
+    return numbers.astype(np.int64)
+
+
+def hashed(counters: NDArray[np.uint64], stream: int) -> NDArray[np.uint64]:
+    """Return the outputs of a SplitMix64 stream at these counters."""
     keys = counters * np.uint64(_GAMMA) + np.uint64(stream)
     keys = (keys ^ (keys >> np.uint64(30))) * np.uint64(_FIRST_FACTOR)
     keys = (keys ^ (keys >> np.uint64(27))) * np.uint64(_SECOND_FACTOR)
     keys ^= keys >> np.uint64(31)
-    return np.argsort(keys, kind="stable")
+    return keys
 
 
 class EpochOrders:
     """The orders of a job's epochs; that of the epoch asked last is kept."""
 
-    def __init__(self, seed: int, samples: int) -> None:
-        self._seed, self._samples = seed, samples
+    def __init__(self, seed: int, samples: int, *, is_sorted: bool = True) -> None:
+        self._seed, self._samples, self._is_sorted = seed, samples, is_sorted
         self._epoch = -1
         self._order = np.empty(0, np.int64)
 
+    @classmethod
+    def of_program(cls, seed: int, samples: int) -> Self:
+        """Return the orders for a program, whose data set may have billions of samples."""
+        return cls(seed, samples, is_sorted=samples <= SORTED_SAMPLES_MAX)
+
+    def at(self, epoch: int, places: range) -> list[int]:
+        """Return the samples at some places of an epoch."""
+        if self._is_sorted:
+            return list(self.of(epoch)[places.start : places.stop].tolist())
+        return list(permuted(self._seed, epoch, self._samples, places).tolist())
+
     def of(self, epoch: int) -> NDArray[np.int64]:
         """Return the epoch's permutation."""
+        assert self._is_sorted
         if epoch != self._epoch:
             self._order = epoch_permutation(self._seed, epoch, self._samples)
             self._epoch = epoch
         return self._order
+
+
+def _stream(seed: int, epoch: int) -> int:
+    return _mixed(_mixed(seed & _WORD) ^ (epoch & _WORD))
 
 
 def _mixed(word: int) -> int:

@@ -13,6 +13,7 @@ from greedw_p2p.ids import ContentDigest, short
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
 from greedw_p2p.models.text_settings import TextSettings, TextUse
+from greedw_p2p.programs.settings import Findings, ProgramUse
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Tally
@@ -34,7 +35,7 @@ Gradient = NDArray[np.float32]
 Where the layout's kind is int64, the same memory holds half as many of those: ``view`` it."""
 
 
-DataUse = TextUse | GraphUse
+DataUse = TextUse | GraphUse | ProgramUse
 """What a user says of a job that decides what is made of its data."""
 
 STATE_RESULT_BYTES_MAX: Final = 64 * MIB
@@ -91,7 +92,8 @@ class DataSetFacts:
 
     ``payload_bytes`` is the size of what a round sums, where that depends on the data.
     ``text`` has what a model of texts is made for, None for other data.
-    ``about`` tells people in lines what was found in the files, and is not compared.
+    ``about`` tells people in lines what was found in the files, and is not compared; nor are the
+    ``findings`` about a program.
     """
 
     digest: ContentDigest
@@ -100,6 +102,7 @@ class DataSetFacts:
     payload_bytes: int = 0
     text: TextSettings | None = None
     about: tuple[str, ...] = field(default=(), compare=False)
+    findings: Findings | None = field(default=None, compare=False)
 
 
 class Job(Protocol):

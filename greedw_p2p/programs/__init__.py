@@ -1,1 +1,1 @@
-"""Programs: models and data that users bring. Only ``torch_trainee`` imports PyTorch."""
+"""Programs: models and data that users bring. Only ``pytorch`` imports PyTorch."""

@@ -1,147 +1,59 @@
-"""The buffers of a PyTorch module: what a model keeps beside its parameters.
+"""How the values that a program writes itself are stored in a job's state, and how they travel.
 
-Those that forward changes begin each micro-batch with what the job's state has, and only their
-change goes out. So what a micro-batch does follows from the state alone, and all nodes keep the
-same statistics. What does not change is not sent. Buffers that are not persistent are caches, and
-left alone.
+Every micro-batch starts from the state's values, and only its changes are summed. So elements that
+do not change keep their bits, and all machines apply the same mean change.
 
-This takes tensors as they come and imports no framework.
+A state holds finite floats only. Infinities and NaN, as in a mask or an unset minimum, are stored
+as three huge numbers. Adding a change to a huge number would lose it, so such an element is
+replaced by what was sent instead.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.models.layout import Shapes
-from greedw_p2p.programs.faults import ProgramError
 
-Tensor = Any
-Module = Any
+CHANGE_SUFFIX: Final = " (written)"
+"""Ends the name of the array that carries what a program writes to a trained parameter."""
 
-COUNTER: Final = "num_batches_tracked"
-"""The one integer that training changes: of batch normalisation. It is the number of rounds."""
+_INFINITY: Final = np.float32(3e38)
+_NAN: Final = np.float32(2.9e38)
+_HUGE: Final = np.float32(1e30)
 
-_RUNNING: Final = {"running_mean", "running_var"}
-"""Always change, though a batch may pass their module by."""
-
-version_of: Final = attrgetter("_version")
-"""Counts writes to a tensor, but not those through ``data``, nor those of batch normalisation."""
+_ZERO: Final = np.float32(2.0**-30)
+"""Is sent to replace a huge element by 0, since 0 means no change. Exact sums can hold it."""
 
 
-@dataclass(slots=True)
-class _Buffer:
-    """A buffer by its place: forward may put another tensor there."""
-
-    name: str
-    module: Module
-    key: str
-    tensor: Tensor
-    version: int = 0
-
-    @property
-    def now(self) -> Tensor:
-        """What is there."""
-        return getattr(self.module, self.key).detach()
-
-    def set(self, value: Tensor) -> None:
-        """Put the first tensor back, with these numbers."""
-        if getattr(self.module, self.key) is not self.tensor:
-            setattr(self.module, self.key, self.tensor)
-        self.tensor.detach_().copy_(value)
-
-    def is_written(self) -> bool:
-        """Tell whether anything was written since the last call."""
-        before, self.version = self.version, version_of(self.tensor)
-        return getattr(self.module, self.key) is not self.tensor or before != self.version
+def has_huge(values: Floats) -> bool:
+    """Return whether some stored elements are replaced, not added to."""
+    return bool((np.abs(values) >= _HUGE).any())
 
 
-class Buffers:
-    """The persistent buffers of a module."""
+def encoded(values: Floats) -> Floats:
+    """Return values as a state stores them."""
+    return np.asarray(np.nan_to_num(values, nan=_NAN, posinf=_INFINITY, neginf=-_INFINITY))
 
-    def __init__(self, module: Module) -> None:
-        """Take all that are floats as changing; ``sort`` finds out."""
-        kept = module.state_dict(keep_vars=True).keys()
-        found: list[_Buffer] = []
-        for prefix, part in module.named_modules():
-            for key, tensor in part.named_buffers(recurse=False):
-                name = f"{prefix}.{key}" if prefix else key
-                if name in kept:
-                    found.append(_Buffer(name, part, key, tensor, version_of(tensor)))
-        self._changing = [b for b in found if b.tensor.is_floating_point()]
-        self._counters = [b for b in found if b.key == COUNTER]
-        self._constants = [b for b in found if b not in self._changing + self._counters]
-        self._began_with = [buffer.tensor.clone() for buffer in self._constants]
 
-    def __len__(self) -> int:
-        """Return how many change."""
-        return len(self._changing)
+def decoded(stored: Floats) -> Floats:
+    """Return the values that ``encoded`` was given."""
+    values = stored.copy()
+    for code, value in ((_INFINITY, np.inf), (-_INFINITY, -np.inf), (_NAN, np.nan)):
+        values[stored == code] = value
+    return values
 
-    @property
-    def shapes(self) -> Shapes:
-        """Names and shapes of those that change."""
-        return tuple((b.name, tuple(b.tensor.shape)) for b in self._changing)
 
-    @property
-    def tensors(self) -> list[Tensor]:
-        """Those that change."""
-        return [buffer.tensor for buffer in self._changing]
+def change_of_huge(stored: Floats, values: Floats) -> Floats:
+    """Return what is sent for an array with huge elements; for others it is the difference."""
+    new = encoded(values)
+    replacement = np.where(new == stored, 0, np.where(new == 0, _ZERO, new))
+    with np.errstate(over="ignore"):
+        return np.where(np.abs(stored) >= _HUGE, replacement, new - stored).astype(np.float32)
 
-    def set(self, state: Sequence[Tensor], rounds: int) -> None:
-        """Begin with what the state has after so many rounds."""
-        for buffer, value in zip(self._changing, state, strict=False):
-            buffer.set(value)
-        for counter in self._counters:
-            counter.tensor.fill_(rounds)
 
-    def changes(self, state: Sequence[Tensor], samples: int) -> list[Floats]:
-        """Return what forward has changed, times the samples."""
-        pairs = zip(self._changing, state, strict=False)
-        return [
-            (buffer.now.float().cpu().numpy() - value.numpy()) * np.float32(samples)
-            for buffer, value in pairs
-        ]
-
-    def sort(self, state: Sequence[Tensor]) -> list[bool]:
-        """Tell which buffers forward has changed, and take the others for constant.
-
-        Raises:
-            ProgramError: it has changed one whose changes cannot be added up.
-        """
-        for constant, value in zip(self._constants, self._began_with, strict=True):
-            if not bool((constant.now == value).all()):
-                kind = str(constant.tensor.dtype).removeprefix("torch.")
-                raise ProgramError(
-                    f"loss() changes the buffer {constant.name}, which is of {kind}",
-                    hint="machines add up changes, and that takes floats: register it as those; or"
-                    " with persistent=False, if it is nothing but a cache",
-                )
-        self._began_with.clear()
-        are_changing = [
-            buffer.key in _RUNNING or not np.array_equal(change, np.zeros_like(change))
-            for buffer, change in zip(self._changing, self.changes(state, 1), strict=True)
-        ]
-        self._constants += [
-            b for b, is_it in zip(self._changing, are_changing, strict=True) if not is_it
-        ]
-        self._changing = [b for b, is_it in zip(self._changing, are_changing, strict=True) if is_it]
-        for constant in self._constants:
-            constant.is_written()  # from now on it must not be
-        return are_changing
-
-    def check_constants(self) -> None:
-        """Refuse a program that changes a buffer late.
-
-        Raises:
-            ProgramError: it has written to one that seemed to be constant.
-        """
-        written = [constant.name for constant in self._constants if constant.is_written()]
-        if written:
-            raise ProgramError(
-                f"loss() changes the buffer {written[0]}, which it did not at first",
-                hint="write to it from the first batch on, if only the same numbers; or register it"
-                " with persistent=False, if it is nothing but a cache",
-            )
+def changed(stored: Floats, mean: Floats) -> Floats:
+    """Return the stored values after a round with this mean of what was sent."""
+    new = stored + mean
+    is_replaced = (np.abs(stored) >= _HUGE) & (mean != 0)
+    new[is_replaced] = np.where(np.abs(mean) <= 2 * _ZERO, 0, mean)[is_replaced]
+    return new

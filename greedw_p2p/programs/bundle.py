@@ -11,6 +11,7 @@ import ast
 import errno
 import hashlib
 import os
+import stat
 import sys
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
@@ -64,7 +65,7 @@ class Bundle:
 def collect(path: Path, extra: Iterable[Path] = ()) -> Bundle:
     """Read a program: its file, what that imports from its folder, and the ``extra`` files.
 
-    Of an extra folder everything is taken but what is hidden.
+    Of an extra folder everything is taken but what is hidden. Symbolic links are followed.
 
     Raises:
         ProgramError: a file cannot be read, is none of Python, or is not below the folder; or all
@@ -187,18 +188,30 @@ def _imported(file: Path, name: str, source: bytes, folder: Path) -> Iterator[Pa
             yield found
 
 
-def _below(given: Path) -> Iterator[Path]:
+def _below(given: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yield the files of a folder, following symbolic links; ``above`` are its real parents."""
     if not given.is_dir():
         yield given
         return
-    for place, folders, names in os.walk(given):
-        folders[:] = sorted(f for f in folders if f not in _SKIPPED and not f.startswith("."))
-        yield from (Path(place, name) for name in sorted(names) if not name.startswith("."))
+    if (real := given.resolve()) in above:
+        raise ProgramError(
+            f"{given} is a link to a folder that contains it", hint="remove the link"
+        )
+    try:
+        inside = sorted(given.iterdir())
+    except OSError as error:
+        raise ProgramError(f"{given} cannot be read: {error.strerror}") from error
+    for path in inside:
+        if path.name not in _SKIPPED and not path.name.startswith("."):
+            yield from _below(path, (*above, real))
 
 
 def _read(file: Path, name: str) -> bytes:
     try:
-        return file.read_bytes()
+        if not stat.S_ISREG(file.stat().st_mode):
+            raise ProgramError(f"{name} is not a regular file", hint="move it out of the folder")
+        with file.open("rb") as content:
+            return content.read(FILES_BYTES_MAX + 1)  # enough for _check_size to refuse it
     except OSError as error:
         raise ProgramError(f"{name} cannot be read: {error.strerror}") from error
 
@@ -240,8 +253,8 @@ def _parsed(content: bytes) -> Bundle:
     values.feed(content)
     if (version := values.unpack()) != _FORMAT:
         raise ValueError(f"its format is {version!r}; this greedw knows {_FORMAT}")
-    # One more than users may send: the list of packages.
-    main, *rest = islice(values, 1 + 2 * (FILES_MAX + 1))
+    # Two more than users may send: the list of packages, and the arguments.
+    main, *rest = islice(values, 1 + 2 * (FILES_MAX + 2))
     names, contents = rest[::2], rest[1::2]
     if values.tell() != len(content) or not len(set(names)) == len(names) == len(contents):
         raise ValueError("it is cut short, or has a file twice, or too many")

@@ -2,7 +2,7 @@
 
 import sys
 import traceback
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -15,12 +15,21 @@ _LINES_MAX: Final = 6
 _CHARS_MAX: Final = 1000
 """Of what an exception says: some list all that they know."""
 
+_LISTED_MAX: Final = 3
+
+_USAGE_ERROR: Final = 2
+"""The exit code of argparse and click."""
+
 
 class ProgramError(DataSetError):
     """A program is at fault; ``hint`` says what to change in it.
 
     It is one of data sets for those who open jobs: each node looks at its own copy, and refuses.
     """
+
+
+class UnsupportedError(ProgramError):
+    """A program does something that cannot be trained correctly. Skipping a round does not help."""
 
 
 @contextmanager
@@ -43,8 +52,16 @@ def blamed(folder: Path, what: str, hint: str = "") -> Generator[None]:
         if isinstance(error, ModuleNotFoundError) and error.name:
             package = error.name.partition(".")[0]  # mostly called like its module
             hint = f"install it: {sys.executable} -m pip install {package}"
+        if isinstance(error, SystemExit) and error.code == _USAGE_ERROR:
+            hint = "if it parses its command line, give its arguments after --: FILE -- --its args"
         lines = "".join(f"\n{line}" for line in _own_lines(error, folder))
         raise ProgramError(f"{what} failed: {_clipped(said)}{lines}", hint=hint) from error
+
+
+def listing(names: Sequence[str]) -> str:
+    """Return the first few names, for a message."""
+    more = f" and {len(names) - _LISTED_MAX:,} more" if len(names) > _LISTED_MAX else ""
+    return ", ".join(names[:_LISTED_MAX]) + more
 
 
 def lacks_memory(error: BaseException | None) -> bool:

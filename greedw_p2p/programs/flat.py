@@ -7,8 +7,10 @@ is 0 unless the program weighs them. Each bucket has both, so each can be applie
 """
 
 import math
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, Self
 
 import numpy as np
@@ -16,6 +18,7 @@ from numpy.typing import NDArray
 
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, padded
 from greedw_p2p.models.layout import Shapes
+from greedw_p2p.programs.buffers import CHANGE_SUFFIX
 
 BUCKETS_MAX: Final = 16
 BUCKET_ELEMENTS_MIN: Final = 2**16
@@ -119,6 +122,18 @@ class Flat:
             buckets.append(start - first + ALIGNED_FLOATS)
         return cls(places, tuple(buckets), has_buffers=bool(buffers))
 
+    @property
+    def checksum(self) -> int:
+        """32 bits of the arrays' names, shapes and settings."""
+        return zlib.crc32(repr([(p.name, p.shape, p.settings) for p in self.places]).encode())
+
+    @cached_property
+    def written(self) -> tuple[tuple[slice, slice], ...]:
+        """The trained arrays that the program also writes: where the change is, and the array."""
+        where = {place.name: slice(place.start, place.stop) for place in self.places}
+        names = (name for name in where if name + CHANGE_SUFFIX in where)
+        return tuple((where[name + CHANGE_SUFFIX], where[name]) for name in names)
+
     def _figures(self, bucket: int) -> NDArray[np.intp]:
         last = range(self.weight_of(bucket), self.slice_of(bucket).stop)
         trained = [place.stop for place in self.of_bucket[bucket] if place.settings is not None]
@@ -170,16 +185,16 @@ class Outgoing:
         self._weight = 0.0
         vector[: flat.buffer_elements] = 0
 
-    def add_change(self, number: int, change: Floats) -> None:
-        """Add what a micro-batch has changed in a buffer, times its samples."""
-        place = self._flat.places[number]
-        self._vector[place.start : place.stop].reshape(place.shape)[...] += change
+    def add_changes(self, changes: Sequence[Floats], samples: int) -> None:
+        """Add what a micro-batch has changed in each buffer. After the last one they are final."""
+        for place, change in zip(self._flat.places[: self._buffers], changes, strict=True):
+            self._vector[place.start : place.stop] += change.reshape(-1) * np.float32(samples)
+        if self.is_last and self._buffers:
+            self._missing[0] = 0
+            self._tell()
 
     def forward_is_done(self, samples: int, weight: float) -> None:
-        """Add the samples of a micro-batch and their weight, 0 without one.
-
-        After the last one the buffers are final.
-        """
+        """Add the samples of a micro-batch and their weight, 0 without one."""
         self._samples += samples
         self._weight += weight * WEIGHT_UNIT
         if not self.is_last:
@@ -188,13 +203,8 @@ class Outgoing:
             start = self._flat.weight_of(bucket)
             self._vector[start : start + ALIGNED_FLOATS] = 0
             self._vector[start] = self._weight
-        for number in range(self._buffers):
-            self._taken[number] = True
-        if self._buffers:
-            self._missing[0] = 0
-            self._tell()
 
-    def take(self, number: int, write: Callable[[Floats], None] | None) -> None:
+    def take(self, number: int, write: Callable[[Floats], object] | None) -> None:
         """Take the final gradient of an array: ``write`` writes it, None where there is none."""
         assert self.is_last
         assert not self._taken[number]

@@ -4,7 +4,8 @@ The program gets the job's own memory to read. Writing to it is refused by numpy
 does it.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -18,8 +19,11 @@ from greedw_p2p.programs.faults import ProgramError
 from greedw_p2p.programs.flat import Outgoing, TrainedArray
 from greedw_p2p.programs.given import is_mapping
 from greedw_p2p.programs.groups import check_listed, own_settings
-from greedw_p2p.programs.program import Batch, Program, right_of, seed_draws
-from greedw_p2p.programs.trainee import Scored
+from greedw_p2p.programs.model_file import ModelFile, StoredTensor
+from greedw_p2p.programs.program import Batch, Program, right_of
+from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.programs.splitting import Observation, perturbed
+from greedw_p2p.programs.trainee import NOT_REPEATABLE, Observer, Scored
 
 _STEP: Final = 1e-4
 """Of the model's largest element, by which it is moved to see how the loss changes."""
@@ -41,6 +45,8 @@ class NumpyTrainee:
         """
         self.buffers: Final[Shapes] = ()
         self.frozen: Final = 0.0
+        self.initialises: Final = False
+        self.has_global_state: Final = False
         self._program: Final = program
         self.notes: list[str] = []
         if program.gradient is None:
@@ -71,6 +77,9 @@ class NumpyTrainee:
             batch = (program.collate or self.collate)(samples)
         self._try_out(batch, len(samples), seed)
 
+    def set_loss_kind(self, kind: LossKind | None) -> None:
+        """Do nothing: the loss is a mean, and the gradient a sum."""
+
     def use(
         self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
     ) -> None:
@@ -94,37 +103,58 @@ class NumpyTrainee:
         """Compute a loss, to see whether that can be done."""
         self._loss(batch, seed)
 
-    def gradient(self, batch: Batch, samples: int, seed: int, out: Outgoing) -> float:
-        """Add the sum of a batch's gradients to ``out``, and return that of its loss."""
+    def gradient(
+        self, batch: Batch, samples: int, seed: int, out: Outgoing, round_samples: int
+    ) -> Scored:
+        """Add the sum of a batch's gradients to ``out``, and return its loss."""
+        del round_samples
         loss = self._loss(batch, seed)
         for number, part in enumerate(self._gradients(batch, seed)):
             self._sums[number] += part
         out.forward_is_done(samples, 0.0)
         for number, total in enumerate(self._sums if out.is_last else ()):
             out.take(number, partial(_write, total))
-        return loss * samples
+        return Scored(loss * samples)
 
-    def score(self, batch: Batch, samples: int) -> Scored:
+    def score(self, batch: Batch, samples: int, seed: int) -> Scored:
         """Score held-out samples."""
-        loss, right = self._loss(batch, 0), 0
+        loss, right = self._loss(batch, seed), 0
         if self._program.correct is not None:
             with self._program.blamed("correct()"):
                 right = right_of(self._program, self._program.correct(self._model, batch), samples)
         return Scored(loss * samples, right)
 
-    def state_dict(self, arrays: Sequence[Floats], rounds: int) -> dict[str, NDArray[Any]]:
-        """Return the model's arrays under its own names."""
-        del rounds
-        return {name: array.copy() for name, array in zip(self._names, arrays, strict=True)}
+    @contextmanager
+    def observing(self) -> Generator[Observer]:
+        """Yield a function that computes losses near the initial state."""
+
+        def observed(batch: Batch, samples: int, seed: int, /, *, negated: bool) -> Observation:
+            del negated  # only asked of a loss that returns a weight
+            gradient = np.concatenate([np.ravel(part) for part in self._gradients(batch, seed)])
+            return Observation(self._loss(batch, seed), gradient / np.float32(samples))
+
+        self.use(perturbed(self.initial), 0)
+        try:
+            yield observed
+        finally:
+            self.use(self.initial, 0)
+
+    def model_file(self, starts: Sequence[int]) -> ModelFile:
+        """Describe the model; ``starts`` are the places of the arrays in the state."""
+        tensors = tuple(
+            StoredTensor(array.name, "float32", array.shape, start, is_trained=True)
+            for array, start in zip(self.trained, starts, strict=True)
+        )
+        return ModelFile(is_torch=False, tensors=tensors, keys={n: n for n in self._names})
 
     def _loss(self, batch: Batch, seed: int) -> float:
-        seed_draws(seed)
+        self._program.seed(seed)
         with self._program.blamed("loss()", "return the mean over the batch"):
             return float(self._program.loss(self._model, batch))
 
     def _gradients(self, batch: Batch, seed: int) -> list[Floats]:
         """Return the gradients in the order of the arrays."""
-        seed_draws(seed)  # for gradient() to draw what loss() drew
+        self._program.seed(seed)  # for gradient() to draw what loss() drew
         what = f"gradient() in {self._program.name}"
         with self._program.blamed("gradient()"):
             found = self._gradient(self._model, batch)
@@ -148,8 +178,10 @@ class NumpyTrainee:
         A mean in the place of a sum is an easy mistake, and would only look like a learning rate
         that is too small.
         """
-        self._loss(batch, seed)
+        first = self._loss(batch, seed)
         gradients = self._gradients(batch, seed)
+        if not np.isclose(first, self._loss(batch, seed), 1e-5, 0, equal_nan=True):
+            self.notes.append(NOT_REPEATABLE)
         draws = np.random.default_rng(seed)
         ways = [draws.standard_normal(array.shape) for array in self.initial]
         expected = sum(float((g * way).sum()) for g, way in zip(gradients, ways, strict=True))
@@ -174,6 +206,12 @@ class NumpyTrainee:
 
     def _described(self, model: Mapping[Any, Any]) -> list[TrainedArray]:
         settings = own_settings(self._program, model, str)
+        if unknown := [str(name) for name in settings or () if name not in self._names]:
+            raise ProgramError(
+                f"param_groups() in {self._program.name} lists {unknown[0]}, which is not an array"
+                " of the model",
+                hint=f"list the names of the arrays: {', '.join(self._names)}",
+            )
         found: list[TrainedArray] = []
         for name, values in zip(self._names, self.initial, strict=True):
             if settings is None:

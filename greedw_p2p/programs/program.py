@@ -11,23 +11,29 @@ It defines ``model()``, ``data()``, which returns the samples to train on and th
 Nothing in it names greedw.
 """
 
-import hashlib
 import importlib.util
 import os
 import random
 import sys
 import zlib
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
-from functools import lru_cache
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cached_property, lru_cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-import numpy as np
-
 from greedw_p2p.programs.faults import ProgramError, blamed
 from greedw_p2p.programs.given import is_mapping, is_row
+from greedw_p2p.programs.launch import Launch
+from greedw_p2p.programs.missing_files import MissingFiles
+from greedw_p2p.programs.seeding import (
+    OwnGenerators,
+    seed_draws,
+    seed_future_generators,
+    seed_libraries,
+    seed_of,
+)
 
 Batch = Any
 """What ``collate`` makes of samples, and ``loss`` takes."""
@@ -41,43 +47,121 @@ _NAMED_MAX: Final = 8
 """Samples that an error names: a micro-batch may have hundreds."""
 
 
+SAMPLES_MAX: Final = 2**40 - 1
+"""Of each set, as a job's spec allows."""
+
+_imported_before: Final[list["Program"]] = []
+"""The newest program of this process. Its modules are dropped before the next import."""
+
+
 class Program:
-    """A program that was imported, and its data. For a process that runs no other one.
+    """A program that was imported, and its data. For a process that runs no other one."""
 
-    It runs in its own folder: there it finds its modules, and the files that it reads by name.
-    """
+    def __init__(self, path: Path, launch: Launch | None = None, seed: int = 0) -> None:
+        """Import the file.
 
-    def __init__(self, path: Path) -> None:
-        """Import the file and call its ``data()``.
+        Args:
+            path: the main file.
+            launch: its arguments and variables, if they are not those stored beside it.
+            seed: for what it draws while it is imported.
 
         Raises:
-            ProgramError: either failed, or something is missing or of no use.
+            ProgramError: that failed, or a function is missing.
         """
         self.name: Final = path.name
         self.folder: Final = path.parent
+        self.launch: Final = launch or Launch.read(self.folder)
+        self.files: Final = MissingFiles(self.folder, os.fsdecode(self.launch.origin))
+        self.generators: Final = OwnGenerators()
         self._samples_draw = False
-        os.chdir(self.folder)
-        if str(self.folder) not in sys.path:
-            sys.path.insert(0, str(self.folder))
-        module = self._imported(path)
+        self._foreign: set[str] = set()
+        self.argv: Final = self.launch.enter(path)
+        seed_future_generators()
+        seed_draws(seed)
+        with self.watched():
+            module = self._module = self._imported(path)
         for name in NEEDED:
             if not callable(getattr(module, name, None)):
                 raise ProgramError(
                     f"{self.name} defines no function {name}()",
                     hint=f"a program has the functions {', '.join(NEEDED)}",
                 )
-        self.model: Final[Callable[[], Any]] = module.model
         self.loss: Final[Callable[[Any, Batch], Any]] = module.loss
-        self.correct: Final[Callable[[Any, Batch], Any] | None] = getattr(module, "correct", None)
-        self.collate: Final[Callable[[list[Any]], Batch] | None] = getattr(module, "collate", None)
-        self.gradient: Final[Callable[[Any, Batch], Any] | None] = getattr(module, "gradient", None)
-        self.param_groups: Final[Callable[[Any], Any] | None] = getattr(
-            module, "param_groups", None
-        )
-        seed_draws(0)  # what data() draws is the same on every node
-        with self.blamed("data()"):
-            found = module.data()
-        self.train, self.held_out = self._parts(found)
+        self.correct: Final = self.function("correct")
+        self.collate: Final = self.function("collate")
+        self.gradient: Final = self.function("gradient")
+        self.param_groups: Final = self.function("param_groups")
+        self.train: Sequence[Any] = ()
+        self.held_out: Sequence[Any] = ()
+
+    def function(self, name: str) -> Callable[..., Any] | None:
+        """Return one of the optional functions."""
+        return getattr(self._module, name, None)
+
+    def read_data(self) -> None:
+        """Call ``data()``. Its seed is fixed, so ``--seed`` does not change what is held out.
+
+        Raises:
+            ProgramError: it failed, or its result is of no use.
+        """
+        seed_draws(0)
+        with self.watched():
+            with self.blamed("data()"):
+                found = self._module.data()
+            self.train, self.held_out = self._parts(found)
+        self.generators.search([self.train, self.held_out, *(v for _, _, v in self.variables())])
+
+    def model(self, seed: int) -> Any:  # noqa: ANN401
+        """Call ``model()``.
+
+        Raises:
+            ProgramError: it failed.
+        """
+        seed_draws(seed)
+        with self.watched(), self.blamed("model()"):
+            model = self._module.model()
+        self.generators.search([model])
+        return model
+
+    def seed(self, seed: int) -> None:
+        """Seed all generators, before a call of the program's code."""
+        seed_draws(seed)
+        self.generators.seed(seed)
+
+    @contextmanager
+    def watched(self) -> Generator[None]:
+        """Record the files that the program looks for, and name the missing ones in an error."""
+        try:
+            with self.files.watching():
+                yield
+        except ProgramError as error:
+            missing = self.files.not_sent() or self.files.absent()
+            if missing not in error.hint:
+                error.hint = f"{missing}. {error.hint}".removesuffix(". ")
+            raise
+
+    def variables(self) -> Iterator[tuple[ModuleType, str, Any]]:
+        """Yield the global variables of the program's own modules, the main one first."""
+        others = [module for _, module in sorted(self._own_modules().items())]
+        for module in dict.fromkeys([self._module, *others]):
+            for name, value in tuple(vars(module).items()):
+                if not name.startswith("__"):
+                    yield module, name, value
+
+    def is_own(self, kind: type) -> bool:
+        """Return whether a class is defined in the program's files."""
+        return self._is_own(kind.__module__)
+
+    def _own_modules(self) -> dict[str, ModuleType]:
+        return {name: sys.modules[name] for name in tuple(sys.modules) if self._is_own(name)}
+
+    def _is_own(self, name: str) -> bool:
+        """Return whether a module is one of the program's files, and not of a package beside it."""
+        module = sys.modules.get(name)
+        if name in self._foreign or type(module) is not ModuleType:
+            return False
+        start = f"{self.folder}{os.sep}{name.partition('.')[0]}"
+        return str(vars(module).get("__file__")).startswith(start)
 
     def blamed(self, what: str, hint: str = "") -> AbstractContextManager[None]:
         """Turn whatever a part of the program raises into a ProgramError."""
@@ -98,13 +182,15 @@ class Program:
         found: list[Any] = []
         if not self._samples_draw:
             random.seed(0)
+            self.generators.seed(seeds[0] if seeds else 0)
             with suppress(Exception, SystemExit):
                 for number, own in zip(numbers, seeds, strict=True):
-                    _seed_libraries(own)
+                    seed_libraries(own)
                     found.append(data[number])
             self._samples_draw = random.random() != _FIRST_DRAW  # noqa: S311
         if self._samples_draw or len(found) < len(numbers):
             found.clear()
+            self.generators.seed(seeds[0] if seeds else 0)
             for number, own in zip(numbers, seeds, strict=True):
                 seed_draws(own)
                 with blamed(self.folder, f"sample {number} of the {of} data"):
@@ -113,12 +199,11 @@ class Program:
             seed_draws(seeds[-1])  # for collate(), which may draw
         return found
 
-    def fingerprint(self) -> int:
-        """Return 32 bits of what some samples say in whole numbers and words.
+    @cached_property
+    def checksum(self) -> int:
+        """32 bits of the integers and text of a few samples: a part of the data's digest.
 
-        They differ where machines number samples, classes or tokens otherwise, as a folder's files
-        in no order or a set of words will do. Floats and bytes are left out: another version of a
-        decoder changes their last bits.
+        It is all that version 0.2.0 stored with a job. ``fingerprint.py`` covers much more.
         """
         said: list[str] = []
         for data, of in ((self.train, "training"), (self.held_out, "held-out")):
@@ -134,8 +219,13 @@ class Program:
     def _imported(self, path: Path) -> ModuleType:
         # Under its own name, so that its other files and processes can import it as well.
         name = path.stem
+        for earlier in _imported_before:
+            for own in earlier._own_modules():  # noqa: SLF001
+                del sys.modules[own]
+        self._foreign = set(sys.modules)
+        _imported_before[:] = [self]
         loaded = sys.modules.get(name)
-        if loaded is not None and getattr(loaded, "__file__", None) != str(path):
+        if loaded is not None:
             raise ProgramError(
                 f"{self.name} has the name of a module that is loaded already",
                 hint="give it another name",
@@ -173,6 +263,11 @@ class Program:
                     " its number",
                     hint="return the data set itself, without a loader: greedw makes the batches",
                 )
+            if len(samples) > SAMPLES_MAX:
+                raise ProgramError(
+                    f"the {of} data has {len(samples):,} samples, and the limit is {SAMPLES_MAX:,}",
+                    hint="use fewer, such as windows that do not overlap",
+                )
         if not len(found[0]):
             raise ProgramError("the training data is empty")
         return found[0], found[1]
@@ -180,8 +275,10 @@ class Program:
 
 @lru_cache(maxsize=1)
 def load(path: str) -> Program:
-    """Return the program in a file; it is imported once."""
-    return Program(Path(os.path.abspath(path)))
+    """Return the program in a file, with its data; it is imported once."""
+    program = Program(Path(os.path.abspath(path)))
+    program.read_data()
+    return program
 
 
 def named(numbers: Sequence[int]) -> str:
@@ -204,31 +301,6 @@ def right_of(program: Program, found: Any, samples: int) -> int:  # noqa: ANN401
             hint="return how many of them are right",
         )
     return int(count)
-
-
-def seed_of(*where: int) -> int:
-    """Return a seed that follows from numbers: the same on every machine, 63 bits."""
-    text = ":".join(map(str, where)).encode()
-    return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1
-
-
-def seed_draws(seed: int) -> None:
-    """Seed the generators that programs draw from: Python's, numpy's, and PyTorch's if it is used.
-
-    Not by ``torch.manual_seed``, which takes 130 times as long: it asks for every kind of device.
-    """
-    random.seed(seed)
-    _seed_libraries(seed)
-
-
-def _seed_libraries(seed: int) -> None:
-    np.random.seed(seed & 0xFFFFFFFF)  # noqa: NPY002 - the one that augmentations draw from
-    torch: Any = sys.modules.get("torch")
-    if torch is not None:
-        torch.default_generator.manual_seed(seed)
-        if torch.cuda.is_initialized():
-            for generator in torch.cuda.default_generators:
-                generator.manual_seed(seed)
 
 
 def _exact_parts(sample: Any) -> list[str]:  # noqa: ANN401 - whatever samples are

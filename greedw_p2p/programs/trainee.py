@@ -1,23 +1,43 @@
 """What a job needs of a framework: a model that computes gradients on the job's vectors."""
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol
-
-from numpy.typing import NDArray
+from typing import Final, Protocol
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.flat import Outgoing, TrainedArray
+from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.programs.splitting import Observation
+
+FROZEN_TOLERANCE: Final = 1e-4
+"""Weights of another revision differ by more, those of another kind of processor by far less."""
+
+NOT_REPEATABLE: Final = (
+    "the same samples gave another loss when they were computed again. State that loss() keeps"
+    " belongs in the model, and random numbers should come from random, numpy.random or torch;"
+    " otherwise each machine has its own"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Scored:
-    """Sums over some held-out samples."""
+    """Sums over some samples. ``weight`` is 0 unless the loss returns ``(sum, weight)``."""
 
     loss_sum: float
-    correct: int
+    correct: int = 0
+    weight: float = 0.0
+
+
+class Observer(Protocol):
+    """Computes a loss and its gradient without training."""
+
+    def __call__(self, batch: Batch, samples: int, seed: int, /, *, negated: bool) -> Observation:
+        """``negated``: with the signs of all parameters flipped."""
+        ...
 
 
 class Trainee(Protocol):
@@ -28,7 +48,7 @@ class Trainee(Protocol):
 
     @property
     def buffers(self) -> Shapes:
-        """What forward changes, such as running statistics."""
+        """What the program may write itself, such as running statistics."""
         ...
 
     @property
@@ -38,7 +58,7 @@ class Trainee(Protocol):
 
     @property
     def frozen(self) -> float:
-        """A figure that tells parameters which are not trained from others; 0 without any.
+        """A projection of the tensors that are not in the state; 0 without any.
 
         It is about the same where they differ in their last bits, as random ones do between kinds
         of processors.
@@ -51,8 +71,22 @@ class Trainee(Protocol):
         ...
 
     @property
+    def initialises(self) -> bool:
+        """Whether the model has kept something from the samples that it was tried on."""
+        ...
+
+    @property
+    def has_global_state(self) -> bool:
+        """Whether training changes global variables, so that another model needs a new import."""
+        ...
+
+    @property
     def notes(self) -> Sequence[str]:
         """What the program's author may want to know."""
+        ...
+
+    def set_loss_kind(self, kind: LossKind | None) -> None:
+        """Set how the loss is scaled; None: as version 0.2.0 did."""
         ...
 
     def use(
@@ -75,14 +109,20 @@ class Trainee(Protocol):
         """Compute the loss of a batch as for a gradient, to see whether that can be done."""
         ...
 
-    def gradient(self, batch: Batch, samples: int, seed: int, out: Outgoing) -> float:
-        """Add the sum of a batch's gradients to ``out``, and return that of its loss."""
+    def gradient(
+        self, batch: Batch, samples: int, seed: int, out: Outgoing, round_samples: int
+    ) -> Scored:
+        """Add a batch's part of the round's gradient to ``out``, and return its loss."""
         ...
 
-    def score(self, batch: Batch, samples: int) -> Scored:
+    def score(self, batch: Batch, samples: int, seed: int) -> Scored:
         """Score held-out samples."""
         ...
 
-    def state_dict(self, arrays: Sequence[Floats], rounds: int) -> dict[str, NDArray[Any]]:
-        """Return the trained model under the names that its framework loads it by."""
+    def observing(self) -> AbstractContextManager[Observer]:
+        """Return a context for examining the loss. The initial state is in use after it."""
+        ...
+
+    def model_file(self, starts: Sequence[int]) -> ModelFile:
+        """Describe the model; ``starts`` are the places of the arrays in the state."""
         ...

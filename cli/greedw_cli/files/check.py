@@ -6,21 +6,28 @@ from typing import Annotated, Final, NoReturn
 import typer
 
 from greedw_cli.console import print_json, print_line
-from greedw_cli.daemon import AsJson
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.files.check_program import check_program
 from greedw_cli.files.file_kind import FileKind, kind_of
+from greedw_cli.jobs.program_start import (
+    PANEL,
+    Arguments,
+    Extra,
+    PackedProgram,
+    Variables,
+    refuse_for_others,
+)
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import ConfigError, DaemonError, Exit
-from greedw_p2p.jobs.kinds import MICRO_BATCH, PROGRAM_DEFAULTS
+from greedw_p2p.jobs.kinds import PROGRAM_DEFAULTS
 from greedw_p2p.optim.settings import OptimizerKind
-from greedw_p2p.programs.settings import Precision
+from greedw_p2p.programs.settings import Precision, ProgramUse
 
 SCHEMA: Final = 1
 
-_PROGRAM = "A program of your own"
-
 
 def check(
+    context: typer.Context,
     file: Annotated[
         Path,
         typer.Argument(
@@ -30,6 +37,7 @@ def check(
             " data() and loss(model, batch).",
         ),
     ],
+    arguments: Arguments = None,
     *,
     kind: Annotated[
         FileKind | None,
@@ -45,51 +53,52 @@ def check(
             help="Texts for whose words the file should have vectors.",
         ),
     ] = None,
-    extra: Annotated[
-        list[Path] | None,
-        typer.Option(
-            "--with",
-            metavar="PATH",
-            exists=True,
-            show_default=False,
-            rich_help_panel=_PROGRAM,
-            help="Another file or folder of the program's folder that it needs. What it imports"
-            " from there is found without.",
-        ),
-    ] = None,
+    extra: Extra = None,
+    variables: Variables = None,
     batch: Annotated[
         int,
         typer.Option(
             min=1,
-            rich_help_panel=_PROGRAM,
+            rich_help_panel=PANEL,
             help="Samples per round, over all nodes together.",
         ),
     ] = PROGRAM_DEFAULTS.batch,
     micro_batch: Annotated[
-        int,
+        int | None,
         typer.Option(
             min=1,
             max=65_536,
-            rich_help_panel=_PROGRAM,
-            help="Samples that go through the model at once.",
+            show_default=False,
+            rich_help_panel=PANEL,
+            help="Samples that go through the model at once. Default: as in greedw train.",
         ),
-    ] = MICRO_BATCH,
+    ] = None,
+    seed: Annotated[
+        int,
+        typer.Option(
+            min=0,
+            max=2**62 - 1,
+            rich_help_panel=PANEL,
+            help="Decides initial parameters and order of samples.",
+        ),
+    ] = PROGRAM_DEFAULTS.seed,
     optimizer: Annotated[
         OptimizerKind,
         typer.Option(
-            rich_help_panel=_PROGRAM, help="How parameters are updated: it decides the memory."
+            rich_help_panel=PANEL, help="How parameters are updated: it decides the memory."
         ),
     ] = PROGRAM_DEFAULTS.optimizer,
     precision: Annotated[
         Precision,
-        typer.Option(rich_help_panel=_PROGRAM, help="In which numbers the loss is computed."),
+        typer.Option(rich_help_panel=PANEL, help="In which numbers the loss is computed."),
     ] = Precision.FLOAT32,
     as_json: AsJson = False,
+    state_dir: StateDir = None,
 ) -> None:
     """Tell what greedw makes of a file, or why it cannot be used.
 
-    A program of your own is tried: one round on this machine, without a cluster. That tells what
-    would be sent, how much memory and time it takes, and what is wrong with it.
+    A program of your own is started as greedw train starts it, and computes one round on this
+    machine. That shows what would be sent, the memory and time it takes, and what is wrong.
     """
     if not file.exists():
         _refuse(
@@ -98,16 +107,12 @@ def check(
     try:
         found = kind or (kind_of(file) if texts is None else FileKind.VECTORS)
         if found is FileKind.PROGRAM:
-            check_program(
-                file,
-                extra or (),
-                batch=batch,
-                micro_batch=micro_batch,
-                optimizer=optimizer,
-                precision=precision,
-                as_json=as_json,
-            )
+            program = PackedProgram.of(file, extra or (), arguments or (), variables or ())
+            use = ProgramUse(seed, batch, micro_batch, precision)
+            where = chosen_state_dir(context, state_dir)
+            check_program(program, use, optimizer, where, as_json=as_json)
             return
+        refuse_for_others(path_text(file), with_=extra, arguments=arguments, env=variables)
         # Not at the top: it brings numpy, which the process that tries a program loads by itself.
         from greedw_cli.files.file_facts import facts_of  # noqa: PLC0415
 

@@ -1,33 +1,31 @@
 """``greedw check`` for a program: one round of it on this machine alone."""
 
 import os
-from collections.abc import Sequence
+import tempfile
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from greedw_cli import figures
-from greedw_cli.apart import answer_of
+from greedw_cli.apart import answer_of, daemon_environment
 from greedw_cli.console import print_json, print_line
+from greedw_cli.jobs.program_start import PackedProgram
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.optim.settings import OptimizerKind
-from greedw_p2p.programs.bundle import collect, pack
+from greedw_p2p.programs.bundle import unpack, write
 from greedw_p2p.programs.packages import packages_of
-from greedw_p2p.programs.settings import Precision
+from greedw_p2p.programs.settings import ProgramUse
 
 SCHEMA: Final = 1
 
 
 class RoundTrial(msgspec.Struct, frozen=True):
-    """What is to be tried in a process of its own."""
+    """What is to be tried in a process of its own; ``path`` is that of the program's copy."""
 
     path: str
-    files: tuple[str, ...]
-    batch: int
-    micro_batch: int
+    use: ProgramUse
     optimizer: OptimizerKind
-    precision: Precision
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -45,30 +43,42 @@ class Found(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
+def _tried(
+    program: PackedProgram, use: ProgramUse, optimizer: OptimizerKind, state_dir: Path
+) -> Found:
+    """Run a copy of the program in the daemon's environment, as a worker does."""
+    daemon = environment = daemon_environment(state_dir)
+    if environment is None:  # a daemon that is started later may lack this shell's variables
+        environment = {n: v for n, v in os.environ.items() if n not in program.launch.mentioned}
+    with tempfile.TemporaryDirectory(prefix="greedw-check-", ignore_cleanup_errors=True) as folder:
+        try:
+            path = write(unpack(program.packed), Path(folder, "program", "files").resolve())
+        except OSError as error:
+            raise DataSetError(f"the program cannot be copied to {folder}: {error}") from error
+        trial = RoundTrial(str(path), use, optimizer)
+        module = "greedw_cli.files.check_round"
+        answer = answer_of(module, trial, state_dir=state_dir, environment=environment)
+    found, note = msgspec.json.decode(answer, type=Found), program.shell_note(daemon)
+    if found.error:
+        raise DataSetError(found.error, hint="\n".join(filter(None, (found.hint, note))))
+    return msgspec.structs.replace(found, notes=(*found.notes, note)) if note else found
+
+
 def check_program(
-    program: Path,
-    extra: Sequence[Path],
-    *,
-    batch: int,
-    micro_batch: int,
+    program: PackedProgram,
+    use: ProgramUse,
     optimizer: OptimizerKind,
-    precision: Precision,
+    state_dir: Path,
+    *,
     as_json: bool,
 ) -> None:
-    """Try a program in a process of its own, and tell what came of it.
+    """Try a program in a process of its own, and print the result.
 
     Raises:
         DataSetError: it cannot be trained, and why.
     """
-    bundle = collect(program, extra)
-    nbytes, packages = len(pack(bundle)), packages_of(bundle)
-    files = (bundle.main, *sorted(set(bundle.files) - {bundle.main}))
-    path = os.path.abspath(program)
-    trial = RoundTrial(path, files, batch, micro_batch, optimizer, precision)
-    found = msgspec.json.decode(answer_of("greedw_cli.files.check_round", trial), type=Found)
-    if found.error:
-        raise DataSetError(found.error, hint=found.hint)
-    notes = list(found.notes)
+    found, packages = _tried(program, use, optimizer, state_dir), packages_of(program.bundle)
+    notes, files = list(found.notes), program.files
     if packages:
         notes.append(f"every member needs {figures.listing([str(one) for one in packages])}")
     if as_json:
@@ -91,10 +101,10 @@ def check_program(
         f" send per round; {figures.plural(found.samples, 'sample')}, {found.held_out:,} held out"
     )
     print_line(
-        f"{figures.plural(min(batch, found.samples), 'sample')} take"
+        f"{figures.plural(min(use.batch, found.samples), 'sample')} take"
         f" {figures.millis(found.batch_ms)} here; the job takes"
         f" {figures.size(found.memory_bytes)} of memory on each machine"
     )
-    print_line(f"sent to the members: {', '.join(files)} ({figures.size(nbytes)})")
+    print_line(f"sent to the members: {program.summary} ({figures.size(len(program.packed))})")
     for note in notes:
         print_line(f"note: {note}")

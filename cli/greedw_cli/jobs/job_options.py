@@ -61,6 +61,10 @@ def _are_names(values: list[object]) -> bool:
     return all(isinstance(value, str) and value.strip() for value in values)
 
 
+def _are_texts(values: list[object]) -> bool:
+    return all(isinstance(value, str) for value in values)
+
+
 def _names(choices: type[StrEnum]) -> tuple[str, ...]:
     return tuple(choice.value for choice in choices)
 
@@ -107,6 +111,8 @@ _RULES: Final[dict[str, _Rule]] = {
         float, lambda value: 0 < value <= 1, "must be above 0 and at most 1: 0.98 is 98 %"
     ),
     "micro-batch": _whole(1, 65_536),
+    "args": _Rule(list, _are_texts, 'must be the program\'s arguments: ["--layers", "4"]'),
+    "env": _Rule(list, _are_names, 'must be names of variables: ["HF_HOME", "SIZE=2"]'),
     "precision": _one_of(_names(Precision)),
     "reduction": _one_of(_names(Reduction)),
     "local-steps": _Rule(

@@ -2,27 +2,33 @@
 
 import base64
 import sys
-from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, cast
 
 import typer
 
 from greedw_cli import figures
+from greedw_cli.apart import daemon_environment
 from greedw_cli.console import explain
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.jobs.job_options import PYTHON, order_of
 from greedw_cli.jobs.jobs import PREPARE_S, Detach, Submission, Without
+from greedw_cli.jobs.program_start import (
+    PANEL,
+    Arguments,
+    Extra,
+    PackedProgram,
+    Variables,
+    refuse_for_others,
+)
 from greedw_cli.page_place import whole_or_hidden
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, training_kinds
 from greedw_p2p.jobs.spec import PlanStyle, Reduction
 from greedw_p2p.optim.settings import OptimizerKind, ScheduleKind
-from greedw_p2p.programs.bundle import collect, digest_of, pack
-from greedw_p2p.programs.packages import with_packages
+from greedw_p2p.programs.bundle import digest_of
 from greedw_p2p.programs.settings import Precision
 
-_PROGRAM = "Your own program"
 _OPTIMIZER = "Optimizer"
 _RATE = "Learning rate"
 _ACCURACY = "Accuracy"
@@ -41,6 +47,7 @@ def train(
             " it.",
         ),
     ] = None,
+    arguments: Arguments = None,
     *,
     config: Annotated[
         Path | None,
@@ -120,31 +127,22 @@ def train(
         ),
     ] = None,
     without: Without = None,
-    extra: Annotated[
-        list[Path] | None,
-        typer.Option(
-            "--with",
-            metavar="PATH",
-            exists=True,
-            show_default=False,
-            rich_help_panel=_PROGRAM,
-            help="Another file or folder of the program's folder that it needs. What it imports"
-            " from there is found without.",
-        ),
-    ] = None,
+    extra: Extra = None,
+    variables: Variables = None,
     micro_batch: Annotated[
         int | None,
         typer.Option(
             show_default=False,
-            rich_help_panel=_PROGRAM,
-            help="Samples that go through the model at once. Default: 16.",
+            rich_help_panel=PANEL,
+            help="Samples that go through the model at once. Default: 16, or the whole batch if the"
+            " loss cannot be split.",
         ),
     ] = None,
     precision: Annotated[
         Precision | None,
         typer.Option(
             show_default=False,
-            rich_help_panel=_PROGRAM,
+            rich_help_panel=PANEL,
             help="In which numbers the loss is computed. Default: float32.",
         ),
     ] = None,
@@ -322,15 +320,20 @@ def train(
         "evaluate-rounds": evaluate_rounds,
         "target-accuracy": target_accuracy,
     }
+    options |= {"args": arguments or None, "env": variables or None}
     order = order_of(options, config)
+    start = [cast("list[str]", order.pop(name, [])) for name in ("args", "env")]
     client = connect(context, state_dir, PREPARE_S)
     is_digits = "data_dir" not in order and order["kind"] != TEXT_CNN
-    if str(order["kind"]).endswith(PYTHON):
-        order |= hand_over(client, Path(str(order["kind"])), extra or ())
-        is_digits = False
-    elif extra:
-        raise typer.BadParameter(f"{order['kind']} is no program of yours", param_hint="--with")
     where = chosen_state_dir(context, state_dir)
+    if str(order["kind"]).endswith(PYTHON):
+        program = PackedProgram.of(Path(str(order["kind"])), extra or (), *start)
+        order |= hand_over(client, program)
+        if note := program.shell_note(daemon_environment(where)):
+            explain(f"note: {note}")
+        is_digits = False
+    else:
+        refuse_for_others(str(order["kind"]), with_=extra, arguments=start[0], env=start[1])
     if page := whole_or_hidden(where, is_private=sys.stderr.isatty()):
         explain(f"To watch it in a browser: {page}")
     submission = Submission(client, "train", order)
@@ -340,24 +343,13 @@ def train(
 PART_BYTES: Final = 45_000
 """Of a packed program in one line to the daemon, which takes 64 KiB: a third is added there."""
 
-_NAMED_MAX: Final = 12
 
-
-def hand_over(client: ControlClient, path: Path, extra: Iterable[Path]) -> dict[str, str]:
-    """Give a program to the daemon, say what travels, and return what an order says of it.
-
-    Raises:
-        ProgramError: it cannot be read, or is too large to travel.
-    """
-    bundle = collect(path, extra)
-    packed = pack(with_packages(bundle))
+def hand_over(client: ControlClient, program: PackedProgram) -> dict[str, str]:
+    """Give a program to the daemon, say what travels, and return what an order says of it."""
+    packed = program.packed
     digest = digest_of(packed).hex()
-    names = [bundle.main, *sorted(set(bundle.files) - {bundle.main})]
-    more = f" and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else ""
-    explain(
-        f"Travels with the job: {', '.join(names[:_NAMED_MAX])}{more} ({figures.size(len(packed))})"
-    )
+    explain(f"Travels with the job: {program.summary} ({figures.size(len(packed))})")
     for offset in range(0, len(packed), PART_BYTES):
         data = base64.b64encode(packed[offset : offset + PART_BYTES]).decode()
         client.call("program", digest=digest, nbytes=len(packed), offset=offset, data=data)
-    return {"kind": PROGRAM, "program": digest, "program_name": bundle.main}
+    return {"kind": PROGRAM, "program": digest, "program_name": program.bundle.main}

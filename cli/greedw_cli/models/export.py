@@ -51,7 +51,8 @@ def export(
             "-o",
             metavar="FILE",
             help="File to write. Its ending decides the format: .safetensors, .npz for "
-            "numpy; for ranks also .tsv, a table with exact names, or .csv for spreadsheets.",
+            "numpy; .pt for a PyTorch program; for ranks also "
+            ".tsv, a table with exact names, or .csv for spreadsheets.",
         ),
     ],
     names: Names = None,

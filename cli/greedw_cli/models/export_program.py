@@ -1,8 +1,6 @@
-"""Exporting what a user's program has trained: only the program knows its model's own names."""
+"""Exporting what a user's program has trained, in a process that may load PyTorch."""
 
-import sys
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -11,13 +9,15 @@ from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_cli.models.trained_program import (
     ProgramAnswer,
     ProgramOrder,
-    TrainedProgram,
     answering,
     ask,
     order_for,
+    trained_model,
 )
-from greedw_daemon.checkpoints.export import Format, replacing
+from greedw_daemon.checkpoints.arrays import save_safetensors
+from greedw_daemon.checkpoints.export import Format, encoded, replacing
 from greedw_p2p.errors import CheckpointError
+from greedw_p2p.programs.faults import listing
 
 
 class _Export(ProgramOrder, frozen=True, kw_only=True):
@@ -53,33 +53,50 @@ def export_program(
 
 
 def main(told: bytes) -> _Exported:
-    """Open the program, give it the trained numbers, and write what it calls them."""
+    """Write the trained model under the names that its framework loads it by."""
     order = msgspec.json.decode(told, type=_Export)
     return answering(lambda: _Exported(arrays=_written(order)), _Exported)
 
 
 def _written(order: _Export) -> tuple[str, ...]:
     # Not at the top: they bring numba, and the command itself needs none of it.
-    from greedw_daemon.checkpoints.arrays import named_arrays  # noqa: PLC0415
-    from greedw_daemon.checkpoints.export import encoded  # noqa: PLC0415
     from greedw_daemon.checkpoints.exported import ABOUT, SCHEMA, About  # noqa: PLC0415
-    from greedw_p2p.jobs.programs.program import open_job  # noqa: PLC0415
+    from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
 
-    trained = TrainedProgram.of(order)
-    program = open_job(trained.spec)
-    named: dict[str, Any] = program.state_dict(trained.state, trained.rounds)
+    trained = trained_model(order)
+    spec, named, outside = trained.spec, trained.state_dict(), trained.outside_model()
     if order.whole:
-        every = named_arrays(trained.state.data, program.arrays)
-        named |= {name: array for name, array in every.items() if name not in named}
+        named |= outside | dict(trained.file.optimizer_state(trained.rows, spec.optimizer.slots))
+    elif outside:
+        HERE.warn(
+            f"{listing(list(outside))} was trained too, but is not part of the model;"
+            " --optimizer-state adds it to the file"
+        )
+    if trained.file.is_torch:
+        from greedw_p2p.programs.pytorch import file_formats  # noqa: PLC0415
+
+        if order.form is Format.PT:
+            with open(order.descriptor, "wb") as file:
+                file_formats.save(named, file)
+            return tuple(named)
+        is_numpy = order.form is Format.NPZ
+        kept = file_formats.arrays_of(named) if is_numpy else file_formats.tensors_of(named)
+        if lost := [name for name in named if name not in kept]:
+            HERE.warn(f"a {order.form} file cannot hold {listing(lost)}; a {Format.PT} file can")
+        named, save = kept, None if is_numpy else file_formats.safetensors_of
+    elif order.form is Format.PT:
+        raise CheckpointError(f"only a PyTorch program's model makes a {Format.PT} file")
+    else:
+        save = None
     # Others look for this word before they load a file.
-    form = "pt" if "torch" in sys.modules else "np"
-    about = {"format": form, "job": trained.spec.id, "round": str(trained.rounds)}
+    form = "pt" if trained.file.is_torch else "np"
+    about = {"format": form, "job": spec.id, "round": str(trained.rounds)}
     # This file sorts its arrays. A .npz file keeps their order, and others load all that it has.
     layers = tuple((name,) for name in named)
-    described = About(SCHEMA, trained.spec.kind, trained.spec.id, trained.rounds, layers)
-    about[ABOUT] = described.as_text()
+    about[ABOUT] = About(SCHEMA, spec.kind, spec.id, trained.rounds, layers).as_text()
+    content = save_safetensors(named, about, save) if save else encoded(named, about, order.form)
     with open(order.descriptor, "wb") as file:
-        file.write(encoded(named, about, order.form))
+        file.write(content)
     return tuple(named)
 
 

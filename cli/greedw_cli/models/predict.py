@@ -11,6 +11,7 @@ from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
 from greedw_cli.models.answers import Question, about, answer, exported_subject, stored_subject
 from greedw_cli.models.checkpoint_choice import chosen_checkpoint
 from greedw_cli.models.predict_program import ARRAY, Predictions, predict_by_program
+from greedw_daemon.system.terminal_text import escape_json_controls
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import JobState
@@ -158,7 +159,7 @@ def _line(entry: Any) -> str:  # noqa: ANN401 - whatever JSON has
         return entry
     if is_row(entry) and not any(is_row(part) or is_mapping(part) for part in entry):
         return "\t".join(map(_line, entry))
-    return msgspec.json.encode(entry).decode()
+    return escape_json_controls(msgspec.json.encode(entry).decode())
 
 
 def _check_output(output: Path | None) -> None:

@@ -12,10 +12,10 @@ from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_cli.models.trained_program import (
     ProgramAnswer,
     ProgramOrder,
-    TrainedProgram,
     answering,
     ask,
     order_for,
+    trained_model,
 )
 from greedw_daemon.checkpoints.export import replacing
 from greedw_p2p.data.paths import absolute_text, path_of
@@ -115,9 +115,10 @@ def _predictions(order: _Question) -> Predictions:
     os.lseek(order.files, 0, os.SEEK_SET)
     with open(order.files, "rb") as listed:
         told = msgspec.json.decode(listed.read(), type=tuple[str, ...])
-    trained = TrainedProgram.of(order)
     files = [str(path_of(text)) for text in told]
-    found = predict(trained.spec, trained.state, trained.rounds, files)
+    found = predict(
+        trained_model(order), files, str(path_of(order.program)) if order.program else ""
+    )
     if order.output is None:
         return Predictions(entries=tuple(plain(entry) for part in found for entry in part))
     return Predictions(shape=_written(list(found), order.output))

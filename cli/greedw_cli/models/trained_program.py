@@ -2,14 +2,14 @@
 
 import contextlib
 import mmap
+import os
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from greedw_cli.apart import answer_of
+from greedw_cli.apart import answer_of, daemon_environment
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_daemon.configuration.consent import SETTING, WhosePrograms
 from greedw_daemon.configuration.settings import told_settings
@@ -17,10 +17,10 @@ from greedw_daemon.jobs.program_files import ProgramFiles
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.errors import CheckpointError, ConfigError, DataSetError, GreedwError
-from greedw_p2p.jobs.spec import JobSpec, JobState
+from greedw_p2p.jobs.spec import JobState
 
 if TYPE_CHECKING:
-    from greedw_p2p.jobs.job import StateBytes
+    from greedw_p2p.jobs.programs.trained import TrainedModel
 
 
 class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,7 +84,10 @@ def ask(module: str, order: ProgramOrder, kind: type[AnswerT], given: Sequence[i
     state_dir = Path(order.state_dir)
     owner = None if order.program else state_dir
     given = (order.checkpoint, *given)
-    answer = answer_of(module, order, given=given, owner=owner, state_dir=state_dir)
+    environment = daemon_environment(state_dir, as_owner=owner is not None) or os.environ
+    answer = answer_of(
+        module, order, given=given, owner=owner, state_dir=state_dir, environment=environment
+    )
     found = msgspec.json.decode(answer, type=kind)
     if found.error:
         raise DataSetError(found.error, hint=found.hint)
@@ -101,30 +104,25 @@ def answering(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
         return kind(error=f"the answer cannot be written: {error.strerror}")
 
 
-@dataclass(frozen=True, slots=True)
-class TrainedProgram:
-    """A job with its program laid out on this machine, and the state that it came to."""
+def trained_model(order: ProgramOrder) -> "TrainedModel":
+    """Map the checkpoint that the command has read, and lay out its program.
 
-    spec: JobSpec
-    rounds: int
-    state: "StateBytes"
+    Raises:
+        GreedwError: the program is not on this machine, or may not run on it.
+    """
+    # Not at the top: the command itself needs no arrays.
+    import numpy as np  # noqa: PLC0415
 
-    @classmethod
-    def of(cls, order: ProgramOrder) -> Self:
-        """Map the checkpoint that the command has read, and lay out its program.
+    from greedw_p2p.jobs.programs.trained import TrainedModel  # noqa: PLC0415
 
-        Raises:
-            GreedwError: the program is not on this machine, or may not run on it.
-        """
-        # Not at the top: the command itself needs no arrays.
-        import numpy as np  # noqa: PLC0415
-
-        state_dir = Path(order.state_dir)
-        content = mmap.mmap(order.checkpoint, 0, access=mmap.ACCESS_COPY)
-        job = msgspec.msgpack.decode(content[order.state_bytes :], type=JobState)
-        path = str(path_of(order.program)) if order.program else ""
-        if not path:
-            files = ProgramFiles(state_dir, "this machine", lambda: order.allowed)
-            _, path = files.lay_out(files.check(job.spec))
-        spec = msgspec.structs.replace(job.spec, data_dir=path)
-        return cls(spec, job.next_round, np.frombuffer(content, np.uint8, order.state_bytes))
+    content = mmap.mmap(order.checkpoint, 0, access=mmap.ACCESS_COPY)
+    job = msgspec.msgpack.decode(content[order.state_bytes :], type=JobState)
+    files = ProgramFiles(Path(order.state_dir), "this machine", lambda: order.allowed)
+    try:
+        _, path = files.lay_out(files.check(job.spec))
+    except DataSetError:
+        if not order.program:
+            raise
+        path = str(path_of(order.program))
+    spec = msgspec.structs.replace(job.spec, data_dir=path)
+    return TrainedModel(spec, np.frombuffer(content, np.uint8, order.state_bytes), job.next_round)

@@ -76,12 +76,15 @@ def to_safetensors(
     return [memoryview(_header_of(told)), *pieces]
 
 
-def save_safetensors(named: dict[str, Any], about: dict[str, str]) -> bytes:
+def save_safetensors(
+    named: dict[str, Any], about: dict[str, str], save: Callable[[dict[str, Any]], bytes] = _save
+) -> bytes:
     """Return a file of arrays, the same bytes for the same ones: people compare checksums.
 
-    The library writes the texts of a header in an order of chance.
+    The library writes the texts of a header in an order of chance. ``save`` is its function for
+    the arrays' framework.
     """
-    content = memoryview(_save(named))
+    content = memoryview(save(named))
     start = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
     places = msgspec.json.decode(content[_LENGTH_BYTES:start], type=dict[str, object])
     told = {_ABOUT: dict(sorted(about.items())), **places}

@@ -30,6 +30,7 @@ class Format(StrEnum):
 
     SAFETENSORS = ".safetensors"
     NPZ = ".npz"
+    PT = ".pt"
     TSV = ".tsv"
     CSV = ".csv"
 
@@ -70,6 +71,8 @@ def export(
     if job is None:
         raise CheckpointError(f"{stored.path} holds no job")
     form, described = Format(output.suffix), ""
+    if form is Format.PT:
+        raise CheckpointError(f"only a PyTorch program's model makes a {form} file ({output})")
     if ranks_nodes(job.spec.kind):
         ranking = ranking_of(job.spec, state)
         named: dict[str, Any] = {"nodes": ranking.nodes, "ranks": ranking.ranks}

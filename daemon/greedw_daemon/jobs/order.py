@@ -43,10 +43,13 @@ from greedw_p2p.optim.settings import (
     StepFactor,
     WeightDecay,
 )
-from greedw_p2p.programs.settings import Precision, ProgramSettings
+from greedw_p2p.programs.settings import Findings, Precision, ProgramSettings, ProgramUse
 
 STEPS: Final = 3
 """Different learning rates of a schedule of steps where the user does not say how long each is."""
+
+WHOLE_BATCH_MAX: Final = 65_536
+"""The largest ``Grain``."""
 
 LeftOut = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 Fields = tuple[str, ...]
@@ -214,8 +217,24 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             evaluate_rounds=rounds * self.evaluate_rounds,
         )
 
-    def data_use(self) -> TextUse | None:
-        """Return what the sizes of a model of texts depend on, None for other models."""
+    def data_use(self) -> TextUse | ProgramUse | None:
+        """Return the options that a model of texts or a program is examined with."""
+        if self.kind == PROGRAM:
+            given = {
+                "lr": self.learning_rate is not None,
+                "weight-decay": self.weight_decay is not None,
+                "target-accuracy": self.target_accuracy is not None,
+                "evaluate-every": self.evaluate_every != 1,
+                "evaluate-rounds": self.evaluate_rounds != 0,
+                "local-steps": self.local_steps is not None,
+            }
+            return ProgramUse(
+                _given(self.seed, defaults_of(PROGRAM).seed),
+                _given(self.batch, self._usual_batch),
+                self.micro_batch,
+                self.precision or Precision.FLOAT32,
+                tuple(option for option, is_given in given.items() if is_given),
+            )
         if self.kind != TEXT_CNN:
             return None
         defaults = DEFAULTS[self.kind]
@@ -241,6 +260,7 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 hint=f"--batch {facts.samples} takes all of them in each round",
                 exit_code=Exit.WRONG_USAGE,
             )
+        batch = _given(self.batch, min(self._usual_batch, facts.samples))
         spec = JobSpec(
             id=job,
             kind=self.kind,
@@ -249,7 +269,7 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             samples=facts.samples,
             held_out=facts.held_out,
             epochs=_given(self.epochs, defaults.epochs),
-            batch=_given(self.batch, min(self._usual_batch, facts.samples)),
+            batch=batch,
             learning_rate=_given(
                 self.learning_rate,
                 ADAM_LEARNING_RATE if self.rule in ADAPTIVE else defaults.learning_rate,
@@ -263,9 +283,9 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             evaluate_rounds=self.evaluate_rounds,
             target_accuracy=_given(self.target_accuracy, 0.0),
             reduction=self.reduction,
-            grain=self._grain(),
+            grain=self._grain(batch, facts.findings),
             payload_bytes=facts.payload_bytes if self.program else 0,
-            program=self._program_settings(),
+            program=self._program_settings(facts.findings),
             plan=self.plan,
             shares=self.shares,
             divides=self.divides,
@@ -290,16 +310,26 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def _usual_batch(self) -> int:
         return defaults_of(self.kind).batch if self.local_steps is None else LOCAL_BATCH
 
-    def _grain(self) -> int:
+    def _grain(self, batch: int, findings: Findings | None) -> int:
         """Return how many samples go through a model at once; a program may mix them."""
+        if findings is not None and not findings.is_splittable and self.micro_batch is None:
+            if batch > WHOLE_BATCH_MAX or (self.max_share < 1 and self.local_steps is None):
+                raise DaemonError(
+                    f"{self.program_name} needs each batch whole on one machine: --max-share cannot"
+                    f" divide it, and it may have {WHOLE_BATCH_MAX:,} samples at most",
+                    hint="--micro-batch N splits it all the same, which changes the result",
+                    exit_code=Exit.WRONG_USAGE,
+                )
+            return batch
         together = self.kind == PROGRAM or self.reduction is Reduction.EXACT
         return _given(self.micro_batch, MICRO_BATCH) if together else 1
 
-    def _program_settings(self) -> ProgramSettings | None:
+    def _program_settings(self, findings: Findings | None) -> ProgramSettings | None:
         if self.kind != PROGRAM:
             return None
         digest = ContentDigest(bytes.fromhex(self.program))
-        return ProgramSettings(digest, self.program_bytes, self.precision or Precision.FLOAT32)
+        precision = self.precision or Precision.FLOAT32
+        return ProgramSettings(digest, self.program_bytes, precision, findings)
 
     def _optimizer_settings(self) -> OptimizerSettings:
         usual = OptimizerSettings()

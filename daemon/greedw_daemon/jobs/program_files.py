@@ -5,6 +5,7 @@ They have a folder each::
     programs/<digest>/packed      as it travels
                       own         there if it was handed over on this machine
                       files/      unpacked: a worker runs it there
+                      models/     for each job, what export needs beside a checkpoint
 
 All methods block.
 """
@@ -21,12 +22,15 @@ from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import Bundle, digest_of, unpack, write
+from greedw_p2p.programs.settings import MODELS_FOLDER
 from greedw_p2p.record import DIGEST_BYTES
 
 FOLDER: Final = "programs"
 _PACKED: Final = "packed"
 _OWN: Final = "own"
 _FILES: Final = "files"
+_NEWEST_MODELS: Final = 4
+"""Model files that are kept without a checkpoint: their jobs may not have written one yet."""
 
 log = get_logger()
 
@@ -123,6 +127,11 @@ class ProgramFiles:
     def remove_unneeded(self, needed: Collection[ContentDigest]) -> None:
         """Remove the programs of which no checkpoint is left, but for the ``needed`` ones."""
         names = {digest.hex() for digest in needed}
+        jobs = set(self._checkpoints.jobs())
+        models = sorted(self._folder.glob(f"*/{MODELS_FOLDER}/*"), key=lambda p: p.stat().st_mtime)
+        for path in models[:-_NEWEST_MODELS]:
+            if path.name not in jobs:
+                path.unlink(missing_ok=True)
         for stored in self._checkpoints.listed():
             job = stored.checkpoint.entry.job
             if job is not None and job.spec.program is not None:

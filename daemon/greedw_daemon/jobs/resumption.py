@@ -116,8 +116,13 @@ def resumed_spec(stored: StoredCheckpoint, order: ResumeOrder) -> JobSpec:
             hint=f"to train on: greedw resume {spec.id} --epochs N, with N above {done}",
             exit_code=Exit.WRONG_USAGE,
         )
+    program = spec.program
+    if program is not None and order.learning_rate is not None:
+        factor = program.group_rate_factor * order.learning_rate / spec.learning_rate
+        program = msgspec.structs.replace(program, group_rate_factor=factor)
     return msgspec.structs.replace(
         spec,
+        program=program,
         id=new_job_id(spec.id.rpartition("-")[0] if spec.kind == PROGRAM else spec.kind),
         epochs=epochs,
         learning_rate=order.learning_rate or spec.learning_rate,

@@ -65,11 +65,10 @@ from greedw_daemon.worker.messages import (
     clipped,
     encode,
 )
-from greedw_daemon.worker.opening import open_job, preload, reopen_job, time_step
+from greedw_daemon.worker.opening import open_data, open_job, preload, reopen_job, time_step
 from greedw_daemon.worker.shared_memory import memory_with
 from greedw_p2p.errors import DataSetError, GreedwError
 from greedw_p2p.ids import EntryId
-from greedw_p2p.jobs import registry
 from greedw_p2p.jobs.job import EarlyJob, StateBytes
 from greedw_p2p.reduction.content import state_digest
 
@@ -293,13 +292,13 @@ class JobRunner:
     def _probe(self, request: ProbeData) -> None:
         self._report(StageReached(Stage.LOADING))
         try:
-            facts = registry.open_data(request.kind, request.data_dir, request.use)
+            facts = open_data(request)
         except DataSetError as error:
             self._refuse(error)
             return
         sizes = facts.samples, facts.held_out, facts.payload_bytes
         about = tuple(map(clipped, facts.about))
-        self._report(DataProbed(facts.digest, *sizes, facts.text, about))
+        self._report(DataProbed(facts.digest, *sizes, facts.text, about, facts.findings))
 
     def _time_step(self, request: TimeStep) -> None:
         try:

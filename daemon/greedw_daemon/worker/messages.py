@@ -23,6 +23,7 @@ from greedw_p2p.jobs.job import DataUse
 from greedw_p2p.jobs.spec import JobSpec, JobState, Text
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.models.text_settings import TextSettings
+from greedw_p2p.programs.settings import Findings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import Evaluation
@@ -140,6 +141,7 @@ class DataProbed(Record, frozen=True, tag="data-probed"):
     payload_bytes: Counter = 0
     text: TextSettings | None = None
     about: tuple[Text, ...] = ()
+    findings: Findings | None = None
 
 
 class StepTimed(Record, frozen=True, tag="step-timed"):

@@ -16,19 +16,28 @@ from greedw_daemon.emulation.conditions import job_number, place_of_process
 from greedw_daemon.emulation.slow_job import slowed
 from greedw_daemon.worker.calibration import fill_for_timing, timed_job, timed_step
 from greedw_daemon.worker.crowding import CoreWaits
-from greedw_daemon.worker.messages import JobOpened, OpenJob, ReopenJob, Report, Stage, StageReached
-from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
+from greedw_daemon.worker.messages import (
+    JobOpened,
+    OpenJob,
+    ProbeData,
+    ReopenJob,
+    Report,
+    Stage,
+    StageReached,
+)
+from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors, room_for
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.ids import NO_STATE, JobId, StateDigest
 from greedw_p2p.jobs import kinds as kinds
 from greedw_p2p.jobs import registry
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import EarlyJob, Gradient, Job, WalkingJob
+from greedw_p2p.jobs.job import DataSetFacts, EarlyJob, Gradient, Job, WalkingJob
 from greedw_p2p.jobs.legend import legend_of_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.team import HERE, Team
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.optim.settings import OptimizerSettings
+from greedw_p2p.programs.machine import HERE as PROGRAM_HOST
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, ElementKind
 
@@ -81,6 +90,16 @@ def preload(kind: str) -> None:
         registry.open_job(spec).warm()
 
 
+def open_data(request: ProbeData) -> DataSetFacts:
+    """Read a job's data, or examine its program.
+
+    Raises:
+        DataSetError: it cannot be used.
+    """
+    PROGRAM_HOST.room_for = room_for
+    return registry.open_data(request.kind, request.data_dir, request.use)
+
+
 def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> int:
     """Return the nanoseconds that a local step takes on this machine.
 
@@ -127,12 +146,13 @@ def open_job(
             lacks something here, or does not fit into the memory.
     """
     spec = request.spec
-    is_program, note = spec.kind == kinds.PROGRAM, ""
+    is_program, notes = spec.kind == kinds.PROGRAM, list[str]()
     if is_program:
         from greedw_p2p.programs.packages import check_installed  # noqa: PLC0415 - takes 0.1 s
 
         check_vectors(spec)
-        note = check_installed(Path(spec.data_dir).parent)[:TEXT_CHARS_MAX]
+        notes.append(check_installed(Path(spec.data_dir).parent))
+        PROGRAM_HOST.warn = notes.append
     if request.initialise and spec.local is None:
         from greedw_p2p.jobs.around.local import forget_kept  # noqa: PLC0415 - it brings numba
 
@@ -153,6 +173,7 @@ def open_job(
         job.initial_state(memory.states[0])
         digest = state_digest(memory.states[0].data)
     slow, waits = _on_its_machine(job, spec, cost)
+    note = "; ".join(filter(None, notes))[:TEXT_CHARS_MAX]
     told = _told(job, digest, cost, note, _round_us(cost, spec))
     begin_share = slow.begin_share if isinstance(slow, WalkingJob) else None
     return OpenedJob(spec, slow, memory, waits, add, is_finite, begin_share), told

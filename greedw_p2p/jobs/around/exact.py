@@ -205,6 +205,9 @@ class ExactJob:
             sum(part.samples for part in partials),
             sum((_rounded(loss, limit) for loss in losses), start=0.0),
             sum(part.correct for part in partials),
+            sum((round(part.weight / LOSS_UNIT) * LOSS_UNIT for part in partials), start=0.0),
+            sum(part.skipped for part in partials),
+            next((part.fault for part in partials if part.fault), ""),
         )
 
 

@@ -11,8 +11,8 @@ Rules:
    lost its walk begins another one at the agreed parameters, which is as right.
 2. The optimizer's vectors are the node's own: they are neither sent nor agreed on, and who has lost
    them begins with none, and counts its own steps.
-3. A step that is not finite is not taken, for its NaN would stay in those vectors. A round to which
-   a node can add no step at all fails as others do.
+3. A step that is not finite is skipped, since its NaN would stay in those vectors. The tally counts
+   its samples as skipped.
 4. With Adam, steps are longer by the square root of the number of nodes. It divides a gradient by
    how much that scatters, and that is so much more than with a plain round's batch of all: the mean
    way would be shorter by as much. The other optimizers go as far as in plain rounds.
@@ -22,18 +22,17 @@ Rules:
 """
 
 import math
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
 from greedw_p2p.jobs.kinds import TEXT_CNN
+from greedw_p2p.jobs.programs.program import ProgramJob
 from greedw_p2p.jobs.spec import JobSpec, LocalSettings, Reduction
 from greedw_p2p.kernels import finite
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
@@ -112,10 +111,6 @@ class _Walk:
 
     samples: int = 0
     done: int = 0
-    loss: float = math.nan
-    """The mean of the newest computation that had a step, before each of them."""
-
-    has_left_out: bool = False
 
 
 class LocalJob:
@@ -135,7 +130,9 @@ class LocalJob:
         rows = job.layout.state_bytes // (ELEMENT_BYTES * self._elements)
         self._here, self._next = (aligned_floats(rows, self._elements) for _ in range(2))
         self._mean = aligned_floats(self._elements)
-        self._statistics = self._find_statistics()
+        self._buffers = job.buffer_elements if isinstance(job, ProgramJob) else 0
+        # Take the memory now: what samples need is measured later.
+        self._here[...] = self._next[...] = self._mean[...] = 0
         self._layout = JobLayout(BucketLayout(buckets), ELEMENT_BYTES * self._elements)
         self._walk = _Walk()
         self._steps = 0
@@ -183,23 +180,18 @@ class LocalJob:
             self._here[0] = agreed
         np.subtract(self._here[0], agreed, out=gradient)
         gradient *= np.float32(walk.done)
-        loss_sum, taken, correct = 0.0, 0, 0
+        total = Tally(0, 0.0, 0)
         for first in range(start, start + count, self._spec.grain):
             size = min(self._spec.grain, start + count - first)
-            tally = self._take_step(round_number, first, size)
-            if tally is not None:
-                loss_sum, taken = loss_sum + tally.loss_sum, taken + size
-                correct += tally.correct
+            total = total.plus(self._take_step(round_number, first, size))
             walk.done += size
             self._step_done()
-        if taken:
-            walk.loss = loss_sum / taken
         np.subtract(agreed, self._here[0], out=self._mean)
         self._mean *= np.float32(walk.done)
         gradient += self._mean
         for bucket in self._layout.gradient.sequence:
             ready(bucket)
-        return Tally(count, walk.loss * count if count else 0.0, correct)
+        return total
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -212,8 +204,8 @@ class LocalJob:
         self._next[0] = state.view(np.float32)
         return self.alone.evaluate(_bytes_of(self._next), start, count)
 
-    def _take_step(self, round_number: int, first: int, size: int) -> Tally | None:
-        """Take a step with the mean gradient of some samples; None if that leads nowhere."""
+    def _take_step(self, round_number: int, first: int, size: int) -> Tally:
+        """Take a step with the mean gradient of some samples, or skip it if it is not finite."""
         spec, mean = self._spec, self._mean
         per_epoch = -(-spec.samples // spec.grain)
         step = spec.epoch_of(round_number) * per_epoch + first // spec.grain
@@ -223,8 +215,7 @@ class LocalJob:
         # The optimizer's number of the step is that of its own memory.
         self.alone.apply(here, min(self._steps, self._lone_rounds - 1), mean, there)
         if not math.isfinite(tally.loss_sum) or not finite.is_finite(self._next[0]):
-            self._tell_left_out(round_number)
-            return None
+            return Tally(size, 0.0, 0, skipped=size, fault=tally.fault)
         self._stretch(self._length * self._rate_factor(round_number))
         self._here, self._next = self._next, self._here
         self._steps += 1
@@ -234,12 +225,10 @@ class LocalJob:
         """Take a step with so many times the learning rate: its length is in proportion to that."""
         if factor == 1:
             return
-        here, there, changed = self._here[0], self._next[0], self._statistics
-        kept = there[changed]
+        here, there = self._here[0, self._buffers :], self._next[0, self._buffers :]
         there -= here
         there *= np.float32(factor)
         there += here
-        there[changed] = kept
 
     def _rate_factor(self, round_number: int) -> float:
         """Return what the schedule says after the part of the own share that is done."""
@@ -252,24 +241,6 @@ class LocalJob:
         )
         step = min(walk.done // spec.grain, steps - 1)
         return rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
-
-    def _tell_left_out(self, round_number: int) -> None:
-        """Say so once for each walk, where a program's output goes as well."""
-        if not self._walk.has_left_out:
-            self._walk.has_left_out = True
-            told = f"round {round_number + 1}: a step here is left out, for it is not finite\n"
-            sys.stderr.write(told)
-            sys.stderr.flush()
-
-    def _find_statistics(self) -> NDArray[np.intp]:
-        """Return the elements that are no parameters, but change by what is summed.
-
-        They show in one step: parameters go against the sum, or stay where they are.
-        """
-        self._next[...] = 0  # and take the memory now: what samples need is found out later
-        self._mean[...] = 1
-        self.alone.apply(_bytes_of(self._next), 0, self._mean, _bytes_of(self._here))
-        return np.flatnonzero(self._here[0] > 0)
 
 
 def _bytes_of(rows: Floats) -> StateBytes:

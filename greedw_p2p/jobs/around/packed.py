@@ -2,7 +2,8 @@
 
 Each node rounds its own sum, every node on the way rounds what it has added, and the root the mean:
 that is what everybody applies, keeps and compares. So digests, replicas and catching up are what
-they are with floats.
+they are with floats. Only gradients are quantized: the counts, weights and buffers of a program
+travel as float32.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,19 +15,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.errors import JobError
+from greedw_p2p.jobs.around.local import LocalJob
 from greedw_p2p.jobs.job import (
     EarlyJob,
     Gradient,
     Job,
     JobLayout,
-    StateArray,
     StateBytes,
     WalkingJob,
 )
 from greedw_p2p.jobs.programs.program import ProgramJob
 from greedw_p2p.kernels import lines
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
-from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ElementKind
+from greedw_p2p.reduction.layout import BucketLayout, ElementKind
 from greedw_p2p.reduction.parts import Tally
 
 Elements = NDArray[np.intp]
@@ -52,26 +53,6 @@ def packed_layout(layout: JobLayout, figures: Sequence[Elements] = ()) -> JobLay
     return replace(layout, gradient=BucketLayout(buckets, ElementKind.LINES, gradient.order))
 
 
-def figures_of(layout: BucketLayout, arrays: Sequence[StateArray]) -> tuple[Elements, ...]:
-    """Return for each bucket the elements of a sum that belong to no array of the model.
-
-    They are figures beside the gradient, such as how many samples had any. Sums are laid out like
-    the model, with which ``arrays`` begin.
-    """
-    found = [np.empty(0, np.intp)]
-    at = 0
-    for array in sorted(arrays, key=lambda array: array.offset):
-        start = array.offset // ELEMENT_BYTES
-        if start >= layout.elements:
-            break
-        found.append(np.arange(at, start))
-        at = start + array.nbytes // ELEMENT_BYTES
-    found.append(np.arange(at, layout.elements))
-    free, starts = np.concatenate(found), [layout.offset_of(b) for b in range(len(layout.buckets))]
-    parts = np.split(free, np.searchsorted(free, starts[1:]))
-    return tuple(part - start for part, start in zip(parts, starts, strict=True))
-
-
 def packed(job: Job) -> "PackedJob":
     """Return a job with sums that travel in 8 bits; it may begin rounds early if ``job`` may.
 
@@ -79,8 +60,8 @@ def packed(job: Job) -> "PackedJob":
         JobError: it sums no floats.
     """
     figures: Sequence[Elements] = ()
-    if isinstance(job, ProgramJob):
-        figures = figures_of(job.layout.gradient, job.arrays)
+    if isinstance(inner := job.alone if isinstance(job, LocalJob) else job, ProgramJob):
+        figures = inner.not_gradients
     if isinstance(job, EarlyJob):
         return EarlyPackedJob(job, figures)
     if isinstance(job, WalkingJob):

@@ -7,21 +7,16 @@ batch normalisation and dropout do the same whoever computes a micro-batch.
 A spec's ``data_dir`` is here the path of the program's file on this machine.
 """
 
-import gc
 import math
-import struct
 import sys
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.data.permutation import EpochOrders
-from greedw_p2p.errors import DataSetError
-from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.job import (
     DataSetFacts,
     DataUse,
@@ -30,35 +25,21 @@ from greedw_p2p.jobs.job import (
     StateArray,
     StateBytes,
 )
-from greedw_p2p.jobs.kinds import PROGRAM_DEFAULTS
+from greedw_p2p.jobs.programs.examination import Recipe, examine, opened
 from greedw_p2p.jobs.programs.program_update import ProgramUpdate
+from greedw_p2p.jobs.programs.trained import keep_model_file
 from greedw_p2p.jobs.spec import PASSED_OVER_MAX, JobSpec, Reduction
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.faults import ProgramError, lacks_memory
+from greedw_p2p.programs.faults import ProgramError, UnsupportedError, lacks_memory
 from greedw_p2p.programs.flat import Flat, Outgoing
-from greedw_p2p.programs.given import is_mapping
 from greedw_p2p.programs.machine import HERE
-from greedw_p2p.programs.program import Batch, Program, load, named, seed_draws, seed_of
+from greedw_p2p.programs.program import Batch, Program, named
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
-from greedw_p2p.programs.settings import Precision, ProgramSettings
-from greedw_p2p.programs.trainee import Trainee
+from greedw_p2p.programs.seeding import seed_of
+from greedw_p2p.programs.settings import ProgramUse
+from greedw_p2p.programs.trainee import Scored, Trainee
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
-from greedw_p2p.reduction.parts import Tally
-
-TRIED: Final = 2
-"""Samples that a model is tried out on: as few as normalisation takes, for large ones need much
-memory for each."""
-
-_handed_on: Final[dict[tuple[Program, int, Precision, int], Trainee]] = {}
-"""The model that ``open_data`` has made, for ``open_job`` of the same process: to load a large one
-takes long."""
-
-_MADE: Final = struct.Struct("<IId")
-"""What the digest of the facts consists of: checks of arrays and samples, and ``Trainee.frozen``.
-Each may differ between machines, and then it is said which."""
-
-_FROZEN_TOLERANCE: Final = 1e-4
-"""Weights of another revision differ by more, those of another kind of processor by far less."""
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Tally
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
@@ -68,7 +49,7 @@ def layout_of(spec: JobSpec) -> JobLayout:
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
-    """Return the flat vectors. Names and shapes within them: :attr:`ProgramJob.arrays`."""
+    """Return the flat vectors. The job's ``ModelFile`` has the names and shapes within them."""
     elements = spec.payload_bytes // ELEMENT_BYTES
     names = ("parameters", *spec.optimizer.slots)
     return tuple(
@@ -82,11 +63,8 @@ def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
     Raises:
         ProgramError: it is at fault, or something that it needs is missing here.
     """
-    del kind, use
-    given = load(data_dir), PROGRAM_DEFAULTS.seed, Precision.FLOAT32, TRIED
-    trainee = _tried_out(*given)
-    _handed_on[given] = trainee
-    return _facts(given[0], trainee)
+    del kind
+    return examine(data_dir, use if isinstance(use, ProgramUse) else None)
 
 
 def open_job(spec: JobSpec) -> "ProgramJob":
@@ -96,11 +74,11 @@ def open_job(spec: JobSpec) -> "ProgramJob":
         ProgramError: it is at fault, or something that it needs is missing here.
         DataSetError: its data or its model are others than where the job was started.
     """
-    program = load(spec.data_dir)
-    settings = spec.program or ProgramSettings()
-    trainee = _tried_out(program, spec.seed, settings.precision, min(spec.grain, TRIED))
-    _check(spec, program, _facts(program, trainee))
-    is_early = spec.reduction == Reduction.FLOAT32 and spec.optimizer.clip_norm == 0
+    program, trainee = opened(spec)
+    keep_model_file(spec, program, trainee)
+    # Clipping, and a write to a trained parameter, make one bucket depend on others.
+    is_written = bool(Flat.of(trainee.buffers, trainee.trained).written)
+    is_early = spec.reduction == Reduction.FLOAT32 and not (spec.optimizer.clip_norm or is_written)
     return (EarlyProgramJob if is_early else ProgramJob)(spec, program, trainee)
 
 
@@ -111,8 +89,8 @@ class ProgramJob:
     long. What is reduced has the same layout: for a buffer it is the change that a micro-batch
     made, times its samples.
 
-    A round in which a sample cannot be computed is one that is not finite: it is passed over.
-    ``fault`` says why.
+    A round in which a sample cannot be computed is one that is not finite: it is skipped, and
+    its tally says why.
     """
 
     def __init__(self, spec: JobSpec, program: Program, trainee: Trainee) -> None:
@@ -120,52 +98,38 @@ class ProgramJob:
         self._spec, self._program, self._trainee = spec, program, trainee
         self._flat = Flat.of(trainee.buffers, trainee.trained)
         self._update = ProgramUpdate(spec, self._flat)
-        self._orders = EpochOrders(spec.seed, spec.samples)
+        orders = EpochOrders if Recipe.of(spec).is_from_0_2 else EpochOrders.of_program
+        self._orders = orders(spec.seed, spec.samples)
         self._share = ProgramShare(spec)
         self._reader = HERE.make_reader(self._read)
         self.layout: Final = JobLayout(
             BucketLayout(self._flat.buckets), _rows(spec) * ELEMENT_BYTES * self._flat.elements
         )
         self.fault = ""
-        """What was wrong in the newest round that was passed over."""
+        """The whole error of the newest round that was skipped, with the program's lines."""
 
+        self._logged = ""
         self._faulty_round, self._faults_in_row = -1, 0
         self._has_fitted = False
         """Whether a whole micro-batch was ever computed."""
 
     @property
-    def arrays(self) -> tuple[StateArray, ...]:
-        """The arrays that the state consists of, by the names that the program gives them."""
-        found: list[StateArray] = []
-        row_bytes = ELEMENT_BYTES * self._flat.elements
-        for row, prefix in enumerate(("", *(f"{slot}." for slot in self._spec.optimizer.slots))):
-            found += (
-                StateArray(
-                    prefix + place.name, place.shape, row * row_bytes + ELEMENT_BYTES * place.start
-                )
-                for place in self._flat.places
-                if row == 0 or place.settings is not None
-            )
-        return tuple(found)
+    def buffer_elements(self) -> int:
+        """The vector begins with so many elements that the optimizer does not update."""
+        return self._flat.buffer_elements
+
+    @property
+    def not_gradients(self) -> tuple[NDArray[np.intp], ...]:
+        """By bucket, the elements of a sum that are counts, weights or changes of buffers."""
+        flat = self._flat
+        found = [own - flat.slice_of(bucket).start for bucket, own in enumerate(flat.figures_of)]
+        return (np.arange(flat.buffer_elements), *found[1:]) if flat.buffer_elements else (*found,)
 
     @property
     def parameters(self) -> int:
         """How many numbers are trained."""
         trained = (place for place in self._flat.places if place.settings is not None)
         return sum(place.stop - place.start for place in trained)
-
-    @property
-    def notes(self) -> Sequence[str]:
-        """What the program's author may want to know."""
-        notes = list(self._trainee.notes)
-        if self._trainee.buffers:
-            count = self._spec.grain
-            notes.append(f"normalisation sees {count} samples at a time (--micro-batch)")
-        return notes
-
-    def state_dict(self, state: StateBytes, rounds: int) -> dict[str, NDArray[Any]]:
-        """Return the trained model as its framework loads it."""
-        return self._trainee.state_dict(self._flat.views(self._rows_of(state)[0]), rounds)
 
     def warm(self) -> None:
         """Compile the kernels, and try what has not been tried: samples that are held out or few.
@@ -175,13 +139,14 @@ class ProgramJob:
         """
         self._update.warm()
         spec = self._spec
+        self._trainee.use(self._trainee.initial, 0)
         for number in sorted({0, spec.rounds_per_epoch - 1}):
             start, stop = spec.batch_range(number)
             if few := (stop - start) % spec.grain:
                 self._rehearse(MicroBatch(0, stop - few, stop))
         if spec.held_out:
             few = min(2, spec.held_out)
-            self._trainee.score(self._read(MicroBatch(HELD_OUT, 0, few)), few)
+            self._trainee.score(self._read(MicroBatch(HELD_OUT, 0, few)), few, 0)
 
     def _rehearse(self, part: MicroBatch) -> None:
         """Try the few samples that a round ends with."""
@@ -232,30 +197,33 @@ class ProgramJob:
         arrays = self._flat.views(self._rows_of(state)[0])
         try:
             self._trainee.use(arrays, round_number, calls.needs_of(self._flat))
-            loss_sum = self._sum(round_number, places, out, calls)
+            return self._sum(round_number, places, out, calls)
         except ProgramError as fault:
             calls.check()
             self._blame(round_number, fault)
             out.give_up()
-            loss_sum = math.nan
-        return Tally(len(places), loss_sum, 0)
+            return Tally(len(places), math.nan, 0, fault=_first_line(fault))
 
-    def _sum(self, round_number: int, places: range, out: Outgoing, calls: "_Calls") -> float:
+    def _sum(self, round_number: int, places: range, out: Outgoing, calls: "_Calls") -> Tally:
         """Send micro-batches through the model, and return the sum of their losses."""
-        loss_sum, parts = 0.0, self._share.cut(round_number, places)
+        loss_sum, weight, parts = 0.0, 0.0, self._share.cut(round_number, places)
         self._share.note(round_number, places)
         batches = self._reader.batches(parts, self._share.following())
+        round_samples = len(range(*self._spec.batch_range(round_number)))
         for part, batch in zip(parts, batches, strict=True):
             out.is_last = part is parts[-1]
             seed, count = self._seed(round_number, part.start), part.stop - part.start
             try:
-                loss_sum += self._trainee.gradient(batch, count, seed, out)
+                scored = self._trainee.gradient(batch, count, seed, out, round_samples)
+            except UnsupportedError:
+                raise
             except ProgramError as error:
                 what = named(self._numbers(part))
                 raise ProgramError(f"{what}: {error}", hint=error.hint) from error
             calls.check()
+            loss_sum, weight = loss_sum + scored.loss_sum, weight + scored.weight
             self._has_fitted |= count == self._spec.grain
-        return loss_sum
+        return Tally(len(places), loss_sum, 0, weight)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -264,44 +232,64 @@ class ProgramJob:
         self._update.apply(self._rows_of(state), result, self._rows_of(new_state), round_number)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score held-out samples.
+        """Score held-out samples. Those whose loss is not finite are left out of it, and named.
 
         Raises:
-            ProgramError: some of them cannot be.
+            ProgramError: the program fails on some of them.
         """
         self._trainee.use(self._flat.views(self._rows_of(state)[0]), 0)
-        loss_sum, correct, stop = 0.0, 0, start + count
+        total, stop = Tally(0, 0.0, 0), start + count
         parts = [
             MicroBatch(HELD_OUT, first, min(first + self._spec.grain, stop))
             for first in range(start, stop, self._spec.grain)
         ]
-        batches = self._reader.batches(parts, self._share.following())
+        batches, skipped = self._reader.batches(parts, self._share.following()), list[int]()
         for part in parts:
+            numbers = self._numbers(part)
             try:
-                scored = self._trainee.score(next(batches), part.stop - part.start)
+                scored = loss = self._trainee.score(
+                    next(batches), len(numbers), self._seed(-1, part.start)
+                )
+                if not math.isfinite(scored.loss_sum):
+                    loss = self._finite_part(numbers, skipped)
             except ProgramError as error:
-                what = f"held-out {named(self._numbers(part))} cannot be scored"
+                what = f"held-out {named(numbers)} cannot be scored"
                 raise ProgramError(f"{what}: {error}", hint=error.hint) from error
-            loss_sum += scored.loss_sum
-            correct += scored.correct
-        return Tally(count, loss_sum, correct)
+            total = total.plus(Tally(len(numbers), loss.loss_sum, scored.correct, loss.weight))
+        verb = "has" if len(skipped) == 1 else "have"
+        fault = f"held-out {named(skipped)} {verb} a loss that is not finite" if skipped else ""
+        return total.plus(Tally(0, 0.0, 0, 0.0, len(skipped), fault))
+
+    def _finite_part(self, numbers: Sequence[int], skipped: list[int]) -> Scored:
+        """Score the samples whose loss is finite, and add the others to ``skipped``."""
+
+        def score(some: Sequence[int]) -> Scored:
+            seed = self._seed(-1, numbers[0])
+            return self._trainee.score(self._batch_of(some, HELD_OUT), len(some), seed)
+
+        # Each goes twice, since some models fail on a batch of one.
+        sound = [number for number in numbers if math.isfinite(score([number] * 2).loss_sum)]
+        scored = score(sound) if sound else Scored(math.nan)
+        if not math.isfinite(scored.loss_sum):
+            sound, scored = [], Scored(0.0)
+        skipped += sorted(set(numbers) - set(sound))
+        return scored
 
     def _read(self, part: MicroBatch) -> Batch:
+        return self._batch_of(self._numbers(part), part.epoch)
+
+    def _batch_of(self, numbers: Sequence[int], epoch: int) -> Batch:
         """Read samples and make a batch of them."""
-        numbers, program = self._numbers(part), self._program
-        is_held_out = part.epoch == HELD_OUT
-        data = program.held_out if is_held_out else program.train
-        epoch, of = (0, "held-out") if is_held_out else (part.epoch, "training")
-        samples = program.samples(data, numbers, self._spec.seed, epoch, of)
+        program, is_held_out = self._program, epoch == HELD_OUT
+        data, of = (program.held_out, "held-out") if is_held_out else (program.train, "training")
+        samples = program.samples(data, numbers, self._spec.seed, max(epoch, 0), of)
         collate = program.collate or self._trainee.collate
         with program.blamed(f"collate() of {named(numbers)}"):
             return collate(samples)
 
     def _numbers(self, part: MicroBatch) -> Sequence[int]:
-        if part.epoch == HELD_OUT:
-            return range(part.start, part.stop)
-        numbers: list[int] = self._orders.of(part.epoch)[part.start : part.stop].tolist()
-        return numbers
+        places = range(part.start, part.stop)
+        return places if part.epoch == HELD_OUT else self._orders.at(part.epoch, places)
 
     def _seed(self, round_number: int, place: int) -> int:
         """Return what a micro-batch draws from, whoever computes it."""
@@ -314,7 +302,10 @@ class ProgramJob:
             ProgramError: it is the last of as many rounds in a row as a job pauses after. Then this
                 machine leaves the job and says why; a job that all leave has failed with that.
                 Or there is no memory for any round: that shows before the first one.
+                Or the program does something that no later round can do either.
         """
+        if isinstance(fault, UnsupportedError):
+            raise ProgramError(f"round {round_number + 1}: {fault}. {fault.hint}") from fault
         if not self._has_fitted and lacks_memory(fault):
             what = f"{self._spec.grain} samples at a time do not fit into the memory"
             hint = "a smaller number may: --micro-batch"
@@ -324,9 +315,13 @@ class ProgramJob:
             self._faults_in_row = self._faults_in_row + 1 if round_number == last + 1 else 1
         if self._faults_in_row >= PASSED_OVER_MAX:
             raise ProgramError(f"round {round_number + 1}: {fault}", hint=fault.hint) from fault
-        self.fault = f"round {round_number + 1} is passed over: {fault}"
-        sys.stderr.write(f"{self.fault}\n")
-        sys.stderr.flush()
+        self.fault = f"round {round_number + 1} is skipped: {fault}"
+        # The tally reports every round's cause. The program's lines are logged once for each error.
+        lines = self.fault.partition("\n")[2]
+        if lines and lines != self._logged:
+            self._logged = lines
+            sys.stderr.write(f"{self.fault}\n")
+            sys.stderr.flush()
 
     def _rows_of(self, state: StateBytes) -> Floats:
         """Return a state's bytes as the model's vector and the optimizer's, each a row."""
@@ -403,88 +398,12 @@ def _rows(spec: JobSpec) -> int:
     return 1 + len(spec.optimizer.slots)
 
 
-def _tried_out(program: Program, seed: int, precision: Precision, grain: int) -> Trainee:
-    """Return a program's model, ready for a job: the one that was looked at before, if it is alike.
-
-    It is given away once, for a job changes it.
-    """
-    trainee = _handed_on.pop((program, seed, precision, grain), None)
-    if trainee is None:
-        _handed_on.clear()
-        gc.collect()  # a module and its hooks refer to each other: two may not fit into the memory
-        trainee = _trainee(program, seed, precision, grain)
-    return trainee
+def _first_line(error: ProgramError) -> str:
+    return str(error).partition("\n")[0][:FAULT_CHARS_MAX].encode(errors="replace").decode()
 
 
-def _trainee(program: Program, seed: int, precision: Precision, grain: int) -> Trainee:
-    """Make a program's model, and try it out on the first samples."""
-    seed_draws(seed)
-    with program.blamed("model()"):
-        model = program.model()
-    numbers = range(min(grain, TRIED, len(program.train)))
-    samples = program.samples(program.train, numbers, seed, 0, "training")
-    # Imported when needed: a program brings its own framework, and greedw none.
-    if is_mapping(model):
-        from greedw_p2p.programs.numpy_trainee import NumpyTrainee  # noqa: PLC0415
-
-        return NumpyTrainee(program, model, samples, seed)
-    if any(kind.__module__.startswith("torch.nn.") for kind in type(model).__mro__):
-        from greedw_p2p.programs.torch_trainee import TorchTrainee  # noqa: PLC0415
-
-        return TorchTrainee(program, model, samples, seed, device=HERE.device, precision=precision)
-    raise ProgramError(
-        f"model() in {program.name} returned {type(model).__name__}",
-        hint="return a torch.nn.Module, or a dict of numpy arrays",
-    )
-
-
-def _facts(program: Program, trainee: Trainee) -> DataSetFacts:
-    flat = Flat.of(trainee.buffers, trainee.trained)
-    arrays = repr([(place.name, place.shape, place.settings) for place in flat.places]).encode()
-    return DataSetFacts(
-        ContentDigest(_MADE.pack(zlib.crc32(arrays), program.fingerprint(), trainee.frozen)),
-        len(program.train),
-        len(program.held_out),
-        ELEMENT_BYTES * flat.elements,
-    )
-
-
-def _check(spec: JobSpec, program: Program, found: DataSetFacts) -> None:
-    """Compare what a program makes here with what it made where the job was started.
-
-    Raises:
-        DataSetError: that is something else, and so would be what this machine computes.
-    """
-    here, there = (found.samples, found.held_out), (spec.samples, spec.held_out)
-    if here != there:
-        raise DataSetError(
-            f"data() in {program.name} has {here[0]:,} samples and {here[1]:,} held out here, where"
-            f" the job was started {there[0]:,} and {there[1]:,}",
-            hint="put the same data on every machine, at the same path",
-        )
-    arrays, samples, frozen = _MADE.unpack(found.digest)
-    there_arrays, there_samples, there_frozen = _MADE.unpack(spec.data_digest)
-    if samples != there_samples:
-        raise DataSetError(
-            f"data() in {program.name} has other samples here than where the job was started, or in"
-            " another order",
-            hint="sort what comes in no order, such as the files of a folder or a set of words",
-        )
-    if (arrays, found.payload_bytes) != (there_arrays, spec.payload_bytes):
-        raise DataSetError(
-            f"model() in {program.name} has other arrays here than where the job was started",
-            hint="install the same versions of the packages that it uses",
-        )
-    if not math.isclose(frozen, there_frozen, abs_tol=_FROZEN_TOLERANCE, rel_tol=0):
-        raise DataSetError(
-            f"the frozen parameters of {program.name} are others here than where the job was"
-            " started",
-            hint="load them from the same file or the same revision on every machine",
-        )
-
-
-# The latter is not told to a worker before a round begins, but shares rarely move: it is the same
-# part of the next round.
+# A worker does not know its next share before the round begins. Shares rarely move, so it reads
+# ahead in the same part of the next round.
 class ProgramShare:
     """This machine's share of each round, as far as it was computed."""
 

@@ -7,23 +7,21 @@ Two more functions of it are optional, and only needed here:
 - ``read(path)``: the samples in a file, as ``data()`` has them, if perhaps without labels.
 """
 
-import gc
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.jobs.programs.program import open_job
-from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.jobs.programs.examination import check_data
+from greedw_p2p.jobs.programs.trained import TrainedModel
 from greedw_p2p.programs.batches import moved, stacked
 from greedw_p2p.programs.faults import ProgramError
 from greedw_p2p.programs.given import is_mapping, is_row
 from greedw_p2p.programs.machine import HERE
 from greedw_p2p.programs.outputs import entries_of
-from greedw_p2p.programs.program import Batch, Program, load, named, seed_draws
+from greedw_p2p.programs.program import Batch, Program, named
 
 _LATER: Final = "a changed program can be named: greedw predict --program FILE"
 
@@ -47,31 +45,34 @@ class _Question:
     hint: str = ""
 
 
-def predict(
-    spec: JobSpec, state: StateBytes, rounds: int, files: Sequence[str]
-) -> Iterator[Sequence[Any]]:
+def predict(job: TrainedModel, files: Sequence[str], path: str = "") -> Iterator[Sequence[Any]]:
     """Yield what the program says, for some samples at a time: an entry for each.
 
     Args:
-        spec: the job; its ``data_dir`` is the path of the program's file.
-        state: the job's state after so many rounds.
-        rounds: that were applied.
+        job: what was trained.
         files: absolute paths, which ``read()`` gets; without any, the held-out samples are taken.
+        path: a changed file of the program, which runs in its place.
 
     Raises:
         ProgramError: the program fails on them, or lacks a function.
-        DataSetError: its data or its model are others than those of the job.
+        DataSetError: its model is another one than the job's.
     """
-    job = open_job(spec)
-    arrays = job.state_dict(state, rounds)
-    del job
-    gc.collect()  # a module and its hooks refer to each other, and another one is made
-    program = load(spec.data_dir)
-    trained = _trained(program, arrays, spec.seed)
+    spec, program = job.spec, job.program(path)
+    if job.data_error is not None and not files:
+        raise job.data_error
+    try:
+        if job.data_error is not None:
+            raise job.data_error
+        check_data(spec, program)
+    except DataSetError as error:
+        cause = str(error).partition("\n")[0]
+        HERE.warn(f"a vocabulary or class list made from the data may not be the job's: {cause}")
+    trained = _trained(job, program)
+    size = spec.grain if spec.local is None else spec.local.together
     ask = _question(program, trained.model)
     for samples, of in _samples(program, files):
-        for first in range(0, len(samples), spec.grain):
-            numbers = range(first, min(first + spec.grain, len(samples)))
+        for first in range(0, len(samples), size):
+            numbers = range(first, min(first + size, len(samples)))
             read = program.samples(samples, numbers, spec.seed, 0, of)
             place = f"{named(numbers)} of the {of} data"
             with program.blamed(f"collate() of {place}"):
@@ -90,7 +91,7 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
             )
         yield program.held_out, "held-out"
         return
-    read = _function(program, "read")
+    read = program.function("read")
     if read is None:
         raise ProgramError(
             f"{program.name} defines no function read(), which would make samples of a file",
@@ -111,7 +112,7 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
 
 
 def _question(program: Program, model: Any) -> _Question:  # noqa: ANN401
-    own = _function(program, "predict")
+    own = program.function("predict")
     if own is not None:
         return _Question(own, "predict()")
     if is_mapping(model):
@@ -128,21 +129,12 @@ def _outputs(model: Any, batch: Batch) -> Any:  # noqa: ANN401
     return model(batch[0] if is_row(batch) else batch)
 
 
-def _function(program: Program, name: str) -> Callable[..., Any] | None:
-    return getattr(sys.modules[Path(program.name).stem], name, None)
+def _trained(job: TrainedModel, program: Program) -> _Trained:
+    if not job.file.is_torch:
+        return _Trained(job.model(program), program.collate or stacked, nullcontext)
+    from greedw_p2p.programs.pytorch.tensors import device_of, torch  # noqa: PLC0415
 
-
-def _trained(program: Program, arrays: dict[str, Any], seed: int) -> _Trained:
-    seed_draws(seed)  # parts that are random and frozen are those of the job
-    with program.blamed("model()"):
-        model = program.model()
-    if is_mapping(model):
-        return _Trained(arrays, program.collate or stacked, nullcontext)
-    torch: Any = sys.modules["torch"]
-    device = HERE.device
-    if device == "auto":
-        device = "cuda" if torch.cuda.is_available() else "cpu"
-    model.load_state_dict({n: torch.from_numpy(a) for n, a in arrays.items()}, strict=False)
-    model = model.to(device).eval()
+    device = device_of(HERE.device)
     collate = program.collate or torch.utils.data.default_collate
+    model = job.model(program, device)
     return _Trained(model, lambda samples: moved(collate(samples), device), torch.no_grad)

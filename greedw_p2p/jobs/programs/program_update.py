@@ -10,6 +10,8 @@ from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
 from greedw_p2p.optim.optimizer import Optimizer, Step, clipping
+from greedw_p2p.optim.settings import ADAPTIVE
+from greedw_p2p.programs import buffers
 from greedw_p2p.programs.flat import ArrayPlace, Flat, OwnSettings
 
 
@@ -24,6 +26,12 @@ class ProgramUpdate:
         self.rows: Final = 1 + len(spec.optimizer.slots)
         """Vectors that a state holds."""
 
+        is_counted = spec.program is not None and spec.program.findings is not None
+        self._counts_steps: Final = is_counted and spec.optimizer.kind in ADAPTIVE
+        """Adam corrects its moments by the steps of each array, which may be fewer than the rounds.
+
+        The count follows the array's first moment. Jobs of version 0.2.0 have none."""
+
         self._prepared = aligned_floats(flat.elements)
         """The gradient where it is not applied as it came; until then it takes no memory."""
 
@@ -37,13 +45,16 @@ class ProgramUpdate:
     def apply(self, state: Floats, result: Gradient, new_state: Floats, round_number: int) -> None:
         """Write the state after a round with this mean."""
         buckets = range(len(self._flat.buckets))
-        if not self._spec.optimizer.clip_norm:
-            for bucket in buckets:
-                self.apply_bucket(state, result, new_state, round_number, bucket)
-            return
-        gradient = self._clipped(result)
+        if self._flat.written:  # the step starts from what the program has written
+            state = state.copy()
+            for change, array in self._flat.written:
+                state[0, array] += result[change]
+        clipped = self._clipped(result) if self._spec.optimizer.clip_norm else None
         for bucket in buckets:
+            gradient = self._weighed(result, bucket) if clipped is None else clipped
             self._write(state, result, gradient, new_state, round_number, bucket)
+        for change, _ in self._flat.written:
+            new_state[0, change] = 0
 
     def apply_bucket(
         self, state: Floats, result: Gradient, new_state: Floats, round_number: int, bucket: int
@@ -65,21 +76,25 @@ class ProgramUpdate:
         places, whole = self._flat.of_bucket[bucket], self._flat.slice_of(bucket)
         if places[0].settings is None:
             new_state[:, whole] = state[:, whole]
-            new_state[0, whole] += result[whole]
+            new_state[0, whole] = buffers.changed(state[0, whole], result[whole])
             return
 
-        def alike(place: ArrayPlace) -> tuple[OwnSettings | None, bool]:
-            return place.settings, bool(result[place.stop] != 0)
+        def alike(place: ArrayPlace) -> tuple[OwnSettings | None, bool, int]:
+            steps = int(state[1, place.stop]) if self._counts_steps else round_number
+            return place.settings, bool(result[place.stop] != 0), steps
 
-        for (settings, is_used), together in groupby(places, alike):
+        for (settings, is_used, steps), together in groupby(places, alike):
             run = list(together)
             where = slice(run[0].start, run[-1].end)
             if is_used and settings is not None:
-                step = _step(self._spec, settings, round_number)
+                step = Step(steps + 1, _rate(self._spec, settings, round_number))
                 self._optimizers[settings].apply_part(state, gradient, new_state, step, where)
             else:  # nobody had a gradient for these
                 new_state[:, where] = state[:, where]
         new_state[:, self._flat.figures_of[bucket]] = 0
+        if self._counts_steps:
+            counters = self._flat.figures_of[bucket][: len(places)]
+            new_state[1, counters] = state[1, counters] + (result[counters] != 0)
 
     def _weighed(self, result: Gradient, bucket: int) -> Gradient:
         """Return a vector that has a bucket's mean gradient: by weight, if there is one."""
@@ -115,9 +130,10 @@ def _optimizer(spec: JobSpec, own: OwnSettings) -> Optimizer:
     return Optimizer(settings, spec.momentum)
 
 
-def _step(spec: JobSpec, own: OwnSettings, round_number: int) -> Step:
-    """Return the step after a round. The schedule multiplies an array's own rate as well."""
+def _rate(spec: JobSpec, own: OwnSettings, round_number: int) -> float:
+    """Return an array's learning rate in a round. The schedule multiplies its own rate as well."""
     rate = spec.learning_rate_of(round_number)
     if own.learning_rate is not None:
-        rate *= own.learning_rate / spec.learning_rate
-    return Step(round_number + 1, rate)
+        factor = 1.0 if spec.program is None else spec.program.group_rate_factor
+        rate *= factor * own.learning_rate / spec.learning_rate
+    return rate

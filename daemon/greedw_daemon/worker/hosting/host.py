@@ -250,6 +250,7 @@ class Worker:
             probed.payload_bytes,
             probed.text,
             probed.about,
+            probed.findings,
         )
 
     async def time_step(self, spec: JobSpec) -> int:

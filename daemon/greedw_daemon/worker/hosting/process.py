@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
@@ -56,13 +57,17 @@ class ProcessEnd:
         return said
 
 
-def worker_environment(threads: int) -> dict[str, str]:
+def worker_environment(
+    threads: int, equipment: Equipment | None = None, daemon: Mapping[str, str] = os.environ
+) -> dict[str, str]:
     """Return the environment of a worker whose BLAS and numba use ``threads`` at most.
 
     Sets of texts have the same order in all workers: a user's program may number words by one. What
     it prints is written at once: workers end without ceremony.
     """
-    ours = {name: v for name, v in os.environ.items() if name not in _SERVICE_VARIABLES}
+    ours = {name: v for name, v in daemon.items() if name not in _SERVICE_VARIABLES}
+    if equipment is not None and equipment.python is not None:  # as if it were activated
+        ours["PATH"] = f"{Path(equipment.python).parent}:{ours.get('PATH', os.defpath)}"
     if threads > 1:
         ours = _PATIENT | ours
     return ours | dict.fromkeys(_THREAD_CAPS, str(threads)) | _PYTHON
@@ -88,17 +93,10 @@ def spawn(
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=stderr,
-        env=worker_environment(threads if program else 1) | _path_for(equipment),
+        env=worker_environment(threads if program else 1, equipment),
         pass_fds=(channel, memory),
         start_new_session=True,
     )
-
-
-def _path_for(equipment: Equipment) -> dict[str, str]:
-    """Let a program find the commands of its environment, as one that is activated does."""
-    if equipment.python is None:
-        return {}
-    return {"PATH": f"{Path(equipment.python).parent}:{os.environ.get('PATH', os.defpath)}"}
 
 
 _SETTING: Final = "python"

@@ -61,9 +61,15 @@ def check_micro_batch(
         more = taken_by(2 * few)
         needed = more + (more - taken) * (whole - 2 * few) // few
     if needed > available:
-        raise _too_large(
-            spec, needed, available, f"a micro-batch may be smaller: --micro-batch {few}"
-        )
+        hint = f"a micro-batch may be smaller: --micro-batch {few}"
+        if spec.program and spec.program.findings and not spec.program.findings.is_splittable:
+            hint = "its loss needs whole batches, so choose a smaller --batch"
+        raise _too_large(spec, needed, available, hint)
+
+
+def room_for(work: Callable[[], object]) -> float:
+    """Do some work, and return how many times the memory that it took is free."""
+    return available_bytes() / max(_taken_by(work), 1)
 
 
 def _too_large(spec: JobSpec, needed: int, available: int, hint: str) -> ProgramError:

@@ -1,0 +1,118 @@
+"""What ``check`` and ``train`` share to start a program: its files, arguments and variables."""
+
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final, Self
+
+import typer
+
+from greedw_p2p.programs.bundle import Bundle, collect, pack
+from greedw_p2p.programs.faults import listing
+from greedw_p2p.programs.launch import Launch
+from greedw_p2p.programs.packages import with_packages
+
+PANEL: Final = "Your own program"
+
+_NAMED_MAX: Final = 12
+_FOLDER_FILES_MAX: Final = 3
+"""A folder with more files is listed as a whole."""
+
+Arguments = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[-- ARGUMENTS]",
+        show_default=False,
+        help="The program's own arguments, which it finds in sys.argv.",
+    ),
+]
+Extra = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--with",
+        metavar="PATH",
+        exists=True,
+        show_default=False,
+        rich_help_panel=PANEL,
+        help="Another file or folder of the program's folder that it needs. What it imports"
+        " from there is found without.",
+    ),
+]
+Variables = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--env",
+        metavar="NAME[=VALUE]",
+        show_default=False,
+        rich_help_panel=PANEL,
+        help="Give the program an environment variable, by default with this shell's value. It is"
+        " stored with the job and sent to all members. May be repeated.",
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True)
+class PackedProgram:
+    """A user's files, how they are started, and the bytes that members get."""
+
+    bundle: Bundle
+    launch: Launch
+    packed: bytes
+
+    @classmethod
+    def of(
+        cls, path: Path, extra: Iterable[Path], arguments: Sequence[str], variables: Iterable[str]
+    ) -> Self:
+        """Read and pack a program.
+
+        Raises:
+            ProgramError: it cannot be read, or is too large to be sent.
+            typer.BadParameter: a variable cannot be passed on.
+        """
+        bundle, origin = collect(path, extra), Path(os.path.abspath(path)).parent
+        try:
+            launch = Launch.of(bundle, origin, arguments, variables)
+        except ValueError as error:
+            raise typer.BadParameter(str(error), param_hint="--env") from error
+        return cls(bundle, launch, pack(launch.added_to(with_packages(bundle))))
+
+    @property
+    def files(self) -> tuple[str, ...]:
+        """The names of the user's files, the main one first."""
+        return self.bundle.main, *sorted(set(self.bundle.files) - {self.bundle.main})
+
+    @property
+    def summary(self) -> str:
+        """The files in one line."""
+        tops = Counter(name.partition("/")[0] for name in self.files)
+        shown: dict[str, None] = {}
+        for name in self.files:
+            count = tops[top := name.partition("/")[0]]
+            shown[f"{top}/ ({count:,} files)" if count > _FOLDER_FILES_MAX else name] = None
+        more = f" and {len(shown) - _NAMED_MAX:,} more" if len(shown) > _NAMED_MAX else ""
+        return ", ".join(list(shown)[:_NAMED_MAX]) + more
+
+    def shell_note(self, daemon: Mapping[str, str] | None) -> str:
+        """Name the variables of this shell that the program reads and will not get."""
+        here = self.launch.inherited(os.environ)
+        lost = [name for name in here if (daemon or {}).get(name) != os.environ[name]]
+        if not lost:
+            return ""
+        return (
+            f"{self.bundle.main} reads {listing(lost)}, but a job does not get this shell's"
+            f" variables. To pass one on: --env {lost[0]}"
+        )
+
+
+def refuse_for_others(what: str, **given: object) -> None:
+    """Refuse the options of programs for something else.
+
+    Raises:
+        typer.BadParameter: one of them is given.
+    """
+    for name, value in given.items():
+        if value:
+            option = "ARGUMENTS" if name == "arguments" else f"--{name.rstrip('_')}"
+            raise typer.BadParameter(f"{what} is no program of yours", param_hint=option)

@@ -1,0 +1,352 @@
+"""Makes a program's model, examines it where a job starts, and compares it on other machines."""
+
+import gc
+import math
+import os
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.ids import ContentDigest
+from greedw_p2p.jobs.job import DataSetFacts
+from greedw_p2p.jobs.kinds import MICRO_BATCH, PROGRAM_DEFAULTS
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.programs import fingerprint
+from greedw_p2p.programs.faults import ProgramError, listing
+from greedw_p2p.programs.flat import Flat
+from greedw_p2p.programs.given import is_mapping
+from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.program import Batch, Program, load
+from greedw_p2p.programs.settings import (
+    Findings,
+    LossKind,
+    Precision,
+    ProgramSettings,
+    ProgramUse,
+)
+from greedw_p2p.programs.splitting import Observation, Splitting, examine_splitting
+from greedw_p2p.programs.trainee import FROZEN_TOLERANCE, Trainee
+from greedw_p2p.reduction.layout import ELEMENT_BYTES
+
+TRIED: Final = 2
+"""Samples that a model is tried out on: as few as normalisation takes, for large ones need much
+memory for each."""
+
+DIGEST: Final = struct.Struct("<IId")
+"""The parts of a program's data digest: checksums of arrays and samples, and ``Trainee.frozen``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """All that decides which model a program makes. ``first_batch`` is that of ``Findings``."""
+
+    path: str
+    seed: int = PROGRAM_DEFAULTS.seed
+    precision: Precision = Precision.FLOAT32
+    first_batch: int = 0
+    is_from_0_2: bool = False
+
+    @classmethod
+    def of(cls, spec: JobSpec) -> "Recipe":
+        """Return that of a job, whose ``data_dir`` is the path of the program's file."""
+        settings = spec.program or ProgramSettings()
+        found = settings.findings or Findings()
+        is_old = settings.findings is None
+        return cls(spec.data_dir, spec.seed, settings.precision, found.first_batch, is_old)
+
+
+_examined: Final[dict[Recipe, tuple[Program, Trainee]]] = {}
+"""The model that was examined, for the job of the same process: loading a large one takes long."""
+
+
+def made(recipe: Recipe) -> tuple[Program, Trainee]:
+    """Return a program with a new model that was tried out.
+
+    Raises:
+        ProgramError: it is at fault, or something that it needs is missing here.
+    """
+    if recipe in _examined:
+        return _examined.pop(recipe)
+    _examined.clear()
+    gc.collect()  # a module and its hooks refer to each other, and two may not fit into the memory
+    program = load(recipe.path)
+    model = program.model(recipe.seed)
+    with program.watched():
+        trainee = _trainee(program, model, recipe)
+    if trainee.has_global_state:
+        load.cache_clear()
+    return program, trainee
+
+
+def first_samples(program: Program, recipe: Recipe) -> list[Any]:
+    """Return the samples that a model sees first."""
+    numbers: Sequence[int] = range(min(TRIED, len(program.train)))
+    if recipe.first_batch:
+        numbers = _orders(recipe.seed, len(program.train)).at(0, range(recipe.first_batch))
+    return program.samples(program.train, numbers, recipe.seed, 0, "training")
+
+
+def _trainee(program: Program, model: Any, recipe: Recipe) -> Trainee:  # noqa: ANN401
+    # Imported when needed: a program brings its own framework, and greedw none.
+    if is_mapping(model):
+        from greedw_p2p.programs.numpy_trainee import NumpyTrainee  # noqa: PLC0415
+
+        return NumpyTrainee(program, model, first_samples(program, recipe), recipe.seed)
+    if any(kind.__module__.startswith("torch.nn.") for kind in type(model).__mro__):  # pyright: ignore[reportUnknownArgumentType]
+        from greedw_p2p.programs.pytorch.trainee import TorchTrainee  # noqa: PLC0415
+
+        samples = first_samples(program, recipe)
+        return TorchTrainee(
+            program,
+            model,
+            samples,
+            recipe.seed,
+            precision=recipe.precision,
+            is_from_0_2=recipe.is_from_0_2,
+        )
+    raise ProgramError(
+        f"model() in {program.name} returned {type(model).__name__}",  # pyright: ignore[reportUnknownArgumentType]
+        hint="return a torch.nn.Module, or a dict of numpy arrays",
+    )
+
+
+@lru_cache(maxsize=1)
+def _orders(seed: int, samples: int) -> EpochOrders:
+    return EpochOrders.of_program(seed, samples)
+
+
+# -- where the job starts -------------------------------------------------------------------------
+
+
+def examine(path: str, use: ProgramUse | None) -> DataSetFacts:
+    """Examine a program for a new job; without ``use``, only make its model as 0.2.0 did.
+
+    The lines of ``about`` are notes for the user.
+
+    Raises:
+        ProgramError: it cannot be trained with these options.
+    """
+    if use is None:
+        recipe = Recipe(path, is_from_0_2=True)
+        _examined[recipe] = made(recipe)
+        return facts_of(*_examined[recipe])
+    recipe, notes = Recipe(path, use.seed, use.precision), list[str]()
+    program, trainee = made(recipe)
+    batch = min(use.batch, len(program.train))
+    if trainee.initialises:
+        few = _batch(program, trainee, use.seed, range(min(TRIED, batch)))
+        room = HERE.room_for(partial(trainee.rehearse, few, use.seed))
+        recipe = replace(recipe, first_batch=int(min(batch, max(room, TRIED))))
+        if recipe.first_batch < batch:
+            notes.append(
+                f"the model initialises itself from its first {recipe.first_batch} samples: a"
+                f" batch of {batch} may not fit into the memory"
+            )
+        del trainee
+        program, trainee = made(recipe)
+    _check_options(program, use)
+    with program.watched():
+        splitting = _splitting(program, trainee, use.seed, batch)
+        prints = [fingerprint.fingerprint_of(*one) for one in _readers(program)]
+    findings = Findings(splitting.kind, not splitting.obstacle, recipe.first_batch, *prints)
+    notes += (*trainee.notes, *_batch_notes(splitting, use, batch))
+    notes += (*_option_notes(program, trainee, use), *_start_notes(program))
+    if not all(one.sketch for one in prints):
+        notes.append(
+            "a sample differs each time that it is read, so the machines' data cannot be compared"
+            " in full, and loaders may repeat each other's draws. Draw from random, numpy.random"
+            " or torch, or keep your generator in the data set"
+        )
+    _examined[recipe] = program, trainee
+    about = tuple(f"note: {note}" for note in notes)
+    return replace(facts_of(program, trainee), findings=findings, about=about)
+
+
+def facts_of(program: Program, trainee: Trainee) -> DataSetFacts:
+    """Return the digest and the sizes that all machines must have."""
+    flat = Flat.of(trainee.buffers, trainee.trained)
+    return DataSetFacts(
+        ContentDigest(DIGEST.pack(flat.checksum, program.checksum, trainee.frozen)),
+        len(program.train),
+        len(program.held_out),
+        ELEMENT_BYTES * flat.elements,
+    )
+
+
+def _batch(program: Program, trainee: Trainee, seed: int, places: range) -> Batch:
+    numbers = _orders(seed, len(program.train)).at(0, places)
+    samples = program.samples(program.train, numbers, seed, 0, "training")
+    with program.blamed("collate()"):
+        return (program.collate or trainee.collate)(samples)
+
+
+def _splitting(program: Program, trainee: Trainee, seed: int, batch: int) -> Splitting:
+    with trainee.observing() as observer:
+
+        def observe(places: range, draws: int, *, negated: bool = False) -> Observation:
+            samples = _batch(program, trainee, seed, places)
+            return observer(samples, len(places), draws, negated=negated)
+
+        negated = partial(observe, negated=True)
+        return examine_splitting(observe, negated, len(program.train), batch, program.name)
+
+
+def _readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, int]]:
+    for data, of in ((program.train, "training"), (program.held_out, "held-out")):
+        yield partial(program.samples, data, seed=0, epoch=0, of=of), len(data)
+
+
+def _check_options(program: Program, use: ProgramUse) -> None:
+    if use.precision is not Precision.FLOAT32 and program.gradient is not None:
+        raise ProgramError(
+            f"--precision is PyTorch's autocast, and {program.name} computes its own gradient",
+            hint="leave it out",
+        )
+    if "target-accuracy" in use.options and not (program.correct and len(program.held_out)):
+        raise ProgramError(
+            f"--target-accuracy can never be reached: {program.name} has no accuracy",
+            hint="define correct(model, batch), and hold samples out in data()",
+        )
+
+
+def _batch_notes(splitting: Splitting, use: ProgramUse, batch: int) -> Iterator[str]:
+    """Yield how micro-batches differ from the batch of a plain loop."""
+    if splitting.ignores_values:
+        yield (
+            "loss() returns more than the loss, and not (sum, weight): only its first value is"
+            " used. For an accuracy, define correct(model, batch)"
+        )
+    if splitting.kind is LossKind.SUM:
+        yield (
+            "loss() is a sum over the batch: micro-batches add up to the gradient of a plain"
+            " loop, and the losses shown are per sample"
+        )
+    micro_batch = use.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
+    whole = f"--micro-batch {batch} gives a plain loop's result, but one machine computes each step"
+    if splitting.obstacle and micro_batch < batch:
+        yield (
+            f"{splitting.obstacle}, so micro-batches of {micro_batch} train something else than"
+            f" batches of {batch}. Leave out --micro-batch to keep batches whole"
+        )
+    elif splitting.obstacle and "local-steps" not in use.options:
+        yield (
+            f"{splitting.obstacle}, so each batch of {batch} is one micro-batch. That takes more"
+            " memory, and only one machine computes each round. To use all machines, give"
+            " --local-steps, or return (sum, weight) if the loss is a weighted mean"
+        )
+    elif splitting.obstacle:
+        yield f"{splitting.obstacle}, so each step of {batch} samples is one micro-batch"
+    elif splitting.doubt and micro_batch < batch:
+        yield (
+            f"{splitting.doubt}, so it is not certain that micro-batches of {micro_batch} give the"
+            f" gradient of the whole batch. {whole}"
+        )
+    if splitting.has_batch_norm and micro_batch < batch:
+        yield (
+            f"batch normalisation sees {micro_batch} samples at a time (--micro-batch), not"
+            f" {batch}. {whole}"
+        )
+
+
+def _option_notes(program: Program, trainee: Trainee, use: ProgramUse) -> Iterator[str]:
+    """Yield the options that have no effect with this program, or an unexpected one."""
+    settings = [array.settings for array in trainee.trained]
+    for option, own in (
+        ("lr", [one.learning_rate for one in settings]),
+        ("weight-decay", [one.weight_decay for one in settings]),
+    ):
+        if option in use.options and None not in own:
+            yield f"--{option} has no effect: param_groups() sets it for every parameter"
+    for option in ("evaluate-every", "evaluate-rounds"):
+        if option in use.options and not len(program.held_out):
+            yield f"--{option} has no effect: data() holds no samples out"
+    if "local-steps" in use.options and trainee.buffers:
+        yield "with local steps, what loss() writes to buffers is averaged over the machines"
+    if program.launch.arguments and not program.argv.is_read:
+        yield (
+            f"{program.name} has not read the arguments after --. It is imported, so code below"
+            ' if __name__ == "__main__" does not run'
+        )
+
+
+def _start_notes(program: Program) -> Iterator[str]:
+    if missing := program.files.not_sent():
+        yield missing
+    if inherited := program.launch.inherited(os.environ):
+        yield (
+            f"{program.name} reads {listing(inherited)} from each daemon's own environment;"
+            f" --env {inherited[0]} gives all machines the value of this shell"
+        )
+
+
+# -- on every machine -----------------------------------------------------------------------------
+
+
+def opened(spec: JobSpec) -> tuple[Program, Trainee]:
+    """Return a job's program and model, compared with those where the job was started.
+
+    Smaller differences go to ``HERE.warn``.
+
+    Raises:
+        ProgramError: it is at fault, or something that it needs is missing here.
+        DataSetError: its data or its model differ, and so would what this machine computes.
+    """
+    recipe = Recipe.of(spec)
+    was_examined = recipe in _examined
+    program, trainee = made(recipe)
+    findings = (spec.program or ProgramSettings()).findings
+    trainee.set_loss_kind(None if findings is None else findings.loss)
+    check_data(spec, program, reads_samples=not was_examined)
+    found = facts_of(program, trainee)
+    arrays, _, frozen = DIGEST.unpack(found.digest)
+    there_arrays, _, there_frozen = DIGEST.unpack(spec.data_digest)
+    if (arrays, found.payload_bytes) != (there_arrays, spec.payload_bytes):
+        raise DataSetError(
+            f"model() in {program.name} has other arrays here than where the job was started",
+            hint="install the same versions of the packages that it uses",
+        )
+    if not math.isclose(frozen, there_frozen, abs_tol=FROZEN_TOLERANCE, rel_tol=0):
+        raise DataSetError(
+            f"the frozen parameters of {program.name} are others here than where the job was"
+            " started",
+            hint="load them, and constant buffers, from the same file or revision on every machine",
+        )
+    if not was_examined and (inherited := program.launch.inherited(os.environ)):
+        HERE.warn(f"has its own value of {listing(inherited)}, which {program.name} reads")
+    return program, trainee
+
+
+def check_data(spec: JobSpec, program: Program, *, reads_samples: bool = True) -> None:
+    """Compare a program's data with that of a job.
+
+    Raises:
+        DataSetError: it differs.
+    """
+    here, there = (len(program.train), len(program.held_out)), (spec.samples, spec.held_out)
+    if here != there:
+        raise DataSetError(
+            f"data() in {program.name} has {here[0]:,} samples and {here[1]:,} held out here, where"
+            f" the job was started {there[0]:,} and {there[1]:,}",
+            hint=program.files.absent() or "put the same data on every machine, at the same path",
+        )
+    findings = (spec.program or ProgramSettings()).findings
+    apart = 0.0 if program.checksum == DIGEST.unpack(spec.data_digest)[1] else math.inf
+    if findings is not None and reads_samples and not apart:
+        pairs = zip((findings.train, findings.held_out), _readers(program), strict=True)
+        apart = max(fingerprint.difference(wanted, *reader) for wanted, reader in pairs)
+    if apart > fingerprint.DECODING:
+        raise DataSetError(
+            f"data() in {program.name} has other samples here than where the job was started, or in"
+            " another order",
+            hint="use the same files; seed random splits; and sort what comes in no order, such as"
+            " the files of a folder or a set of words",
+        )
+    if apart > fingerprint.ROUNDING:
+        HERE.warn(
+            f"has slightly other samples in data() than the job started with: their floats differ"
+            f" by {100 * apart:.2g} %, as with another decoder or a few changed samples"
+        )

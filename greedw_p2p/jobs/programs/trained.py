@@ -1,0 +1,192 @@
+"""The model that a job has trained, for ``export`` and ``predict``. Neither needs the data."""
+
+import gc
+import os
+import zlib
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+
+from greedw_p2p.errors import DataSetError, MalformedMessageError
+from greedw_p2p.jobs.job import StateBytes
+from greedw_p2p.jobs.programs.examination import DIGEST, Recipe, first_samples, made
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.programs.batches import moved
+from greedw_p2p.programs.flat import Flat
+from greedw_p2p.programs.given import is_mapping
+from greedw_p2p.programs.launch import Launch
+from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.program import Program, load
+from greedw_p2p.programs.settings import MODELS_FOLDER
+from greedw_p2p.programs.trainee import Trainee
+from greedw_p2p.record import pack, unpack
+
+_CHECKSUM_BYTES: Final = 4
+
+
+def model_file_of(program: Program, trainee: Trainee) -> ModelFile:
+    """Return the description of a model that was tried out."""
+    places = Flat.of(trainee.buffers, trainee.trained).places
+    variables = {n: os.fsencode(os.environ[n]) for n in program.launch.inherited(os.environ)}
+    return msgspec.structs.replace(
+        trainee.model_file([place.start for place in places]), variables=variables
+    )
+
+
+def keep_model_file(spec: JobSpec, program: Program, trainee: Trainee) -> None:
+    """Write a job's model file, if its program lies in a state directory."""
+    path = _path_of(spec)
+    if path is None or _read(path) is not None:
+        return
+    content = pack(model_file_of(program, trainee))
+    try:
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        with path.open("wb") as file:
+            file.writelines((zlib.crc32(content).to_bytes(_CHECKSUM_BYTES), content))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        HERE.warn(f"will need the training data for export: {path}: {error.strerror}")
+
+
+def _path_of(spec: JobSpec) -> Path | None:
+    folder = Path(spec.data_dir).parent.parent
+    is_kept = spec.program is not None and folder.name == spec.program.digest.hex()
+    return folder / MODELS_FOLDER / spec.id if is_kept else None
+
+
+def _read(path: Path | None) -> ModelFile | None:
+    with suppress(OSError, MalformedMessageError):
+        content = memoryview(b"" if path is None else path.read_bytes())
+        if content[:_CHECKSUM_BYTES] == zlib.crc32(content[_CHECKSUM_BYTES:]).to_bytes(4):
+            return unpack(content[_CHECKSUM_BYTES:], ModelFile)
+    return None
+
+
+class TrainedModel:
+    """A job's model after some rounds."""
+
+    def __init__(self, spec: JobSpec, state: StateBytes, rounds: int) -> None:
+        """Read the job's model file. Without one, run the program to make it.
+
+        Raises:
+            DataSetError: there is none, and the program does not make the job's model any more.
+        """
+        self.spec: Final = spec
+        self.rows: Final = state.view(np.float32).reshape(1 + len(spec.optimizer.slots), -1)
+        self.rounds: Final = rounds
+        self.file: Final = _read(_path_of(spec)) or self._described_again()
+        self.data_error: DataSetError | None = None
+        """Why ``data()`` failed, after ``program`` was called."""
+
+    def _described_again(self) -> ModelFile:
+        program, trainee = made(Recipe.of(self.spec))
+        if (
+            Flat.of(trainee.buffers, trainee.trained).checksum
+            != DIGEST.unpack(self.spec.data_digest)[0]
+        ):
+            raise DataSetError(
+                f"model() in {program.name} has other arrays than when the job was started",
+                hint="restore the data and the packages that it was trained with",
+            )
+        load.cache_clear()
+        return model_file_of(program, trainee)
+
+    def program(self, path: str = "", seed: int = 0) -> Program:
+        """Import the job's program, or a changed one, with the job's arguments and variables.
+
+        ``data()`` is called because ``model()`` may depend on it, but it is allowed to fail.
+
+        Raises:
+            ProgramError: it cannot be imported.
+        """
+        gc.collect()  # an earlier model refers to itself, and two may not fit into the memory
+        launch = Launch.read(Path(self.spec.data_dir).parent)
+        for name in launch.mentioned:
+            os.environ.pop(name, None)
+        launch = msgspec.structs.replace(launch, variables=self.file.variables | launch.variables)
+        program = Program(Path(path or self.spec.data_dir), launch, seed)
+        try:
+            program.read_data()
+        except DataSetError as error:
+            self.data_error = error
+        return program
+
+    def model(self, program: Program, device: Any = "cpu") -> Any:  # noqa: ANN401
+        """Return the program's model with the trained values, in evaluation mode.
+
+        Raises:
+            DataSetError: ``model()`` failed, or made another model than the job's.
+        """
+        model = program.model(self.spec.seed)
+        if not self.file.is_torch:
+            arrays = self._stored()
+            shapes = {k: np.shape(v) for k, v in model.items()} if is_mapping(model) else {}
+            if shapes != {name: array.shape for name, array in arrays.items()}:
+                raise DataSetError(f"model() in {program.name} has other arrays than the job's")
+            return arrays
+        from greedw_p2p.programs.pytorch.saving import restore, torch  # noqa: PLC0415
+
+        recipe, model = Recipe.of(self.spec), model.to(device)
+        if recipe.first_batch and len(program.train) >= recipe.first_batch:
+            with suppress(DataSetError), program.blamed("loss()"):  # sets its flags, as in training
+                collate = program.collate or torch.utils.data.default_collate
+                program.loss(model, moved(collate(first_samples(program, recipe)), device))
+        restore(program, model, self.file, self.rows[0], self.rounds)
+        return model.to(device).eval()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what ``load_state_dict`` takes: tensors, or the arrays of a numpy model."""
+        if not self.file.needs_program:
+            return self._stored()
+        try:
+            return self._state_dict_by_program()
+        except DataSetError as error:
+            HERE.warn(
+                "the file has all trained values, but lacks extra state or large frozen parameters"
+                f" that only the program can make; load it with strict=False. {error}"
+            )
+            return self._stored()
+
+    def outside_model(self) -> dict[str, Any]:
+        """Return the trained parameters that are not in the model, such as those of the loss."""
+        inside = set(self.file.keys.values())
+        outside = (t.name for t in self.file.tensors if t.is_trained and t.name not in inside)
+        return self._stored({name: name for name in outside})
+
+    def _stored(self, keys: dict[str, str] | None = None) -> dict[str, Any]:
+        by_name = {tensor.name: tensor for tensor in self.file.tensors if tensor.is_stored}
+        pairs = (self.file.keys if keys is None else keys).items()
+        wanted = {key: by_name[name] for key, name in pairs if name in by_name}
+        if not self.file.is_torch:
+            return {key: stored.in_row(self.rows[0]).copy() for key, stored in wanted.items()}
+        from greedw_p2p.programs.pytorch.saving import tensor_of  # noqa: PLC0415
+
+        return {k: tensor_of(stored, self.rows[0], self.rounds) for k, stored in wanted.items()}
+
+    def _state_dict_by_program(self) -> dict[str, Any]:
+        """Leave out the large frozen parameters that ``model()`` loads: they need no seed."""
+        from greedw_p2p.programs.pytorch.saving import loaded_alike, signatures  # noqa: PLC0415
+
+        missing = {t.name for t in self.file.tensors if not t.is_stored}
+        keys = [key for key, name in self.file.keys.items() if name in missing]
+        others: dict[str, float] = {}
+        if keys:
+            program = self.program(seed=1)
+            with program.blamed("state_dict()"):
+                others = signatures(program.model(self.spec.seed + 1), keys)
+        program = self.program()
+        model = self.model(program)
+        with program.blamed("state_dict()"):
+            found: dict[str, Any] = dict(model.state_dict())
+            loaded = loaded_alike(model, others)
+        if loaded:
+            HERE.warn(
+                f"{len(loaded):,} frozen parameters that model() loads are left out; load the file"
+                " with strict=False"
+            )
+        return {key: value for key, value in found.items() if key not in loaded}

@@ -1,0 +1,196 @@
+"""Fingerprints of a program's data: they show whether two machines read the same samples.
+
+Samples are taken from the whole set: all of a small one, and of a large one as many as can be read
+in a fraction of a second. Integers, text and shapes must be equal. Floats and pixels are compared
+by random projections, because another version of a decoder changes them slightly.
+"""
+
+import dataclasses
+import math
+import time
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from greedw_p2p.data.permutation import hashed
+from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.given import is_mapping, is_row
+from greedw_p2p.programs.settings import SKETCH_BYTES_MAX, Fingerprint
+
+ROUNDING: Final = 1e-4
+"""A smaller relative difference comes from rounding on another processor."""
+
+DECODING: Final = 0.05
+"""A larger one means other data. JPEG decoders differ by about one level of 255, or 1 %."""
+
+_GROUPS: Final = SKETCH_BYTES_MAX // 4 - 1
+"""Samples are projected in groups, each to one float. The last float is the data's magnitude."""
+
+_CHUNK: Final = 8
+"""Samples that are read at a time."""
+
+_ENOUGH: Final = ((16_384, 0.0), (64, 0.3), (_CHUNK, 5.0))
+"""Reading ends after so many samples and so many seconds."""
+
+_COLUMNS_MAX: Final = 32
+"""Each element of an array up to this size is scaled separately: it is a column of a table."""
+
+_MAGNITUDE_MIN: Final = 1e-4
+"""Smaller columns are not scaled up, since they may hold only rounding errors."""
+
+ReadSamples = Callable[[Sequence[int]], list[Any]]
+
+
+def fingerprint_of(read: ReadSamples, size: int) -> Fingerprint:
+    """Return the fingerprint of a set of ``size`` samples.
+
+    Samples that differ each time they are read are augmented by a generator that greedw cannot
+    seed. Then the sketch is empty; and if their integers differ too, the count is 0.
+    """
+    first, again = (_Summary(read, size).up_to(_CHUNK * 2) for _ in range(2))
+    if first.checksum != again.checksum:
+        return Fingerprint()
+    summary, began = _Summary(read, size), time.perf_counter()
+    while summary.count < size and not any(
+        summary.count >= count and time.perf_counter() - began >= seconds
+        for count, seconds in _ENOUGH
+    ):
+        summary.add_chunk()
+    found = summary.up_to(0)
+    return found if first == again else Fingerprint(found.count, found.checksum)
+
+
+def difference(wanted: Fingerprint, read: ReadSamples, size: int) -> float:
+    """Return how much the samples here differ from a fingerprint, relative to their magnitude.
+
+    The result is infinite if integers, text or shapes differ.
+    """
+    found = _Summary(read, size).up_to(wanted.count)
+    if found.checksum != wanted.checksum:
+        return math.inf
+    if len(found.sketch) != len(wanted.sketch):
+        return 0.0
+    apart = np.frombuffer(found.sketch, "<f4") - np.frombuffer(wanted.sketch, "<f4")
+    return max(float(np.sqrt(np.mean(apart[:-1] ** 2))), abs(float(apart[-1])))
+
+
+def _spread(size: int) -> Iterator[int]:
+    """Yield each sample number once, the last one first. Every prefix covers the set evenly."""
+    stride = max(round(size * (math.sqrt(5) - 1) / 2), 1)
+    while math.gcd(stride, size) != 1:
+        stride += 1
+    return ((place * stride - 1) % size for place in range(size))
+
+
+class _Summary:
+    """Accumulates the fingerprint of a set."""
+
+    def __init__(self, read: ReadSamples, size: int) -> None:
+        self.count = 0
+        self._read, self._size, self._numbers = read, size, _spread(size)
+        self._checksum = 0
+        self._sums: dict[tuple[int, int], NDArray[np.float64]] = {}
+        """By place in the sample and number of columns: a row for each group, then the squares."""
+
+        self._signs = np.empty(0)
+
+    def up_to(self, count: int) -> Fingerprint:
+        """Read until ``count`` samples are covered, and return their fingerprint."""
+        while self.count < min(count, self._size):
+            self.add_chunk()
+        return Fingerprint(self.count, self._checksum, self._sketch())
+
+    def add_chunk(self) -> None:
+        """Read the next samples."""
+        numbers = list(islice(self._numbers, _CHUNK))
+        try:
+            samples = self._read(numbers)
+        except ProgramError:  # reported when training reaches them
+            samples = ["unreadable"] * len(numbers)
+        signs = _signs(np.array(numbers, np.uint64))
+        for sample, sign in zip(samples, signs.tolist(), strict=True):
+            for place, leaf in enumerate(_leaves(sample)):
+                self._add(place, leaf, sign)
+            self.count += 1
+
+    def _add(self, place: int, leaf: str | NDArray[Any], sign: float) -> None:
+        if isinstance(leaf, str):
+            self._checksum = zlib.crc32(f"{leaf}\n".encode(errors="surrogatepass"), self._checksum)
+            return
+        self._checksum = zlib.crc32(str(leaf.shape).encode(), self._checksum)
+        is_pixels = leaf.dtype == np.uint8 and leaf.size > _COLUMNS_MAX
+        if leaf.dtype.kind != "f" and not is_pixels:
+            self._checksum = zlib.crc32(leaf.astype("<i8").tobytes(), self._checksum)
+            return
+        values = leaf.astype(np.float64).ravel()
+        if not math.isfinite(values @ values):
+            self._checksum = zlib.crc32(np.isfinite(values).tobytes(), self._checksum)
+            values = np.nan_to_num(values, nan=0, posinf=0, neginf=0).clip(-1e100, 1e100)
+        columns = values.size if values.size <= _COLUMNS_MAX else 1
+        if (place, columns) not in self._sums:
+            self._sums[place, columns] = np.zeros((_GROUPS + 1, columns))
+        sums = self._sums[place, columns]
+        if columns == values.size:
+            sums[self.count % _GROUPS] += sign * values
+            sums[-1] += values * values
+            return
+        if len(self._signs) < values.size:
+            self._signs = _signs(np.arange(values.size, dtype=np.uint64))
+        sums[self.count % _GROUPS] += sign * (self._signs[: values.size] @ values)
+        sums[-1] += values @ values
+
+    def _sketch(self) -> bytes:
+        """Give all columns the same magnitude, so that a label counts as much as an image."""
+        sums = np.concatenate([np.zeros((_GROUPS + 1, 0)), *self._sums.values()], axis=1)
+        magnitudes = np.sqrt((sums[-1] + max(self.count, 1) * _MAGNITUDE_MIN**2) / _GROUPS)
+        rows = np.vstack([sums[:-1] / magnitudes, np.log(magnitudes)])
+        signs = _signs(np.arange(len(magnitudes), dtype=np.uint64))
+        sketch: NDArray[np.float64] = rows @ signs / math.sqrt(max(len(signs), 1))
+        return sketch.astype("<f4").tobytes()
+
+
+def _signs(numbers: NDArray[np.uint64]) -> NDArray[np.float64]:
+    """Return a pseudo-random factor for each number, with mean 0 and variance 1."""
+    return ((hashed(numbers, 1) >> np.uint64(11)) * 2.0**-52 - 1) * math.sqrt(3)
+
+
+def _leaves(sample: Any) -> Iterator[str | NDArray[Any]]:  # noqa: ANN401 - whatever samples are
+    """Yield the text and the arrays of numbers that a sample consists of."""
+    if isinstance(sample, str | int):
+        yield str(sample)
+    elif isinstance(sample, bytes):
+        yield np.frombuffer(sample, np.uint8)
+    elif is_mapping(sample):
+        for key in sample:
+            yield str(key)
+            yield from _leaves(sample[key])
+    elif is_row(sample):
+        if len(sample) > _COLUMNS_MAX and set(map(type, sample)) in ({int}, {float}):
+            yield from _array_leaves(np.asarray(sample))
+        else:
+            yield from (leaf for part in sample for leaf in _leaves(part))
+    elif hasattr(sample, "detach") and hasattr(sample, "layout"):  # a PyTorch tensor
+        dense = sample.detach().to_dense().cpu()
+        yield from _array_leaves((dense.float() if dense.is_floating_point() else dense).numpy())
+    elif isinstance(sample, float) or any(hasattr(sample, name) for name in _ARRAY_PROTOCOLS):
+        yield from _array_leaves(np.asarray(sample))
+    elif dataclasses.is_dataclass(sample):
+        yield from _leaves([getattr(sample, field.name) for field in dataclasses.fields(sample)])
+    elif hasattr(sample, "to_dict"):  # graphs of PyTorch Geometric
+        yield from _leaves(sample.to_dict())
+
+
+_ARRAY_PROTOCOLS: Final = ("__array__", "__array_interface__")
+
+
+def _array_leaves(array: NDArray[Any]) -> Iterator[str | NDArray[Any]]:
+    if array.dtype.kind in "biuf":
+        yield array
+    elif array.dtype.kind == "c":
+        yield np.stack([array.real, array.imag])
+    else:
+        yield from (leaf for part in array.ravel().tolist() for leaf in _leaves(part))

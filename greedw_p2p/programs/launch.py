@@ -1,0 +1,139 @@
+"""How a program is started: the same for ``check``, ``train``, ``export`` and ``predict``.
+
+Its working directory is the folder with a copy of its files. ``sys.argv`` has its file name and
+the arguments that followed ``--``. Its environment is that of the machine's daemon, plus the
+variables of ``--env``. Arguments and variables are packed with the program, so they reach every
+member and last as long as the job's checkpoints.
+"""
+
+import ast
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, Self
+
+import msgspec
+
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.programs.bundle import Bundle
+from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.record import Record, pack, unpack
+
+LAUNCH_FILE: Final = ".launch"
+
+_NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+
+_READ_AT_START: Final = re.compile(r"(PYTHON|LD_|GREEDW_)\w*|(OMP|OPENBLAS|MKL|NUMBA)_NUM_THREADS")
+"""Variables that a process reads before it loads the program. A job cannot set them."""
+
+_OF_THE_MACHINE: Final = re.compile(
+    r"HOME|PATH|PWD|USER|LOGNAME|SHELL|HOSTNAME|TMPDIR|TERM|LANG|TZ|_|(LC|XDG|CUDA)_\w+"
+)
+"""Variables that are expected to differ between machines."""
+
+
+class Launch(Record, frozen=True):
+    """The arguments and variables of a program. Bytes, because a shell's words need not be UTF-8.
+
+    ``origin`` is the folder from which the files were copied, on the machine that started the job.
+    ``mentioned`` are the other variables that the source appears to read.
+    """
+
+    arguments: tuple[bytes, ...] = ()
+    variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
+    origin: bytes = b""
+    mentioned: tuple[str, ...] = ()
+
+    @classmethod
+    def of(
+        cls, bundle: Bundle, origin: Path, arguments: Sequence[str], variables: Iterable[str]
+    ) -> Self:
+        """Return how a program is started; ``variables`` are ``NAME`` or ``NAME=VALUE``.
+
+        Raises:
+            ValueError: a variable is not set in this process, or a job cannot set it.
+        """
+        given = dict(map(_variable, variables))
+        mentioned = tuple(sorted(set(_mentioned(bundle)) - set(given)))
+        return cls(tuple(map(os.fsencode, arguments)), given, os.fsencode(origin), mentioned)
+
+    @classmethod
+    def read(cls, folder: Path) -> Self:
+        """Return how the program in a folder is started. Version 0.2.0 packed no such file.
+
+        Raises:
+            ProgramError: the file is damaged.
+        """
+        try:
+            return unpack((folder / LAUNCH_FILE).read_bytes(), cls)
+        except FileNotFoundError:
+            return cls()
+        except (OSError, MalformedMessageError) as error:
+            raise ProgramError(f"the program's arguments cannot be read: {error}") from error
+
+    def added_to(self, bundle: Bundle) -> Bundle:
+        """Return the program with a file that holds this."""
+        return Bundle(bundle.main, {**bundle.files, LAUNCH_FILE: pack(self)})
+
+    def enter(self, path: Path) -> "Argv":
+        """Prepare this process for importing the program's main file."""
+        os.chdir(path.parent)
+        if str(path.parent) not in sys.path:
+            sys.path.insert(0, str(path.parent))
+        os.environ.update({name: os.fsdecode(value) for name, value in self.variables.items()})
+        argv = sys.argv = Argv([path.name, *map(os.fsdecode, self.arguments)])
+        return argv
+
+    def inherited(self, environment: Mapping[str, str]) -> list[str]:
+        """Return the variables of an environment that the program reads without ``--env``."""
+        return [name for name in self.mentioned if name in environment]
+
+
+class Argv(list[str]):
+    """``sys.argv`` that records whether any argument was read."""
+
+    is_read = False
+
+    def __getitem__(self, index: Any) -> Any:  # noqa: ANN401
+        self.is_read |= index != 0
+        return list.__getitem__(self, index)  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]
+
+    def __iter__(self) -> Iterator[str]:
+        self.is_read = True
+        return super().__iter__()
+
+    def __contains__(self, word: object) -> bool:
+        self.is_read = True
+        return super().__contains__(word)
+
+
+def _variable(given: str) -> tuple[str, bytes]:
+    name, has_value, value = given.partition("=")
+    if not _NAME.fullmatch(name):
+        raise ValueError(f"{given!r} is neither NAME nor NAME=VALUE")
+    if _READ_AT_START.fullmatch(name):
+        raise ValueError(
+            f"{name} is read before the program is loaded; set it where greedwd is started"
+        )
+    if not has_value and name not in os.environ:
+        raise ValueError(f"{name} is not set in this shell; export it, or give {name}=VALUE")
+    return name, os.fsencode(value if has_value else os.environ[name])
+
+
+def _mentioned(bundle: Bundle) -> Iterator[str]:
+    """Yield the string literals that may name a variable, in files that read the environment."""
+    for name, source in bundle.files.items():
+        if not name.endswith(".py") or not re.search(rb"environ|getenv|expandvars", source):
+            continue
+        try:
+            tree = ast.parse(source)
+        except (SyntaxError, ValueError):  # sent by --with, and never imported
+            continue
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                for word in (node.value, *re.findall(r"\$\{?(\w+)", node.value)):
+                    is_special = _OF_THE_MACHINE.fullmatch(word) or _READ_AT_START.fullmatch(word)
+                    if _NAME.fullmatch(word) and not is_special:
+                        yield word

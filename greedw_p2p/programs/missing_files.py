@@ -1,0 +1,112 @@
+"""Finds the files that a program looks for and that are not there.
+
+A program runs from a copy of its files. An empty ``glob`` or a false ``os.path.exists`` raises no
+error, so without this the program would silently train on less than it does in its own folder.
+"""
+
+import os
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from greedw_p2p.programs.faults import listing
+
+_PATHS_MAX: Final = 100_000
+"""Paths that are recorded. A data set may open millions."""
+
+_LEVELS_UP_MAX: Final = 2
+"""A path further above the program's folder is not taken to be relative to it."""
+
+_watching: Final[list["MissingFiles"]] = []
+
+
+class MissingFiles:
+    """The paths that a program has asked for while it was watched."""
+
+    def __init__(self, folder: Path, origin: str) -> None:
+        """``folder`` is the copy, and ``origin`` the folder that it was made from, or empty."""
+        self._folder, self._origin = folder, origin
+        self._asked: dict[str, bool] = {}
+        """By path, whether it was listed as a folder."""
+
+    @contextmanager
+    def watching(self) -> Generator[None]:
+        """Record the paths that are opened, listed or tested."""
+        _install_audit_hook()
+        stat = os.stat
+
+        def recording_stat(path: Any, **options: Any) -> os.stat_result:  # noqa: ANN401
+            self.record(path, is_listed=False)
+            return stat(path, **options)
+
+        # os.stat raises no audit event. shutil looks its capabilities up in these sets.
+        for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            supported.add(recording_stat)
+        os.stat = recording_stat  # type: ignore[assignment]
+        _watching.append(self)
+        try:
+            yield
+        finally:
+            _watching.remove(self)
+            os.stat = stat
+
+    def record(self, path: object, *, is_listed: bool) -> None:
+        """Record one path; descriptors are ignored."""
+        if isinstance(path, str | bytes | os.PathLike) and len(self._asked) < _PATHS_MAX:
+            name = os.fsdecode(path)  # pyright: ignore[reportUnknownArgumentType]
+            self._asked[name] = is_listed or self._asked.get(name, False)
+
+    def not_sent(self) -> str:
+        """Say what the program's own folder has and the copy lacks; empty if nothing."""
+        found: dict[str, None] = {}
+        for name, is_listed in tuple(self._asked.items()) if self._origin else ():
+            relative = os.path.relpath(os.path.join(self._folder, name), self._folder)
+            if relative.split(os.sep).count(os.pardir) <= _LEVELS_UP_MAX:
+                found |= dict.fromkeys(self._left_behind(relative, is_listed=is_listed))
+        if not found:
+            return ""
+        return (
+            f"the program runs from a copy of its files, and looks for {listing(list(found))},"
+            " which the copy lacks. --with sends files of the program's folder; put other data on"
+            " every machine, and read it by its absolute path"
+        )
+
+    def absent(self) -> str:
+        """Say which folders the program tried to list that do not exist; empty if none."""
+        listed = [name for name, is_listed in self._asked.items() if is_listed]
+        found = [name for name in listed if not os.path.lexists(self._folder / name)]
+        return f"this machine has no folder {listing(found)}" if found else ""
+
+    def _left_behind(self, relative: str, *, is_listed: bool) -> list[str]:
+        here, there = self._folder / relative, Path(self._origin, relative)
+        if "__pycache__" in relative or not os.path.lexists(there):
+            return []
+        if not os.path.lexists(here):
+            return [relative]
+        if not is_listed or not os.access(there, os.R_OK) or not there.is_dir():
+            return []
+        names = sorted(path.name for path in there.iterdir() if path.suffix != ".py")
+        lacking = [name for name in names if not os.path.lexists(here / name)]
+        kept = [name for name in lacking if not name.startswith((".", "__pycache__"))]
+        return [Path(relative, name).as_posix() for name in kept]
+
+
+@cache
+def _install_audit_hook() -> None:
+    sys.addaudithook(_audited)  # cannot be removed
+
+
+def _audited(event: str, arguments: tuple[Any, ...]) -> None:
+    if not _watching:
+        return
+    if event == "open":
+        if not arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            _watching[-1].record(arguments[0], is_listed=False)
+    elif event in {"os.listdir", "os.scandir"}:
+        # Imports and package metadata list every folder of sys.path.
+        caller = sys._getframe(1).f_globals.get("__name__", "")  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        if "importlib" not in caller and not caller.startswith(("pkg_resources", "pkgutil")):
+            _watching[-1].record(arguments[0] or os.curdir, is_listed=True)

@@ -1,0 +1,1 @@
+"""Programs whose model is a PyTorch module. No other package of greedw imports PyTorch."""

@@ -1,0 +1,108 @@
+"""Copies trained parameters out of a job's state, each as late as possible.
+
+In a round that is begun early the state is still arriving. Each module asks for its parameters
+before it is called. Some are read without that: ``nn.MultiheadAttention`` never calls its
+``out_proj``. Those are found when the model is tried out, and asked for first. One that slips
+through shows in the graph of the loss; then it is asked for, and the micro-batch is repeated.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.given import is_mapping, is_row
+from greedw_p2p.programs.pytorch.fixed_draws import is_compiled
+from greedw_p2p.programs.pytorch.loss import leaves_of
+from greedw_p2p.programs.pytorch.tensors import Module, Slot, Tensor, intercepting, torch
+
+
+class ParameterFetcher:
+    """Parameters are copied, not shared: a program's writes must not reach the state."""
+
+    def __init__(
+        self, model: Module, slots: Sequence[Slot], fetched: Callable[[Slot], None]
+    ) -> None:
+        """``fetched`` is called after a parameter was written."""
+        self._slots, self._fetched = slots, fetched
+        self._numbers = {id(slot.tensor): number for number, slot in enumerate(slots)}
+        self._arrays: Sequence[Floats] = ()
+        self._needs: Callable[[int], None] | None = None
+        self._stale: set[int] = set()
+        self._first: list[int] = []
+        """The parameters that are fetched before the loss is called."""
+
+        if is_compiled(model):  # its submodules call no hooks
+            self.fetch_all_first()
+            return
+        for module in model.modules():
+            own = [self._numbers.get(id(p), -1) for p in module.parameters(recurse=False)]
+            if max(own, default=-1) >= 0:
+                module.register_forward_pre_hook(partial(self._enter, own))
+
+    def use(self, arrays: Sequence[Floats], needs: Callable[[int], None] | None) -> None:
+        """Compute on these arrays; ``needs(number)`` waits for one. None: all are there."""
+        self._arrays, self._needs, self._stale = arrays, needs, set(range(len(arrays)))
+        if needs is None:
+            for number in range(len(arrays)):
+                self._fetch(number)
+
+    def before_loss(self) -> None:
+        """Fetch the parameters that no module asks for in time."""
+        for number in self._first if self._stale else ():
+            self._fetch(number)
+
+    def fetch_all_first(self) -> bool:
+        """Fetch all parameters before the loss from now on; return whether that is a change."""
+        before, self._first = len(self._first), list(range(len(self._slots)))
+        return before < len(self._slots)
+
+    def was_too_late(self, loss: Tensor) -> bool:
+        """Return whether a loss has used a parameter that was not fetched, and remember it."""
+        if not self._stale:
+            return False
+        used = (self._numbers.get(id(leaf)) for leaf in leaves_of(loss))
+        late = sorted(self._stale.intersection(used))
+        self._first += late
+        return bool(late)
+
+    def learn(self, arrays: Sequence[Floats], forward: Callable[[], Tensor]) -> None:
+        """Compute a loss, and find the parameters that are read before their module is called."""
+        if len(self._first) == len(self._slots):
+            return
+        self.use(arrays, lambda _: None)
+        early: set[int] = set()
+
+        def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
+            read = (self._numbers.get(id(value)) for value in _flattened((args, kwargs)))
+            early.update(self._stale.intersection(read))
+            return function(*args, **kwargs)
+
+        with intercepting(watch):
+            loss = forward()
+        self.was_too_late(loss)
+        self._first = sorted({*self._first, *early})
+
+    def _enter(self, own: list[int], _module: Module, _arguments: object) -> None:
+        if self._stale:
+            for number in own:
+                self._fetch(number)
+
+    def _fetch(self, number: int) -> None:
+        if number not in self._stale:
+            return
+        if self._needs is not None:
+            self._needs(number)
+        self._stale.remove(number)
+        self._slots[number].set(torch.from_numpy(self._arrays[number]))
+        self._fetched(self._slots[number])
+
+
+def _flattened(value: object) -> Iterator[object]:
+    """Yield what a call's arguments consist of."""
+    if is_mapping(value):
+        value = list(value.values())
+    if is_row(value):
+        yield from (one for part in value for one in _flattened(part))
+    else:
+        yield value

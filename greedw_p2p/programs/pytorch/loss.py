@@ -1,0 +1,108 @@
+"""Calls a PyTorch program's ``loss()`` and ``correct()``, and checks what they return."""
+
+import math
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Final
+
+from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.given import is_row
+from greedw_p2p.programs.program import Batch, Program, right_of
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
+from greedw_p2p.programs.settings import LossKind, Precision
+
+
+class LossFunction:
+    """The loss of one model."""
+
+    def __init__(self, program: Program, model: Module, device: Any, precision: Precision) -> None:  # noqa: ANN401
+        self._program: Final = program
+        self._model: Final = model
+        self._device: Final = device
+        self.precision = precision
+        self.kind = LossKind.MEAN
+        self.values = 0
+        """How many values the loss returns; 0 before its first call."""
+
+    def __call__(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
+        """Return the loss, and the second value if it returns a pair of numbers.
+
+        Raises:
+            ProgramError: it failed, or returned something else.
+        """
+        name = self._program.name
+        self._program.seed(seed)
+        with self._program.blamed("loss()"), self._autocast():
+            found = self._program.loss(self._model, batch)
+        values = list(found) if is_row(found) and found else [found]
+        if self.values and len(values) != self.values:
+            raise ProgramError(
+                f"loss() in {name} returned a weight for some batches only",
+                hint="return (sum, weight) for all of them, or always the mean",
+            )
+        self.values, loss = len(values), values[0]
+        if not isinstance(loss, torch.Tensor) or not loss.is_floating_point():
+            raise ProgramError(
+                f"loss() in {name} returned {type(loss).__name__}, not a number that PyTorch"
+                " computed",
+                hint="return the mean over the batch as a tensor, or (sum, weight)",
+            )
+        if loss.numel() != 1:
+            raise ProgramError(
+                f"loss() in {name} returned {loss.numel()} numbers, shape {tuple(loss.shape)}",
+                hint="return their mean, or (sum, weight)",
+            )
+        second = _number(values[1]) if len(values) == 2 else None
+        if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
+            raise ProgramError(f"loss() in {name} returned the weight {second}")
+        return loss, second
+
+    def for_training(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
+        """Return the same, and check that it has a gradient."""
+        loss, second = self(batch, seed)
+        if not loss.requires_grad:
+            raise ProgramError(
+                f"the loss in {self._program.name} does not depend on the model's parameters",
+                hint="compute it from model(...), without detach(), item() or torch.no_grad()",
+            )
+        return loss, second
+
+    def backward(self, loss: Tensor) -> None:
+        """Compute the gradients of a loss."""
+        with self._program.blamed("the gradient of loss()"):
+            # Tensor.backward() would hide the recomputation of checkpoints from ``intercepting``.
+            torch.autograd.backward(loss)
+
+    def correct(self, batch: Batch, samples: int) -> int:
+        """Return how many samples are right; 0 if the program does not say."""
+        if self._program.correct is None:
+            return 0
+        with self._program.blamed("correct()"), self._autocast():
+            return right_of(self._program, self._program.correct(self._model, batch), samples)
+
+    def _autocast(self) -> AbstractContextManager[object]:
+        if self.precision is Precision.FLOAT32:
+            return nullcontext()
+        kind = getattr(torch, self.precision.value)
+        context: AbstractContextManager[object] = torch.autocast(self._device.type, kind)
+        return context
+
+
+def _number(value: Any) -> float | None:  # noqa: ANN401
+    if isinstance(value, torch.Tensor):
+        return float(value.detach()) if value.numel() == 1 else None
+    is_number = hasattr(value, "__float__") and getattr(value, "size", 1) == 1
+    return float(value) if is_number else None
+
+
+def leaves_of(loss: Tensor) -> list[Tensor]:
+    """Return the tensors that a loss has a gradient for."""
+    found: list[Tensor] = []
+    waiting, seen = [loss.grad_fn], {None, loss.grad_fn}
+    while waiting and waiting[-1] is not None:
+        node = waiting.pop()
+        if hasattr(node, "variable"):
+            found.append(node.variable)
+        following = {after for after, _ in node.next_functions} - seen
+        seen |= following
+        waiting += following
+    return found

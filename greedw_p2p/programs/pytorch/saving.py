@@ -1,0 +1,148 @@
+"""From a PyTorch model to its ``ModelFile``, and from that and a job's state back to tensors."""
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Final
+
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.model_file import CONSTANT_BYTES_MAX, ModelFile, StoredTensor
+from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.pytorch.tensors import (
+    Module,
+    Role,
+    Slot,
+    Tensor,
+    projection,
+    slots_of,
+    torch,
+)
+from greedw_p2p.programs.pytorch.trial import listed_parameters
+from greedw_p2p.programs.trainee import FROZEN_TOLERANCE
+
+_CHANGED: Final = "it has changed since the job started, or so has something that model() reads"
+
+
+def described(
+    model: Module,
+    slots: Sequence[Slot],
+    starts: Mapping[Slot, int],
+    trained: Collection[Slot],
+    round_counters: Collection[Slot],
+) -> ModelFile:
+    """Return the description of a model; ``starts`` are the places of its tensors in the state."""
+    keys, is_plain = _keys(model, slots)
+    kept = [s for s in slots if s in starts or (s.is_in_model and s.role is not Role.ATTRIBUTE)]
+    constant = [s for s in kept if s not in starts and s not in round_counters and s.is_dense]
+    included: set[Slot] = set()
+    for role in (Role.BUFFER, Role.PARAMETER):
+        alike = [slot for slot in constant if slot.role is role]
+        if sum(slot.storage.nbytes for slot in alike) <= CONSTANT_BYTES_MAX:
+            included.update(alike)
+    is_trained = set(trained)
+    tensors = tuple(
+        StoredTensor(
+            slot.name,
+            str(slot.tensor.dtype).removeprefix("torch."),
+            tuple(slot.storage.shape),
+            starts.get(slot),
+            _bytes_of(slot.storage) if slot in included else None,
+            slot in is_trained,
+            slot in round_counters,
+        )
+        for slot in kept
+    )
+    needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
+    return ModelFile(True, tensors, keys, needs_program, _frozen(slots, tensors))  # noqa: FBT003
+
+
+def _keys(model: Module, slots: Sequence[Slot]) -> tuple[dict[str, str], bool]:
+    """Return the tensor for each key of ``state_dict``, and whether these are all its keys."""
+    names = {id(s.now): s.name for s in reversed(slots) if s.role is not Role.ATTRIBUTE}
+    try:
+        entries = model.state_dict(keep_vars=True)
+    except Exception:  # noqa: BLE001 - the program's own code, which export calls again
+        entries = None
+    keys = {key: names[id(v)] for key, v in (entries or {}).items() if id(v) in names}
+    if entries is not None and len(keys) == len(entries):
+        return keys, True
+    own = (s.name for s in slots if s.is_in_model and s.role is not Role.ATTRIBUTE)
+    listed = set(keys.values())
+    return keys | {name: name for name in own if name not in listed}, False
+
+
+def _frozen(slots: Sequence[Slot], tensors: Sequence[StoredTensor]) -> float:
+    missing = {tensor.name for tensor in tensors if not tensor.is_stored}
+    compared = (slot for slot in slots if slot.name in missing and slot.is_dense)
+    return projection(slot.tensor for slot in compared if not slot.tensor.is_complex())
+
+
+def _bytes_of(tensor: Tensor) -> bytes:
+    flat = tensor.cpu().reshape(-1).contiguous()
+    return bytes(flat.view(torch.uint8).numpy()) if flat.numel() else b""
+
+
+def tensor_of(stored: StoredTensor, row: Floats, rounds: int) -> Tensor:
+    """Return a tensor's values after some rounds, in its own type."""
+    dtype = getattr(torch, stored.dtype)
+    if stored.content is None:
+        return torch.from_numpy(stored.values(row, rounds)).to(dtype)
+    if not stored.content:
+        return torch.empty(stored.shape, dtype=dtype)
+    return torch.frombuffer(bytearray(stored.content), dtype=dtype).reshape(stored.shape)
+
+
+def restore(program: Program, model: Module, file: ModelFile, row: Floats, rounds: int) -> None:
+    """Give a new model, and the program's other modules, the values that a job has trained.
+
+    Raises:
+        DataSetError: it is another model than the job's.
+    """
+    modules: dict[str, Any] = dict(model.named_modules())
+    for stored in file.tensors:
+        path, _, key = stored.name.rpartition(".")
+        found = getattr(modules.get(path), key, ())
+        if torch.nn.parameter.is_lazy(found):
+            found.materialize(stored.shape)
+        elif found is None and stored.is_stored:  # created by the first batch
+            values = tensor_of(stored, row, rounds)
+            setattr(modules[path], key, torch.nn.Parameter(values) if stored.is_trained else values)
+    slots = slots_of(program, model, listed_parameters(program, model)[0])
+    by_name = {slot.name: slot for slot in slots}
+    for stored in file.tensors:
+        slot = by_name.pop(stored.name, None)
+        is_alike = slot is not None and tuple(slot.tensor.shape) == stored.shape
+        if slot is None or (slot.role is Role.PARAMETER and not is_alike):
+            raise _other_arrays(program, stored.name)
+        if stored.is_stored:
+            values = tensor_of(stored, row, rounds).to(slot.tensor.device)
+            if is_alike and slot.tensor.is_contiguous():
+                slot.set(values)
+            else:
+                slot.tensor.data = values
+    for slot in by_name.values():
+        if slot.is_in_model and slot.role is Role.PARAMETER:
+            raise _other_arrays(program, slot.name)
+    if not math.isclose(_frozen(slots, file.tensors), file.frozen, abs_tol=FROZEN_TOLERANCE):
+        raise DataSetError(
+            f"the frozen parameters of {program.name} are not those that were trained with",
+            hint="load them from the same file or the same revision",
+        )
+
+
+def _other_arrays(program: Program, name: str) -> DataSetError:
+    return DataSetError(
+        f"model() in {program.name} has other arrays than the job's, such as {name}", hint=_CHANGED
+    )
+
+
+def signatures(model: Module, keys: Collection[str]) -> dict[str, float]:
+    """Return a projection of each parameter among these keys of ``state_dict``."""
+    entries = model.state_dict(keep_vars=True)
+    parameters = (key for key in keys if isinstance(entries.get(key), torch.nn.Parameter))
+    return {key: projection([entries[key]]) for key in parameters}
+
+
+def loaded_alike(model: Module, others: Mapping[str, float]) -> set[str]:
+    """Return the keys of the parameters that have these ``signatures``."""
+    return {key for key, found in signatures(model, others).items() if found == others[key]}

@@ -1,0 +1,191 @@
+"""The tensors of a program by name: those of its model, of other modules, and global ones."""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, Final
+
+import torch as _torch  # pyright: ignore[reportMissingImports]
+
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.program import Program
+
+torch: Any = _torch
+"""Without types: it need not be installed where greedw is checked."""
+
+Tensor = Any
+Module = Any
+
+_ATTRIBUTE_ELEMENTS_MAX: Final = 2**16
+"""Larger tensors that are neither parameters nor persistent buffers are data or caches."""
+
+
+class Role(Enum):
+    """How a program has declared a tensor."""
+
+    PARAMETER = auto()
+    BUFFER = auto()
+    ATTRIBUTE = auto()
+    """A buffer that is not persistent, a plain attribute, or a global variable."""
+
+
+@dataclass(slots=True, eq=False)
+class Slot:
+    """A tensor and the attribute that holds it. The program may replace it, or its ``data``."""
+
+    name: str
+    role: Role
+    owner: Any
+    key: str
+    tensor: Tensor
+    is_in_model: bool = True
+    storage: Tensor = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.storage = self.tensor.data
+
+    @property
+    def now(self) -> Tensor:
+        """The tensor that the attribute holds now."""
+        return self.tensor if self.owner is None else getattr(self.owner, self.key, None)
+
+    @property
+    def is_dense(self) -> bool:
+        """Whether it is an ordinary array in memory."""
+        tensor = self.tensor
+        is_plain = type(self.storage) is torch.Tensor and tensor.layout == torch.strided
+        return bool(is_plain and not tensor.is_quantized and not tensor.is_meta)
+
+    @property
+    def has_its_shape(self) -> bool:
+        """Whether the attribute still holds a tensor of the first shape."""
+        now = self.now
+        return isinstance(now, torch.Tensor) and bool(now.shape == self.storage.shape)
+
+    def mark(self) -> tuple[int, int, int]:
+        """Return numbers that change with each write, except one through ``data``."""
+        now = self.now
+        if now is not self.tensor:
+            return id(now), -1, 0
+        version = 0 if now.is_inference() else now._version  # noqa: SLF001
+        return id(now), version, now.data_ptr() if self.is_dense else 0
+
+    def set(self, values: Tensor) -> None:
+        """Put the first tensor back, with these values."""
+        tensor = self.tensor
+        if self.now is not tensor:
+            setattr(self.owner, self.key, tensor)
+        if tensor.grad_fn is not None:  # updated in place from something that has a gradient
+            tensor.detach_()
+        if not tensor.is_set_to(self.storage):
+            tensor.data = self.storage
+        tensor.detach().copy_(values)
+
+
+def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[Slot]:
+    """Return a program's tensors, the model's first. ``listed`` are those of ``param_groups()``."""
+    found = list(_module_slots(model, ""))
+    for owner, name, value in program.variables():
+        if isinstance(value, torch.nn.Module):
+            found += _module_slots(value, name)
+        elif isinstance(value, torch.Tensor) and value.requires_grad and value.is_leaf:
+            found.append(Slot(name, Role.PARAMETER, owner, name, value, is_in_model=False))
+        elif _is_attribute(value):
+            found.append(Slot(name, Role.ATTRIBUTE, owner, name, value, is_in_model=False))
+    found += (
+        Slot(f"param_groups.{number}", Role.PARAMETER, None, "", tensor, is_in_model=False)
+        for number, tensor in enumerate(listed)
+    )
+    by_name: dict[str, Slot] = {}
+    seen: set[int] = set()
+    for slot in sorted(found, key=lambda slot: slot.role is Role.ATTRIBUTE):
+        # A buffer that two modules of the model share can be replaced in either.
+        if id(slot.tensor) not in seen or (slot.role is Role.BUFFER and slot.is_in_model):
+            seen.add(id(slot.tensor))
+            while slot.name in by_name:
+                slot.name = f"program.{slot.name}"
+            by_name[slot.name] = slot
+    return list(by_name.values())
+
+
+def _module_slots(root: Module, prefix: str) -> Iterator[Slot]:
+    for path, module in root.named_modules(prefix=prefix):
+        caches = getattr(module, "_non_persistent_buffers_set", ())
+        named = [(Role.PARAMETER, *pair) for pair in module.named_parameters(recurse=False)]
+        named += (
+            (Role.ATTRIBUTE if key in caches else Role.BUFFER, key, tensor)
+            for key, tensor in module.named_buffers(recurse=False)
+        )
+        named += ((Role.ATTRIBUTE, key, value) for key, value in vars(module).items())
+        for role, key, tensor in named:
+            if role is not Role.ATTRIBUTE or _is_attribute(tensor):
+                name = f"{path}.{key}" if path else key
+                yield Slot(name, role, module, key, tensor, is_in_model=not prefix)
+
+
+def _is_attribute(value: Any) -> bool:  # noqa: ANN401
+    is_plain = type(value) is torch.Tensor and not value.requires_grad
+    return bool(is_plain and value.numel() <= _ATTRIBUTE_ELEMENTS_MAX)
+
+
+def floats_of(tensor: Tensor) -> Floats:
+    """Return a copy of a tensor."""
+    copy: Floats = tensor.detach().to("cpu", torch.float32, copy=True).numpy()
+    return copy
+
+
+def are_same(one: Tensor, other: Tensor) -> bool:
+    """Return whether two tensors have the same shape and values, NaN included."""
+    if one.shape != other.shape or one.dtype != other.dtype:
+        return False
+    return bool(torch.equal(one, other) or ((one == other) | (one.isnan() & other.isnan())).all())
+
+
+def projection(tensors: Iterable[Tensor]) -> float:
+    """Return the sum of tensors' elements with alternating signs, in units of their norm."""
+    total, squares = 0.0, 0.0
+    for tensor in tensors:
+        plain = tensor.detach().reshape(-1)
+        norm = float(torch.linalg.vector_norm(plain.float(), dtype=torch.float64))
+        if math.isfinite(norm):
+            halves = (plain[first::2].sum(dtype=torch.float64) for first in (0, 1))
+            total, squares = total + float(next(halves) - next(halves)), squares + norm**2
+    return total / math.sqrt(squares) if squares else 0.0
+
+
+def device_of(wanted: str) -> Any:  # noqa: ANN401
+    """Return a device by its name; ``auto`` is the first GPU, or else the processor.
+
+    Raises:
+        DataSetError: this machine has no such device.
+    """
+    if wanted == "auto":
+        wanted = "cuda" if torch.cuda.is_available() else "cpu"
+    try:
+        device = torch.device(wanted)
+        torch.zeros(1, device=device)
+    except (RuntimeError, AssertionError, NotImplementedError) as error:
+        raise DataSetError(
+            f"PyTorch cannot compute on {wanted!r} here: {str(error).splitlines()[0]}",
+            hint="set the device to auto, or to cpu",
+        ) from error
+    return device
+
+
+def intercepting(handler: Any) -> Any:  # noqa: ANN401
+    """Return a context in which ``handler(function, args, kwargs)`` makes each call of PyTorch."""
+
+    def call(
+        _mode: object,
+        function: object,
+        _types: object,
+        args: tuple[object, ...] = (),
+        kwargs: dict[str, object] | None = None,
+    ) -> object:
+        return handler(function, args, kwargs or {})
+
+    return type(
+        "Intercepting", (torch.overrides.TorchFunctionMode,), {"__torch_function__": call}
+    )()

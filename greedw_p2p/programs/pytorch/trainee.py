@@ -1,0 +1,309 @@
+"""A PyTorch module on a job's vectors.
+
+Rules:
+
+1. Every micro-batch starts from the job's state, so its effect does not depend on the machine.
+2. Gradients are summed over the micro-batches of a share. During the last one, each is sent as soon
+   as it is final.
+3. What the program writes itself is sent as a change (``written.py``).
+"""
+
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.models.layout import Shapes
+from greedw_p2p.programs.batches import moved
+from greedw_p2p.programs.buffers import CHANGE_SUFFIX
+from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.flat import WEIGHT_UNIT, Outgoing, TrainedArray
+from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.program import Batch, Program
+from greedw_p2p.programs.pytorch.fetching import ParameterFetcher
+from greedw_p2p.programs.pytorch.fixed_draws import FixedDraws, uncompiled
+from greedw_p2p.programs.pytorch.gradient_sums import GradientSums
+from greedw_p2p.programs.pytorch.saving import described
+from greedw_p2p.programs.pytorch.tensors import Module, Tensor, floats_of, torch
+from greedw_p2p.programs.pytorch.trial import TriedModel
+from greedw_p2p.programs.pytorch.written import CarriedTensor, Guard, is_statistic
+from greedw_p2p.programs.settings import LossKind, Precision
+from greedw_p2p.programs.splitting import Observation, perturbed
+from greedw_p2p.programs.trainee import Observer, Scored
+
+_OBSERVED_ELEMENTS: Final = 2**16
+"""Of each gradient in an observation."""
+
+
+class TorchTrainee:
+    """Implements :class:`greedw_p2p.programs.trainee.Trainee`."""
+
+    def __init__(
+        self,
+        program: Program,
+        module: Module,
+        samples: list[object],
+        seed: int,
+        *,
+        precision: Precision,
+        is_from_0_2: bool,
+    ) -> None:
+        """Take what ``model()`` returned, and try it out on some samples.
+
+        Raises:
+            ProgramError: it cannot be trained as it is.
+            DataSetError: this machine has no such device.
+        """
+        tried = self._tried = TriedModel(program, module, samples, seed, precision, is_from_0_2)
+        self._loss: Final = tried.loss
+        self.trained: Final[Sequence[TrainedArray]] = tried.arrays
+        self.frozen: Final = tried.frozen
+        self.notes: Final = tried.notes
+        self.initialises: Final = tried.writes.initialises
+        self.has_global_state: Final = tried.has_global_state
+        self._parameters: Final = [slot.tensor for slot in tried.trained]
+        self._carried: Final = [
+            CarriedTensor(slot, is_expected=slot in tried.writes.written) for slot in tried.carried
+        ]
+        numbers = {slot: len(tried.carried) + n for n, slot in enumerate(tried.trained)}
+        self._sources: Final = [numbers.get(slot, n) for n, slot in enumerate(tried.carried)]
+        """By carried tensor, the array of the state that has its values."""
+
+        self.buffers: Final[Shapes] = tuple(
+            (slot.name + CHANGE_SUFFIX * (slot in numbers), tuple(slot.storage.shape))
+            for slot in tried.carried
+        )
+        self.initial: Final[list[Floats]] = [
+            *(np.zeros_like(c.initial) if c.slot in numbers else c.initial for c in self._carried),
+            *map(floats_of, self._parameters),
+        ]
+        self._guard: Final = Guard(tried.guarded)
+        self._fetcher: Final = ParameterFetcher(tried.model, tried.trained, self._guard.accept)
+        self._sums: Final = GradientSums(self._parameters)
+        self._state: Sequence[Floats] = ()
+        self._rounds = 0
+        self._needs: Callable[[int], None] | None = None
+        self._added = [0] * len(self._parameters)
+        self._repeated: set[int] = set()
+        self._taking: tuple[float, Outgoing | None] | None = None
+        """During greedw's own backward pass: the factor of the gradients, and where they go."""
+
+        self._scores_with_gradients = False
+        for number, parameter in enumerate(self._parameters):
+            parameter.register_post_accumulate_grad_hook(partial(self._accumulated, number))
+        self._learn(tried.batch, seed)
+        del tried.batch
+
+    def _learn(self, batch: Batch, seed: int) -> None:
+        """Find the parameters that are read early, and the gradients that come in parts."""
+        if max(self._sources, default=0) >= len(self._carried) > 0:
+            self._fetcher.fetch_all_first()
+        self.use(self.initial, 0)
+        with uncompiled():
+            first = len(self._carried)
+            self._fetcher.learn(self.initial[first:], lambda: self._forward(batch, seed)[0])
+        self.use(self.initial, 0)
+        self._backward(self._forward(batch, seed)[0], 1.0, None)
+        self._guard.check()
+        self.use(self.initial, 0)
+
+    def set_loss_kind(self, kind: LossKind | None) -> None:
+        """Set how the loss is scaled; None: as version 0.2.0 did."""
+        self._loss.kind = kind or (LossKind.WEIGHTED if self._loss.values == 2 else LossKind.MEAN)
+
+    def use(
+        self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
+    ) -> None:
+        """Compute on these arrays from now on."""
+        self._state, self._rounds, self._needs = arrays, rounds, needs
+        self._sums.clear()
+        first = len(self._carried)
+        self._fetcher.use(arrays[first:], None if needs is None else lambda n: needs(first + n))
+
+    # -- training ----------------------------------------------------------------------------------
+
+    def collate(self, samples: list[object]) -> Batch:
+        """Return a batch as a DataLoader makes one."""
+        return torch.utils.data.default_collate(samples)
+
+    def rehearse(self, batch: Batch, seed: int) -> None:
+        """Compute a loss, to see whether that can be done."""
+        self._forward(moved(batch, self._tried.device), seed)
+
+    def gradient(
+        self, batch: Batch, samples: int, seed: int, out: Outgoing, round_samples: int
+    ) -> Scored:
+        """Add a batch's part of the round's gradient to ``out``, and return its loss."""
+        batch = moved(batch, self._tried.device)
+        loss, second = self._forward(batch, seed)
+        changes = self._changes()
+        while self._fetcher.was_too_late(loss) or self._may_have_read_stale(changes):
+            self._sums.discard()
+            loss, second = self._forward(batch, seed)
+            changes = self._changes()
+        scored = self._scored(loss, second, samples)
+        # The root divides by the round's samples.
+        factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
+        factor = factors.get(self._loss.kind, WEIGHT_UNIT)
+        self._sums.add_all(factor)  # what a backward pass inside the loss has left
+        out.forward_is_done(samples, scored.weight)
+        if out.is_last:
+            self._guard.check()
+        if not self._tried.writes.in_backward:
+            out.add_changes(changes, samples)
+        if self._loss.precision is Precision.FLOAT16:
+            again = lambda: self._forward(batch, seed)[0] * factor  # noqa: E731
+            self._sums.add_scaled(loss * factor, self._loss.backward, again)
+        else:
+            self._backward(loss, factor, out)
+        if self._tried.writes.in_backward:
+            out.add_changes(self._changes(), samples)
+        for number in range(len(self._parameters)) if out.is_last else ():
+            if not out.has_taken(len(self._carried) + number):
+                self._send(number, out)
+        return scored
+
+    def _forward(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
+        self._reset()
+        return self._loss.for_training(batch, seed)
+
+    def _reset(self) -> None:
+        """Give the tensors that the program may write the state's values."""
+        self._fetcher.before_loss()
+        for carried, source in zip(self._carried, self._sources, strict=True):
+            if self._needs is not None:
+                self._needs(source)
+            carried.set(self._state[source])
+        for counter in self._tried.round_counters:
+            counter.tensor.fill_(self._rounds)
+
+    def _changes(self) -> list[Floats]:
+        pairs = zip(self._carried, self._sources, strict=True)
+        return [carried.change(self._state[source]) for carried, source in pairs]
+
+    def _may_have_read_stale(self, changes: Sequence[Floats]) -> bool:
+        """Return whether a write may have copied a parameter that had not arrived.
+
+        No graph shows such a read. After the first one, all parameters are fetched beforehand.
+        """
+        pairs = zip(self._carried, changes, strict=True)
+        is_written = any(not is_statistic(c.slot) and change.any() for c, change in pairs)
+        return is_written and self._fetcher.fetch_all_first() and self._needs is not None
+
+    def _scored(self, loss: Tensor, second: float | None, samples: int) -> Scored:
+        value, kind = float(loss.detach()), self._loss.kind
+        if kind is LossKind.WEIGHTED:
+            return Scored(value, weight=second or 0.0)
+        return Scored(value * samples if kind is LossKind.MEAN else value)
+
+    def _backward(self, loss: Tensor, factor: float, out: Outgoing | None) -> None:
+        self._taking, self._added = (factor, out), [0] * len(self._parameters)
+        try:
+            self._loss.backward(loss)
+        finally:
+            self._taking = None
+
+    def _accumulated(self, number: int, _parameter: Tensor) -> None:
+        """Add a gradient to its sum, and send that if it is final. One in parts waits."""
+        if self._taking is None:
+            return
+        factor, out = self._taking
+        self._sums.add(number, factor)
+        self._added[number] += 1
+        if self._added[number] > 1 and number not in self._repeated:
+            self._repeated.add(number)
+            if out is not None and out.is_last:
+                raise ProgramError(
+                    f"the gradient of {self.trained[number].name} came in parts for the first time",
+                    hint="torch.utils.checkpoint does that unless it has use_reentrant=False",
+                )
+        if out is not None and out.is_last and number not in self._repeated:
+            self._send(number, out)
+
+    def _send(self, number: int, out: Outgoing) -> None:
+        total = self._sums.pop(number)
+        out.take(len(self._carried) + number, None if total is None else partial(_write, total))
+
+    # -- evaluation --------------------------------------------------------------------------------
+
+    def score(self, batch: Batch, samples: int, seed: int) -> Scored:
+        """Score held-out samples. What the program writes meanwhile is not kept."""
+        batch = moved(batch, self._tried.device)
+        try:
+            return self._score(batch, samples, seed)
+        except ProgramError as error:
+            if self._scores_with_gradients or "require grad" not in str(error):
+                raise
+            self._scores_with_gradients = True  # the loss differentiates the model itself
+            return self._score(batch, samples, seed)
+        finally:
+            self._guard.accept_all()
+
+    def _score(self, batch: Batch, samples: int, seed: int) -> Scored:
+        self._reset()
+        with self._tried.modes.evaluating(), torch.set_grad_enabled(self._scores_with_gradients):
+            scored = self._scored(*self._loss(batch, seed), samples)
+            return Scored(scored.loss_sum, self._loss.correct(batch, samples), scored.weight)
+
+    # -- examination and export --------------------------------------------------------------------
+
+    @contextmanager
+    def observing(self) -> Generator[Observer]:
+        """Yield a function that computes losses near the initial state, with fixed draws."""
+        first = len(self._carried)
+        near = [*self.initial[:first], *perturbed(self.initial[first:])]
+        precision = self._loss.precision
+        if all(
+            slot.tensor.dtype not in {torch.float16, torch.bfloat16} for slot in self._tried.slots
+        ):
+            self._loss.precision = Precision.FLOAT32
+        try:
+            with uncompiled():
+                yield partial(self._observed, near)
+        finally:
+            self._loss.precision = precision
+            self.use(self.initial, 0)
+
+    def _observed(
+        self, near: Sequence[Floats], batch: Batch, _samples: int, seed: int, *, negated: bool
+    ) -> Observation:
+        first, draws = len(self._carried), FixedDraws(self._tried.model)
+        self.use([*near[:first], *(np.asarray(-a) for a in near[first:])] if negated else near, 0)
+        self._reset()
+        before = [floats_of(carried.slot.now) for carried in self._carried]
+        with draws.active():
+            loss, second = self._loss.for_training(moved(batch, self._tried.device), seed)
+            self._backward(loss, 1.0, None)
+        self._sums.add_all(1.0)
+        self._guard.check()
+        gradients: list[Floats] = []
+        for number, parameter in enumerate(self._parameters):
+            total = self._sums.pop(number)
+            total = parameter.new_zeros(parameter.shape) if total is None else total
+            gradients.append(
+                floats_of(total.reshape(-1)[:: total.numel() // _OBSERVED_ELEMENTS | 1])
+            )
+        writes = {
+            carried.slot.name: (values, floats_of(carried.slot.now))
+            for carried, values in zip(self._carried, before, strict=True)
+            if carried.slot.has_its_shape and not is_statistic(carried.slot)
+        }
+        # GPUs multiply float32 with the 10 bits of TF32.
+        tolerance = 3e-2 if draws.has_half_precision else 1e-3 if loss.is_cpu else 1e-2
+        uses = draws.has_batch_norm, draws.has_class_weights, self._loss.values > 1
+        return Observation(
+            float(loss.detach()), np.concatenate(gradients), second, writes, tolerance, *uses
+        )
+
+    def model_file(self, starts: Sequence[int]) -> ModelFile:
+        """Describe the model; ``starts`` are the places of the arrays in the state."""
+        tried = self._tried
+        places = dict(zip((*tried.carried, *tried.trained), starts, strict=True))
+        return described(tried.model, tried.slots, places, tried.trained, tried.round_counters)
+
+
+def _write(total: Tensor, place: Floats) -> None:
+    torch.from_numpy(place).copy_(total)

@@ -1,0 +1,221 @@
+"""Tries a PyTorch model on its first samples, and sorts its tensors: trained, written, constant."""
+
+from collections.abc import Callable
+from typing import Final
+
+from greedw_p2p.programs.batches import moved
+from greedw_p2p.programs.faults import ProgramError, listing
+from greedw_p2p.programs.flat import OwnSettings, TrainedArray
+from greedw_p2p.programs.groups import check_listed, own_settings
+from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.pytorch.first_calls import first_calls
+from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
+from greedw_p2p.programs.pytorch.loss import LossFunction
+from greedw_p2p.programs.pytorch.modes import Modes
+from greedw_p2p.programs.pytorch.tensors import (
+    Module,
+    Role,
+    Slot,
+    Tensor,
+    device_of,
+    projection,
+    slots_of,
+    torch,
+)
+from greedw_p2p.programs.pytorch.written import (
+    BATCH_COUNTER,
+    carried_slots,
+    carried_slots_of_0_2,
+)
+from greedw_p2p.programs.settings import Precision
+from greedw_p2p.programs.trainee import NOT_REPEATABLE
+
+
+def listed_parameters(
+    program: Program, model: Module
+) -> tuple[list[Tensor], dict[object, OwnSettings] | None]:
+    """Return the tensors in ``param_groups()``, and their settings by id; None without groups.
+
+    Raises:
+        ProgramError: the function failed, or lists something else.
+    """
+    tensors: list[Tensor] = []
+
+    def key_of(member: Tensor) -> int:
+        if not isinstance(member, torch.Tensor) or not member.is_leaf:
+            raise ProgramError(
+                f"param_groups() in {program.name} lists a {type(member).__name__} that is not a"
+                " parameter",
+                hint="list parameters, as torch.optim takes them: module.parameters()",
+            )
+        tensors.append(member)
+        return id(member)
+
+    settings = own_settings(program, model, key_of)
+    return tensors, None if settings is None else dict(settings.items())
+
+
+class TriedModel:
+    """A model on its device, with the values that training starts from."""
+
+    def __init__(
+        self,
+        program: Program,
+        model: Module,
+        samples: list[object],
+        seed: int,
+        precision: Precision,
+        is_from_0_2: bool,  # noqa: FBT001
+    ) -> None:
+        """Call the loss on some samples. A job of version 0.2.0 keeps that version's arrays.
+
+        Raises:
+            ProgramError: the model cannot be trained as it is.
+            DataSetError: this machine has no such device.
+        """
+        self._program, self._seed = program, seed
+        self.device: Final = device_of(HERE.device)
+        self.model: Final = model.to(self.device)
+        self.modes: Final = Modes(self.model, keeps_evaluation=not is_from_0_2)
+        self.loss: Final = LossFunction(program, self.model, self.device, precision)
+        with program.blamed("collate()"):
+            collate = program.collate or torch.utils.data.default_collate
+            self.batch = moved(collate(samples), self.device)
+        is_own_lazy = self._materialise()
+        listed, self._settings = listed_parameters(program, self.model)
+        for tensor in listed:  # those of the loss are not in the model
+            tensor.data = tensor.data.to(self.device)
+        self._is_from_0_2, self._used = is_from_0_2, set[int]()
+        self._slots_now = lambda: slots_of(program, self.model, listed)
+        self._trained_of(self._slots_now())
+        with uncompiled():
+            self.writes: Final = first_calls(program, self.model, self._slots_now, self._call)
+        self.writes.initialises |= is_own_lazy
+        self.modes.record()
+        self.slots: Final = self.writes.slots
+        self.trained: Final = self._trained_of(self.slots)
+        self.arrays: Final = [self._array_of(slot) for slot in self.trained]
+        counters = [slot for slot in self.slots if slot.key == BATCH_COUNTER and slot.is_in_model]
+        self.round_counters: Final = counters if is_from_0_2 else []
+        """Buffers that are set to the number of rounds."""
+
+        self.carried: Final = (
+            carried_slots_of_0_2(self.writes)
+            if is_from_0_2
+            else carried_slots(self.writes, self.trained)
+        )
+        self.guarded: Final = self._guarded()
+        self.frozen: Final = projection(slot.tensor for slot in self._compared())
+        outside = (slot for slot in (*self.trained, *self.carried) if not slot.is_in_model)
+        is_global = any(value is model for _, _, value in program.variables())
+        self.has_global_state: Final = is_global or any(outside) or self.writes.initialises
+        self.notes: Final = self._notes()
+
+    def _materialise(self) -> bool:
+        """Let lazy modules find their sizes; return whether the program defines one itself."""
+        is_lazy = torch.nn.parameter.is_lazy
+        lazy = [m for m in self.model.modules() if any(map(is_lazy, m.parameters(recurse=False)))]
+        is_own = any(self._program.is_own(type(part)) for part in lazy)  # pyright: ignore[reportUnknownArgumentType]
+        if lazy:
+            with self.modes.evaluating(), torch.no_grad():
+                self.loss(self.batch, self._seed)
+        return is_own
+
+    def _call(self, after_forward: Callable[[], None]) -> float:
+        loss, _ = self.loss.for_training(self.batch, self._seed)
+        after_forward()
+        self.loss.backward(loss)
+        for slot in self._slots_now():
+            if slot.role is Role.PARAMETER and slot.tensor.grad is not None:
+                self._used.add(id(slot.tensor))
+                slot.tensor.grad = None
+        return float(loss.detach())
+
+    def _trained_of(self, slots: list[Slot]) -> list[Slot]:
+        """Return the trained parameters, in about the order of the backward pass."""
+        listed = () if self._is_from_0_2 else self._settings or ()
+        found = [
+            slot
+            for slot in reversed(slots)
+            if slot.role is Role.PARAMETER and slot.tensor.requires_grad
+            if slot.is_in_model or id(slot.tensor) in listed
+        ]
+        if not found:
+            raise ProgramError(
+                f"model() in {self._program.name} has no parameter to be trained",
+                hint="one that requires_grad is",
+            )
+        by_memory: dict[int, str] = {}
+        for slot in found:
+            if not slot.tensor.is_floating_point():
+                kind = str(slot.tensor.dtype).removeprefix("torch.")
+                raise ProgramError(
+                    f"the parameter {slot.name} is of {kind}: only floats are trained",
+                    hint="keep its real and its imaginary part as floats: torch.view_as_complex()",
+                )
+            other = by_memory.setdefault(slot.tensor.data_ptr(), slot.name)
+            if other != slot.name and slot.tensor.numel() and not self._is_from_0_2:
+                raise ProgramError(
+                    f"{slot.name} and {other} are two parameters with the same memory",
+                    hint="to tie them, assign the parameter itself and not its data; or clone() it",
+                )
+        return found
+
+    def _array_of(self, slot: Slot) -> TrainedArray:
+        shape = tuple(slot.tensor.shape)
+        if self._settings is None:
+            return TrainedArray(slot.name, shape)
+        check_listed(self._program, slot.name, is_listed=id(slot.tensor) in self._settings)
+        return TrainedArray(slot.name, shape, self._settings[id(slot.tensor)])
+
+    def _guarded(self) -> list[Slot]:
+        """Return the tensors that must not be written. Views of the state change with it."""
+        changing = {*self.carried, *self.round_counters}
+        memory = {s.storage.untyped_storage().data_ptr() for s in (*changing, *self.trained)}
+        trained = set(self.trained)
+        return [
+            slot
+            for slot in self.slots
+            if slot.role is not Role.ATTRIBUTE and slot not in changing
+            if slot in trained
+            or not slot.is_dense
+            or slot.storage.untyped_storage().data_ptr() not in memory
+        ]
+
+    def _compared(self) -> list[Slot]:
+        """Return the tensors that each machine makes itself, and that must be the same on all."""
+        if self._is_from_0_2:
+            parameters = (s for s in self.slots if s.role is Role.PARAMETER and s.is_in_model)
+            return [slot for slot in parameters if not slot.tensor.requires_grad]
+        trained = set(self.trained)
+        constant = (slot for slot in self.guarded if slot not in trained and slot.is_dense)
+        return [slot for slot in constant if not slot.tensor.is_complex()]
+
+    def _notes(self) -> list[str]:
+        notes, trained = self.modes.notes, set(self.trained)
+        constant = [s for s in self.guarded if s.role is Role.PARAMETER and s not in trained]
+        if count := sum(slot.tensor.numel() for slot in constant if slot.is_in_model):
+            notes.append(f"{count:,} frozen parameters are not sent: each machine loads them")
+        if unused := [slot.name for slot in self.trained if id(slot.tensor) not in self._used]:
+            notes.append(f"loss() does not use {len(unused)} parameters, such as {unused[0]}")
+        if strays := [
+            s.name for s in self.slots if id(s.tensor) in self._used and s not in trained
+        ]:
+            notes.append(
+                f"loss() has a gradient for {listing(strays)}, which is not trained: it is neither"
+                " in the model nor in param_groups(). Add it to one of them, or freeze it"
+            )
+        if doubles := [slot.name for slot in self.trained if slot.tensor.dtype == torch.float64]:
+            notes.append(
+                f"{listing(doubles)}: float64 parameters are stored and updated as float32"
+            )
+        if self.writes.counters:
+            notes.append(
+                f"loss() changes the Python variable {listing(self.writes.counters)}. Each machine"
+                " has its own, it changes once per micro-batch, and checkpoints lack it. If"
+                " training depends on it, keep it in a buffer: register_buffer()"
+            )
+        elif not self.writes.is_repeatable:
+            notes.append(NOT_REPEATABLE)
+        return notes

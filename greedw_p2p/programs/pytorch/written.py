@@ -1,0 +1,200 @@
+"""The tensors that a program writes itself, and a guard for those that it must not write.
+
+Buffers, frozen parameters and trained parameters that ``loss()`` writes are part of the job's
+state. Small buffers and frozen parameters are part of it even if the first calls did not write
+them, since a later call may. Everything else is taken to be constant, and checked in each round.
+"""
+
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs import buffers
+from greedw_p2p.programs.faults import ProgramError, UnsupportedError
+from greedw_p2p.programs.pytorch.first_calls import Writes
+from greedw_p2p.programs.pytorch.tensors import Role, Slot, Tensor, are_same, floats_of, torch
+
+BATCH_COUNTER: Final = "num_batches_tracked"
+_STATISTICS: Final = {"running_mean", "running_var"}
+"""Of batch normalisation, which a batch may bypass."""
+
+_SPARE_ELEMENTS: Final = 2**14
+"""Elements of unwritten buffers that are sent in every round, and as many of frozen parameters.
+
+A model that counts its steps may update a target network only every so often. It gets as many
+elements as it trains."""
+
+_WHOLE_MAX: Final = 2**24
+"""Up to here float32 holds every integer."""
+
+_SAMPLED_ELEMENTS: Final = 1024
+"""Of each guarded tensor, for writes that no version counter shows."""
+
+
+def is_statistic(slot: Slot) -> bool:
+    """Return whether a tensor belongs to batch normalisation."""
+    return slot.role is Role.BUFFER and (slot.key in _STATISTICS or slot.key == BATCH_COUNTER)
+
+
+def carried_slots(writes: Writes, trained: Sequence[Slot]) -> list[Slot]:
+    """Return the tensors whose changes are sent in each round.
+
+    Raises:
+        ProgramError: the loss writes one whose changes cannot be added up.
+    """
+    for slot in (slot for slot in writes.slots if slot in writes.written):
+        if not slot.has_its_shape:
+            raise _resized(slot)
+        if slot.tensor.is_complex() or not (slot.tensor.is_floating_point() or _fits(slot)):
+            raise ProgramError(
+                f"loss() writes to {slot.name}, whose values float32 cannot hold",
+                hint="machines add up changes as float32: use floats, or integers up to 2**24",
+            )
+    chosen = writes.written | set(filter(is_statistic, writes.slots))
+    has_counter = any(s.tensor.numel() == 1 and not is_statistic(s) for s in writes.written)
+    spare = max(_SPARE_ELEMENTS, has_counter * sum(slot.tensor.numel() for slot in trained))
+    # A view of a trained parameter follows it, and must not be set from the state.
+    memory = {_memory_of(slot) for slot in trained}
+    others = [
+        slot
+        for slot in writes.slots
+        if slot.is_dense and not slot.tensor.requires_grad and _memory_of(slot) not in memory
+        if slot not in chosen and slot.tensor.is_contiguous() and slot.tensor.numel()
+    ]
+    frozen = [slot for slot in others if slot.role is Role.PARAMETER]
+    if sum(slot.tensor.numel() for slot in frozen) <= spare:
+        chosen |= set(filter(_fits, frozen))
+    for slot in sorted(others, key=lambda slot: slot.tensor.numel()):
+        if slot.role is Role.BUFFER and slot.tensor.numel() <= spare and _fits(slot):
+            chosen.add(slot)
+            spare -= slot.tensor.numel()
+    return [slot for slot in writes.slots if slot in chosen]
+
+
+def carried_slots_of_0_2(writes: Writes) -> list[Slot]:
+    """Return the tensors that version 0.2.0 sent: the model's float buffers that had changed."""
+    return [
+        slot
+        for slot in writes.slots
+        if slot.role is Role.BUFFER and slot.is_in_model and slot.tensor.is_floating_point()
+        if slot.key in _STATISTICS or slot in writes.changed
+    ]
+
+
+def _fits(slot: Slot) -> bool:
+    """Return whether float32 holds a tensor's values exactly."""
+    tensor = slot.tensor.detach()
+    return not tensor.is_complex() and are_same(tensor.float().to(tensor.dtype), tensor)
+
+
+def _memory_of(slot: Slot) -> int:
+    return int(slot.storage.untyped_storage().data_ptr())
+
+
+def _resized(slot: Slot) -> UnsupportedError:
+    return UnsupportedError(
+        f"loss() changes the shape of {slot.name}",
+        hint="give it a fixed size; or register it with persistent=False, if it is only a cache",
+    )
+
+
+class CarriedTensor:
+    """A tensor that starts each micro-batch with the state's values, and sends its change."""
+
+    def __init__(self, slot: Slot, *, is_expected: bool) -> None:
+        """``is_expected``: the first calls have written it."""
+        self.slot: Final = slot
+        self.initial: Final = buffers.encoded(floats_of(slot.now))
+        self._has_huge = buffers.has_huge(self.initial)
+        self._is_float = bool(slot.tensor.is_floating_point())
+        self._is_expected = is_expected or is_statistic(slot)
+        self._has_warned = False
+
+    def set(self, stored: Floats) -> None:
+        """Write the state's values into the tensor."""
+        values = torch.from_numpy(buffers.decoded(stored) if self._has_huge else stored)
+        self.slot.set(values if self._is_float else values.round())
+
+    def change(self, stored: Floats) -> Floats:
+        """Return what is sent for the writes since ``set``.
+
+        Raises:
+            UnsupportedError: the tensor has another shape.
+        """
+        if not self.slot.has_its_shape:
+            raise _resized(self.slot)
+        values = floats_of(self.slot.now)
+        if self._has_huge:
+            change = buffers.change_of_huge(stored, values)
+        elif self._is_float and self.slot.tensor.element_size() >= stored.itemsize:
+            change = values - stored
+        else:  # ``set`` has rounded the values
+            rounded = (
+                torch.from_numpy(stored) if self._is_float else torch.from_numpy(stored).round()
+            )
+            is_changed = values != floats_of(rounded.to(self.slot.tensor.dtype))
+            change = np.where(is_changed, values - stored, np.float32(0))
+        if not self._is_expected and change.any():
+            self._warn(
+                "although it did not on the first batch. From now on it changes by the mean of the"
+                " changes in all micro-batches; --micro-batch as large as --batch gives a plain"
+                " loop's result"
+            )
+        if not self._is_float and np.abs(values).max(initial=0) > _WHOLE_MAX:
+            self._warn("and its values have grown beyond 2**24: float32 rounds them from now on")
+        return change
+
+    def _warn(self, what: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            sys.stderr.write(f"warning: loss() writes to {self.slot.name}, {what}\n")
+
+
+class Guard:
+    """Notices writes to tensors that are not carried. Each machine would keep its own values."""
+
+    def __init__(self, slots: Iterable[Slot]) -> None:
+        self._samples = {slot: _sample_of(slot) for slot in slots}
+        self._known: dict[Slot, tuple[object, bool, Tensor]] = {}
+        self.accept_all()
+
+    def accept(self, slot: Slot) -> None:
+        """Take a tensor's present values as right."""
+        if (sample := self._samples.get(slot)) is not None:
+            self._known[slot] = slot.mark(), slot.tensor.requires_grad, sample.clone()
+
+    def accept_all(self) -> None:
+        """Take all present values as right."""
+        for slot in self._samples:
+            self.accept(slot)
+
+    def check(self) -> None:
+        """Check that nothing was written since it was accepted.
+
+        Raises:
+            UnsupportedError: something was.
+        """
+        for slot, (mark, was_trained, sample) in self._known.items():
+            if slot.mark() != mark or not are_same(sample, self._samples[slot]):
+                raise UnsupportedError(
+                    f"loss() writes to {slot.name}, although it did not on the first batch",
+                    hint="write to it in every call, if only the same values:"
+                    f" {slot.key}.data.add_(0)",
+                )
+            if slot.tensor.requires_grad and not was_trained:
+                raise UnsupportedError(
+                    f"loss() unfreezes {slot.name}, which model() has frozen",
+                    hint="leave it trainable in model(), and detach() its output until it is to be"
+                    " trained",
+                )
+
+
+def _sample_of(slot: Slot) -> Tensor:
+    """Return a view of some elements of a tensor, from all parts of it."""
+    if not slot.is_dense:
+        return torch.empty(0)
+    data = slot.storage.view(-1) if slot.storage.is_contiguous() else slot.storage
+    return data[:: slot.storage.numel() // _SAMPLED_ELEMENTS | 1]

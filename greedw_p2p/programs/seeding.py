@@ -1,0 +1,176 @@
+"""Seeds the random number generators of a program, so that all machines draw the same numbers."""
+
+import hashlib
+import importlib.machinery
+import importlib.util
+import itertools
+import random
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final
+
+import numpy as np
+
+from greedw_p2p.programs.given import is_mapping, is_row
+
+_ITEMS_MAX: Final = 64
+"""Items of one list or dict that are searched for generators. Longer ones hold samples."""
+
+_OBJECTS_MAX: Final = 20_000
+"""Objects that one search visits: about 20 ms."""
+
+
+@dataclass(slots=True)
+class _Stream:
+    """The newest seed, and how many generators were created without a seed since then."""
+
+    seed: int = 0
+    created: int = 0
+
+
+_STREAM: Final = _Stream()
+
+
+def seed_of(*where: int) -> int:
+    """Return a seed that follows from numbers: the same on every machine, 63 bits."""
+    text = ":".join(map(str, where)).encode()
+    return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1
+
+
+def seed_draws(seed: int) -> None:
+    """Seed the global generators of Python, numpy and PyTorch."""
+    random.seed(seed)
+    seed_libraries(seed)
+
+
+def seed_libraries(seed: int) -> None:
+    """Seed the global generators of numpy and PyTorch."""
+    _STREAM.seed, _STREAM.created = seed, 0
+    np.random.seed(seed & 0xFFFFFFFF)  # noqa: NPY002 - the one that augmentations draw from
+    _seed_torch()
+
+
+def seed_future_generators() -> None:
+    """Also seed PyTorch when it is imported later, and numpy generators created without a seed."""
+    bit_generator: Any = np.random.bit_generator
+    bit_generator.randbits = _entropy  # the source of SeedSequence(None), so of default_rng()
+    is_watched = any(isinstance(finder, _TorchImport) for finder in sys.meta_path)
+    if "torch" not in sys.modules and not is_watched:
+        sys.meta_path.insert(0, _TorchImport())
+
+
+def _entropy(_bits: int) -> int:
+    _STREAM.created += 1
+    return seed_of(_STREAM.seed, _STREAM.created)
+
+
+def _seed_torch() -> None:
+    # torch.manual_seed takes 130 times as long, because it queries every kind of device.
+    torch: Any = sys.modules.get("torch")
+    if torch is not None:
+        torch.default_generator.manual_seed(_STREAM.seed)
+        if torch.cuda.is_initialized():
+            for generator in torch.cuda.default_generators:
+                generator.manual_seed(_STREAM.seed)
+
+
+class _TorchImport:
+    """Seeds PyTorch as soon as it is imported. Programs without it need not load it."""
+
+    def __init__(self) -> None:
+        self._is_searching = False
+
+    def find_spec(
+        self, fullname: str, path: object = None, target: object = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        """Return the usual spec of PyTorch, with a loader that seeds it afterwards."""
+        del path, target
+        if fullname != "torch" or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(fullname)
+        finally:
+            self._is_searching = False
+        loader: Any = None if spec is None else spec.loader
+        if loader is not None:
+            execute = loader.exec_module
+
+            def execute_and_seed(module: ModuleType) -> None:
+                del loader.exec_module  # the loader of an archive serves other modules too
+                execute(module)
+                module.manual_seed(_STREAM.seed)  # includes GPUs that are initialised later
+
+            loader.exec_module = execute_and_seed
+        return spec
+
+
+class OwnGenerators:
+    """The generator objects that a program keeps in globals, data sets, transforms or its model.
+
+    Every machine and every loader process has a copy of each. Left alone, all copies would repeat
+    the same draws. So they are seeded anew for each micro-batch, from its place in the training.
+    """
+
+    def __init__(self) -> None:
+        self._found: list[Any] = []
+
+    def search(self, roots: Iterable[object]) -> None:
+        """Add the generators that can be reached from these objects, in a reproducible order."""
+        waiting, seen = deque(roots), set[int]()
+        while waiting and len(seen) < _OBJECTS_MAX:
+            value = waiting.popleft()
+            if id(value) in seen:
+                continue
+            seen.add(id(value))
+            if not _is_generator(value):
+                waiting.extend(_parts_of(value))
+            elif not any(value is known for known in self._found):
+                self._found.append(value)
+
+    def seed(self, seed: int) -> None:
+        """Give each generator its own stream."""
+        for number, generator in enumerate(self._found):
+            own = seed_of(seed, number)
+            if isinstance(generator, np.random.Generator):
+                kind: Any = type(generator.bit_generator)
+                generator.bit_generator.state = kind(own).state
+            elif isinstance(generator, random.Random | np.random.RandomState):
+                generator.seed(own & 0xFFFFFFFF)
+            else:
+                generator.manual_seed(own)
+
+
+def _is_generator(value: object) -> bool:
+    torch: Any = sys.modules.get("torch")
+    kinds = random.Random, np.random.Generator, np.random.RandomState
+    return issubclass(type(value), kinds if torch is None else (*kinds, torch.Generator))
+
+
+def _parts_of(value: Any) -> Iterator[object]:  # noqa: ANN401
+    """Yield the objects that a value refers to, without running any of the program's code."""
+    kind: type[object] = type(value)  # pyright: ignore[reportUnknownVariableType]
+    if issubclass(kind, ModuleType | type | str | bytes | int | float):
+        return
+    if kind is FunctionType:
+        yield from value.__defaults__ or ()
+        cells: Any = value.__closure__ or ()
+        for cell in cells:
+            with suppress(ValueError):  # not assigned yet
+                yield cell.cell_contents
+    elif kind is MethodType:
+        yield value.__self__
+    elif kind is partial:
+        yield from (value.func, *value.args, *value.keywords.values())
+    elif issubclass(kind, dict) and is_mapping(value):
+        yield from itertools.islice(dict.values(value), _ITEMS_MAX)  # type: ignore[arg-type]
+    elif kind in {list, tuple} and is_row(value):
+        yield from value[:_ITEMS_MAX]
+    if kind.__dictoffset__:
+        yield from object.__getattribute__(value, "__dict__").values()
+        yield from (part for part in vars(kind).values() if _is_generator(part))

@@ -1,0 +1,281 @@
+"""Finds out whether micro-batches give the same training step as the whole batch.
+
+A group of samples and its two halves go through the loss, with dropout and other random draws held
+fixed. For a mean over samples, loss and gradient of the group are the mean of those of the halves.
+For a sum they are the sum. Anything else, such as in-batch negatives, class weights or a mean over
+unpadded tokens, makes the batch unsplittable. So does a write to the model's state that is not the
+mean of the halves' writes.
+
+Groups start small and double up to the batch size, as time and memory allow.
+"""
+
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.faults import ProgramError, UnsupportedError
+from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.settings import LossKind
+
+_FIRST_SIZE: Final = 4
+_GROUPS_MIN: Final = 2
+_GROUPS_MAX: Final = 32
+_SAMPLES_ENOUGH: Final = 512
+_BUDGET_S: Final = 2.0
+"""No further group is started after this time."""
+
+_NOISE_TIMES: Final = 5
+"""Where draws cannot be held fixed, a deviation counts if it is this many times their effect."""
+
+_PERTURBATION: Final = 0.05
+
+_PAIRS: Final = 8
+"""Pairs of samples on which a weight must not depend on the parameters."""
+
+_ROOM_TIMES: Final = 3
+"""The size is doubled only if this many times the last group's memory is free."""
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """The effect of one call of ``loss()`` and its backward pass.
+
+    ``second`` is the second number that the loss returned, if any. ``gradient`` may be a fixed
+    subset of the elements. ``writes`` has the values before and after the call of each tensor that
+    the loss may write. ``tolerance`` is the relative rounding error of the arithmetic.
+    """
+
+    loss: float
+    gradient: Floats
+    second: float | None = None
+    writes: Mapping[str, tuple[Floats, Floats]] = field(
+        default_factory=dict[str, tuple[Floats, Floats]]
+    )
+    tolerance: float = 1e-3
+    has_batch_norm: bool = False
+    has_class_weights: bool = False
+    has_more_values: bool = False
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether loss and gradient are numbers."""
+        return math.isfinite(self.loss) and bool(np.isfinite(self.gradient).all())
+
+
+@dataclass(frozen=True, slots=True)
+class Splitting:
+    """The result. ``obstacle`` says why batches cannot be split, ``doubt`` why that is not sure."""
+
+    kind: LossKind = LossKind.MEAN
+    obstacle: str = ""
+    doubt: str = ""
+    ignores_values: bool = False
+    """Whether the loss returns further values that are not a weight."""
+
+    has_batch_norm: bool = False
+
+
+Observe = Callable[[range, int], Observation]
+"""Takes places in the first epoch's order, and a seed. Raises ProgramError."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Group:
+    """What is kept of a group and its halves: deviations, each relative to the tolerance."""
+
+    deviation: dict[LossKind, tuple[float, float]]
+    """Of the loss and of the gradient, if the loss were a mean or a sum."""
+
+    noise: tuple[float, float]
+    """Of the loss and of the gradient, between two seeds."""
+
+    second: tuple[float, float] | None
+    """The second value of the group, and the sum of those of the halves."""
+
+    written: str
+    """A tensor whose change is not the mean of the halves' changes."""
+
+    whole: Observation
+    """Without its arrays."""
+
+
+def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
+    """Return parameters with a little noise. Zeros would hide terms of the gradient."""
+    draws, found = np.random.default_rng(0), list[Floats]()
+    for array in parameters:
+        size = _PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
+        found.append(np.asarray(array + size * draws.standard_normal(array.shape, np.float32)))
+    return found
+
+
+def examine_splitting(
+    observe: Observe, negated: Observe, samples: int, batch: int, name: str
+) -> Splitting:
+    """Compare groups of samples with their halves.
+
+    Args:
+        observe: computes the loss.
+        negated: computes it with the signs of all parameters flipped.
+        samples: size of the training set.
+        batch: samples of one step.
+        name: the program's file, for errors.
+
+    Raises:
+        ProgramError: the loss returns two values whose meaning is ambiguous.
+    """
+    groups = _groups(observe, samples, min(max(batch, _FIRST_SIZE), samples))
+    if not groups:
+        return Splitting(doubt="loss() failed or was not finite on the samples that were tried")
+    is_noisy = any(max(group.noise) > 1 for group in groups)
+    fitting = [kind for kind in (LossKind.MEAN, LossKind.SUM) if _fits(groups, kind)]
+    kind = min(fitting, key=lambda kind: _rms([g.deviation[kind] for g in groups])[0], default=None)
+    seconds = [group.second for group in groups if group.second is not None]
+    whole, halves = (sum(pair[side] for pair in seconds) for side in (0, 1))
+    # A weight is the sum of its halves, and a metric such as accuracy is their mean.
+    is_count = bool(seconds) and halves > 0 and 0.75 < whole / halves < 1.25
+    if is_count and kind is None:
+        raise _ambiguous(name, "its first value is not a sum over the samples")
+    if is_count and kind is LossKind.SUM:
+        if not is_noisy and _depends_on_model(observe, negated, samples):
+            raise _ambiguous(name, "its second value depends on the model, as an accuracy does")
+        kind = LossKind.WEIGHTED
+    obstacle = ""
+    # Class weights are recognised directly, because the samples may lack a rare class.
+    if kind is LossKind.MEAN and any(group.whole.has_class_weights for group in groups):
+        obstacle = "a mean with class weights is divided by the weights of the whole batch"
+    elif kind is None:
+        obstacle = "the loss of a batch is neither the mean nor the sum of the losses of its halves"
+    elif written := next((group.written for group in groups if group.written), ""):
+        obstacle = f"what loss() writes to {written} depends on the whole batch"
+    return Splitting(
+        kind or LossKind.MEAN,
+        obstacle,
+        "loss() draws random numbers that cannot be held fixed" if is_noisy else "",
+        groups[0].whole.has_more_values and kind is not LossKind.WEIGHTED,
+        any(group.whole.has_batch_norm for group in groups),
+    )
+
+
+def _ambiguous(name: str, why: str) -> ProgramError:
+    return ProgramError(
+        f"loss() in {name} returns a pair that is not (sum, weight): {why}",
+        hint="return the loss alone, and define correct() for the accuracy; or return the sum over"
+        " the batch and the weight that it is to be divided by",
+    )
+
+
+def _depends_on_model(observe: Observe, negated: Observe, samples: int) -> bool:
+    for first in range(0, min(_PAIRS * 2, samples - 1), 2):
+        with suppress(ProgramError):
+            one, other = (look(range(first, first + 2), 1) for look in (observe, negated))
+            if other.is_finite and not math.isclose(one.second or 0, other.second or 0):
+                return True
+    return False
+
+
+def _groups(observe: Observe, samples: int, largest: int) -> list[_Group]:
+    groups: list[_Group] = []
+    size, start, began = min(_FIRST_SIZE, largest), 0, time.perf_counter()
+    for tried in range(_GROUPS_MAX):
+        size -= size % 2
+        is_late = time.perf_counter() - began > _BUDGET_S
+        is_covered = start >= min(_SAMPLES_ENOUGH, 2 * samples) and size >= largest - 1
+        if not size or (tried >= _GROUPS_MIN and (is_late or is_covered)):
+            break
+        first = min(start % samples, samples - size)
+        places = range(first, first + size)
+
+        def compare(places: range = places) -> None:
+            if (group := _compared(observe, places)) is not None:
+                groups.append(group)
+
+        room = HERE.room_for(compare)
+        start += size
+        size = min(2 * size, largest) if room >= _ROOM_TIMES else size
+    return groups
+
+
+def _compared(observe: Observe, places: range) -> _Group | None:
+    """Return how a group differs from its halves; None if the program fails on these samples."""
+    middle = len(places) // 2
+    try:
+        whole = observe(places, 1)
+        one, other = observe(places[:middle], 1), observe(places[middle:], 1)
+        if not whole.is_finite:
+            return None
+        deviation = {
+            LossKind.MEAN: _deviation(whole, one, other, 0.5),
+            LossKind.SUM: _deviation(whole, one, other, 1.0),
+        }
+        written, noise = _written(whole, one, other), (0.0, 0.0)
+        if written or min(map(max, deviation.values())) > 1:
+            again = observe(places, 2)
+            noise = _deviation(whole, again, again, 0.5)
+    except UnsupportedError:
+        raise
+    except ProgramError:
+        return None
+    second = None
+    if whole.second is not None and one.second is not None and other.second is not None:
+        second = whole.second, one.second + other.second
+    return _Group(
+        deviation,
+        noise,
+        second,
+        written,
+        replace(whole, gradient=whole.gradient[:0].copy(), writes={}),
+    )
+
+
+def _deviation(
+    whole: Observation, one: Observation, other: Observation, factor: float
+) -> tuple[float, float]:
+    """Return how far loss and gradient are from a multiple of the halves' sum, in tolerances."""
+    if not (one.is_finite and other.is_finite):
+        return math.inf, math.inf  # a mean over no tokens, for example
+
+    def apart(found: float | Floats, first: float | Floats, second: float | Floats) -> float:
+        scale = _norm(found) + factor * (_norm(first) + _norm(second))
+        distance = _norm(found - factor * (first + second))
+        return 2 * distance / scale / whole.tolerance if scale else 0.0
+
+    return (
+        apart(whole.loss, one.loss, other.loss),
+        apart(whole.gradient, one.gradient, other.gradient),
+    )
+
+
+def _written(whole: Observation, one: Observation, other: Observation) -> str:
+    for name, (before, after) in whole.writes.items():
+        found = before, after, one.writes[name][1], other.writes[name][1]
+        old, new, first, second = (
+            np.nan_to_num(v, posinf=0, neginf=0).astype(float) for v in found
+        )
+        change = max(_norm(values - old) for values in (new, first, second))
+        rounding = 1e-6 * _norm(new[new != old])
+        if _norm(new - (first + second) / 2) > whole.tolerance * change + rounding:
+            return name
+    return ""
+
+
+def _fits(groups: Sequence[_Group], kind: LossKind) -> bool:
+    deviations, noises = [g.deviation[kind] for g in groups], [g.noise for g in groups]
+    if all(max(noise) <= 1 for noise in noises):
+        return all(max(deviation) <= 1 for deviation in deviations)
+    pairs = zip(_rms(deviations), _rms(noises), strict=True)
+    return all(deviation <= 1 + _NOISE_TIMES * noise for deviation, noise in pairs)
+
+
+def _rms(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    first, second = np.sqrt(np.mean(np.square(pairs), axis=0)).tolist()
+    return first, second
+
+
+def _norm(values: object) -> float:
+    return float(np.linalg.norm(np.asarray(values, np.float64).ravel()))
