@@ -85,7 +85,7 @@ def test_disk_that_fails_is_told_of_and_the_next_checkpoint_is_tried_anew(tmp_pa
     assert [ended.index for ended in told] == [1, 2]
     assert str(tmp_path / "checkpoints") in told[0].error
     assert "No space left on device" in told[0].error
-    assert "The job goes on" in told[0].error
+    assert "does not stop training" in told[0].error
     assert "make room" in told[0].error
     assert told[1].error == ""
     assert [stored.checkpoint.index for stored in store.listed(JOB)] == [2]
