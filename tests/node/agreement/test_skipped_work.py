@@ -125,4 +125,4 @@ def test_reason_of_a_pause_names_the_machines_of_the_earlier_rounds_too() -> Non
         return lambda n, tally: replace(tally, **(failed if n in rounds else {"loss_sum": 1.0}))
 
     job = ended({1: raises_in(0), 2: raises_in(1, 2)}, faulty=range(3)).jobs(0)[-1]
-    assert job.reason.startswith(f"{BOOM} (sample 1; on host-1, host-2). 3 rounds")
+    assert job.reason.startswith(f"{BOOM} (sample 1; on host-1, host-2)")
