@@ -38,7 +38,8 @@ def previous_run(feed: EventFeed, directory: StateDir) -> PreviousRun:
         StateDirError: the directory cannot be read, or is damaged.
     """
     marks = [event for event in feed.newest_first() if event.event in {STARTED, RESTARTS}]
-    fields = next((event.fields for event in marks if "listening" in event.fields), {})
+    with_ports = [event.fields for event in marks if "listening" in event.fields]
+    fields = with_ports[0] if with_ports else {}
     return PreviousRun(
         port=_port_in(fields.get("listening")) or _port_in_config(directory),
         metrics_port=_port_in(fields.get("metrics")),
