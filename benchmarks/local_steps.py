@@ -204,7 +204,7 @@ def _spec(kind: str, **order: object) -> JobSpec:
     path = kind if kind.endswith(".py") else ""
     program = {"kind": PROGRAM, "program": "0" * 32} if path else {"kind": kind}
     parsed = JobOrder.parse(program | order)
-    spec = parsed.spec(JobId("job-1"), open_data(parsed.kind, path))
+    spec = parsed.spec(JobId("job-1"), open_data(parsed.kind, path, parsed.data_use()))
     return msgspec.structs.replace(spec, data_dir=path)
 
 

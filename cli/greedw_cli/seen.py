@@ -33,6 +33,9 @@ class JobSeen(JobStatus, frozen=True, kw_only=True):
     lesson: str = ""
     """What to do where it is not."""
 
+    save_error: str = ""
+    """Why the last checkpoint could not be written on this machine."""
+
 
 class Totals(msgspec.Struct, frozen=True):
     """What commands need of the daemon's totals."""

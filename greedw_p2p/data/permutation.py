@@ -55,7 +55,7 @@ def permuted(seed: int, epoch: int, samples: int, places: range) -> NDArray[np.i
 
 def hashed(counters: NDArray[np.uint64], stream: int) -> NDArray[np.uint64]:
     """Return the outputs of a SplitMix64 stream at these counters."""
-    keys = counters * np.uint64(_GAMMA) + np.uint64(stream)
+    keys: NDArray[np.uint64] = counters * np.uint64(_GAMMA) + np.uint64(stream)
     keys = (keys ^ (keys >> np.uint64(30))) * np.uint64(_FIRST_FACTOR)
     keys = (keys ^ (keys >> np.uint64(27))) * np.uint64(_SECOND_FACTOR)
     keys ^= keys >> np.uint64(31)

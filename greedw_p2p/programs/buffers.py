@@ -32,7 +32,8 @@ def has_huge(values: Floats) -> bool:
 
 def encoded(values: Floats) -> Floats:
     """Return values as a state stores them."""
-    return np.asarray(np.nan_to_num(values, nan=_NAN, posinf=_INFINITY, neginf=-_INFINITY))
+    most = float(_INFINITY)
+    return np.asarray(np.nan_to_num(values, nan=float(_NAN), posinf=most, neginf=-most))
 
 
 def decoded(stored: Floats) -> Floats:

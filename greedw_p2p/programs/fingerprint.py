@@ -155,7 +155,8 @@ class _Summary:
 
 def _signs(numbers: NDArray[np.uint64]) -> NDArray[np.float64]:
     """Return a pseudo-random factor for each number, with mean 0 and variance 1."""
-    return ((hashed(numbers, 1) >> np.uint64(11)) * 2.0**-52 - 1) * math.sqrt(3)
+    uniform = (hashed(numbers, 1) >> np.uint64(11)).astype(np.float64) * 2.0**-52 - 1
+    return uniform * math.sqrt(3)
 
 
 def _leaves(sample: Any) -> Iterator[str | NDArray[Any]]:  # noqa: ANN401 - whatever samples are

@@ -45,7 +45,7 @@ class MissingFiles:
         # os.stat raises no audit event. shutil looks its capabilities up in these sets.
         for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             supported.add(recording_stat)
-        os.stat = recording_stat  # type: ignore[assignment]
+        os.stat = recording_stat
         _watching.append(self)
         try:
             yield

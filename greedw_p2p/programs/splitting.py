@@ -138,7 +138,7 @@ def examine_splitting(
     seconds = [group.second for group in groups if group.second is not None]
     whole, halves = (sum(pair[side] for pair in seconds) for side in (0, 1))
     # A weight is the sum of its halves, and a metric such as accuracy is their mean.
-    is_count = bool(seconds) and halves > 0 and 0.75 < whole / halves < 1.25
+    is_count = bool(seconds) and halves != 0 and 0.75 < whole / halves < 1.25
     if is_count and kind is None:
         raise _ambiguous(name, "its first value is not a sum over the samples")
     if is_count and kind is LossKind.SUM:

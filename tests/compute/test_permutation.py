@@ -1,8 +1,9 @@
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_p2p.data.permutation import epoch_permutation
+from greedw_p2p.data.permutation import epoch_permutation, permuted
 
 seeds = st.integers(min_value=0, max_value=2**62 - 1)
 epochs = st.integers(min_value=0, max_value=2**40)
@@ -45,3 +46,17 @@ def test_the_order_follows_splitmix64_as_published() -> None:
     keys = outputs(stream, 300)
     expected = sorted(range(300), key=lambda sample: keys[sample])
     assert epoch_permutation(77, 5, 300).tolist() == expected
+
+
+@pytest.mark.parametrize("samples", [1, 2, 3, 16, 17, 1000, 4097])
+def test_an_order_that_is_computed_in_parts_has_each_sample_once(samples: int) -> None:
+    parts = [range(first, min(first + 7, samples)) for first in range(0, samples, 7)]
+    order = np.concatenate([permuted(3, 1, samples, part) for part in parts])
+    assert sorted(order) == list(range(samples))
+    assert np.array_equal(order, permuted(3, 1, samples, range(samples)))
+
+
+def test_an_order_that_is_computed_in_parts_is_shuffled_by_seed_and_epoch() -> None:
+    orders = [permuted(seed, epoch, 5000, range(5000)) for seed, epoch in ((1, 0), (1, 1), (2, 0))]
+    correlations = np.corrcoef([np.arange(5000), np.roll(orders[0], 1), *orders])
+    assert np.abs(correlations - np.eye(5)).max() < 0.05

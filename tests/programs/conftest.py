@@ -25,11 +25,12 @@ def forget_program() -> None:
 @pytest.fixture(autouse=True)
 def _own_process() -> Iterator[None]:
     """Undo what a program does to its process, which is its own elsewhere."""
-    folder, path = os.getcwd(), sys.path[:]
+    folder, path, argv = os.getcwd(), sys.path[:], sys.argv
     # Before each model is made, what was dropped is searched for; not among all libraries here.
     gc.freeze()
     yield
     os.chdir(folder)
+    sys.argv = argv
     program.load.cache_clear()
     added = tuple(place for place in sys.path if place not in path)
     for name, module in list(sys.modules.items()):

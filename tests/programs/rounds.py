@@ -9,17 +9,25 @@ import numpy as np
 
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.kinds import PROGRAM, PROGRAM_DEFAULTS
+from greedw_p2p.jobs.programs.trained import model_file_of
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels import lines, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.settings import ProgramSettings, ProgramUse
+from greedw_p2p.reduction.parts import Tally
 
 Split = Sequence[tuple[int, int]]
 """The (first micro-batch, how many) of each node, in the order in which they are added."""
 
 
 def spec_of(path: Path, **changes: Any) -> JobSpec:
-    facts = open_data(PROGRAM, str(path))
+    """Return a job as the daemon would make it; micro-batches are 4 whatever the loss."""
+    settings = changes.pop("program", ProgramSettings())
+    seed, batch = changes.get("seed", PROGRAM_DEFAULTS.seed), changes.get("batch", 16)
+    use = ProgramUse(seed, batch, changes.get("grain", 4), settings.precision)
+    facts = open_data(PROGRAM, str(path), use)
     spec = JobSpec(
         id="train-1",
         kind=PROGRAM,
@@ -34,6 +42,7 @@ def spec_of(path: Path, **changes: Any) -> JobSpec:
         seed=PROGRAM_DEFAULTS.seed,
         payload_bytes=facts.payload_bytes,
         grain=4,
+        program=msgspec.structs.replace(settings, findings=facts.findings),
     )
     return msgspec.structs.replace(spec, **changes)
 
@@ -43,6 +52,13 @@ ADD = {
     Reduction.EXACT: summation.sum_integer_parts,
     Reduction.INT8: lines.sum_line_parts,
 }
+
+
+def notes_of(path: Path, **use: Any) -> str:
+    """Return the notes that ``check`` and ``train`` print, one a line."""
+    return "\n".join(
+        open_data(PROGRAM, str(path), ProgramUse(**{"seed": 1, "batch": 32} | use)).about
+    )
 
 
 class Rounds:
@@ -67,7 +83,7 @@ class Rounds:
     def sum(self, split: Split | None = None) -> Floats:
         """Return the sum of all shares of the next round."""
         start, stop = self.spec.batch_range(self.number)
-        grain, loss, total = self.spec.grain, 0.0, None
+        grain, tally, total = self.spec.grain, Tally(0, 0.0, 0), None
         for node, (first, count) in enumerate(split or [(0, stop)]):
             begin, end = (
                 min(start + first * grain, stop),
@@ -80,12 +96,13 @@ class Rounds:
             )
             assert told == list(job.layout.gradient.sequence)
             assert partial.samples == end - begin
-            loss += partial.loss_sum
+            tally = tally.plus(partial)
             if total is None:
                 total = share
             else:
                 ADD[self.spec.reduction](total, total, [share])
-        self.losses.append(loss / (stop - start))
+        self.losses.append(tally.mean_loss)
+        self.tally = tally
         assert total is not None
         return total
 
@@ -104,5 +121,19 @@ class Rounds:
 
     def arrays(self) -> dict[str, Any]:
         """Return the trained model by its framework's names."""
-        found: dict[str, Any] = self.program.state_dict(self.state, self.number)
-        return found
+        job = getattr(self.program, "alone", self.program)
+        return arrays_of(model_file_of(job._program, job._trainee), self.state, self.number)
+
+
+def arrays_of(file: ModelFile, state: StateBytes, rounds: int) -> dict[str, Any]:
+    """Return the ``state_dict`` that a model file describes, as numpy arrays."""
+    row, by_name = state.view(np.float32), {tensor.name: tensor for tensor in file.tensors}
+    if not file.is_torch:
+        return {name: tensor.in_row(row).copy() for name, tensor in by_name.items()}
+    from greedw_p2p.programs.pytorch import file_formats, saving  # noqa: PLC0415
+
+    wanted = {key: by_name[name] for key, name in file.keys.items()}
+    wanted |= {t.name: t for t in file.tensors if t.is_trained}
+    return file_formats.arrays_of(
+        {key: saving.tensor_of(t, row, rounds) for key, t in wanted.items() if t.is_stored}
+    )

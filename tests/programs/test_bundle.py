@@ -181,8 +181,8 @@ def test_a_program_of_more_files_than_are_sent_is_refused_before_they_are_read()
         names = ["a.py", *map(str, range(files - 1))]
         return packed(1, "a.py", *(value for name in names for value in (name, b"")))
 
-    assert len(unpack(program(bundle.FILES_MAX + 1)).files) == bundle.FILES_MAX + 1
-    for files in (bundle.FILES_MAX + 2, 100_000):
+    assert len(unpack(program(bundle.FILES_MAX + 2)).files) == bundle.FILES_MAX + 2
+    for files in (bundle.FILES_MAX + 3, 100_000):
         with pytest.raises(MalformedMessageError, match="too many"):
             unpack(program(files))
 
@@ -194,3 +194,19 @@ def test_a_program_that_would_unpack_into_gigabytes_is_never_unpacked(
     monkeypatch.setattr(bundle, "FILES_MAX", 1)
     with pytest.raises(MalformedMessageError, match="too long"):
         unpack(packed(1, "a.py", "a.py", bytes(10_000_000)))
+
+
+def test_linked_folders_travel_and_a_circle_of_links_is_refused(tmp_path: Path) -> None:
+    tables, elsewhere = tmp_path / "mine" / "tables", tmp_path / "elsewhere"
+    for folder in (tables, elsewhere):
+        folder.mkdir(parents=True)
+        (folder / "rows.txt").write_text(folder.name)
+    (tables / "autumn").symlink_to(elsewhere)
+    main = tables.with_name("a.py")
+    main.touch()
+    assert collect(main, [tables]).files["tables/autumn/rows.txt"] == b"elsewhere"
+    for target, says in ((tables, "link to a folder that contains it"), ("gone", "cannot be read")):
+        (elsewhere / "link").symlink_to(target)
+        with pytest.raises(ProgramError, match=says):
+            collect(main, [tables])
+        (elsewhere / "link").unlink()

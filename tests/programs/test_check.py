@@ -15,15 +15,14 @@ def test_check_tells_what_a_training_would_take_without_a_cluster(
     make_program: MakeProgram, run_greedw: RunCommand
 ) -> None:
     path = make_program("import helps\n" + READS, {"helps.py": "", "table.tsv": "1"})
-    done = run_greedw("check", path, "--json", "--batch", 8)
+    done = run_greedw("check", path, "--json", "--batch", 8, "--with", path.parent / "table.tsv")
     assert done.returncode == 0, done.stderr
     assert "hello 1" in done.stderr
     answer = json.loads(done.stdout)
     assert answer.pop("memory_bytes") > 10_000_000
     assert answer.pop("batch_ms") > 0
     notes = answer.pop("notes")
-    assert "it reads table.tsv, which does not travel" in notes[0]
-    assert "every member needs numpy==" in notes[1]
+    assert [note.partition("==")[0] for note in notes] == ["every member needs numpy"]
     assert len(bytes.fromhex(answer.pop("digest"))) == 16
     assert answer == {
         "schema": 1,
@@ -32,7 +31,7 @@ def test_check_tells_what_a_training_would_take_without_a_cluster(
         "samples": 22,
         "held_out": 8,
         "round_bytes": 192,
-        "files": ["train_it.py", "helps.py"],
+        "files": ["train_it.py", "helps.py", "table.tsv"],
     }
 
 
@@ -44,7 +43,7 @@ def test_check_explains_in_words_and_sends_what_it_is_told_to(
     assert done.returncode == 0, done.stderr
     assert "4 parameters, 192 B to send per round; 22 samples, 8 held out" in done.stdout
     assert "sent to the members: train_it.py, table.tsv" in done.stdout
-    assert "does not travel" not in done.stdout
+    assert "copy" not in done.stdout
 
 
 @pytest.mark.parametrize(

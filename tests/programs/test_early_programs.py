@@ -133,7 +133,7 @@ def loss(model, batch):
         with pytest.raises(CalledOffError):
             rounds.job.compute(rounds.state, 0, 0, 16, gradient=gradient, **told)
     assert np.array_equal(rounds.sum(), expected)
-    assert not rounds.job.fault
+    assert not rounds.tally.fault
 
 
 def test_no_round_begins_early_where_the_whole_gradient_is_clipped(

@@ -59,6 +59,6 @@ def test_lora_sends_only_what_it_adds_to_a_frozen_model(
     program.train = program.train[:8]
     sys.modules["lora"].NAME = str(tmp_path)
     trained = train("lora", 12, batch=8, epochs=12, reduction=reduction)
-    names = set(trained.arrays())
+    names = {place.name for place in trained.program._flat.places}
     assert len(names) == 8
     assert all("lora" in name or "classifier" in name for name in names)

@@ -39,6 +39,7 @@ def test_buckets_are_told_in_order_as_soon_as_they_are_whole(buffers, trained, d
     out = Outgoing(flat, vector, told.append)
     out.is_last = True
     out.forward_is_done(3, 0.0)
+    out.add_changes([np.zeros(shape, np.float32) for shape in buffers], 3)
     assert told == [0] * bool(buffers)
     numbers = list(range(len(buffers), len(flat.places)))
     draws.shuffle(numbers)

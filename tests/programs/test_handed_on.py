@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 
@@ -41,6 +42,6 @@ def test_model_that_was_looked_at_is_the_one_that_the_first_job_trains(path: Pat
 
 
 def test_model_of_another_seed_is_made_anew(path: Path) -> None:
-    open_job(spec_of(path, seed=77))
+    open_job(msgspec.structs.replace(spec_of(path), seed=77))
     assert made(path) == 2
     forget_program()

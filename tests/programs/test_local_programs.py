@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from typing import Any
+import sys
 
 import msgspec
 import numpy as np
@@ -11,10 +11,10 @@ import pytest
 from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.programs.program import open_job as open_program
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.reduction.parts import Tally
 
 from .conftest import MakeProgram, forget_program
 from .rounds import Rounds
@@ -38,23 +38,19 @@ def loss(model, batch):
 
 def spec_of(path: object, **order: object) -> JobSpec:
     told = {"kind": PROGRAM, "program": "0" * 32, "local_steps": 3, "members": 1, "epochs": 4}
-    spec = JobOrder.parse(told | order).spec(JobId("tiny-1"), open_data(PROGRAM, str(path)))
+    parsed = JobOrder.parse(told | order)
+    spec = parsed.spec(JobId("tiny-1"), open_data(PROGRAM, str(path), parsed.data_use()))
     return msgspec.structs.replace(spec, data_dir=str(path))
 
 
-def arrays_of(rounds: Rounds) -> dict[str, Any]:
-    """Return the agreed model as it is exported."""
-    return open_program(rounds.spec).state_dict(rounds.state, rounds.number)
-
-
-def walked(rounds: Rounds, start: int, count: int) -> tuple[float, np.ndarray]:
-    """Return the loss of a share, and the way back."""
+def walked(rounds: Rounds, start: int, count: int) -> tuple[Tally, np.ndarray]:
+    """Return the tally of a share, and the way back."""
     way = aligned_floats(rounds.job.layout.gradient.elements)
     rounds.job.begin_share(count, lambda: None)
     told = rounds.job.compute(
         rounds.state, 0, start, count, gradient=way, ready=lambda _bucket: None
     )
-    return told.loss_sum, way / count
+    return told, way / count
 
 
 def test_a_program_learns_in_steps_of_several_micro_batches(make_program: MakeProgram) -> None:
@@ -66,13 +62,13 @@ def test_a_program_learns_in_steps_of_several_micro_batches(make_program: MakePr
 
 
 def test_a_sample_that_cannot_be_computed_costs_its_step_and_not_the_walk(
-    make_program: MakeProgram, capfd: pytest.CaptureFixture[str]
+    make_program: MakeProgram,
 ) -> None:
-    source = TINY + "\nplain, calls = gradient, 0\n"
+    source = TINY + "\nplain, calls, IS_ON = gradient, 0, False\n"
     fault = """
 def gradient(model, batch):
     global calls
-    calls += len(batch[0]) == 10
+    calls += IS_ON
     if calls == 2:
         raise ValueError("a broken sample")
     return plain(model, batch)
@@ -81,10 +77,12 @@ def gradient(model, batch):
     first, third = (walked(sound, start, 10) for start in (0, 20))
     forget_program()
     rounds = Rounds(spec_of(make_program(source + fault), batch=10, optimizer="sgd"))
-    loss, way = walked(rounds, 0, 30)
-    assert math.isfinite(loss)
+    sys.modules["train_it"].IS_ON = True
+    tally, way = walked(rounds, 0, 30)
+    assert (tally.samples, tally.skipped) == (30, 10)
+    assert math.isfinite(tally.loss_sum)
     np.testing.assert_allclose(way, first[1] + third[1], atol=1e-4)
-    assert capfd.readouterr().err.count("round 1: a step here is left out") == 1
+    assert "ValueError: a broken sample" in tally.fault
 
 
 def test_a_model_with_statistics_goes_as_far_as_the_mean_way_and_they_do_too(
@@ -92,12 +90,12 @@ def test_a_model_with_statistics_goes_as_far_as_the_mean_way_and_they_do_too(
 ) -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     rounds = Rounds(spec_of(make_program(NORMALISED), batch=8))
-    states = [arrays_of(rounds)]
+    states = [rounds.arrays()]
     _, way = walked(rounds, 0, 24)
     for number in (0, 1, 2):
         rounds.job.apply(rounds.state, number, way if number < 2 else 0 * way, rounds.other)
         rounds.state, rounds.other = rounds.other, rounds.state
-        states.append(arrays_of(rounds))
+        states.append(rounds.arrays())
     for name in ("1.running_var", "0.weight"):
         first, second, third = (
             after[name] - before[name] for before, after in itertools.pairwise(states)

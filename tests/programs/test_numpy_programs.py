@@ -12,7 +12,7 @@ from greedw_p2p.programs.program import load
 from greedw_p2p.reduction.content import state_digest
 
 from .conftest import MakeProgram, forget_program
-from .rounds import Rounds, spec_of
+from .rounds import Rounds, notes_of, spec_of
 
 LINE = """
 import numpy as np
@@ -73,8 +73,7 @@ def test_what_is_wrong_with_a_gradient_is_said_before_the_first_round(
 ) -> None:
     path = make_program(LINE.replace(*change))
     if says is None:
-        notes = Rounds(spec_of(path)).job.notes
-        assert "gradient() is not that of loss()" in notes[0]
+        assert "gradient() is not that of loss()" in notes_of(path)
         return
     with pytest.raises(ProgramError, match=says):
         spec_of(path)

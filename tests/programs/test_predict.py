@@ -16,6 +16,7 @@ from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.jobs.program_files import ProgramFiles
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.programs import program_prediction
+from greedw_p2p.jobs.programs.trained import TrainedProgram
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
 from greedw_p2p.programs.faults import ProgramError
@@ -26,7 +27,7 @@ from tests.daemon.checkpoint_victim import checkpoint_at
 
 from .conftest import MakeProgram, RunCommand, forget_program
 from .rounds import Rounds, spec_of
-from .sources import CNN
+from .sources import CNN, HEAD
 from .tiny import TINY
 
 ASKED = """
@@ -76,7 +77,9 @@ def train(make_program: MakeProgram, state_dir: Path) -> Train:
 
 
 def said_of(rounds: Rounds, *files: str) -> list[Any]:
-    found = program_prediction.predict(rounds.spec, rounds.state, rounds.number, files)
+    found = program_prediction.predict(
+        TrainedProgram(rounds.spec, rounds.state, rounds.number), files
+    )
     return [plain(entry) for part in found for entry in part]
 
 
@@ -177,10 +180,31 @@ def test_model_of_pytorch_says_without_predict_what_it_does_when_it_was_exported
     rounds = Rounds(spec_of(make_program(CNN + "def read(path): return [data()[1][0][0]]")))
     rounds.step()
     program = load(rounds.spec.data_dir)
-    model = program.model()
+    model = program.model(1)
     model.load_state_dict({name: torch.from_numpy(a) for name, a in rounds.arrays().items()})
     with torch.no_grad():
         wanted = model.eval()(torch.stack([row for row, _ in program.held_out]))
     np.testing.assert_allclose(said_of(rounds), wanted, atol=1e-6)
     without_label = said_of(rounds, "/anything")
     np.testing.assert_allclose(without_label, wanted[:1], atol=1e-6)
+
+
+def test_large_frozen_parameters_are_exported_only_if_they_are_drawn(
+    make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    monkeypatch.setattr("greedw_p2p.programs.pytorch.saving.CONSTANT_BYTES_MAX", 10)
+    source = """
+AT_IMPORT = nn.Linear(6, 6, bias=False)
+def model():
+    loaded, drawn = nn.Linear(6, 6, bias=False), nn.Linear(6, 6, bias=False)
+    nn.init.eye_(loaded.weight)
+    frozen = nn.Sequential(loaded, drawn, AT_IMPORT).requires_grad_(False)
+    return nn.Sequential(*frozen, nn.Linear(6, 2, bias=False))
+"""
+    rounds = Rounds(spec_of(make_program(HEAD + source), seed=9))
+    trained = rounds.job._trainee._tried.model.state_dict()
+    found = TrainedProgram(rounds.spec, rounds.state, 0).state_dict()
+    assert list(found) == ["1.weight", "2.weight", "3.weight"]
+    assert all(tensor.equal(trained[name]) for name, tensor in found.items())
+    assert "load the file with strict=False" in capsys.readouterr().err

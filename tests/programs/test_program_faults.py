@@ -2,6 +2,7 @@
 
 import math
 import re
+import sys
 
 import msgspec
 import numpy as np
@@ -10,13 +11,12 @@ import pytest
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.programs.program import _MADE
+from greedw_p2p.jobs.programs.examination import DIGEST
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.programs.faults import ProgramError
 from greedw_p2p.programs.machine import HERE
-from greedw_p2p.programs.program import load
 
-from .conftest import MakeProgram, forget_program
+from .conftest import MakeProgram
 from .rounds import Rounds, spec_of
 from .sources import HEAD
 
@@ -35,15 +35,17 @@ NET = (
     + """
 import numpy as np
 
+LATE = False
+
 class Net(nn.Linear):
     def __init__(self):
         super().__init__(6, 2)
-        self.register_buffer("steps", torch.zeros(1, dtype=torch.int64))
+        self.register_buffer("large", torch.zeros(20_000))
+        self.register_buffer("seed", torch.tensor(2**40 + 1))
+        self.still = nn.Parameter(torch.ones(2), requires_grad=False)
         self.register_buffer("late", torch.ones(1))
-        self.calls = 0
 
     def forward(self, rows):
-        self.calls += 1
         CHANGE
         return super().forward(rows) * self.late
 
@@ -62,6 +64,14 @@ def loss(*lines: str) -> str:
 
 
 LAST = "return cross_entropy(model(batch[0]), batch[1])"
+SUM = LAST[:-1] + ", reduction='sum')"
+
+
+def later(rounds: Rounds) -> Rounds:
+    """Switch on what a program does only after it was examined."""
+    rounds.step()
+    sys.modules["train_it"].LATE = True
+    return rounds
 
 
 @pytest.mark.parametrize(
@@ -102,20 +112,34 @@ LAST = "return cross_entropy(model(batch[0]), batch[1])"
         (loss(LAST + ".item()"), "returned float", "as a tensor"),
         (loss("return model(batch[0])"), r"4 numbers, shape \(2, 2\)", "return their mean"),
         (loss("return torch.ones(())"), "does not depend on the model's parameters", "detach"),
-        (loss("return " + LAST[7:] + ", -1.0"), "returned the weight -1.0", ""),
+        (loss(SUM + ", -len(batch[0])"), "returned the weight -2.0", ""),
         (
-            loss("with torch.no_grad(): model.weight.add_(1)", LAST),
-            "writes to the parameter weight",
-            "register_buffer",
+            loss(SUM + ", (model(batch[0]).argmax(1) == batch[1]).sum()"),
+            "not .sum, weight.: its second value depends on the model",
+            r"define correct\(\)",
         ),
-        (loss("model.bias.data.clamp_(-.01, .01)", LAST), "writes to the parameter bias", ""),
         (
-            LINEAR + "def model():\n    net = nn.Linear(6, 2)\n    net.bias.requires_grad_(False)\n"
-            "    return net\n" + loss("model.bias.add_(1)", LAST)[len(LINEAR) :],
-            "writes to the parameter bias",
-            "register_buffer",
+            loss(LAST[:-1] + ", ignore_index=7, weight=torch.tensor([1., 9.])), len(batch[0])"),
+            "its first value is not a sum",
+            "return the loss alone",
         ),
-        (net("self.steps += 1"), "changes the buffer steps, which is of int64", "persistent=False"),
+        (net("self.seed += 1"), "writes to seed, whose values float32 cannot hold", "up to 2"),
+        (
+            net("self.large = torch.cat([self.large, rows[:, 0]])"),
+            "changes the shape of large",
+            "fixed size",
+        ),
+        (
+            LINEAR + "def model():\n    net = nn.Sequential(nn.Linear(6, 6), nn.Linear(6, 6))\n"
+            "    net[1].weight.data = net[0].weight.data\n    return net",
+            "0.weight and 1.weight are two parameters with the same memory",
+            "assign the parameter itself",
+        ),
+        (
+            LINEAR + "def param_groups(model): return [{'params': [*model.parameters(), 'gain']}]",
+            "lists a str that is not a parameter",
+            r"parameters\(\)",
+        ),
         (
             LINEAR + "def correct(model, batch): return 0.5",
             "returned 0.5 for 2 samples",
@@ -160,7 +184,7 @@ def test_an_error_shows_the_users_lines_and_no_others(make_program: MakeProgram)
 
 
 def test_a_sample_that_raises_is_named_and_only_its_round_is_passed_over(
-    make_program: MakeProgram, capfd: pytest.CaptureFixture[str]
+    make_program: MakeProgram,
 ) -> None:
     source = (
         LINEAR
@@ -183,10 +207,8 @@ def data():
         total = rounds.sum()
         assert math.isnan(rounds.losses[-1]) == (number == at)
         assert total.any() != (number == at)
-    assert (
-        "sample 30 of the training data failed: OSError: image 30 is cut short" in rounds.job.fault
-    )
-    assert f"round {at + 1} is passed over" in capfd.readouterr().err
+        says = "sample 30 of the training data failed: OSError: image 30 is cut short\n  File"
+        assert (says in rounds.tally.fault) == (number == at)
     with pytest.raises(ProgramError, match="held-out samples 28, 29, 30, 31 cannot be scored"):
         rounds.job.evaluate(rounds.state, 28, 4)
 
@@ -194,10 +216,8 @@ def data():
 def test_a_program_that_fails_in_as_many_rounds_as_a_job_pauses_after_ends_its_worker(
     make_program: MakeProgram,
 ) -> None:
-    rounds = Rounds(spec_of(make_program(net("if self.calls > 20: raise ValueError('too late')"))))
-    while not math.isnan(sum(rounds.losses)):
-        rounds.step()
-    first = rounds.number - 1
+    rounds = later(Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')")))))
+    first = rounds.number
     for number in (first, first + 1, first + 1):  # a round may be tried again, and counts once
         rounds.number = number
         rounds.sum()
@@ -206,23 +226,39 @@ def test_a_program_that_fails_in_as_many_rounds_as_a_job_pauses_after_ends_its_w
         rounds.sum()
 
 
-def test_a_loss_that_raises_or_breaks_a_rule_later_names_its_samples(
-    make_program: MakeProgram,
+def test_a_loss_that_raises_later_names_its_samples(make_program: MakeProgram) -> None:
+    rounds = later(Rounds(spec_of(make_program(net("if LATE: raise ValueError('too late')")))))
+    rounds.sum()
+    assert re.match(r"samples \d+, .*ValueError: too late\n.*in forward", rounds.tally.fault)
+
+
+@pytest.mark.parametrize(
+    ("change", "says"),
+    [
+        ("self.large += 1", "writes to large, although it did not"),
+        ("self.large.data += 1", "writes to large"),
+        ("self.still.data.mul_(2)", "writes to still"),
+        ("self.weight.data.clamp_(-0.01, 0.01)", r"writes to weight.*weight\.data\.add_\(0\)"),
+        ("self.bias.data = self.bias.data * 2", "writes to bias"),
+        ("self.still.requires_grad_()", "unfreezes still"),
+    ],
+)
+def test_a_late_write_that_cannot_be_sent_ends_the_job_at_once(
+    make_program: MakeProgram, change: str, says: str
 ) -> None:
-    for change, says in (
-        ("if self.calls > 20: raise ValueError('too late')", "ValueError: too late"),
-        (
-            "if self.calls > 20: self.late = self.late * 1",
-            "changes the buffer late, which it did not",
-        ),
-    ):
-        rounds = Rounds(spec_of(make_program(net(change))))
-        while not math.isnan(sum(rounds.losses)):
-            assert rounds.number < 12
-            rounds.step()
-        assert "samples " in rounds.job.fault
-        assert says in rounds.job.fault
-        forget_program()
+    rounds = later(Rounds(spec_of(make_program(net(f"if LATE: {change}")))))
+    with pytest.raises(ProgramError, match=f"round 2: loss.. {says}"):
+        rounds.sum()
+
+
+def test_a_late_write_to_a_small_buffer_is_kept_with_one_warning(
+    make_program: MakeProgram, capfd: pytest.CaptureFixture[str]
+) -> None:
+    rounds = later(Rounds(spec_of(make_program(net("if LATE: self.late = self.late / 2")))))
+    rounds.step()
+    rounds.step()
+    assert rounds.arrays()["late"] == 0.25
+    assert capfd.readouterr().err.count("warning: loss() writes to late") == 1
 
 
 def test_a_micro_batch_for_which_there_is_no_memory_is_refused_before_the_first_round(
@@ -236,18 +272,16 @@ def test_a_micro_batch_for_which_there_is_no_memory_is_refused_before_the_first_
 
 
 def test_a_round_for_which_memory_lacks_later_is_passed_over(make_program: MakeProgram) -> None:
-    rounds = Rounds(spec_of(make_program(net("if self.calls > 20: np.empty(2**50)"))))
-    while not math.isnan(sum(rounds.losses)):
-        assert rounds.number < 12
-        rounds.step()
-    assert "Unable to allocate" in rounds.job.fault
+    rounds = later(Rounds(spec_of(make_program(net("if LATE: np.empty(2**50)")))))
+    rounds.sum()
+    assert "Unable to allocate" in rounds.tally.fault
 
 
 def test_a_weight_for_some_batches_only_is_refused(make_program: MakeProgram) -> None:
     source = loss("if len(batch[0]) == 2: " + LAST, "return " + LAST[7:] + ", 4")
     rounds = Rounds(spec_of(make_program(source)))
     rounds.sum()
-    assert "returned a weight for some batches only" in rounds.job.fault
+    assert "returned a weight for some batches only" in rounds.tally.fault
 
 
 @pytest.mark.parametrize("batch", [11, 16])  # of 34 samples: 3 * 11 + 1, and 3 * 5 + 1 in a round
@@ -279,9 +313,9 @@ def test_what_is_other_than_where_the_job_was_started_is_refused_by_name(
     )
     spec = spec_of(make_program(source))
     if isinstance(change, int):
-        made = list(_MADE.unpack(spec.data_digest))
+        made = list(DIGEST.unpack(spec.data_digest))
         made[change] += 1
-        change = {"data_digest": ContentDigest(_MADE.pack(*made))}
+        change = {"data_digest": ContentDigest(DIGEST.pack(*made))}
     with pytest.raises(DataSetError, match=says) as error:
         open_job(msgspec.structs.replace(spec, **change))
     assert error.value.hint
@@ -309,15 +343,3 @@ def test_a_share_of_nothing_has_no_gradient(make_program: MakeProgram) -> None:
     partial = rounds.job.compute(rounds.state, 0, 0, 0, gradient=gradient, ready=told.append)
     assert (partial.samples, partial.loss_sum, told) == (0, 0.0, [0])
     assert not gradient.any()
-
-
-def test_machines_that_number_samples_or_words_otherwise_are_told_apart(
-    make_program: MakeProgram,
-) -> None:
-    numbers = "def data():\n    return [(torch.ones(6) / DIVISOR, LABEL) for i in range(9)], []"
-    found = set()
-    for divisor, label in (("2", "i"), ("3", "i"), ("2", "(i + 1) % 9")):
-        source = LINEAR + numbers.replace("DIVISOR", divisor).replace("LABEL", label)
-        found.add(load(str(make_program(source))).fingerprint())
-        forget_program()
-    assert len(found) == 2, "floats may differ in their last bits"

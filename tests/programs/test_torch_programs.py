@@ -7,8 +7,9 @@ import pytest
 
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
-from greedw_p2p.programs.program import load, seed_draws, seed_of
+from greedw_p2p.programs.program import load
 from greedw_p2p.programs.reading import MicroBatch
+from greedw_p2p.programs.seeding import seed_draws, seed_of
 from greedw_p2p.programs.settings import Precision, ProgramSettings
 from greedw_p2p.reduction.content import state_digest
 
@@ -45,8 +46,7 @@ def plain_step(path: Any, spec: Any, number: int, module: Any, optimizer: Any) -
 
 
 def initial_module(path: Any, spec: Any) -> Any:
-    seed_draws(spec.seed)
-    return load(str(path)).model().train()
+    return load(str(path)).model(spec.seed).train()
 
 
 def assert_close(rounds: Rounds, module: Any, tolerance: float = 1e-6) -> None:
@@ -110,7 +110,7 @@ def test_held_out_samples_are_scored_by_loss_and_correct_in_any_parts(
     parts = [rounds.job.evaluate(rounds.state, first, 4) for first in (4, 0)]
     assert whole.correct == sum(part.correct for part in parts)
     assert whole.loss_sum == pytest.approx(sum(part.loss_sum for part in parts))
-    module, program = load(str(path)).model(), load(str(path))
+    module, program = load(str(path)).model(1), load(str(path))
     arrays = {name: torch.from_numpy(array) for name, array in rounds.arrays().items()}
     module.load_state_dict(arrays)
     module.eval()
@@ -149,9 +149,9 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     decaying = OptimizerSettings(OptimizerKind.ADAMW, weight_decay=0.1)
     rounds = Rounds(spec_of(make_program(TIED), optimizer=decaying))
     before = rounds.arrays()
-    names = {array.name for array in rounds.job.arrays if "moment" not in array.name}
+    names = {place.name for place in rounds.job._flat.places if place.settings is not None}
     assert names == {"first.weight", "first.bias", "last.bias", "never.weight", "never.bias"}
-    assert "never" in " ".join(rounds.job.notes)
+    assert "never" in " ".join(rounds.job._trainee.notes)
     rounds.step()
     after = rounds.arrays()
     assert np.array_equal(after["never.weight"], before["never.weight"]), (
@@ -159,18 +159,21 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     )
     assert np.array_equal(after["first.weight"], after["last.weight"])
     assert not np.array_equal(after["first.weight"], before["first.weight"])
-    assert "still.weight" not in after, "each node has it"
+    assert "still.weight" not in {place.name for place in rounds.job._flat.places}
+    assert np.array_equal(after["still.weight"], before["still.weight"])
 
 
 def test_bytes_of_a_state_that_belong_to_no_array_are_zero(make_program: MakeProgram) -> None:
     rounds = Rounds(spec_of(make_program(CNN), optimizer=OptimizerSettings(OptimizerKind.ADAM)))
     rounds.other[:] = 255
     rounds.step()
-    rest = rounds.state.copy()
-    for array in rounds.job.arrays:
-        rest[array.offset : array.offset + array.nbytes] = 0
+    rest = rounds.state.view(np.float32).reshape(3, -1).copy()
+    for place in rounds.job._flat.places:
+        is_trained = place.settings is not None
+        rest[: 3 if is_trained else 1, place.start : place.stop] = 0
+        rest[1, place.stop] -= is_trained  # its count of steps
     assert not rest.any()
-    assert len(rounds.job.arrays) == 8 + 2 * 6
+    assert len(rounds.job._flat.places) == 3 + 6
 
 
 TOKENS = (
@@ -275,7 +278,7 @@ def test_gradients_beyond_float16_come_out_right_and_no_round_is_lost(
         coarse.number = fine.number = number
         one, other = gradient_of(coarse), gradient_of(fine)
         np.testing.assert_allclose(one, other, atol=0.01 * np.abs(other).max())
-    assert not coarse.job.fault
+    assert not coarse.tally.fault
 
 
 def test_a_loss_that_is_no_number_in_float16_passes_its_round_over(

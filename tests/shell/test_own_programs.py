@@ -22,7 +22,6 @@ from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.programs.program import open_job as open_program
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.programs.program import load
 from tests.conftest import forking
@@ -84,7 +83,8 @@ def takes_part(daemon: DaemonProcess) -> bool:
 def computed_alone(program: Path, rounds: int) -> Rounds:
     """Return a replica after so many rounds that this process has computed."""
     told = {"kind": PROGRAM, "program": "0" * 32}
-    spec = JobOrder.parse(told | ORDER).spec(JobId("alone-1"), open_data(PROGRAM, str(program)))
+    order = JobOrder.parse(told | ORDER)
+    spec = order.spec(JobId("alone-1"), open_data(PROGRAM, str(program), order.data_use()))
     alone = Rounds(msgspec.structs.replace(spec, data_dir=str(program)))
     for _ in range(rounds):
         alone.step()
@@ -134,7 +134,7 @@ def test_program_runs_on_machines_that_allow_it_and_comes_to_the_bits_of_one_pro
     exported = greedw("export", "-o", output, "--state-dir", b.state_dir)
     assert exported.code == 0, exported
     found = load_file(output)
-    expected = open_program(alone.spec).state_dict(alone.state, rounds)
+    expected = alone.arrays()
     assert found.keys() == expected.keys()
     assert all((found[name] == expected[name]).all() for name in found)
     program.write_text(TINY + "def predict(model, batch): return scores(model, batch[0])")

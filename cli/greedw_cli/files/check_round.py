@@ -64,11 +64,11 @@ def _tried(trial: RoundTrial) -> Found:
 
     def compute(places: range, into: int) -> float:
         began = time.perf_counter()
-        job.compute(
+        tally = job.compute(
             state, 0, places.start, len(places), gradient=memory.sums[into], ready=lambda _: None
         )
-        if job.fault:
-            raise GreedwError(job.fault)
+        if tally.fault:
+            raise GreedwError(tally.fault)
         return time.perf_counter() - began
 
     first = range(start, min(start + spec.grain, stop))

@@ -1,12 +1,13 @@
 """What a job's figures are called: most jobs learn, some rank the nodes of a graph."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from greedw_cli import figures
-from greedw_cli.seen import JobSeen
+from greedw_cli.seen import TAKES_PART, JobSeen
 from greedw_p2p.jobs.kinds import PROGRAM, ranks_nodes
-from greedw_p2p.node.status import WaysStatus
+from greedw_p2p.node.status import MemberStatus, WaysStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,33 @@ def ways_text(ways: WaysStatus, members: int) -> str:
         without = f"without {them} a round takes {together}"
         return f"{named} {verb}: {without}, with {them} {everybody}{fastest}"
     return f"all {members} train together: {together} a round{fastest}"
+
+
+def work_text(ways: WaysStatus, members: Sequence[MemberStatus]) -> str:
+    """Say how many members train.
+
+    The predicted round times assume all members, so they are omitted when some cannot train.
+    """
+    able = [member.name for member in members if _can_train(member)]
+    if len(able) == len(members):
+        return ways_text(ways, len(members))
+    if ways.alone in able:
+        return f"{ways.alone} trains alone: {figures.millis(ways.alone_ms)} a round"
+    if ways.alone:
+        return f"{ways.alone} was training alone and is not available"
+    resting = [name for name in able if name in ways.resting]
+    training = len(able) - len(resting)
+    verb = "trains" if training == 1 else "train together"
+    text = f"{training} of {len(members)} {verb}"
+    if resting:
+        text += f"; {', '.join(resting)} {'rests' if len(resting) == 1 else 'rest'}"
+    return text
+
+
+def _can_train(member: MemberStatus) -> bool:
+    # Plans route around a broken link, so a member that only others reach still trains.
+    is_up = member.state in TAKES_PART or member.state == "indirect"
+    return is_up and member.can_compute and not member.left_out
 
 
 def short_loss(job: JobSeen) -> str:

@@ -322,6 +322,8 @@ def _follow_to_the_end(
             console.print(job.lesson, soft_wrap=True)
         for line in lines:
             print_line(line)
+    if job.save_error:
+        explain(f"warning: the result is not on this machine's disk: {job.save_error}")
     if job.handing_over:
         explain(
             "The result is on this machine. The others are still getting it: greedw jobs tells."

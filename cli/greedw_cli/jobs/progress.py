@@ -21,8 +21,8 @@ from greedw_cli.jobs.job_words import (
     score_text,
     short_loss,
     skipped_text,
-    ways_text,
     words_of,
+    work_text,
 )
 from greedw_cli.jobs.pace import Pace
 from greedw_cli.jobs.program_output import ProgramOutput
@@ -224,7 +224,7 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
             note_pace(pace, job, now_s)
             if job.ways is not None and (job.ways.alone, job.ways.resting) != told_way:
                 told_way = job.ways.alone, job.ways.resting
-                reporter.say([_sentence(ways_text(job.ways, len(members)))])
+                reporter.say([_sentence(work_text(job.ways, members))])
             has_ended = job.state in ENDED and (
                 job.state != "interrupted" or now_s > interrupted_until_s
             )

@@ -12,7 +12,7 @@ from greedw_cli.models.trained_program import (
     answering,
     ask,
     order_for,
-    trained_model,
+    trained_program_of,
 )
 from greedw_daemon.checkpoints.arrays import save_safetensors
 from greedw_daemon.checkpoints.export import Format, encoded, replacing
@@ -63,14 +63,14 @@ def _written(order: _Export) -> tuple[str, ...]:
     from greedw_daemon.checkpoints.exported import ABOUT, SCHEMA, About  # noqa: PLC0415
     from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
 
-    trained = trained_model(order)
+    trained = trained_program_of(order)
     spec, named, outside = trained.spec, trained.state_dict(), trained.outside_model()
     if order.whole:
         named |= outside | dict(trained.file.optimizer_state(trained.rows, spec.optimizer.slots))
     elif outside:
         HERE.warn(
-            f"{listing(list(outside))} was trained too, but is not part of the model;"
-            " --optimizer-state adds it to the file"
+            f"{listing(list(outside))}: trained, but not part of the model;"
+            " --optimizer-state adds such parameters to the file"
         )
     if trained.file.is_torch:
         from greedw_p2p.programs.pytorch import file_formats  # noqa: PLC0415

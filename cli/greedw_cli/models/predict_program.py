@@ -15,7 +15,7 @@ from greedw_cli.models.trained_program import (
     answering,
     ask,
     order_for,
-    trained_model,
+    trained_program_of,
 )
 from greedw_daemon.checkpoints.export import replacing
 from greedw_p2p.data.paths import absolute_text, path_of
@@ -117,7 +117,7 @@ def _predictions(order: _Question) -> Predictions:
         told = msgspec.json.decode(listed.read(), type=tuple[str, ...])
     files = [str(path_of(text)) for text in told]
     found = predict(
-        trained_model(order), files, str(path_of(order.program)) if order.program else ""
+        trained_program_of(order), files, str(path_of(order.program)) if order.program else ""
     )
     if order.output is None:
         return Predictions(entries=tuple(plain(entry) for part in found for entry in part))

@@ -20,7 +20,7 @@ from greedw_p2p.errors import CheckpointError, ConfigError, DataSetError, Greedw
 from greedw_p2p.jobs.spec import JobState
 
 if TYPE_CHECKING:
-    from greedw_p2p.jobs.programs.trained import TrainedModel
+    from greedw_p2p.jobs.programs.trained import TrainedProgram
 
 
 class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,7 +104,7 @@ def answering(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
         return kind(error=f"the answer cannot be written: {error.strerror}")
 
 
-def trained_model(order: ProgramOrder) -> "TrainedModel":
+def trained_program_of(order: ProgramOrder) -> "TrainedProgram":
     """Map the checkpoint that the command has read, and lay out its program.
 
     Raises:
@@ -113,7 +113,7 @@ def trained_model(order: ProgramOrder) -> "TrainedModel":
     # Not at the top: the command itself needs no arrays.
     import numpy as np  # noqa: PLC0415
 
-    from greedw_p2p.jobs.programs.trained import TrainedModel  # noqa: PLC0415
+    from greedw_p2p.jobs.programs.trained import TrainedProgram  # noqa: PLC0415
 
     content = mmap.mmap(order.checkpoint, 0, access=mmap.ACCESS_COPY)
     job = msgspec.msgpack.decode(content[order.state_bytes :], type=JobState)
@@ -125,4 +125,4 @@ def trained_model(order: ProgramOrder) -> "TrainedModel":
             raise
         path = str(path_of(order.program))
     spec = msgspec.structs.replace(job.spec, data_dir=path)
-    return TrainedModel(spec, np.frombuffer(content, np.uint8, order.state_bytes), job.next_round)
+    return TrainedProgram(spec, np.frombuffer(content, np.uint8, order.state_bytes), job.next_round)

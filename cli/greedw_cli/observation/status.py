@@ -13,7 +13,7 @@ from greedw_cli import figures
 from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, ask_status, chosen_state_dir, connect, convert
 from greedw_cli.jobs.job_history import seconds_left
-from greedw_cli.jobs.job_words import loss_text, score_text, ways_text, words_of
+from greedw_cli.jobs.job_words import loss_text, score_text, words_of, work_text
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
@@ -32,7 +32,6 @@ from greedw_p2p.node.status import (
     NodeState,
     NodeStatus,
     TopologyStatus,
-    WaysStatus,
 )
 from greedw_p2p.node.telling.explanation import BurdenStatus
 
@@ -384,33 +383,6 @@ def _job_text(job: JobSeen) -> str:
     if job.accuracy is not None:
         text += f", {score_text(job)} (round {job.accuracy_round:,})"
     return f"{text}\n{job.reason}" if job.reason and job.state != "waiting" else text
-
-
-def work_text(ways: WaysStatus, members: Sequence[MemberStatus]) -> str:
-    """Say how many members train.
-
-    The predicted round times assume all members, so they are omitted when some cannot train.
-    """
-    able = [member.name for member in members if _can_train(member)]
-    if len(able) == len(members):
-        return ways_text(ways, len(members))
-    if ways.alone in able:
-        return f"{ways.alone} trains alone: {figures.millis(ways.alone_ms)} a round"
-    if ways.alone:
-        return f"{ways.alone} was training alone and is not available"
-    resting = [name for name in able if name in ways.resting]
-    training = len(able) - len(resting)
-    verb = "trains" if training == 1 else "train together"
-    text = f"{training} of {len(members)} {verb}"
-    if resting:
-        text += f"; {', '.join(resting)} {'rests' if len(resting) == 1 else 'rest'}"
-    return text
-
-
-def _can_train(member: MemberStatus) -> bool:
-    # Plans route around a broken link, so a member that only others reach still trains.
-    is_up = member.state in TAKES_PART or member.state == "indirect"
-    return is_up and member.can_compute and not member.left_out
 
 
 def _balance(node: NodeSeen, job: JobSeen) -> list[Line]:

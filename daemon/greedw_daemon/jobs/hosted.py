@@ -199,12 +199,9 @@ class HostedJob:
                 self.lacks_program = False
             if self._preloading is not None:
                 await self._preloading
-            worker = await self.start(spec.kind)
+            await self.start(spec.kind)
             made = await self._open(spec, order.holder, initialise=begins_alike(order))
             order = self._wanted  # its data may have come so late that the job runs
-            self._note = worker.note
-            if worker.note:
-                log.warning("this machine differs", job=self.id, text=worker.note)
             if order.state not in {NO_STATE, made}:
                 state, _ = await self._bring(order.state, order.holder)
                 await self._put(order.state, state)
@@ -477,6 +474,9 @@ class HostedJob:
         assert self._worker is not None, "it was started"
         self.spec = spec
         state = await self._worker.prepare(await self._placed(spec), initialise=initialise)
+        self._note = self._worker.note
+        if self._note:
+            log.warning("this machine differs", job=self.id, text=self._note)
         self._around.data_sets.offer(spec)
         self._opened(spec, self._work.copy)
         return state

@@ -129,7 +129,7 @@ class MetricsLog:
         job, time_s = report.job, self._wall_s()
         begin_s = max(time_s - report.took_us / 1e6, self._before_s or 0.0)
         self.whole.add(job.spec.id)
-        lines = _stretch(report, job, time_s, begin_s, ())
+        lines = _stretch(report, job, time_s, begin_s, floats_of(report.weights))
         self._add(job, (line for line in lines if line.round > committed))
         await self.flush()
 

@@ -191,7 +191,11 @@ class LoneProgress:
         losses = before.losses + np.array(self._losses, "<f4").tobytes()
         evaluations = *before.evaluations, *self._evaluations
         took_us = before.compute_us + self._took_ns // 1000
-        self._tell_end(TrainedToEnd(job, losses, evaluations, took_us), self._here)
+        weights = before.weights + self._packed_weights()
+        self._tell_end(TrainedToEnd(job, losses, evaluations, took_us, weights), self._here)
+
+    def _packed_weights(self) -> bytes:
+        return np.array(self._weights, "<f4").tobytes() if any(self._weights) else b""
 
     def _evaluate(self) -> None:
         """Score the held-out samples; where their loss is not finite, all nodes are to see that."""
@@ -216,7 +220,7 @@ class LoneProgress:
         times_us = self._took_ns // 1000, self._waited_ns // 1000
         last_loss = self._losses[-1] if rounds else 0.0
         told = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
-        weights = np.array(self._weights, "<f4").tobytes() if any(self._weights) else b""
+        weights = self._packed_weights()
         self._evaluations, self._losses, self._weights, self._cause = [], [], [], ""
         self.wanted = None
         self._first, self._tally, self._is_at_end = self._round, NOTHING, False

@@ -183,14 +183,15 @@ class DataRefused(Record, frozen=True, tag="refused"):
 class TrainedToEnd(Record, frozen=True, tag="trained-to-end"):
     """Training alone has come to the job's end, whether a stretch is wanted or not.
 
-    ``losses`` and ``evaluations`` are as in a stretch, and of all rounds that may not be in the log
-    yet, which took ``took_us``. The last state is all that is in the memory that comes with it.
+    ``losses``, ``weights`` and ``evaluations`` are as in a stretch, and of all rounds that may not
+    be in the log yet, which took ``took_us``. The memory that comes with it has the last state.
     """
 
     job: JobState
     losses: bytes
     evaluations: tuple[Evaluation, ...]
     took_us: Counter
+    weights: bytes = b""
 
 
 class Failed(Record, frozen=True, tag="failed"):

@@ -8,7 +8,6 @@ A spec's ``data_dir`` is here the path of the program's file on this machine.
 """
 
 import math
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Final
@@ -105,10 +104,6 @@ class ProgramJob:
         self.layout: Final = JobLayout(
             BucketLayout(self._flat.buckets), _rows(spec) * ELEMENT_BYTES * self._flat.elements
         )
-        self.fault = ""
-        """The whole error of the newest round that was skipped, with the program's lines."""
-
-        self._logged = ""
         self._faulty_round, self._faults_in_row = -1, 0
         self._has_fitted = False
         """Whether a whole micro-batch was ever computed."""
@@ -202,7 +197,7 @@ class ProgramJob:
             calls.check()
             self._blame(round_number, fault)
             out.give_up()
-            return Tally(len(places), math.nan, 0, fault=_first_line(fault))
+            return Tally(len(places), math.nan, 0, fault=_summary(fault))
 
     def _sum(self, round_number: int, places: range, out: Outgoing, calls: "_Calls") -> Tally:
         """Send micro-batches through the model, and return the sum of their losses."""
@@ -296,7 +291,7 @@ class ProgramJob:
         return seed_of(self._spec.seed, round_number, place)
 
     def _blame(self, round_number: int, fault: ProgramError) -> None:
-        """Keep what was wrong, and tell it where what the program prints goes.
+        """Count a round that is skipped.
 
         Raises:
             ProgramError: it is the last of as many rounds in a row as a job pauses after. Then this
@@ -315,13 +310,6 @@ class ProgramJob:
             self._faults_in_row = self._faults_in_row + 1 if round_number == last + 1 else 1
         if self._faults_in_row >= PASSED_OVER_MAX:
             raise ProgramError(f"round {round_number + 1}: {fault}", hint=fault.hint) from fault
-        self.fault = f"round {round_number + 1} is skipped: {fault}"
-        # The tally reports every round's cause. The program's lines are logged once for each error.
-        lines = self.fault.partition("\n")[2]
-        if lines and lines != self._logged:
-            self._logged = lines
-            sys.stderr.write(f"{self.fault}\n")
-            sys.stderr.flush()
 
     def _rows_of(self, state: StateBytes) -> Floats:
         """Return a state's bytes as the model's vector and the optimizer's, each a row."""
@@ -398,8 +386,12 @@ def _rows(spec: JobSpec) -> int:
     return 1 + len(spec.optimizer.slots)
 
 
-def _first_line(error: ProgramError) -> str:
-    return str(error).partition("\n")[0][:FAULT_CHARS_MAX].encode(errors="replace").decode()
+def _summary(error: ProgramError) -> str:
+    """Return an error's first line and its innermost place in the program, short enough to send."""
+    text = str(error).encode(errors="replace").decode()
+    line, (_, mark, last) = text.partition("\n")[0], text.rpartition('\n  File "')
+    place = (mark + last)[: FAULT_CHARS_MAX // 3] if mark else ""
+    return line[: FAULT_CHARS_MAX - len(place)] + place
 
 
 # A worker does not know its next share before the round begins. Shares rarely move, so it reads

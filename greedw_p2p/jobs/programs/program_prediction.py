@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.programs.examination import check_data
-from greedw_p2p.jobs.programs.trained import TrainedModel
+from greedw_p2p.jobs.programs.trained import TrainedProgram
 from greedw_p2p.programs.batches import moved, stacked
 from greedw_p2p.programs.faults import ProgramError
 from greedw_p2p.programs.given import is_mapping, is_row
@@ -45,7 +45,7 @@ class _Question:
     hint: str = ""
 
 
-def predict(job: TrainedModel, files: Sequence[str], path: str = "") -> Iterator[Sequence[Any]]:
+def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterator[Sequence[Any]]:
     """Yield what the program says, for some samples at a time: an entry for each.
 
     Args:
@@ -129,7 +129,7 @@ def _outputs(model: Any, batch: Batch) -> Any:  # noqa: ANN401
     return model(batch[0] if is_row(batch) else batch)
 
 
-def _trained(job: TrainedModel, program: Program) -> _Trained:
+def _trained(job: TrainedProgram, program: Program) -> _Trained:
     if not job.file.is_torch:
         return _Trained(job.model(program), program.collate or stacked, nullcontext)
     from greedw_p2p.programs.pytorch.tensors import device_of, torch  # noqa: PLC0415

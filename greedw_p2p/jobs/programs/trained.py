@@ -67,7 +67,7 @@ def _read(path: Path | None) -> ModelFile | None:
     return None
 
 
-class TrainedModel:
+class TrainedProgram:
     """A job's model after some rounds."""
 
     def __init__(self, spec: JobSpec, state: StateBytes, rounds: int) -> None:
@@ -129,7 +129,8 @@ class TrainedModel:
             if shapes != {name: array.shape for name, array in arrays.items()}:
                 raise DataSetError(f"model() in {program.name} has other arrays than the job's")
             return arrays
-        from greedw_p2p.programs.pytorch.saving import restore, torch  # noqa: PLC0415
+        from greedw_p2p.programs.pytorch.saving import restore  # noqa: PLC0415
+        from greedw_p2p.programs.pytorch.tensors import torch  # noqa: PLC0415
 
         recipe, model = Recipe.of(self.spec), model.to(device)
         if recipe.first_batch and len(program.train) >= recipe.first_batch:

@@ -101,7 +101,7 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
     modules: dict[str, Any] = dict(model.named_modules())
     for stored in file.tensors:
         path, _, key = stored.name.rpartition(".")
-        found = getattr(modules.get(path), key, ())
+        found: Any = getattr(modules.get(path), key, ())
         if torch.nn.parameter.is_lazy(found):
             found.materialize(stored.shape)
         elif found is None and stored.is_stored:  # created by the first batch

@@ -113,7 +113,7 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
 def _module_slots(root: Module, prefix: str) -> Iterator[Slot]:
     for path, module in root.named_modules(prefix=prefix):
         caches = getattr(module, "_non_persistent_buffers_set", ())
-        named = [(Role.PARAMETER, *pair) for pair in module.named_parameters(recurse=False)]
+        named = [(Role.PARAMETER, key, p) for key, p in module.named_parameters(recurse=False)]
         named += (
             (Role.ATTRIBUTE if key in caches else Role.BUFFER, key, tensor)
             for key, tensor in module.named_buffers(recurse=False)

@@ -29,7 +29,7 @@ from greedw_p2p.programs.pytorch.gradient_sums import GradientSums
 from greedw_p2p.programs.pytorch.saving import described
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import TriedModel
-from greedw_p2p.programs.pytorch.written import CarriedTensor, Guard, is_statistic
+from greedw_p2p.programs.pytorch.written import CarriedTensor, WriteGuard, is_statistic
 from greedw_p2p.programs.settings import LossKind, Precision
 from greedw_p2p.programs.splitting import Observation, perturbed
 from greedw_p2p.programs.trainee import Observer, Scored
@@ -80,7 +80,7 @@ class TorchTrainee:
             *(np.zeros_like(c.initial) if c.slot in numbers else c.initial for c in self._carried),
             *map(floats_of, self._parameters),
         ]
-        self._guard: Final = Guard(tried.guarded)
+        self._guard: Final = WriteGuard(tried.guarded)
         self._fetcher: Final = ParameterFetcher(tried.model, tried.trained, self._guard.accept)
         self._sums: Final = GradientSums(self._parameters)
         self._state: Sequence[Floats] = ()

@@ -1,6 +1,7 @@
 """Tries a PyTorch model on its first samples, and sorts its tensors: trained, written, constant."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from greedw_p2p.programs.batches import moved
@@ -87,7 +88,7 @@ class TriedModel:
         for tensor in listed:  # those of the loss are not in the model
             tensor.data = tensor.data.to(self.device)
         self._is_from_0_2, self._used = is_from_0_2, set[int]()
-        self._slots_now = lambda: slots_of(program, self.model, listed)
+        self._slots_now = partial(slots_of, program, self.model, listed)
         self._trained_of(self._slots_now())
         with uncompiled():
             self.writes: Final = first_calls(program, self.model, self._slots_now, self._call)

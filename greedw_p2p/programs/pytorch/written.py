@@ -1,8 +1,8 @@
 """The tensors that a program writes itself, and a guard for those that it must not write.
 
 Buffers, frozen parameters and trained parameters that ``loss()`` writes are part of the job's
-state. Small buffers and frozen parameters are part of it even if the first calls did not write
-them, since a later call may. Everything else is taken to be constant, and checked in each round.
+state. Small buffers are part of it even if the first calls did not write them, since a later call
+may. Everything else is taken to be constant, and checked in each round.
 """
 
 import sys
@@ -22,10 +22,10 @@ _STATISTICS: Final = {"running_mean", "running_var"}
 """Of batch normalisation, which a batch may bypass."""
 
 _SPARE_ELEMENTS: Final = 2**14
-"""Elements of unwritten buffers that are sent in every round, and as many of frozen parameters.
+"""Elements of unwritten buffers that are sent in every round.
 
-A model that counts its steps may update a target network only every so often. It gets as many
-elements as it trains."""
+A model that counts its steps may update a target network only every so often. So it also sends its
+frozen parameters, unless they are more than this and more than the trained ones."""
 
 _WHOLE_MAX: Final = 2**24
 """Up to here float32 holds every integer."""
@@ -55,6 +55,7 @@ def carried_slots(writes: Writes, trained: Sequence[Slot]) -> list[Slot]:
             )
     chosen = writes.written | set(filter(is_statistic, writes.slots))
     has_counter = any(s.tensor.numel() == 1 and not is_statistic(s) for s in writes.written)
+    has_counter |= bool(writes.counters)
     spare = max(_SPARE_ELEMENTS, has_counter * sum(slot.tensor.numel() for slot in trained))
     # A view of a trained parameter follows it, and must not be set from the state.
     memory = {_memory_of(slot) for slot in trained}
@@ -65,7 +66,7 @@ def carried_slots(writes: Writes, trained: Sequence[Slot]) -> list[Slot]:
         if slot not in chosen and slot.tensor.is_contiguous() and slot.tensor.numel()
     ]
     frozen = [slot for slot in others if slot.role is Role.PARAMETER]
-    if sum(slot.tensor.numel() for slot in frozen) <= spare:
+    if has_counter and sum(slot.tensor.numel() for slot in frozen) <= spare:
         chosen |= set(filter(_fits, frozen))
     for slot in sorted(others, key=lambda slot: slot.tensor.numel()):
         if slot.role is Role.BUFFER and slot.tensor.numel() <= spare and _fits(slot):
@@ -153,7 +154,7 @@ class CarriedTensor:
             sys.stderr.write(f"warning: loss() writes to {self.slot.name}, {what}\n")
 
 
-class Guard:
+class WriteGuard:
     """Notices writes to tensors that are not carried. Each machine would keep its own values."""
 
     def __init__(self, slots: Iterable[Slot]) -> None:

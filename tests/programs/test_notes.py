@@ -1,0 +1,212 @@
+"""What the examination of a program finds, and the notes that say so."""
+
+import math
+
+import msgspec
+import numpy as np
+import pytest
+
+from greedw_daemon.jobs.order import JobOrder
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.ids import JobId
+from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.jobs.spec import Reduction
+from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.settings import LossKind, Precision
+
+from .conftest import MakeProgram
+from .rounds import Rounds, notes_of, spec_of
+from .sources import CNN, HEAD
+from .tiny import TINY
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+torch.set_num_threads(1)
+
+NET = (
+    HEAD
+    + """
+import numpy as np
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+def model():
+    net = nn.Sequential(nn.Linear(6, 8), nn.Dropout(0.4), nn.Linear(8, 2))
+    nn.init.zeros_(net[2].weight)
+    return net
+
+def loss(model, batch):
+    x, y = batch
+"""
+)
+
+
+def attending(x: str) -> str:
+    return f"F.scaled_dot_product_attention(*[{x}.view(-1, 1, 3, 2)] * 3, dropout_p=0.3).flatten(1)"
+
+
+@pytest.mark.parametrize(
+    ("result", "kind"),
+    [
+        ("cross_entropy(model(x), y)", LossKind.MEAN),
+        ("cross_entropy(model(x), y) + model[0].weight.square().sum()", LossKind.MEAN),
+        ("cross_entropy(model(x + torch.randn_like(x) * torch.rand(len(x), 1)), y)", LossKind.MEAN),
+        (f"cross_entropy(model({attending('x')}), y)", LossKind.MEAN),
+        (
+            "cross_entropy(checkpoint(lambda: F.dropout(model(x), 0.5), use_reentrant=False), y)",
+            LossKind.MEAN,
+        ),
+        ("cross_entropy(model(x * torch.randint(1, 9, (len(x), 1))), y)", LossKind.MEAN),
+        ("-torch.distributions.Normal(model(x), 1).rsample().sigmoid().sum()", LossKind.SUM),
+        ("cross_entropy(model(x), y, reduction='sum'), len(y)", LossKind.WEIGHTED),
+        ("cross_entropy(model(x), y, reduction='sum'), y.sum().clamp(min=1)", LossKind.WEIGHTED),
+        ("(model(x)[:, 0] - y).square().mean().sqrt()", None),
+        ("cross_entropy(model(x), y) + 0.1 * model(x).softmax(1).mean(0).square().sum()", None),
+        ("cross_entropy(model(x - x.mean(0)), y)", None),
+        ("cross_entropy(model(x), y * 0, weight=torch.tensor([1.0, 50.0]))", None),
+    ],
+)
+def test_the_kind_of_a_loss_is_found_despite_dropout_noise_and_zeros(
+    make_program: MakeProgram, result: str, kind: LossKind | None
+) -> None:
+    path = make_program(f"{NET}    return {result}")
+    findings, notes = spec_of(path).program.findings, notes_of(path)
+    assert (findings.loss if findings.is_splittable else None) is kind
+    assert ("only one machine computes each round" in notes) == (kind is None)
+    assert "not certain" not in notes
+
+
+def test_noise_that_cannot_be_held_fixed_is_noted_and_hides_no_sum(
+    make_program: MakeProgram,
+) -> None:
+    noise = "torch.tensor(np.random.randn(len(x), 6), dtype=torch.float32) / 9"
+    path = make_program(f"{NET}    return cross_entropy(model(x + {noise}), y, reduction='sum')")
+    assert spec_of(path).program.findings.loss is LossKind.SUM
+    assert "it is not certain that micro-batches of 16" in notes_of(path)
+
+
+def test_a_given_micro_batch_is_used_even_if_it_changes_the_loss(make_program: MakeProgram) -> None:
+    path = make_program(f"{NET}    return cross_entropy(model(x - x.mean(0)), y)")
+
+    def job(**options):
+        order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32, "batch": 32} | options)
+        facts = open_data(PROGRAM, str(path), order.data_use())
+        return order.spec(JobId("job-1"), facts), facts.about[0]
+
+    assert job()[0].grain == 32
+    assert job(local_steps=1)[0].local.together == 32
+    spec, note = job(micro_batch=8)
+    assert spec.grain == 8
+    assert "micro-batches of 8 train something else than batches of 32" in note
+    with pytest.raises(DaemonError, match="--max-share cannot divide it"):
+        job(max_share=0.5)
+
+
+def test_a_numpy_gradient_that_is_not_a_sum_over_samples_keeps_batches_whole(
+    make_program: MakeProgram,
+) -> None:
+    centred = TINY.replace("(rows @", "((rows - rows.mean(0)) @")
+    assert not spec_of(make_program(centred)).program.findings.is_splittable
+
+
+PRETRAINED = """
+class Body(nn.Sequential):
+    @classmethod
+    def from_pretrained(cls):
+        return cls(nn.Linear(6, 2), nn.Dropout()).eval()
+"""
+
+
+@pytest.mark.parametrize(
+    ("model", "is_training", "says"),
+    [
+        ("nn.Sequential(nn.Linear(6, 2), nn.Dropout()).eval()", True, "the model in evaluation"),
+        ("nn.Sequential(Body.from_pretrained())", True, "it is trained in training mode"),
+        (
+            "nn.Sequential(Body.from_pretrained().requires_grad_(False), nn.Linear(2, 2))",
+            False,
+            "the submodule 0 in evaluation mode, which is kept",
+        ),
+    ],
+)
+def test_modes_of_a_pretrained_model_are_noted_and_outlast_an_evaluation(
+    make_program: MakeProgram, model: str, is_training: bool, says: str
+) -> None:
+    path = make_program(f"{HEAD}{PRETRAINED}\ndef model(): return {model}")
+    assert says in notes_of(path)
+    rounds = Rounds(spec_of(path))
+    rounds.job.evaluate(rounds.state, 0, 4)
+    parts = rounds.job._trainee._tried.model.modules()
+    assert [p.training for p in parts if isinstance(p, torch.nn.Dropout)] == [is_training]
+
+
+@pytest.mark.parametrize(
+    ("top", "line", "says"),
+    [
+        ("STEP = 0", "global STEP; STEP += 1", "changes the Python variable STEP"),
+        ("SEEN = {'calls': 0}", "SEEN['calls'] += 1", "SEEN['calls']"),
+        ("GAIN = nn.Parameter(torch.ones(6))", "x = x * GAIN", "gradient for GAIN, which is not"),
+        ("import os", "x = x * os.urandom(1)[0] + os.urandom(1)[0]", "gave another loss"),
+    ],
+)
+def test_state_that_greedw_cannot_keep_is_noted(
+    make_program: MakeProgram, top: str, line: str, says: str
+) -> None:
+    source = f"{NET}    {line}\n    return model[0](x).square().mean()\n{top}"
+    assert says in notes_of(make_program(source))
+
+
+def test_an_ordinary_program_has_no_note(make_program: MakeProgram) -> None:
+    assert notes_of(make_program(f"{NET}    return cross_entropy(model(x), y)")) == ""
+
+
+def test_options_without_an_effect_are_refused_or_noted(make_program: MakeProgram) -> None:
+    groups = "def param_groups(model): return [{'params': list(model), 'lr': 0.1}]"
+    path = make_program(TINY + groups)
+    assert "--lr has no effect" in notes_of(path, options=("lr", "weight-decay"))
+    assert "--weight-decay" not in notes_of(path, options=("lr", "weight-decay"))
+    with pytest.raises(ProgramError, match="--target-accuracy can never be reached"):
+        notes_of(path, options=("target-accuracy",))
+    with pytest.raises(ProgramError, match="--precision is PyTorch's autocast"):
+        notes_of(path, precision=Precision.BFLOAT16)
+
+
+@pytest.mark.parametrize("is_local", [False, True])
+def test_int8_quantizes_no_statistics(make_program: MakeProgram, is_local: bool) -> None:
+    source = HEAD + "def model(): return nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 2))"
+    path = make_program(
+        source.replace("generator=draws)", "generator=draws) * 9 ** torch.arange(6)")
+    )
+    found = []
+    for reduction in (Reduction.FLOAT32, Reduction.INT8):
+        options = {"batch": 16, "reduction": reduction, "local_steps": 2 if is_local else None}
+        order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32} | options)
+        spec = order.spec(JobId("job-1"), open_data(PROGRAM, str(path), order.data_use()))
+        rounds = Rounds(msgspec.structs.replace(spec, data_dir=str(path)))
+        rounds.step()
+        found.append(rounds.arrays()["0.running_var"])
+    np.testing.assert_allclose(*found, rtol=1e-6)
+
+
+def test_held_out_samples_that_are_not_finite_are_named_and_left_out(
+    make_program: MakeProgram,
+) -> None:
+    spoilt = """
+clean = data
+def data():
+    train, held_out = clean()
+    held_out[5][0][0] /= 0
+    return train, held_out
+"""
+    rounds = Rounds(spec_of(make_program(CNN + spoilt)))
+    tally = rounds.job.evaluate(rounds.state, 0, 8)
+    assert (tally.samples, tally.skipped) == (8, 1)
+    assert tally.fault == "held-out sample 5 has a loss that is not finite"
+    parts = [rounds.job.evaluate(rounds.state, *part) for part in ((0, 5), (6, 2))]
+    assert math.isclose(tally.mean_loss, parts[0].plus(parts[1]).mean_loss, rel_tol=1e-6)
+
+
+def test_a_loss_that_differentiates_the_model_is_scored(make_program: MakeProgram) -> None:
+    slope = "torch.autograd.grad(model[0](x.requires_grad_()).sum(), x, create_graph=True)[0]"
+    rounds = Rounds(spec_of(make_program(f"{NET}    return {slope}.square().mean()")))
+    assert rounds.job.evaluate(rounds.state, 0, 8).mean_loss > 0

@@ -1,0 +1,86 @@
+"""Differential test: a program gives the result of a plain PyTorch loop, or a note says why not."""
+
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from greedw_daemon.jobs.order import JobOrder
+from greedw_p2p.ids import JobId
+from greedw_p2p.jobs.kinds import PROGRAM
+from greedw_p2p.jobs.registry import open_data
+from greedw_p2p.jobs.spec import JobSpec, Reduction
+
+from .conftest import MakeProgram
+from .features import FEATURES, LOSSES, drawn, plain_loop, source_of
+from .rounds import Rounds
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+torch.set_num_threads(1)
+
+SHARES = [(1, 1), (0, 1)]
+"""Two machines compute one micro-batch each; with whole batches, the first computes nothing."""
+
+NEED_WHOLE_BATCHES = {
+    "class weights",
+    "ignored labels",
+    "in-batch negatives",
+    "minimum that begins at infinity",
+    "count of samples",
+    "gradient clipped by a hook",
+}
+
+
+def examined(path: Path, **options: object) -> tuple[JobSpec, str]:
+    """Return the job that ``greedw train`` would start, and its notes."""
+    order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
+    facts = open_data(PROGRAM, str(path), order.data_use())
+    spec = msgspec.structs.replace(order.spec(JobId("plain-1"), facts), data_dir=str(path))
+    return spec, "\n".join(facts.about)
+
+
+def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "all") -> JobSpec:
+    # With a tiny epsilon, Adam turns the rounding of a gradient near 0 into a whole step.
+    rule = {"optimizer": "adamw", "epsilon": 0.02} if is_adam else {"optimizer": "momentum"}
+    spec, notes = examined(path, batch=24, seed=seed, learning_rate=0.03, **rule)
+    if "batch normalisation sees 16 samples at a time" in notes:
+        assert "--micro-batch 24 gives a plain loop's result" in notes
+        spec = msgspec.structs.replace(spec, grain=24)  # the remedy must work
+    plain = plain_loop(path, spec, loss)
+    runs = [
+        (Reduction.FLOAT32, 2),
+        (Reduction.FLOAT32, 1),
+        (Reduction.INT8, 1),
+        (Reduction.INT8, 2),
+    ]
+    for reduction, nodes in runs if modes == "all" else runs[:1]:
+        rounds = Rounds(msgspec.structs.replace(spec, reduction=reduction), nodes)
+        for _ in range(spec.rounds):
+            rounds.step(SHARES if nodes > 1 else None)
+        found, most = rounds.arrays(), 2e-2 if reduction is Reduction.INT8 else 2e-5
+        where = f"{reduction} on {nodes}:\n{notes}"
+        for name, array in plain.arrays.items():
+            np.testing.assert_allclose(found[name], array, most, most, err_msg=f"{name}, {where}")
+        np.testing.assert_allclose(rounds.losses, plain.losses, most, err_msg=where)
+        held_out = rounds.job.evaluate(rounds.state, 0, spec.held_out).mean_loss
+        assert held_out == pytest.approx(plain.held_out_loss, most), where
+    return spec
+
+
+@pytest.mark.parametrize("name", [*FEATURES, *LOSSES])
+def test_each_feature_gives_the_plain_result_and_whole_batches_only_if_needed(
+    make_program: MakeProgram, name: str
+) -> None:
+    features, loss = ([name], "mean") if name in FEATURES else ([], name)
+    path = make_program(source_of(features, loss))
+    spec = compare(path, loss, is_adam=True, seed=1, modes="shared")
+    assert spec.program.findings.is_splittable == (name not in NEED_WHOLE_BATCHES)
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_seeded_programs_give_the_plain_result_in_every_mode(
+    make_program: MakeProgram, seed: int
+) -> None:
+    features, loss = drawn(seed)
+    compare(make_program(source_of(features, loss)), loss, is_adam=seed % 2 == 0, seed=seed)

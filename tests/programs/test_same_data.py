@@ -1,0 +1,195 @@
+"""All machines train on the same samples, and draw their own random numbers for each."""
+
+import math
+import subprocess
+import sys
+
+import msgspec
+import numpy as np
+import pytest
+
+from greedw_p2p.data.permutation import epoch_permutation
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.jobs.registry import open_job
+from greedw_p2p.programs import fingerprint
+from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.program import load
+from greedw_p2p.programs.reading import MicroBatch
+
+from .conftest import MakeProgram, forget_program
+from .rounds import Rounds, notes_of, spec_of
+from .tiny import TINY
+
+DRAWS = np.random.default_rng(0)
+IMAGES = DRAWS.integers(0, 256, (300, 8, 8, 3)).astype(np.uint8)
+LABELS = DRAWS.integers(0, 2, 300).astype(np.float32)
+TABLE = DRAWS.normal([50_000, 40, 0.04], [20_000, 12, 0.01], (300, 3))
+DECODED = (IMAGES + DRAWS.integers(-1, 2, IMAGES.shape)).clip(0, 255).astype(np.uint8)
+
+
+def apart(one, other):
+    def reader(samples):
+        return lambda numbers: [samples[number] for number in numbers]
+
+    wanted = fingerprint.fingerprint_of(reader(one), len(one))
+    return fingerprint.difference(wanted, reader(other), len(other))
+
+
+def labelled(images, labels):
+    return list(zip(images, labels, strict=True))
+
+
+def with_row(table, number, row):
+    changed = table.copy()
+    changed[number] = row
+    return changed
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        (labelled(IMAGES / 255, LABELS), labelled(IMAGES / 255, 1 - LABELS)),
+        (labelled(IMAGES, LABELS), labelled(IMAGES[::-1], LABELS)),
+        (IMAGES / 255, IMAGES / 128),
+        (IMAGES, IMAGES[..., ::-1]),
+        (TABLE, TABLE * [1, 1, 100]),
+        (TABLE, with_row(TABLE, slice(-20, None), 0)),
+        (TABLE, with_row(TABLE, 123, math.nan)),
+        ([f"text {n}" for n in range(300)], [f"text {n + (n == 211)}" for n in range(300)]),
+        ([list(range(n, n + 50)) for n in range(99)], [list(range(50))] * 99),
+    ],
+    ids=["labels", "order", "scale", "channels", "unit", "tail", "nan", "text", "tokens"],
+)
+def test_other_samples_differ_by_more_than_decoding_can(one, other) -> None:
+    assert apart(one, other) > fingerprint.DECODING
+
+
+def test_another_decoder_and_one_changed_row_are_noticed_but_tolerated() -> None:
+    for one, other in (
+        (IMAGES, DECODED),
+        (IMAGES / 255, DECODED / 255),
+        (TABLE, with_row(TABLE, 77, TABLE[77] * 1.1)),
+    ):
+        assert fingerprint.ROUNDING < apart(one, other) < fingerprint.DECODING
+
+
+def test_rounding_is_not_noticed() -> None:
+    assert apart(TABLE, TABLE.astype(np.float32)) < fingerprint.ROUNDING
+
+
+def test_samples_of_a_huge_set_come_from_all_parts_of_it() -> None:
+    asked: list[int] = []
+    found = fingerprint.fingerprint_of(lambda some: asked.extend(some) or list(some), 10**10)
+    assert found.count >= 64
+    assert {number * 20 // 10**10 for number in asked} == set(range(20))
+
+
+STORED = TINY + "def data(): return [(row, row[0] > 0) for row in np.load('rows.npy')], []\n"
+
+
+def test_a_machine_with_other_floats_is_refused_and_one_with_nearly_the_same_is_named(
+    make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, rows, warnings = make_program(STORED), DRAWS.normal(size=(300, 6)), list[str]()
+    monkeypatch.setattr(HERE, "warn", warnings.append)
+    np.save(path.with_name("rows.npy"), rows)
+    spec = spec_of(path)
+    open_job(spec)
+    np.save(path.with_name("rows.npy"), rows * 1.002)
+    forget_program()
+    open_job(spec)
+    assert "has slightly other samples" in warnings.pop()
+    np.save(path.with_name("rows.npy"), rows * [1, 1, 1, -1, 1, 1])
+    forget_program()
+    with pytest.raises(DataSetError, match="has other samples here"):
+        open_job(spec)
+
+
+@pytest.mark.parametrize(
+    "draw", ["np.random.rand()", "random.random()", "np.random.default_rng().random()"]
+)
+def test_what_is_drawn_at_import_is_the_same_everywhere(
+    make_program: MakeProgram, draw: str
+) -> None:
+    path, drawn = make_program(f"{TINY}\nimport random\nDRAWN = {draw}, {draw}"), set()
+    for _ in range(2):
+        forget_program()
+        np.random.seed()  # noqa: NPY002
+        load(str(path))
+        drawn.add(sys.modules["train_it"].DRAWN)
+    ((first, second),) = drawn
+    assert first != second
+
+
+@pytest.mark.slow
+def test_pytorch_is_seeded_although_the_program_imports_it_first(make_program: MakeProgram) -> None:
+    torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    path = make_program(f"{TINY}\nimport torch\nprint(torch.rand(1).item())")
+    code = f"from greedw_p2p.programs.program import load; load({str(path)!r})"
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, check=True, timeout=120
+    )
+    assert float(done.stdout) == torch.rand(1, generator=torch.Generator().manual_seed(0)).item()
+
+
+NOISY = """
+import os, random
+class Noisy(list):
+    def __init__(self, samples):
+        super().__init__(samples)
+        self.transforms = [{"draw": GENERATOR}]
+    def __getitem__(self, number):
+        row, label = super().__getitem__(number)
+        return 0 * row + self.transforms[0]["draw"](), label
+plain = data
+def data(): return Noisy(plain()[0]), []
+"""
+
+
+@pytest.mark.parametrize(
+    "generator",
+    [
+        "np.random.default_rng(5).random",
+        "np.random.RandomState().rand",
+        "(lambda own: lambda: own.random())(random.Random())",
+    ],
+)
+def test_a_generator_of_the_data_set_draws_by_place_and_not_by_process(
+    make_program: MakeProgram, generator: str
+) -> None:
+    job = Rounds(spec_of(make_program(TINY + NOISY.replace("GENERATOR", generator)))).job
+    parts = MicroBatch(0, 0, 4), MicroBatch(0, 4, 8), MicroBatch(1, 0, 4), MicroBatch(0, 0, 4)
+    *drawn, again = (job._read(part)[0][:, 0].tolist() for part in parts)
+    assert again == drawn[0]
+    assert len({number for part in drawn for number in part}) == 12
+
+
+def test_samples_that_cannot_be_seeded_are_noted_and_not_refused(make_program: MakeProgram) -> None:
+    path = make_program(TINY + NOISY.replace("GENERATOR", "lambda: os.urandom(1)[0] / 9"))
+    assert "a sample differs each time that it is read" in notes_of(path)
+    Rounds(spec_of(path), 2).step()
+
+
+WINDOWS = """
+class Windows:
+    def __len__(self): return COUNT
+    def __getitem__(self, place): return np.full(6, place % 7 / 7), place % 2
+def data(): return Windows(), []
+"""
+
+
+def test_billions_of_samples_train_without_a_permutation(make_program: MakeProgram) -> None:
+    rounds = Rounds(spec_of(make_program(TINY + WINDOWS.replace("COUNT", "9 * 10**9"))))
+    rounds.step()
+    assert math.isfinite(rounds.losses[0])
+    assert max(rounds.job._numbers(MicroBatch(0, 0, 64))) > 8 * 10**9
+
+
+def test_a_large_job_of_version_0_2_keeps_its_order(
+    make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("greedw_p2p.data.permutation.SORTED_SAMPLES_MAX", 100)
+    spec, first = spec_of(make_program(TINY)), MicroBatch(0, 0, 16)
+    old = open_job(msgspec.structs.replace(spec, program=None))
+    assert old._numbers(first) == epoch_permutation(1, 0, 300)[:16].tolist()
+    assert open_job(spec)._numbers(first) != old._numbers(first)
