@@ -192,6 +192,6 @@ def _array_leaves(array: NDArray[Any]) -> Iterator[str | NDArray[Any]]:
     if array.dtype.kind in "biuf":
         yield array
     elif array.dtype.kind == "c":
-        yield np.stack([array.real, array.imag])
+        yield np.array(array, np.complex128).reshape(-1).view(np.float64)
     else:
         yield from (leaf for part in array.ravel().tolist() for leaf in _leaves(part))

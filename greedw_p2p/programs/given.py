@@ -14,6 +14,14 @@ def is_row(value: object) -> TypeGuard[list[Any] | tuple[Any, ...]]:
     return isinstance(value, list | tuple)
 
 
+def attributes_of(value: object) -> dict[str, Any]:
+    """Return an object's own attributes, without running any of its code."""
+    found: dict[str, Any] = (
+        object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
+    )
+    return found
+
+
 def is_pair(value: object) -> TypeGuard[tuple[Any, Any]]:
     """Tell whether a value is a tuple of two."""
     return isinstance(value, tuple) and len(value) == 2  # pyright: ignore[reportUnknownArgumentType]

@@ -45,6 +45,7 @@ class NumpyTrainee:
         """
         self.buffers: Final[Shapes] = ()
         self.frozen: Final = 0.0
+        self.declared_kind: Final = LossKind.MEAN
         self.initialises: Final = False
         self.has_global_state: Final = False
         self._program: Final = program
@@ -77,7 +78,7 @@ class NumpyTrainee:
             batch = (program.collate or self.collate)(samples)
         self._try_out(batch, len(samples), seed)
 
-    def set_loss_kind(self, kind: LossKind | None) -> None:
+    def set_loss_kind(self, kind: LossKind) -> None:
         """Do nothing: the loss is a mean, and the gradient a sum."""
 
     def use(

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.programs.given import is_mapping, is_row
+from greedw_p2p.programs.given import attributes_of, is_mapping, is_row
 
 _ITEMS_MAX: Final = 64
 """Items of one list or dict that are searched for generators. Longer ones hold samples."""
@@ -157,6 +157,7 @@ def _parts_of(value: Any) -> Iterator[object]:  # noqa: ANN401
     kind: type[object] = type(value)  # pyright: ignore[reportUnknownVariableType]
     if issubclass(kind, ModuleType | type | str | bytes | int | float):
         return
+    shared = [part for part in vars(kind).values() if _is_generator(part)]
     if kind is FunctionType:
         yield from value.__defaults__ or ()
         cells: Any = value.__closure__ or ()
@@ -171,6 +172,5 @@ def _parts_of(value: Any) -> Iterator[object]:  # noqa: ANN401
         yield from itertools.islice(dict.values(value), _ITEMS_MAX)  # type: ignore[arg-type]
     elif kind in {list, tuple} and is_row(value):
         yield from value[:_ITEMS_MAX]
-    if kind.__dictoffset__:
-        yield from object.__getattribute__(value, "__dict__").values()
-        yield from (part for part in vars(kind).values() if _is_generator(part))
+    yield from attributes_of(value).values()  # pyright: ignore[reportUnknownArgumentType]
+    yield from shared

@@ -110,14 +110,16 @@ def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
     draws, found = np.random.default_rng(0), list[Floats]()
     for array in parameters:
         size = _PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
-        found.append(np.asarray(array + size * draws.standard_normal(array.shape, np.float32)))
+        found.append(
+            np.asarray(array + size * draws.standard_normal(array.shape, np.float32), np.float32)
+        )
     return found
 
 
 def examine_splitting(
     observe: Observe, negated: Observe, samples: int, batch: int, name: str
-) -> Splitting:
-    """Compare groups of samples with their halves.
+) -> Splitting | None:
+    """Compare groups of samples with their halves; None if the loss fails on all of them.
 
     Args:
         observe: computes the loss.
@@ -131,7 +133,7 @@ def examine_splitting(
     """
     groups = _groups(observe, samples, min(max(batch, _FIRST_SIZE), samples))
     if not groups:
-        return Splitting(doubt="loss() failed or was not finite on the samples that were tried")
+        return None
     is_noisy = any(max(group.noise) > 1 for group in groups)
     fitting = [kind for kind in (LossKind.MEAN, LossKind.SUM) if _fits(groups, kind)]
     kind = min(fitting, key=lambda kind: _rms([g.deviation[kind] for g in groups])[0], default=None)

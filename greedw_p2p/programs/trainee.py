@@ -85,8 +85,13 @@ class Trainee(Protocol):
         """What the program's author may want to know."""
         ...
 
-    def set_loss_kind(self, kind: LossKind | None) -> None:
-        """Set how the loss is scaled; None: as version 0.2.0 did."""
+    @property
+    def declared_kind(self) -> LossKind:
+        """What the loss is by its form: a pair is ``(sum, weight)``, and one value a mean."""
+        ...
+
+    def set_loss_kind(self, kind: LossKind) -> None:
+        """Set how the loss is scaled."""
         ...
 
     def use(

@@ -53,7 +53,8 @@ def attending(x: str) -> str:
         ("cross_entropy(model(x + torch.randn_like(x) * torch.rand(len(x), 1)), y)", LossKind.MEAN),
         (f"cross_entropy(model({attending('x')}), y)", LossKind.MEAN),
         (
-            "cross_entropy(checkpoint(lambda: F.dropout(model(x), 0.5), use_reentrant=False), y)",
+            f"cross_entropy(checkpoint(lambda: model({attending('F.dropout(model[0](x)[:, :6])')}),"
+            " use_reentrant=False), y)",
             LossKind.MEAN,
         ),
         ("cross_entropy(model(x * torch.randint(1, 9, (len(x), 1))), y)", LossKind.MEAN),

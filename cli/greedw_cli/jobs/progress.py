@@ -30,7 +30,7 @@ from greedw_cli.seen import JobSeen
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.node.status import NodeState
+from greedw_p2p.node.status import MemberStatus, NodeState
 
 LINE_INTERVAL_S: Final = 10.0
 POLL_S: Final = 0.25
@@ -54,17 +54,10 @@ _INTERRUPTED_S_MAX: Final = 60.0
 """How long a job may be interrupted at this node: it recovers or catches up, and goes on then."""
 
 
-class _Member(msgspec.Struct, frozen=True):
-    """What following a job needs of a member."""
-
-    state: str
-    is_self: bool
-
-
 class _Members(msgspec.Struct, frozen=True):
     """What the answer to ``status`` says of members; none where the machine is in no cluster."""
 
-    members: tuple[_Member, ...] = ()
+    members: tuple[MemberStatus, ...] = ()
 
 
 class SkipWarnings:

@@ -192,7 +192,9 @@ def _splitting(program: Program, trainee: Trainee, seed: int, batch: int) -> Spl
             return observer(samples, len(places), draws, negated=negated)
 
         negated = partial(observe, negated=True)
-        return examine_splitting(observe, negated, len(program.train), batch, program.name)
+        found = examine_splitting(observe, negated, len(program.train), batch, program.name)
+    doubt = "loss() failed or was not finite on the samples that were tried"
+    return found or Splitting(trainee.declared_kind, doubt=doubt)
 
 
 def _readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, int]]:
@@ -299,7 +301,7 @@ def opened(spec: JobSpec) -> tuple[Program, Trainee]:
     was_examined = recipe in _examined
     program, trainee = made(recipe)
     findings = (spec.program or ProgramSettings()).findings
-    trainee.set_loss_kind(None if findings is None else findings.loss)
+    trainee.set_loss_kind(trainee.declared_kind if findings is None else findings.loss)
     check_data(spec, program, reads_samples=not was_examined)
     found = facts_of(program, trainee)
     arrays, _, frozen = DIGEST.unpack(found.digest)

@@ -62,7 +62,7 @@ def _path_of(spec: JobSpec) -> Path | None:
 def _read(path: Path | None) -> ModelFile | None:
     with suppress(OSError, MalformedMessageError):
         content = memoryview(b"" if path is None else path.read_bytes())
-        if content[:_CHECKSUM_BYTES] == zlib.crc32(content[_CHECKSUM_BYTES:]).to_bytes(4):
+        if int.from_bytes(content[:_CHECKSUM_BYTES]) == zlib.crc32(content[_CHECKSUM_BYTES:]):
             return unpack(content[_CHECKSUM_BYTES:], ModelFile)
     return None
 

@@ -49,6 +49,7 @@ def _dense(named: Mapping[str, Any]) -> dict[str, Tensor]:
     return {name: t.detach().cpu().to_dense() for name, t in tensors.items() if not t.is_quantized}
 
 
-def _converted(value: object) -> Any:  # noqa: ANN401
-    is_state = isinstance(value, np.ndarray) and value.dtype == np.float32  # pyright: ignore[reportUnknownMemberType]
+def _converted(value: Any) -> Any:  # noqa: ANN401
+    """Return an array of the optimizer's state as a tensor, and other values as they are."""
+    is_state = type(value).__name__ == "ndarray" and value.dtype == np.float32
     return torch.tensor(value) if is_state else value

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from greedw_p2p.programs.given import attributes_of, is_mapping
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.tensors import (
     Module,
@@ -170,12 +171,12 @@ def _variables(program: Program, model: Module) -> Iterator[tuple[str, object]]:
     for prefix, root in [("model", model), *named]:
         is_module = isinstance(root, torch.nn.Module)
         for path, part in root.named_modules(prefix=prefix) if is_module else [(prefix, root)]:
-            if program.is_own(type(part)) and hasattr(part, "__dict__"):  # pyright: ignore[reportUnknownArgumentType]
-                named += ((f"{path}.{key}", value) for key, value in vars(part).items())
+            if program.is_own(type(part)):  # pyright: ignore[reportUnknownArgumentType]
+                named += ((f"{path}.{key}", value) for key, value in attributes_of(part).items())
     for name, value in named:
         inside: Any = value
         if type(inside) in {list, dict} and len(inside) <= _NUMBERS_MAX:
-            items: Any = inside.items() if type(inside) is dict else enumerate(inside)
+            items: Any = inside.items() if is_mapping(inside) else enumerate(inside)
             yield from ((f"{name}[{key!r}]", v) for key, v in items if type(v) in {int, float})
         elif (
             isinstance(inside, int | float | np.ndarray | torch.Tensor) and ".training" not in name

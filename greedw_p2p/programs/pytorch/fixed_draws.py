@@ -46,6 +46,10 @@ class FixedDraws:
 
     def _call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         name: str = getattr(function, "__name__", "")
+        if function is torch.Tensor.backward and all(
+            v is None or v is False for v in kwargs.values()
+        ):
+            return self._backward(args[0])
         if "dropout" in name and name != "native_dropout" and args:
             return args[0]
         if name == "scaled_dot_product_attention":
@@ -65,6 +69,16 @@ class FixedDraws:
         if (constant := _constant(name, args, kwargs, result)) is not None:
             result.detach().copy_(torch.as_tensor(constant).detach())
         return result
+
+    def _backward(self, loss: Tensor) -> None:
+        """Keep the draws fixed where activation checkpointing repeats the forward pass.
+
+        The public functions turn interception off until they return.
+        """
+        engine = torch.autograd.Variable._execution_engine  # noqa: SLF001
+        arguments = (loss,), (torch.ones_like(loss),), False, False, ()
+        with intercepting(self._call):
+            engine.run_backward(*arguments, allow_unreachable=True, accumulate_grad=True)
 
 
 def _constant(name: str, args: tuple[Any, ...], kwargs: dict[str, Any], result: Tensor) -> Any:  # noqa: ANN401, PLR0911

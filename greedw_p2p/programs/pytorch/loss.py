@@ -20,6 +20,9 @@ class LossFunction:
         self._device: Final = device
         self.precision = precision
         self.kind = LossKind.MEAN
+        self.returns_pair = False
+        """Whether the loss returns two numbers."""
+
         self.values = 0
         """How many values the loss returns; 0 before its first call."""
 
@@ -33,7 +36,7 @@ class LossFunction:
         self._program.seed(seed)
         with self._program.blamed("loss()"), self._autocast():
             found = self._program.loss(self._model, batch)
-        values = list(found) if is_row(found) and found else [found]
+        values: list[Any] = list(found) if is_row(found) and found else [found]
         if self.values and len(values) != self.values:
             raise ProgramError(
                 f"loss() in {name} returned a weight for some batches only",
@@ -52,6 +55,7 @@ class LossFunction:
                 hint="return their mean, or (sum, weight)",
             )
         second = _number(values[1]) if len(values) == 2 else None
+        self.returns_pair = second is not None
         if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
             raise ProgramError(f"loss() in {name} returned the weight {second}")
         return loss, second
@@ -69,8 +73,7 @@ class LossFunction:
     def backward(self, loss: Tensor) -> None:
         """Compute the gradients of a loss."""
         with self._program.blamed("the gradient of loss()"):
-            # Tensor.backward() would hide the recomputation of checkpoints from ``intercepting``.
-            torch.autograd.backward(loss)
+            loss.backward()
 
     def correct(self, batch: Batch, samples: int) -> int:
         """Return how many samples are right; 0 if the program does not say."""

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
@@ -59,12 +60,11 @@ def described(
 def _keys(model: Module, slots: Sequence[Slot]) -> tuple[dict[str, str], bool]:
     """Return the tensor for each key of ``state_dict``, and whether these are all its keys."""
     names = {id(s.now): s.name for s in reversed(slots) if s.role is not Role.ATTRIBUTE}
-    try:
+    entries: dict[str, object] = {}
+    with suppress(Exception):  # the program's own code, which export calls again
         entries = model.state_dict(keep_vars=True)
-    except Exception:  # noqa: BLE001 - the program's own code, which export calls again
-        entries = None
-    keys = {key: names[id(v)] for key, v in (entries or {}).items() if id(v) in names}
-    if entries is not None and len(keys) == len(entries):
+    keys = {key: names[id(v)] for key, v in entries.items() if id(v) in names}
+    if entries and len(keys) == len(entries):
         return keys, True
     own = (s.name for s in slots if s.is_in_model and s.role is not Role.ATTRIBUTE)
     listed = set(keys.values())

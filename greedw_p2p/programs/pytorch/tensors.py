@@ -10,6 +10,7 @@ import torch as _torch  # pyright: ignore[reportMissingImports]
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.given import attributes_of
 from greedw_p2p.programs.program import Program
 
 torch: Any = _torch
@@ -118,7 +119,7 @@ def _module_slots(root: Module, prefix: str) -> Iterator[Slot]:
             (Role.ATTRIBUTE if key in caches else Role.BUFFER, key, tensor)
             for key, tensor in module.named_buffers(recurse=False)
         )
-        named += ((Role.ATTRIBUTE, key, value) for key, value in vars(module).items())
+        named += ((Role.ATTRIBUTE, key, value) for key, value in attributes_of(module).items())
         for role, key, tensor in named:
             if role is not Role.ATTRIBUTE or _is_attribute(tensor):
                 name = f"{path}.{key}" if path else key

@@ -62,6 +62,7 @@ class TorchTrainee:
         self.trained: Final[Sequence[TrainedArray]] = tried.arrays
         self.frozen: Final = tried.frozen
         self.notes: Final = tried.notes
+        self.declared_kind: Final = LossKind.WEIGHTED if tried.loss.returns_pair else LossKind.MEAN
         self.initialises: Final = tried.writes.initialises
         self.has_global_state: Final = tried.has_global_state
         self._parameters: Final = [slot.tensor for slot in tried.trained]
@@ -110,9 +111,9 @@ class TorchTrainee:
         self._guard.check()
         self.use(self.initial, 0)
 
-    def set_loss_kind(self, kind: LossKind | None) -> None:
-        """Set how the loss is scaled; None: as version 0.2.0 did."""
-        self._loss.kind = kind or (LossKind.WEIGHTED if self._loss.values == 2 else LossKind.MEAN)
+    def set_loss_kind(self, kind: LossKind) -> None:
+        """Set how the loss is scaled."""
+        self._loss.kind = kind
 
     def use(
         self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
