@@ -1,11 +1,14 @@
-"""Errors of users' programs, with their own lines and no others."""
+"""Errors of users' programs, with their own lines and no others, and the hints for them."""
 
+import re
+import shlex
 import sys
+import tomllib
 import traceback
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
 
@@ -19,6 +22,8 @@ _LISTED_MAX: Final = 3
 
 _USAGE_ERROR: Final = 2
 """The exit code of argparse and click."""
+
+_UV_FIELDS: Final = frozenset({"name", "extras", "specifier", "directory", "path", "url"})
 
 
 class ProgramError(DataSetError):
@@ -51,11 +56,65 @@ def blamed(folder: Path, what: str, hint: str = "") -> Generator[None]:
             said = syntax_text(error, folder)
         if isinstance(error, ModuleNotFoundError) and error.name:
             package = error.name.partition(".")[0]  # mostly called like its module
-            hint = f"install it: {sys.executable} -m pip install {package}"
+            hint = f"install it: {install_command([package])}"
         if isinstance(error, SystemExit) and error.code == _USAGE_ERROR:
             hint = "if it parses its command line, give its arguments after --: FILE -- --its args"
         lines = "".join(f"\n{line}" for line in _own_lines(error, folder))
         raise ProgramError(f"{what} failed: {_clipped(said)}{lines}", hint=hint) from error
+
+
+def install_command(requirements: Sequence[str], python: str = sys.executable) -> str:
+    """Return the shell command that installs packages for an interpreter.
+
+    Environments that uv has made have no pip. And uv and pipx remove a package when they reinstall
+    a tool, unless it was added with their own command.
+    """
+    prefix = Path(python).parent.parent
+    try:
+        settings = (prefix / "pyvenv.cfg").read_text(errors="replace")
+    except OSError:  # no virtual environment
+        settings = ""
+    shares_pip = re.search(r"^include-system-site-packages *= *true", settings, re.MULTILINE)
+    if settings and (prefix / "pipx_metadata.json").is_file():
+        command = ["pipx", "inject", prefix.name, *requirements]
+    elif settings and (tool := _uv_tool_arguments(prefix, requirements)):
+        command = ["uv", "tool", "install", *tool]
+    elif not settings or any(prefix.glob("lib/*/site-packages/pip")):
+        command = [python, "-m", "pip", "install", *requirements]
+    elif re.search(r"^uv *=", settings, re.MULTILINE):
+        command = ["uv", "pip", "install", "--python", python, *requirements]
+    else:
+        pip = [python, "-m", "pip"] if shares_pip else ["pip", "--python", python]
+        command = [*pip, "install", *requirements]
+    return shlex.join(command)
+
+
+def _uv_tool_arguments(prefix: Path, added: Sequence[str]) -> list[str]:
+    """Return the arguments that install a uv tool as before, with more packages.
+
+    ``uv tool install`` removes the packages that it is not given again. The result is empty if this
+    is no tool, or if its receipt has anything that is not repeated here, such as an index.
+    """
+    try:
+        receipt = tomllib.loads((prefix / "uv-receipt.toml").read_text())["tool"]
+        tool, *others = map(_uv_requirement, receipt["requirements"])
+    except (OSError, ValueError, KeyError):
+        return []
+    if not all((tool, *others)) or set(receipt) - {"requirements", "python", "entrypoints"}:
+        return []
+    python = ["--python", receipt["python"]] if "python" in receipt else []
+    return [*python, *(word for each in (*others, *added) for word in ("--with", each)), tool]
+
+
+def _uv_requirement(entry: dict[str, Any]) -> str:
+    """Return an entry of a uv receipt as a requirement; empty if it cannot be repeated."""
+    path = entry.get("directory") or entry.get("path")
+    if set(entry) - _UV_FIELDS or (path and not Path(path).exists()):
+        return ""
+    extras = f"[{','.join(entry['extras'])}]" if entry.get("extras") else ""
+    source = path or entry.get("url")
+    version = f" @ {source}" if source else entry.get("specifier", "")
+    return f"{entry['name']}{extras}{version}"
 
 
 def listing(names: Sequence[str]) -> str:

@@ -12,6 +12,7 @@ import msgspec
 
 from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.programs.bundle import Bundle
+from greedw_p2p.programs.faults import install_command
 from greedw_p2p.programs.imports import imports_of
 from greedw_p2p.record import Record, pack, unpack
 
@@ -91,7 +92,7 @@ def check_installed(folder: Path) -> str:
         modules = ", ".join(repr(package.module) for package in lacking)
         raise DataSetError(
             f"no module named {modules} in {sys.executable}, so the data was not checked yet",
-            hint=f"install it there: {sys.executable} -m pip install {' '.join(map(str, lacking))}",
+            hint=f"install it there: {install_command([str(one) for one in lacking])}",
         )
     found = [f"{of.distribution} {here} instead of {of.version}" for of, here in others(wanted)]
     return f"has other versions: {', '.join(found)}" if found else ""

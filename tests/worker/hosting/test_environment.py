@@ -80,7 +80,7 @@ def test_environment_without_greedw_is_refused_with_the_line_that_installs_it(
     python = make_python(needed)
     with pytest.raises(DataSetError, match="No module named 'greedw_daemon'") as caught:
         start_in(python, recorder)
-    assert f": {python} -m pip install " in caught.value.hint
+    assert f": pip --python {python} install " in caught.value.hint
 
 
 def test_environment_with_another_greedw_is_refused_and_both_are_named(

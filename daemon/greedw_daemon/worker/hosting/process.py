@@ -15,6 +15,7 @@ import greedw_p2p
 from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_daemon.worker.equipment import Equipment
 from greedw_p2p.errors import DataSetError
+from greedw_p2p.programs.faults import install_command
 
 _THREAD_CAPS: Final = (
     "OMP_NUM_THREADS",
@@ -106,7 +107,7 @@ def unfit(python: str, what: str) -> DataSetError:
     """Return why an interpreter can run no program here, with the line that helps."""
     return DataSetError(
         f"{python}, where programs are to run ({_SETTING}), {what}",
-        hint=f"install the daemon's greedw there: {python} -m pip install {_source()}",
+        hint=f"install the daemon's greedw there: {install_command([_source()], python)}",
     )
 
 
