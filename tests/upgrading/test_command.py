@@ -88,3 +88,11 @@ def test_check_fails_where_a_damaged_installation_has_another_digest():
 def test_summary_recommends_an_upgrade_only_if_it_would_restart_the_machines(trials, expected):
     found = prospect(**dict(zip(NAMES.values(), trials, strict=False)))
     assert expected in summary_of(found, leave_out=False)
+
+
+def test_failure_that_machines_share_is_printed_once():
+    broken = Trial(READY.running, READY.installed, "SyntaxError")
+    found = prospect(attic=broken, desk=READY, pi=broken)
+    with pytest.raises(DaemonError, match="attic, pi: SyntaxError") as caught:
+        check_trials(found, leave_out=False)
+    assert "\n".join([*lines_of(found.machines), str(caught.value)]).count("SyntaxError") == 1

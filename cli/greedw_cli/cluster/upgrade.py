@@ -151,7 +151,8 @@ def _state_of(machine: MemberBuild) -> str:
     if machine.running == machine.installed:
         return f"runs {machine.running}"
     text = f"runs {machine.running}, has {machine.installed}"
-    if machine.failure:
+    # The command's error has the failures of broken machines, each distinct one once.
+    if machine.failure and machine.readiness is not Readiness.BROKEN:
         return f"{text}: {_WORDS[Readiness.BROKEN]}: {machine.failure}"
     return f"{text}: {_WORDS[machine.readiness]}"
 

@@ -95,9 +95,12 @@ def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
     failed = [machine for machine in prospect.machines if machine.failure]
     broken = prospect.of(Readiness.BROKEN) if leave_out else failed
     if broken:
-        causes = "; ".join(f"{machine.name}: {machine.failure}" for machine in broken)
+        names: dict[str, list[str]] = {}
+        for machine in broken:
+            names.setdefault(machine.failure, []).append(machine.name)
+        causes = "\n".join(f"{', '.join(names[failure])}: {failure}" for failure in names)
         raise DaemonError(
-            f"the installed greedw does not start everywhere, so nothing was restarted. {causes}",
+            f"the installed greedw does not start everywhere, so nothing was restarted.\n{causes}",
             hint="install it anew there, or the old version everywhere; the running daemons go on",
             exit_code=Exit.INCOMPATIBLE,
         )
