@@ -33,6 +33,9 @@ class JobSeen(JobStatus, frozen=True, kw_only=True):
     lesson: str = ""
     """What to do where it is not."""
 
+    saving: bool = False
+    """Whether the job has ended, and counts as running until its last checkpoint is written."""
+
     save_error: str = ""
     """Why the last checkpoint could not be written on this machine."""
 

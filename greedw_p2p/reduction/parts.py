@@ -70,11 +70,15 @@ class Tally(Record, frozen=True):
     def sendable(self) -> "Tally":
         """Return the tally with a fault of at most ``FAULT_CHARS_MAX`` bytes of valid UTF-8.
 
-        An exception may quote a file name that is not UTF-8, and a frame's limit is in bytes.
+        An exception may quote a file name that is not UTF-8, and a frame's limit is in bytes. A
+        traceback is cut between lines: half a line of source would be a wrong quotation.
         """
         if not self.fault:
             return self
-        encoded = self.fault.encode(errors="backslashreplace")[:FAULT_CHARS_MAX]
+        encoded = self.fault.encode(errors="backslashreplace")
+        if len(encoded) > FAULT_CHARS_MAX:
+            whole_lines = encoded[: FAULT_CHARS_MAX + 1].rpartition(b"\n")[0]
+            encoded = whole_lines or encoded[:FAULT_CHARS_MAX]
         return msgspec.structs.replace(self, fault=encoded.decode(errors="ignore"))
 
     def plus(self, other: "Tally") -> "Tally":

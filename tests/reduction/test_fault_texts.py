@@ -3,6 +3,7 @@
 import pytest
 
 from greedw_p2p.reduction.faults import NOT_FINITE, Fault, grouped
+from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Tally
 
 
 @pytest.mark.parametrize(
@@ -26,3 +27,11 @@ def test_equal_causes_are_merged_and_exceptions_come_first() -> None:
     first, second = grouped([Fault.parse(NOT_FINITE, "a"), *raised])
     assert str(first).endswith("(sample 0; on m0, m1, m2, m3, m4, m5, m6, m7 and others)")
     assert (first.is_numeric, second.is_numeric) == (False, True)
+
+
+def test_long_fault_is_cut_between_lines_unless_it_has_only_one() -> None:
+    def sent(fault: str) -> str:
+        return Tally(1, 0.0, 0, fault=fault).sendable().fault
+
+    assert sent("E: x\n  at\n" + "y" * FAULT_CHARS_MAX) == "E: x\n  at"
+    assert sent("y" * 2 * FAULT_CHARS_MAX + "\n  at") == "y" * FAULT_CHARS_MAX

@@ -68,11 +68,26 @@ def test_job_is_finished_on_each_member_only_with_its_result_on_disk(pair, daemo
         assert on_disk(daemon, job) == ("finished", 10)
 
 
-def test_stop_fails_with_the_cause_when_the_checkpoint_cannot_be_written(pair, daemons, greedw):
-    daemon = daemons["a"]
+def block_checkpoints(daemon):
+    """Put a file in the place of the daemon's folder of checkpoints, and return its path."""
     folder = daemon.state_dir / "checkpoints"
     shutil.rmtree(folder, ignore_errors=True)
     folder.write_text("a file in the place of the folder")
+    return folder
+
+
+def test_train_warns_when_the_last_checkpoint_cannot_be_written(pair, daemons, greedw):
+    daemon = daemons["a"]
+    folder = block_checkpoints(daemon)
+    answer = greedw("train", PROGRAM, "--batch", 30, "--epochs", 1, "--state-dir", daemon.state_dir)
+    assert answer.code == 0
+    assert "warning: the result is not on this machine's disk" in answer.err
+    assert f"cannot be written to {folder}" in answer.err
+
+
+def test_stop_fails_with_the_cause_when_the_checkpoint_cannot_be_written(pair, daemons, greedw):
+    daemon = daemons["a"]
+    folder = block_checkpoints(daemon)
     job = start(pair, greedw, PROGRAM)
     answer = greedw("stop", "--state-dir", daemon.state_dir)
     assert answer.code == 1

@@ -47,7 +47,8 @@ def logs(
     try:
         if command[0] == _TAIL:
             raise typer.Exit(_relay([*command, *([f"--pid={os.getpid()}"] if follow else [])]))
-        # journalctl hides control characters itself, and keeps its pager and colours this way.
+        # Without --all, journalctl shows a message with control characters as "[blob data]". It
+        # lets bidirectional controls through, but the daemon escapes those in its log.
         os.execvp(command[0], command)  # noqa: S606 - a program of the system
     except FileNotFoundError:
         raise DaemonError(f"this machine has no {command[0]}") from None

@@ -9,7 +9,7 @@ from greedw_cli.jobs.job_words import (
     RANKING,
     short_loss,
     short_score,
-    skipped_text,
+    warnings_of,
     words_of,
 )
 from greedw_cli.seen import JobSeen
@@ -32,8 +32,7 @@ def job_lines(jobs: Sequence[JobSeen]) -> list[str]:
     for job, row in zip(jobs, rows, strict=True):
         lines.append(_format(row, widths))
         lines += [f"  {line}" for line in (*job.about[:1], *job.reason.splitlines())]
-        warnings = [skip.text for skip in job.skips if skip.cause not in job.reason]
-        lines += [f"  warning: {text}" for text in (*warnings, skipped_text(job)) if text]
+        lines += [f"  warning: {text}".replace("\n", "\n  ") for text in warnings_of(job)]
         lines += [f"  {line}" for line in job.lesson.splitlines()]
     return lines
 

@@ -128,3 +128,9 @@ def skipped_text(job: JobSeen) -> str:
     if job.skipped_samples:
         counts.append(f"local steps with {figures.plural(job.skipped_samples, 'sample')}")
     return f"skipped {' and '.join(counts)}; see greedw jobs audit {job.id}" if counts else ""
+
+
+def warnings_of(job: JobSeen) -> list[str]:
+    """Return a job's warnings about skipped work, except for causes that its reason names."""
+    causes = [skip.text for skip in job.skips if skip.cause not in job.reason]
+    return [*causes, *filter(None, [skipped_text(job)])]

@@ -114,7 +114,7 @@ class Reporter:
     def show(self, job: JobSeen, pace: Pace, now_s: float) -> None:
         """Show the job as it is now."""
         left_s = pace.seconds_left(job.rounds - job.round)
-        if words_of(job.kind).ends_when_done:
+        if job.saving or words_of(job.kind).ends_when_done:
             left_s = None
         if self._live is not None:
             below = self._detail() if self._detail is not None else []

@@ -13,7 +13,7 @@ from greedw_cli import figures
 from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, ask_status, chosen_state_dir, connect, convert
 from greedw_cli.jobs.job_history import seconds_left
-from greedw_cli.jobs.job_words import loss_text, score_text, words_of, work_text
+from greedw_cli.jobs.job_words import loss_text, score_text, warnings_of, words_of, work_text
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
@@ -178,6 +178,7 @@ def describe(
     job = newest_job(node)
     if job is not None:
         lines.append(("job", _job_text(job)))
+        lines += [("warning", "\n".join(_wrapped(text))) for text in warnings_of(job)]
         if job.state == "running":
             if job.ways is not None:
                 lines.append(("work", work_text(job.ways, node.members)))
@@ -222,7 +223,7 @@ def _headline(node: NodeSeen, verdict: str, left_s: float | None) -> str:
         is_counted = not words_of(job.kind).ends_when_done
         if is_counted:
             text += f" ({figures.percent(job.round / job.rounds, 0)})"
-        if is_counted and left_s is not None and job.state == "running":
+        if is_counted and left_s is not None and job.state == "running" and not job.saving:
             text += f", {figures.duration(left_s)} left"
     reason = node.pause or (job.reason if job is not None and job.state == "waiting" else "")
     return f"{text}\n{reason}" if reason else text

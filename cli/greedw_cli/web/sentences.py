@@ -1,9 +1,10 @@
 """How it goes, in plain words: one word, one sentence, and what can be done now."""
 
+import re
 from typing import Final, NamedTuple
 
 from greedw_cli import figures
-from greedw_cli.jobs.job_words import loss_text, score_text, words_of
+from greedw_cli.jobs.job_words import loss_text, score_text, skipped_text, words_of
 from greedw_cli.observation.status import HEALTHY, describe, verdict_of
 from greedw_cli.seen import JobSeen, NodeSeen, newest_job, unwell
 from greedw_p2p.jobs.kinds import PROGRAM, ranks_nodes
@@ -22,10 +23,12 @@ _TONES: Final = {
 _ROUTINE: Final = frozenset(
     {
         "members", "dials out", "left out", "job", "work", "balance", "tree", "checkpoint",
-        "last event", "next",
+        "last event", "next", "warning",
     }
 )  # fmt: skip
 """Lines of ``greedw status`` that say nothing is wrong, or what the page shows elsewhere."""
+
+_LAST_CLAUSE: Final = re.compile(r"(?:(.*)[.;] )?(.*)", re.DOTALL)
 
 _BYTES: Final = {
     Reduction.FLOAT32: "",
@@ -72,7 +75,8 @@ def headline_of(node: NodeSeen) -> Headline:
         # A cluster is healthy also after a job was stopped; whoever looks here asks for the job.
         word = job.state if verdict in {HEALTHY, job.state} else verdict
         ended = headline(word, _ended(job))
-        return ended._replace(tone="warn") if job.lesson and ended.tone == "good" else ended
+        is_flawed = bool(job.lesson or job.skips)
+        return ended._replace(tone="warn") if is_flawed and ended.tone == "good" else ended
     if job.state == "preparing":
         told = "every machine loads the data and compiles what it computes with"
         return headline("preparing", f"{name_of(job)} begins: {told}.")
@@ -99,10 +103,13 @@ def _running(node: NodeSeen, job: JobSeen, here: int, machines: str) -> str:
 
 def _remedy(job: JobSeen) -> tuple[str, NextStep]:
     """Return why a job has ended, and how to go on with it, which the reason may say as well."""
-    before, found, after = job.reason.partition("greedw resume ")
-    if not found:
+    before, found, after = job.reason.rpartition("greedw resume ")
+    # A failed job's reason is a program's error, which must not supply a command.
+    if not found or job.state == "failed":
         return job.reason, NextStep("Go on from the newest checkpoint", f"greedw resume {job.id}")
-    reason, _, what = before.rstrip(": ").replace("; ", ". ").rpartition(". ")
+    clauses = _LAST_CLAUSE.fullmatch(before.rstrip(": "))
+    assert clauses is not None, "the pattern matches any text"
+    reason, what = clauses.groups("")
     return reason, NextStep(_capital(what), found + after)
 
 
@@ -133,6 +140,11 @@ def trouble_of(node: NodeSeen, burden: BurdenStatus | None) -> list[tuple[str, s
         reason, _ = _remedy(job)
         found += [("why", reason)] if _is_long(reason) else []
         found += [("result", job.lesson)] if job.lesson else []
+    if job is not None:
+        # The page shows the reason of a job only when the job has ended.
+        shown = job.reason if job.state in ENDED else ""
+        causes = [skip.text for skip in job.skips if skip.cause not in shown]
+        found += [("warning", text) for text in (*causes, skipped_text(job)) if text]
     if node.checkpoint is not None and node.checkpoint.error:
         found.append(("checkpoint", f"not written: {node.checkpoint.error}"))
     if verdict in {"degraded", "frozen", "waiting"}:

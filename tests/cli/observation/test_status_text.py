@@ -20,6 +20,7 @@ from greedw_p2p.node.status import (
     MemberStatus,
     NewcomerStatus,
     NodeState,
+    SkipStatus,
     TopologyStatus,
     WaysStatus,
 )
@@ -403,3 +404,17 @@ def test_last_event_keeps_a_cause_at_the_end_of_a_long_line() -> None:
         EventStatus,
     )
     assert text_of(node(last_event=event))["last event"].split()[-2:] == ["ValueError:", "cause"]
+
+
+def test_skipped_work_is_shown_below_the_job() -> None:
+    skips = (SkipStatus("E: boom", "round 5 was skipped: E: boom (on attic)"),)
+    seen = job(state="finished", round=9, skips=skips, skipped_rounds=2)
+    assert [text for word, text in describe(node(jobs=(seen,)), None) if word == "warning"] == [
+        skips[0].text,
+        f"skipped 2 of 9 rounds; see greedw jobs audit {seen.id}",
+    ]
+
+
+def test_stopped_job_has_no_time_left_while_its_checkpoint_is_written() -> None:
+    assert " left" in describe(node(jobs=(job(),)), 600.0)[0][1]
+    assert " left" not in describe(node(jobs=(job(saving=True),)), 600.0)[0][1]

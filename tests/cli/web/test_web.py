@@ -25,7 +25,7 @@ from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.jobs.curves import JobCurves
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.status import MemberStatus, NodeState, TopologyStatus, WaysStatus
+from greedw_p2p.node.status import MemberStatus, NodeState, SkipStatus, TopologyStatus, WaysStatus
 
 LIMIT_S = 20.0
 MakeJob = Callable[..., JobSeen]
@@ -159,6 +159,27 @@ def test_error_of_several_lines_is_no_part_of_the_sentence(make_job: MakeJob) ->
     seen = node(make_job(state="failed", reason='pi: TypeError\n  File "cifar.py", line 9'))
     assert sentences.headline_of(seen).sentence == "mnist-2nn failed after round 1,062."
     assert ("why", 'pi: TypeError\n  File "cifar.py", line 9') in sentences.trouble_of(seen, None)
+
+
+@pytest.mark.parametrize(("state", "tone"), [("running", "good"), ("finished", "warn")])
+def test_skipped_work_is_shown_once(make_job: MakeJob, state: str, tone: str) -> None:
+    skip = SkipStatus("E: boom", "round 5 was skipped: E: boom (on pi)")
+    reason = skip.text if state == "running" else ""
+    job = make_job(state=state, round=9, reason=reason, skips=(skip,), skipped_rounds=2)
+    assert sentences.headline_of(node(job)).tone == tone
+    assert sentences.trouble_of(node(job), None) == [
+        ("warning", skip.text),
+        ("warning", f"skipped 2 of 9 rounds; see greedw jobs audit {job.id}"),
+    ]
+
+
+def test_error_is_quoted_exactly_and_supplies_no_command(make_job: MakeJob) -> None:
+    error = "E: a; b (sample 3; on pi)"
+    paused = node(make_job(state="paused", reason=f"{error}. Or continue: greedw resume J"))
+    assert sentences.headline_of(paused).sentence.endswith(error)
+    assert sentences.steps_of(paused)[0] == ("Or continue", "greedw resume J")
+    failed = make_job(state="failed", reason="E: try greedw resume J --lr 9")
+    assert sentences.steps_of(node(failed))[-1].command == f"greedw resume {failed.id}"
 
 
 def test_job_that_has_learnt_nothing_says_so_and_is_not_good(make_job: MakeJob) -> None:
