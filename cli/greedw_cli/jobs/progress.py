@@ -26,7 +26,7 @@ from greedw_cli.jobs.job_words import (
 )
 from greedw_cli.jobs.pace import Pace
 from greedw_cli.jobs.program_output import ProgramOutput
-from greedw_cli.seen import JobSeen
+from greedw_cli.seen import JobSeen, unwell
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
@@ -187,7 +187,7 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
     """
     missing_until_s = time.monotonic() + _MISSING_S_MAX
     interrupted_until_s = time.monotonic() + _INTERRUPTED_S_MAX
-    others, told_way = False, None
+    others, shown_way = False, None
     output, warnings = ProgramOutput(client, job_id), SkipWarnings()
     while True:
         try:
@@ -215,9 +215,11 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
         else:
             missing_until_s = now_s + _MISSING_S_MAX
             note_pace(pace, job, now_s)
-            if job.ways is not None and (job.ways.alone, job.ways.resting) != told_way:
-                told_way = job.ways.alone, job.ways.resting
-                reporter.say([_sentence(work_text(job.ways, members))])
+            if job.ways is not None:
+                way = job.ways.alone, job.ways.resting, len(unwell(members))
+                if way != shown_way:
+                    shown_way = way
+                    reporter.say([_sentence(work_text(job.ways, members))])
             has_ended = job.state in ENDED and (
                 job.state != "interrupted" or now_s > interrupted_until_s
             )

@@ -12,6 +12,8 @@ from greedw_cli.seen import JobSeen
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.totals import SmoothedLoss
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.status import WaysStatus
+from tests.cli.web.test_web import member
 
 Make = Callable[..., JobSeen]
 
@@ -63,18 +65,30 @@ def test_reporter_on_a_terminal_ends_with_the_newest_line(make_job: Make) -> Non
 
 
 class DyingDaemon:
-    """Answers once, with a job and its members, and is gone then."""
+    """Answers with a job once for each list of member states, and is gone then."""
 
-    def __init__(self, job: JobSeen, members: list[dict[str, Any]]) -> None:
-        self._answer = {"jobs": [msgspec.to_builtins(job)], "members": members, "build": ""}
-        self._is_gone = False
+    def __init__(self, job: JobSeen, *states: list[str]) -> None:
+        self._job = msgspec.to_builtins(job)
+        self._states = list(states)
 
     def call(self, name: str) -> dict[str, Any]:
         assert name == "status"
-        if self._is_gone:
+        if not self._states:
             raise DaemonError("no daemon runs for /var/lib/greedw", exit_code=Exit.NOT_RUNNING)
-        self._is_gone = True
-        return self._answer
+        states = enumerate(self._states.pop(0))
+        members = [member(f"m{n}", state=state, is_self=n == 0) for n, state in states]
+        return {"jobs": [self._job], "members": msgspec.to_builtins(members), "build": ""}
+
+
+def test_followed_job_names_its_machines_again_when_one_fails(make_job: Make) -> None:
+    job, shown = make_job(state="running", ways=WaysStatus("", "", 5.0, 9.0)), io.StringIO()
+    daemon = DyingDaemon(job, ["alive"] * 3, ["alive", "alive", "failed"])
+    with pytest.raises(DaemonError, match="left to the other members"):
+        follow(cast("ControlClient", daemon), job.id, Reporter(Console(file=shown)), Pace())
+    assert [line for line in shown.getvalue().splitlines() if "together" in line] == [
+        "All 3 train together: 9.0 ms a round.",
+        "2 of 3 train together.",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -88,8 +102,7 @@ class DyingDaemon:
 def test_who_follows_a_job_hears_what_becomes_of_it_when_the_daemon_ends(
     states: list[str], said: str, make_job: Make
 ) -> None:
-    members = [{"state": state, "is_self": n == 0} for n, state in enumerate(states)]
-    client = cast("ControlClient", DyingDaemon(make_job(state="running"), members))
+    client = cast("ControlClient", DyingDaemon(make_job(state="running"), states))
     with pytest.raises(DaemonError, match=said) as failure:
         follow(client, make_job().id, Reporter(Console(file=io.StringIO())), Pace())
     assert failure.value.exit_code == Exit.NOT_RUNNING
