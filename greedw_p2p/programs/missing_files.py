@@ -4,8 +4,10 @@ A program runs from a copy of its files. An empty ``glob`` or a false ``os.path.
 error, so without this the program would silently train on less than it does in its own folder.
 """
 
+import inspect
 import os
 import sys
+import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
 from functools import cache
@@ -19,6 +21,8 @@ _PATHS_MAX: Final = 100_000
 
 _LEVELS_UP_MAX: Final = 2
 """A path further above the program's folder is not taken to be relative to it."""
+
+_IMPORTERS: Final = ("importlib", "pkg_resources", "pkgutil")
 
 _watching: Final[list["MissingFiles"]] = []
 
@@ -58,6 +62,18 @@ class MissingFiles:
         if isinstance(path, str | bytes | os.PathLike) and len(self._asked) < _PATHS_MAX:
             name = os.fsdecode(path)  # pyright: ignore[reportUnknownArgumentType]
             self._asked[name] = is_listed or self._asked.get(name, False)
+
+    def is_asking(self) -> bool:
+        """Return whether the present call comes from the program, and not from an import.
+
+        Imports and package metadata list every folder of ``sys.path``.
+        """
+        for frame, _ in traceback.walk_stack(inspect.currentframe()):
+            if frame.f_code.co_filename.startswith(f"{self._folder}{os.sep}"):
+                return True
+            if any(word in str(frame.f_globals.get("__name__")) for word in _IMPORTERS):
+                break
+        return False
 
     def not_sent(self) -> str:
         """Say what the program's own folder has and the copy lacks; empty if nothing."""
@@ -105,8 +121,5 @@ def _audited(event: str, arguments: tuple[Any, ...]) -> None:
     if event == "open":
         if not arguments[2] & (os.O_WRONLY | os.O_RDWR):
             _watching[-1].record(arguments[0], is_listed=False)
-    elif event in {"os.listdir", "os.scandir"}:
-        # Imports and package metadata list every folder of sys.path.
-        caller = sys._getframe(1).f_globals.get("__name__", "")  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
-        if "importlib" not in caller and not caller.startswith(("pkg_resources", "pkgutil")):
-            _watching[-1].record(arguments[0] or os.curdir, is_listed=True)
+    elif event in {"os.listdir", "os.scandir"} and _watching[-1].is_asking():
+        _watching[-1].record(arguments[0] or os.curdir, is_listed=True)

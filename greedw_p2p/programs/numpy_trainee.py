@@ -16,7 +16,7 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import stacked
 from greedw_p2p.programs.faults import ProgramError
-from greedw_p2p.programs.flat import Outgoing, TrainedArray
+from greedw_p2p.programs.flat import ArrayPlace, Outgoing, TrainedArray
 from greedw_p2p.programs.given import is_mapping
 from greedw_p2p.programs.groups import check_listed, own_settings
 from greedw_p2p.programs.model_file import ModelFile, StoredTensor
@@ -71,7 +71,7 @@ class NumpyTrainee:
             self.initial.append(values.astype(np.float32))
         if not self.initial:
             raise ProgramError(f"model() in {program.name} returned an empty dict")
-        self.trained: Final = self._described(model)
+        self.trained: Final = trained_arrays(program, model)
         self._model: dict[str, NDArray[Any]] = {}
         self.use(self.initial, 0)
         with program.blamed("collate()"):
@@ -140,13 +140,9 @@ class NumpyTrainee:
         finally:
             self.use(self.initial, 0)
 
-    def model_file(self, starts: Sequence[int]) -> ModelFile:
-        """Describe the model; ``starts`` are the places of the arrays in the state."""
-        tensors = tuple(
-            StoredTensor(array.name, "float32", array.shape, start, is_trained=True)
-            for array, start in zip(self.trained, starts, strict=True)
-        )
-        return ModelFile(is_torch=False, tensors=tensors, keys={n: n for n in self._names})
+    def model_file(self, places: Sequence[ArrayPlace]) -> ModelFile:
+        """Describe the model; ``places`` are those of its arrays in the state."""
+        return numpy_model_file(places)
 
     def _loss(self, batch: Batch, seed: int) -> float:
         self._program.seed(seed)
@@ -205,22 +201,33 @@ class NumpyTrainee:
                 f" {change:.3g} a step, and the gradient says {expected:.3g}"
             )
 
-    def _described(self, model: Mapping[Any, Any]) -> list[TrainedArray]:
-        settings = own_settings(self._program, model, str)
-        if unknown := [str(name) for name in settings or () if name not in self._names]:
-            raise ProgramError(
-                f"param_groups() in {self._program.name} lists {unknown[0]}, which is not an array"
-                " of the model",
-                hint=f"list the names of the arrays: {', '.join(self._names)}",
-            )
-        found: list[TrainedArray] = []
-        for name, values in zip(self._names, self.initial, strict=True):
-            if settings is None:
-                found.append(TrainedArray(name, values.shape))
-                continue
-            check_listed(self._program, name, is_listed=name in settings)
-            found.append(TrainedArray(name, values.shape, settings[name]))
-        return found
+
+def trained_arrays(program: Program, model: Mapping[Any, Any]) -> list[TrainedArray]:
+    """Return a model's arrays with the settings that ``param_groups()`` gives them.
+
+    Raises:
+        ProgramError: it lists other arrays than the model has.
+    """
+    settings = own_settings(program, model, str)
+    if settings is None:
+        return [TrainedArray(name, np.shape(array)) for name, array in model.items()]
+    if unknown := [str(name) for name in settings if name not in model]:
+        raise ProgramError(
+            f"param_groups() in {program.name} lists {unknown[0]}, which is not an array of the"
+            " model",
+            hint=f"list the names of the arrays: {', '.join(model)}",
+        )
+    for name in model:
+        check_listed(program, name, is_listed=name in settings)
+    return [TrainedArray(name, np.shape(array), settings[name]) for name, array in model.items()]
+
+
+def numpy_model_file(places: Sequence[ArrayPlace]) -> ModelFile:
+    """Describe a model whose arrays have these places in the state."""
+    tensors = tuple(
+        StoredTensor(p.name, "float32", p.shape, p.start, is_trained=True) for p in places
+    )
+    return ModelFile(is_torch=False, tensors=tensors, keys={p.name: p.name for p in places})
 
 
 def _write(total: Floats, place: Floats) -> None:

@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.layout import Shapes
-from greedw_p2p.programs.flat import Outgoing, TrainedArray
+from greedw_p2p.programs.flat import ArrayPlace, Outgoing, TrainedArray
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.settings import LossKind
@@ -128,6 +128,6 @@ class Trainee(Protocol):
         """Return a context for examining the loss. The initial state is in use after it."""
         ...
 
-    def model_file(self, starts: Sequence[int]) -> ModelFile:
-        """Describe the model; ``starts`` are the places of the arrays in the state."""
+    def model_file(self, places: Sequence[ArrayPlace]) -> ModelFile:
+        """Describe the model; ``places`` are those of its arrays in the state."""
         ...

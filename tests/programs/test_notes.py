@@ -45,6 +45,9 @@ def attending(x: str) -> str:
     return f"F.scaled_dot_product_attention(*[{x}.view(-1, 1, 3, 2)] * 3, dropout_p=0.3).flatten(1)"
 
 
+INNER = attending("F.dropout(model[0](x)[:, :6])")
+
+
 @pytest.mark.parametrize(
     ("result", "kind"),
     [
@@ -53,8 +56,7 @@ def attending(x: str) -> str:
         ("cross_entropy(model(x + torch.randn_like(x) * torch.rand(len(x), 1)), y)", LossKind.MEAN),
         (f"cross_entropy(model({attending('x')}), y)", LossKind.MEAN),
         (
-            f"cross_entropy(checkpoint(lambda: model({attending('F.dropout(model[0](x)[:, :6])')}),"
-            " use_reentrant=False), y)",
+            f"cross_entropy(checkpoint(lambda: model({INNER}), use_reentrant=False), y)",
             LossKind.MEAN,
         ),
         ("cross_entropy(model(x * torch.randint(1, 9, (len(x), 1))), y)", LossKind.MEAN),

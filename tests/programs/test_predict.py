@@ -15,8 +15,10 @@ import xxhash
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.jobs.program_files import ProgramFiles
 from greedw_p2p.ids import StateDigest
+from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.programs import program_prediction
 from greedw_p2p.jobs.programs.trained import TrainedProgram
+from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
 from greedw_p2p.programs.faults import ProgramError
@@ -208,3 +210,21 @@ def model():
     assert list(found) == ["1.weight", "2.weight", "3.weight"]
     assert all(tensor.equal(trained[name]) for name, tensor in found.items())
     assert "load the file with strict=False" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("source", [TINY, CNN], ids=["numpy", "pytorch"])
+def test_a_job_of_version_0_2_is_exported_without_its_data(
+    make_program: MakeProgram, source: str
+) -> None:
+    if source is CNN:
+        pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    path = make_program(source)
+    facts = open_data(PROGRAM, str(path))
+    old = {"program": None, "data_digest": facts.digest, "payload_bytes": facts.payload_bytes}
+    rounds = Rounds(msgspec.structs.replace(spec_of(path), **old))
+    rounds.step()
+    forget_program()
+    make_program(source + "def data(): raise FileNotFoundError")
+    found, wanted = TrainedProgram(rounds.spec, rounds.state, 1).state_dict(), rounds.arrays()
+    assert list(found) == list(wanted)
+    assert all(found[name].tolist() == wanted[name].tolist() for name in wanted)

@@ -155,3 +155,15 @@ def test_resume_with_another_rate_scales_the_rates_of_groups(on: Run, tmp_path: 
         found.append(np.load(tmp_path / "model.npz")["weights"])
     assert np.abs(found[0]).min() > 0.1
     np.testing.assert_allclose(*found, atol=1e-6)
+
+
+def test_export_needs_no_consent_because_it_runs_no_program(on: Run, tmp_path: Path) -> None:
+    path = from_files(tmp_path, f"{tmp_path}/rows/*.npy")
+    job = on("a", "train", path, "--epochs", 1, "--together", "--json").json()["job"]["id"]
+    on("b", "jobs", job, "--follow")
+    on("b", "join", "--no-programs")
+    try:
+        on("b", "export", "-o", tmp_path / "model.npz")
+        assert "greedw join --programs" in on("b", "predict", code=6).err
+    finally:
+        on("b", "join", "--programs")

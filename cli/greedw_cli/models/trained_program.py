@@ -5,7 +5,7 @@ import mmap
 import os
 from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -13,14 +13,17 @@ from greedw_cli.apart import answer_of, daemon_environment
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_daemon.configuration.consent import SETTING, WhosePrograms
 from greedw_daemon.configuration.settings import told_settings
+from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.program_files import ProgramFiles
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
-from greedw_p2p.errors import CheckpointError, ConfigError, DataSetError, GreedwError
+from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
 from greedw_p2p.jobs.spec import JobState
 
 if TYPE_CHECKING:
     from greedw_p2p.jobs.programs.trained import TrainedProgram
+
+_ASK_S: Final = 2.0
 
 
 class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +59,9 @@ def order_for(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, 
     """
     said = told_settings({"state-dir": str(state_dir)})[SETTING]
     allowed = said is not None and said.text == WhosePrograms.MEMBERS
+    with contextlib.suppress(DaemonError):  # a daemon's option is in no file
+        answer = ControlClient(state_dir, _ASK_S, starting_s=0).call("consent")
+        allowed = answer["programs"] == WhosePrograms.MEMBERS
     with contextlib.ExitStack() as stack:
         try:
             file = stack.enter_context(open(memfd_create("checkpoint", MFD_CLOEXEC), "wb", 0))
@@ -105,10 +111,10 @@ def answering(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
 
 
 def trained_program_of(order: ProgramOrder) -> "TrainedProgram":
-    """Map the checkpoint that the command has read, and lay out its program.
+    """Map the checkpoint that the command has read.
 
     Raises:
-        GreedwError: the program is not on this machine, or may not run on it.
+        GreedwError: the program must run, and is not on this machine or may not run on it.
     """
     # Not at the top: the command itself needs no arrays.
     import numpy as np  # noqa: PLC0415
@@ -118,11 +124,18 @@ def trained_program_of(order: ProgramOrder) -> "TrainedProgram":
     content = mmap.mmap(order.checkpoint, 0, access=mmap.ACCESS_COPY)
     job = msgspec.msgpack.decode(content[order.state_bytes :], type=JobState)
     files = ProgramFiles(Path(order.state_dir), "this machine", lambda: order.allowed)
-    try:
-        _, path = files.lay_out(files.check(job.spec))
-    except DataSetError:
-        if not order.program:
-            raise
-        path = str(path_of(order.program))
-    spec = msgspec.structs.replace(job.spec, data_dir=path)
-    return TrainedProgram(spec, np.frombuffer(content, np.uint8, order.state_bytes), job.next_round)
+    settings, path = job.spec.program, str(path_of(order.program))
+
+    def prepare() -> None:
+        try:
+            files.lay_out(files.check(job.spec))
+        except DataSetError:
+            if not order.program:
+                raise
+
+    if settings is not None and (not order.program or files.kept(settings.digest) is not None):
+        path = files.main_of(settings.digest)
+    state = np.frombuffer(content, np.uint8, order.state_bytes)
+    return TrainedProgram(
+        msgspec.structs.replace(job.spec, data_dir=path), state, job.next_round, prepare
+    )

@@ -96,6 +96,16 @@ class ProgramFiles:
         except StateDirError as error:
             raise DataSetError(str(error), hint=error.hint) from error
 
+    def main_of(self, digest: ContentDigest) -> str:
+        """Return where ``lay_out`` puts a program's main file, without writing anything."""
+        packed = self.kept(digest)
+        return str(
+            self._folder
+            / digest.hex()
+            / _FILES
+            / ("main.py" if packed is None else unpacked(packed).main)
+        )
+
     def lay_out(self, digest: ContentDigest) -> tuple[bytes, str]:
         """Return a packed program and the path of its main file, which is there with all others.
 

@@ -36,6 +36,9 @@ TRIED: Final = 2
 """Samples that a model is tried out on: as few as normalisation takes, for large ones need much
 memory for each."""
 
+_HELD_OUT_MANY: Final = 10_000_000
+"""More than are meant to be scored, as with all windows of a file of tokens."""
+
 DIGEST: Final = struct.Struct("<IId")
 """The parts of a program's data digest: checksums of arrays and samples, and ``Trainee.frozen``."""
 
@@ -266,6 +269,8 @@ def _option_notes(program: Program, trainee: Trainee, use: ProgramUse) -> Iterat
     for option in ("evaluate-every", "evaluate-rounds"):
         if option in use.options and not len(program.held_out):
             yield f"--{option} has no effect: data() holds no samples out"
+    if len(program.held_out) > _HELD_OUT_MANY:
+        yield f"every evaluation scores all {len(program.held_out):,} held-out samples"
     if "local-steps" in use.options and trainee.buffers:
         yield "with local steps, what loss() writes to buffers is averaged over the machines"
     if program.launch.arguments and not program.argv.is_read:

@@ -390,7 +390,8 @@ def _summary(error: ProgramError) -> str:
     """Return an error's first line and its innermost place in the program, short enough to send."""
     text = str(error).encode(errors="replace").decode()
     line, (_, mark, last) = text.partition("\n")[0], text.rpartition('\n  File "')
-    place = (mark + last)[: FAULT_CHARS_MAX // 3] if mark else ""
+    fitting = (one for one in (last, last.partition("\n")[0]) if len(one) < FAULT_CHARS_MAX // 2)
+    place = next((mark + one for one in fitting if mark), "")
     return line[: FAULT_CHARS_MAX - len(place)] + place
 
 

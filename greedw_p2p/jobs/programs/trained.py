@@ -3,6 +3,7 @@
 import gc
 import os
 import zlib
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,7 @@ from greedw_p2p.programs.given import is_mapping
 from greedw_p2p.programs.launch import Launch
 from greedw_p2p.programs.machine import HERE
 from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.numpy_trainee import numpy_model_file, trained_arrays
 from greedw_p2p.programs.program import Program, load
 from greedw_p2p.programs.settings import MODELS_FOLDER
 from greedw_p2p.programs.trainee import Trainee
@@ -32,9 +34,7 @@ def model_file_of(program: Program, trainee: Trainee) -> ModelFile:
     """Return the description of a model that was tried out."""
     places = Flat.of(trainee.buffers, trainee.trained).places
     variables = {n: os.fsencode(os.environ[n]) for n in program.launch.inherited(os.environ)}
-    return msgspec.structs.replace(
-        trainee.model_file([place.start for place in places]), variables=variables
-    )
+    return msgspec.structs.replace(trainee.model_file(places), variables=variables)
 
 
 def keep_model_file(spec: JobSpec, program: Program, trainee: Trainee) -> None:
@@ -67,11 +67,29 @@ def _read(path: Path | None) -> ModelFile | None:
     return None
 
 
+def described_without_data(program: Program, model: Any, checksum: int) -> ModelFile | None:  # noqa: ANN401
+    """Return the model file of a job of version 0.2.0, if its arrays have this checksum."""
+    if not is_mapping(model):
+        from greedw_p2p.programs.pytorch.saving import described_as_0_2  # noqa: PLC0415
+
+        return described_as_0_2(program, model, checksum)
+    flat = Flat.of((), trained_arrays(program, model))
+    return numpy_model_file(flat.places) if flat.checksum == checksum else None
+
+
 class TrainedProgram:
     """A job's model after some rounds."""
 
-    def __init__(self, spec: JobSpec, state: StateBytes, rounds: int) -> None:
+    def __init__(
+        self,
+        spec: JobSpec,
+        state: StateBytes,
+        rounds: int,
+        prepare: Callable[[], None] = lambda: None,
+    ) -> None:
         """Read the job's model file. Without one, run the program to make it.
+
+        ``prepare`` is called before the program runs; it checks that it may, and unpacks it.
 
         Raises:
             DataSetError: there is none, and the program does not make the job's model any more.
@@ -79,21 +97,34 @@ class TrainedProgram:
         self.spec: Final = spec
         self.rows: Final = state.view(np.float32).reshape(1 + len(spec.optimizer.slots), -1)
         self.rounds: Final = rounds
-        self.file: Final = _read(_path_of(spec)) or self._described_again()
         self.data_error: DataSetError | None = None
         """Why ``data()`` failed, after ``program`` was called."""
 
+        self._prepare = prepare
+        self._variables: dict[str, bytes] = {}
+        self.file: Final = _read(_path_of(spec)) or self._described_again()
+        self._variables = self.file.variables
+
     def _described_again(self) -> ModelFile:
-        program, trainee = made(Recipe.of(self.spec))
-        if (
-            Flat.of(trainee.buffers, trainee.trained).checksum
-            != DIGEST.unpack(self.spec.data_digest)[0]
-        ):
+        """Make the model file of a job that this machine has not opened, or that 0.2.0 has."""
+        self._prepare()
+        recipe, checksum = Recipe.of(self.spec), DIGEST.unpack(self.spec.data_digest)[0]
+        try:
+            program, trainee = made(recipe)
+        except DataSetError:
+            if not recipe.is_from_0_2:
+                raise
+            program = self.program()
+            if found := described_without_data(program, program.model(recipe.seed), checksum):
+                return found
+            raise
+        finally:
+            load.cache_clear()
+        if Flat.of(trainee.buffers, trainee.trained).checksum != checksum:
             raise DataSetError(
                 f"model() in {program.name} has other arrays than when the job was started",
                 hint="restore the data and the packages that it was trained with",
             )
-        load.cache_clear()
         return model_file_of(program, trainee)
 
     def program(self, path: str = "", seed: int = 0) -> Program:
@@ -104,11 +135,12 @@ class TrainedProgram:
         Raises:
             ProgramError: it cannot be imported.
         """
+        self._prepare()
         gc.collect()  # an earlier model refers to itself, and two may not fit into the memory
         launch = Launch.read(Path(self.spec.data_dir).parent)
         for name in launch.mentioned:
             os.environ.pop(name, None)
-        launch = msgspec.structs.replace(launch, variables=self.file.variables | launch.variables)
+        launch = msgspec.structs.replace(launch, variables=self._variables | launch.variables)
         program = Program(Path(path or self.spec.data_dir), launch, seed)
         try:
             program.read_data()

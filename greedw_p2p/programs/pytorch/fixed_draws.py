@@ -49,7 +49,8 @@ class FixedDraws:
         if function is torch.Tensor.backward and all(
             v is None or v is False for v in kwargs.values()
         ):
-            return self._backward(args[0])
+            self._backward(args[0])
+            return None
         if "dropout" in name and name != "native_dropout" and args:
             return args[0]
         if name == "scaled_dot_product_attention":

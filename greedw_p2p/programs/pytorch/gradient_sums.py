@@ -10,9 +10,11 @@ scale, so no round is skipped. Each machine has its own scale, because it sends 
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
-Tensor = Any
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 
 _FIRST_SCALE: Final = 2.0**14
 _SCALE_MAX: Final = 2.0**24
@@ -26,6 +28,9 @@ class GradientSums:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
         self._sums: list[Tensor | None] = [None] * len(parameters)
+        self._factors = [1.0] * len(parameters)
+        """Each sum still lacks this factor, which is applied while it is copied out."""
+
         self._scale = _FIRST_SCALE
         self._in_row = 0
 
@@ -45,11 +50,13 @@ class GradientSums:
         gradient, parameter.grad = parameter.grad, None
         if gradient is None:
             return
+        if gradient.dtype is not torch.float32 or gradient.requires_grad:
+            gradient = gradient.detach().float()
         if total is None:
-            self._sums[number] = gradient.detach().float() * factor
+            self._sums[number], self._factors[number] = gradient, factor
         else:
             total = total.to_dense() if total.is_sparse and not gradient.is_sparse else total
-            self._sums[number] = total.add_(gradient.detach().float(), alpha=factor)
+            self._sums[number] = total.add_(gradient, alpha=factor / self._factors[number])
 
     def add_all(self, factor: float) -> None:
         """Move all gradients, times a factor, to their sums."""
@@ -80,13 +87,17 @@ class GradientSums:
         if self._in_row >= _GROWS_AFTER and self._scale < _SCALE_MAX:
             self._scale, self._in_row = self._scale * 2, 0
 
-    def pop(self, number: int) -> Tensor | None:
-        """Return a parameter's sum as a dense tensor, and release it."""
+    def pop(self, number: int) -> Callable[[Floats], object] | None:
+        """Release a parameter's sum; return a function that writes it, or None if there is none."""
         total, self._sums[number] = self._sums[number], None
-        return total.to_dense() if total is not None and total.is_sparse else total
+        return None if total is None else partial(_write, total, self._factors[number])
 
     def _are_finite(self) -> bool:
         # One sum for all, so that a GPU is waited for once and not for each parameter.
         found = [p.grad for p in self._parameters if p.grad is not None]
         sums = [(part.coalesce().values() if part.is_sparse else part).sum() for part in found]
         return math.isfinite(float(sum(sums)))
+
+
+def _write(total: Tensor, factor: float, place: Floats) -> None:
+    torch.mul(total.to_dense().cpu(), factor, out=torch.from_numpy(place))

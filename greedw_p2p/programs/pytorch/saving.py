@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.programs.flat import ArrayPlace, Flat, OwnSettings, TrainedArray
 from greedw_p2p.programs.model_file import CONSTANT_BYTES_MAX, ModelFile, StoredTensor
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.tensors import (
@@ -19,6 +20,7 @@ from greedw_p2p.programs.pytorch.tensors import (
     torch,
 )
 from greedw_p2p.programs.pytorch.trial import listed_parameters
+from greedw_p2p.programs.pytorch.written import BATCH_COUNTER, is_statistic
 from greedw_p2p.programs.trainee import FROZEN_TOLERANCE
 
 _CHANGED: Final = "it has changed since the job started, or so has something that model() reads"
@@ -27,34 +29,53 @@ _CHANGED: Final = "it has changed since the job started, or so has something tha
 def described(
     model: Module,
     slots: Sequence[Slot],
-    starts: Mapping[Slot, int],
-    trained: Collection[Slot],
+    places: Mapping[Slot, ArrayPlace],
     round_counters: Collection[Slot],
 ) -> ModelFile:
-    """Return the description of a model; ``starts`` are the places of its tensors in the state."""
+    """Return the description of a model; ``places`` are those of its tensors in the state."""
     keys, is_plain = _keys(model, slots)
-    kept = [s for s in slots if s in starts or (s.is_in_model and s.role is not Role.ATTRIBUTE)]
-    constant = [s for s in kept if s not in starts and s not in round_counters and s.is_dense]
+    kept = [s for s in slots if s in places or (s.is_in_model and s.role is not Role.ATTRIBUTE)]
+    constant = [s for s in kept if s not in places and s not in round_counters and s.is_dense]
     included: set[Slot] = set()
     for role in (Role.BUFFER, Role.PARAMETER):
         alike = [slot for slot in constant if slot.role is role]
         if sum(slot.storage.nbytes for slot in alike) <= CONSTANT_BYTES_MAX:
             included.update(alike)
-    is_trained = set(trained)
     tensors = tuple(
         StoredTensor(
             slot.name,
             str(slot.tensor.dtype).removeprefix("torch."),
             tuple(slot.storage.shape),
-            starts.get(slot),
+            places[slot].start if slot in places else None,
             _bytes_of(slot.storage) if slot in included else None,
-            slot in is_trained,
+            slot in places and places[slot].settings is not None,
             slot in round_counters,
         )
         for slot in kept
     )
     needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
     return ModelFile(True, tensors, keys, needs_program, _frozen(slots, tensors))  # noqa: FBT003
+
+
+def described_as_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
+    """Describe a model as version 0.2.0 has laid it out, without calling it on any samples.
+
+    Only a call shows which buffers change. So the usual answers are tried against the checksum.
+    """
+    slots, settings = slots_of(program, model), listed_parameters(program, model)[1] or {}
+    own = [slot for slot in slots if slot.is_in_model]
+    trained = [s for s in reversed(own) if s.role is Role.PARAMETER and s.tensor.requires_grad]
+    arrays = [
+        TrainedArray(s.name, tuple(s.tensor.shape), settings.get(id(s.tensor), OwnSettings()))
+        for s in trained
+    ]
+    floats = [slot for slot in own if slot.role is Role.BUFFER and slot.tensor.is_floating_point()]
+    for buffers in (list(filter(is_statistic, floats)), floats):
+        flat = Flat.of(tuple((s.name, tuple(s.tensor.shape)) for s in buffers), arrays)
+        if flat.checksum == checksum:
+            places = dict(zip((*buffers, *trained), flat.places, strict=True))
+            return described(model, slots, places, [s for s in own if s.key == BATCH_COUNTER])
+    return None
 
 
 def _keys(model: Module, slots: Sequence[Slot]) -> tuple[dict[str, str], bool]:

@@ -60,6 +60,12 @@ class Slot:
         return bool(is_plain and not tensor.is_quantized and not tensor.is_meta)
 
     @property
+    def is_in_place(self) -> bool:
+        """Whether the attribute holds the first tensor, with its first memory and no graph."""
+        tensor = self.tensor
+        return self.now is tensor and tensor.grad_fn is None and tensor.is_set_to(self.storage)
+
+    @property
     def has_its_shape(self) -> bool:
         """Whether the attribute still holds a tensor of the first shape."""
         now = self.now

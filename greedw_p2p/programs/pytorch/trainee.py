@@ -20,7 +20,7 @@ from greedw_p2p.models.layout import Shapes
 from greedw_p2p.programs.batches import moved
 from greedw_p2p.programs.buffers import CHANGE_SUFFIX
 from greedw_p2p.programs.faults import ProgramError
-from greedw_p2p.programs.flat import WEIGHT_UNIT, Outgoing, TrainedArray
+from greedw_p2p.programs.flat import WEIGHT_UNIT, ArrayPlace, Outgoing, TrainedArray
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.programs.pytorch.fetching import ParameterFetcher
@@ -73,6 +73,9 @@ class TorchTrainee:
         self._sources: Final = [numbers.get(slot, n) for n, slot in enumerate(tried.carried)]
         """By carried tensor, the array of the state that has its values."""
 
+        self._not_statistics: Final = [
+            n for n, s in enumerate(tried.carried) if not is_statistic(s)
+        ]
         self.buffers: Final[Shapes] = tuple(
             (slot.name + CHANGE_SUFFIX * (slot in numbers), tuple(slot.storage.shape))
             for slot in tried.carried
@@ -190,8 +193,7 @@ class TorchTrainee:
 
         No graph shows such a read. After the first one, all parameters are fetched beforehand.
         """
-        pairs = zip(self._carried, changes, strict=True)
-        is_written = any(not is_statistic(c.slot) and change.any() for c, change in pairs)
+        is_written = any(changes[number].any() for number in self._not_statistics)
         return is_written and self._fetcher.fetch_all_first() and self._needs is not None
 
     def _scored(self, loss: Tensor, second: float | None, samples: int) -> Scored:
@@ -225,8 +227,7 @@ class TorchTrainee:
             self._send(number, out)
 
     def _send(self, number: int, out: Outgoing) -> None:
-        total = self._sums.pop(number)
-        out.take(len(self._carried) + number, None if total is None else partial(_write, total))
+        out.take(len(self._carried) + number, self._sums.pop(number))
 
     # -- evaluation --------------------------------------------------------------------------------
 
@@ -281,12 +282,11 @@ class TorchTrainee:
         self._sums.add_all(1.0)
         self._guard.check()
         gradients: list[Floats] = []
-        for number, parameter in enumerate(self._parameters):
-            total = self._sums.pop(number)
-            total = parameter.new_zeros(parameter.shape) if total is None else total
-            gradients.append(
-                floats_of(total.reshape(-1)[:: total.numel() // _OBSERVED_ELEMENTS | 1])
-            )
+        for number, array in enumerate(self.trained):
+            total = np.zeros(array.shape, np.float32)
+            if (write := self._sums.pop(number)) is not None:
+                write(total)
+            gradients.append(total.ravel()[:: total.size // _OBSERVED_ELEMENTS | 1].copy())
         writes = {
             carried.slot.name: (values, floats_of(carried.slot.now))
             for carried, values in zip(self._carried, before, strict=True)
@@ -299,12 +299,8 @@ class TorchTrainee:
             float(loss.detach()), np.concatenate(gradients), second, writes, tolerance, *uses
         )
 
-    def model_file(self, starts: Sequence[int]) -> ModelFile:
-        """Describe the model; ``starts`` are the places of the arrays in the state."""
+    def model_file(self, places: Sequence[ArrayPlace]) -> ModelFile:
+        """Describe the model; ``places`` are those of its arrays in the state."""
         tried = self._tried
-        places = dict(zip((*tried.carried, *tried.trained), starts, strict=True))
-        return described(tried.model, tried.slots, places, tried.trained, tried.round_counters)
-
-
-def _write(total: Tensor, place: Floats) -> None:
-    torch.from_numpy(place).copy_(total)
+        arrays = dict(zip((*tried.carried, *tried.trained), places, strict=True))
+        return described(tried.model, tried.slots, arrays, tried.round_counters)

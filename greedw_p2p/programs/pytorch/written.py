@@ -7,9 +7,10 @@ may. Everything else is taken to be constant, and checked in each round.
 
 import sys
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs import buffers
@@ -111,11 +112,20 @@ class CarriedTensor:
         self.initial: Final = buffers.encoded(floats_of(slot.now))
         self._has_huge = buffers.has_huge(self.initial)
         self._is_float = bool(slot.tensor.is_floating_point())
+        self._is_half = self._is_float and slot.tensor.element_size() < self.initial.itemsize
         self._is_expected = is_expected or is_statistic(slot)
         self._has_warned = False
+        is_simple = slot.storage.is_cpu and slot.storage.dtype in {torch.float32, torch.int64}
+        self._view: NDArray[Any] | None = (
+            slot.storage.numpy() if is_simple and not self._has_huge else None
+        )
+        """numpy handles small arrays several times as fast, and a model may have hundreds."""
 
     def set(self, stored: Floats) -> None:
         """Write the state's values into the tensor."""
+        if self._view is not None and self.slot.is_in_place:
+            self._view[...] = stored if self._is_float else np.rint(stored)
+            return
         values = torch.from_numpy(buffers.decoded(stored) if self._has_huge else stored)
         self.slot.set(values if self._is_float else values.round())
 
@@ -125,26 +135,26 @@ class CarriedTensor:
         Raises:
             UnsupportedError: the tensor has another shape.
         """
-        if not self.slot.has_its_shape:
+        if self._view is not None and self.slot.is_in_place:
+            values = self._view.astype(np.float32, copy=False)
+        elif self.slot.has_its_shape:
+            values = floats_of(self.slot.now)
+        else:
             raise _resized(self.slot)
-        values = floats_of(self.slot.now)
         if self._has_huge:
             change = buffers.change_of_huge(stored, values)
-        elif self._is_float and self.slot.tensor.element_size() >= stored.itemsize:
-            change = values - stored
-        else:  # ``set`` has rounded the values
-            rounded = (
-                torch.from_numpy(stored) if self._is_float else torch.from_numpy(stored).round()
-            )
-            is_changed = values != floats_of(rounded.to(self.slot.tensor.dtype))
-            change = np.where(is_changed, values - stored, np.float32(0))
+        elif self._is_half:  # what ``set`` has rounded away is no change
+            rounded = floats_of(torch.from_numpy(stored).to(self.slot.tensor.dtype))
+            change = np.where(values != rounded, values - stored, np.float32(0))
+        else:
+            change = values - (stored if self._is_float else np.rint(stored))
         if not self._is_expected and change.any():
             self._warn(
                 "although it did not on the first batch. From now on it changes by the mean of the"
                 " changes in all micro-batches; --micro-batch as large as --batch gives a plain"
                 " loop's result"
             )
-        if not self._is_float and np.abs(values).max(initial=0) > _WHOLE_MAX:
+        if not self._is_float and (abs(values) > _WHOLE_MAX).any():
             self._warn("and its values have grown beyond 2**24: float32 rounds them from now on")
         return change
 
