@@ -1,7 +1,9 @@
 """Batches of whatever a program's samples are: arrays in tuples, lists and dicts."""
 
+import copy
+from collections import UserDict
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -16,6 +18,20 @@ def stacked(samples: Sequence[Any]) -> Any:  # noqa: ANN401
     if is_row(first):
         return tuple(map(stacked, zip(*samples, strict=True)))
     return np.stack(samples)
+
+
+def copied(batch: Any) -> Any:  # noqa: ANN401
+    """Return a batch with its own tensors, lists and dicts."""
+    if hasattr(batch, "clone"):
+        return batch.clone() if not getattr(batch, "requires_grad", False) else batch
+    if isinstance(batch, dict | UserDict):
+        found = copy.copy(cast("Any", batch))
+        for key, value in tuple(found.items()):
+            found[key] = copied(value)
+        return found
+    if type(batch) in {list, tuple}:
+        return type(batch)(map(copied, batch))
+    return batch._make(map(copied, batch)) if hasattr(batch, "_make") else batch
 
 
 def moved(batch: Any, device: Any) -> Any:  # noqa: ANN401

@@ -33,6 +33,10 @@ class ProgramError(DataSetError):
     """
 
 
+class LossError(ProgramError):
+    """``loss()`` has failed on the first samples, and may need more of them."""
+
+
 class UnsupportedError(ProgramError):
     """A program does something that cannot be trained correctly. Skipping a round does not help."""
 

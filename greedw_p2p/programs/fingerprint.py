@@ -42,6 +42,10 @@ _COLUMNS_MAX: Final = 32
 _MAGNITUDE_MIN: Final = 1e-4
 """Smaller columns are not scaled up, since they may hold only rounding errors."""
 
+_SPREAD_MIN: Final = 3e-3
+_PIXEL_SPREAD_MIN: Final = 0.1
+"""Relative to the mean. A smaller spread would magnify the errors of rounding and of decoding."""
+
 ReadSamples = Callable[[Sequence[int]], list[Any]]
 
 
@@ -93,8 +97,8 @@ class _Summary:
         self.count = 0
         self._read, self._size, self._numbers = read, size, _spread(size)
         self._checksum = 0
-        self._sums: dict[tuple[int, int], NDArray[np.float64]] = {}
-        """By place in the sample and number of columns: a row for each group, then the squares."""
+        self._columns: dict[tuple[int, int], _Columns] = {}
+        """By place in the sample and size."""
 
         self._signs = np.empty(0)
 
@@ -130,27 +134,52 @@ class _Summary:
         if not math.isfinite(values @ values):
             self._checksum = zlib.crc32(np.isfinite(values).tobytes(), self._checksum)
             values = np.nan_to_num(values, nan=0, posinf=0, neginf=0).clip(-1e100, 1e100)
-        columns = values.size if values.size <= _COLUMNS_MAX else 1
-        if (place, columns) not in self._sums:
-            self._sums[place, columns] = np.zeros((_GROUPS + 1, columns))
-        sums = self._sums[place, columns]
-        if columns == values.size:
-            sums[self.count % _GROUPS] += sign * values
-            sums[-1] += values * values
+        is_table = values.size <= _COLUMNS_MAX
+        if (key := (place, values.size if is_table else -1)) not in self._columns:
+            self._columns[key] = _Columns(values.size if is_table else 1, is_table=is_table)
+        group = self.count % _GROUPS
+        if is_table:
+            self._columns[key].add(group, (sign * values, sign), (values, values * values, 1))
             return
         if len(self._signs) < values.size:
             self._signs = _signs(np.arange(values.size, dtype=np.uint64))
-        sums[self.count % _GROUPS] += sign * (self._signs[: values.size] @ values)
-        sums[-1] += values @ values
+        signs = self._signs[: values.size]
+        projected = sign * float(signs @ values), sign * float(signs.sum())
+        self._columns[key].add(group, projected, (values.sum(), values @ values, values.size))
 
     def _sketch(self) -> bytes:
-        """Give all columns the same magnitude, so that a label counts as much as an image."""
-        sums = np.concatenate([np.zeros((_GROUPS + 1, 0)), *self._sums.values()], axis=1)
-        magnitudes = np.sqrt((sums[-1] + max(self.count, 1) * _MAGNITUDE_MIN**2) / _GROUPS)
-        rows = np.vstack([sums[:-1] / magnitudes, np.log(magnitudes)])
-        signs = _signs(np.arange(len(magnitudes), dtype=np.uint64))
+        """Give all columns the same spread, so that a label counts as much as an image."""
+        parts = (columns.rows() for columns in self._columns.values())
+        rows = np.concatenate([np.zeros((_GROUPS + 1, 0)), *parts], axis=1)
+        signs = _signs(np.arange(rows.shape[1], dtype=np.uint64))
         sketch: NDArray[np.float64] = rows @ signs / math.sqrt(max(len(signs), 1))
         return sketch.astype("<f4").tobytes()
+
+
+class _Columns:
+    """The sums for one array of each sample. A large array is a single column."""
+
+    def __init__(self, count: int, *, is_table: bool) -> None:
+        self._projections, self._factors = np.zeros((_GROUPS, count)), np.zeros((_GROUPS, 1))
+        self._sums, self._squares, self._values = np.zeros(count), np.zeros(count), 0
+        self._least_spread = _SPREAD_MIN if is_table else _PIXEL_SPREAD_MIN
+
+    def add(self, group: int, projected: tuple[Any, float], moments: tuple[Any, Any, int]) -> None:
+        """Add a sample's projection and the sum of its factors; its sums, squares and count."""
+        self._projections[group] += projected[0]
+        self._factors[group] += projected[1]
+        self._sums += moments[0]
+        self._squares += moments[1]
+        self._values += moments[2]
+
+    def rows(self) -> NDArray[np.float64]:
+        """Return the projections of the standardised values, and the log of their magnitude."""
+        means, squares = self._sums / self._values, self._squares / self._values + _MAGNITUDE_MIN**2
+        variances = squares - means**2 * (1 - self._least_spread**2)
+        scales = np.sqrt(variances * self._values / _GROUPS)
+        return np.vstack(
+            [(self._projections - self._factors * means) / scales, np.log(squares) / 2]
+        )
 
 
 def _signs(numbers: NDArray[np.uint64]) -> NDArray[np.float64]:

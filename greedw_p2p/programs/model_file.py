@@ -58,7 +58,8 @@ class ModelFile(Record, frozen=True):
     """The tensors of a model, and ``keys``: the name of the tensor for each key of ``state_dict``.
 
     If it ``needs_program``, the real ``state_dict`` has more: extra state, entries that hooks
-    compute, or large constants. ``frozen`` is the projection of those constants. ``variables`` has
+    compute, or large constants. ``frozen`` is the projection of those constants. ``flags`` are
+    the Python numbers that the first batch has set. ``variables`` has
     the values that the program found in the daemon's environment.
     """
 
@@ -67,6 +68,9 @@ class ModelFile(Record, frozen=True):
     keys: dict[str, str]
     needs_program: bool = False
     frozen: float = 0.0
+    flags: dict[str, bool | int | float] = msgspec.field(
+        default_factory=dict[str, bool | int | float]
+    )
     variables: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
 
     def optimizer_state(self, rows: Floats, slots: Sequence[str]) -> Iterator[tuple[str, Floats]]:

@@ -22,7 +22,7 @@ from greedw_p2p.programs.groups import check_listed, own_settings
 from greedw_p2p.programs.model_file import ModelFile, StoredTensor
 from greedw_p2p.programs.program import Batch, Program, right_of
 from greedw_p2p.programs.settings import LossKind
-from greedw_p2p.programs.splitting import Observation, perturbed
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed
 from greedw_p2p.programs.trainee import NOT_REPEATABLE, Observer, Scored
 
 _STEP: Final = 1e-4
@@ -129,12 +129,13 @@ class NumpyTrainee:
     def observing(self) -> Generator[Observer]:
         """Yield a function that computes losses near the initial state."""
 
-        def observed(batch: Batch, samples: int, seed: int, /, *, negated: bool) -> Observation:
-            del negated  # only asked of a loss that returns a weight
+        def observed(batch: Batch, samples: int, call: LossCall) -> Observation:
+            seed = call.seed
+            self.use(self.initial if call.is_initial else near, 0)
             gradient = np.concatenate([np.ravel(part) for part in self._gradients(batch, seed)])
             return Observation(self._loss(batch, seed), gradient / np.float32(samples))
 
-        self.use(perturbed(self.initial), 0)
+        near = perturbed(self.initial)
         try:
             yield observed
         finally:

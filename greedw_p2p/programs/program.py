@@ -148,8 +148,8 @@ class Program:
                 if not name.startswith("__"):
                     yield module, name, value
 
-    def is_own(self, kind: type) -> bool:
-        """Return whether a class is defined in the program's files."""
+    def is_own(self, kind: object) -> bool:
+        """Return whether a class or function is defined in the program's files."""
         return self._is_own(kind.__module__)
 
     def _own_modules(self) -> dict[str, ModuleType]:

@@ -48,7 +48,8 @@ class Findings(Record, frozen=True):
     """The result of examining a program on the machine that starts its job.
 
     ``is_splittable``: micro-batches give the gradient of the whole batch. ``first_batch`` is the
-    number of samples from which the model initialises itself, or 0 if it does not.
+    number of samples that the model sees first, if it initialises itself from them or its loss
+    needs more than two; else 0.
     """
 
     loss: LossKind = LossKind.MEAN

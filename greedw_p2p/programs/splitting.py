@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import Final
 
 import numpy as np
@@ -33,10 +34,15 @@ _BUDGET_S: Final = 2.0
 _NOISE_TIMES: Final = 5
 """Where draws cannot be held fixed, a deviation counts if it is this many times their effect."""
 
+_NOISY: Final = "loss() has state or random numbers that greedw cannot hold fixed"
+
 _PERTURBATION: Final = 0.05
 
 _PAIRS: Final = 8
-"""Pairs of samples on which a weight must not depend on the parameters."""
+"""Pairs of samples on which a weight is examined."""
+
+_STEPS: Final = (0, 720_719, 720_720, 10, 0, 100, 1000)
+"""Values of step counters, by group: a term may start late. 720,720 is a multiple of 1 to 16."""
 
 _ROOM_TIMES: Final = 3
 """The size is doubled only if this many times the last group's memory is free."""
@@ -61,6 +67,7 @@ class Observation:
     has_batch_norm: bool = False
     has_class_weights: bool = False
     has_more_values: bool = False
+    second_has_gradient: bool = False
 
     @property
     def is_finite(self) -> bool:
@@ -79,10 +86,35 @@ class Splitting:
     """Whether the loss returns further values that are not a weight."""
 
     has_batch_norm: bool = False
+    is_weighted_by_model: bool = False
 
 
-Observe = Callable[[range, int], Observation]
-"""Takes places in the first epoch's order, and a seed. Raises ProgramError."""
+class _Second(Enum):
+    """What a second value is that adds up over the samples, beside a summed loss."""
+
+    WEIGHT = auto()
+    WEIGHT_BY_MODEL = auto()
+    METRIC = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class LossCall:
+    """How a call of the loss is made.
+
+    ``part`` places its samples within those of the last call without one, whose random draws it
+    repeats. ``steps`` is added to the model's step counters. ``is_negated`` flips the signs of the
+    parameters, and ``is_initial`` leaves out their perturbation.
+    """
+
+    seed: int
+    part: range | None = None
+    steps: int = 0
+    is_negated: bool = False
+    is_initial: bool = False
+
+
+Observe = Callable[[range, LossCall], Observation]
+"""Takes places in the first epoch's order. Raises ProgramError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +136,8 @@ class _Group:
     whole: Observation
     """Without its arrays."""
 
+    places: range
+
 
 def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
     """Return parameters with a little noise. Zeros would hide terms of the gradient."""
@@ -116,14 +150,11 @@ def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
     return found
 
 
-def examine_splitting(
-    observe: Observe, negated: Observe, samples: int, batch: int, name: str
-) -> Splitting | None:
+def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> Splitting | None:
     """Compare groups of samples with their halves; None if the loss fails on all of them.
 
     Args:
         observe: computes the loss.
-        negated: computes it with the signs of all parameters flipped.
         samples: size of the training set.
         batch: samples of one step.
         name: the program's file, for errors.
@@ -131,7 +162,11 @@ def examine_splitting(
     Raises:
         ProgramError: the loss returns two values whose meaning is ambiguous.
     """
-    groups = _groups(observe, samples, min(max(batch, _FIRST_SIZE), samples))
+    largest = min(max(batch, _FIRST_SIZE), samples)
+    # Noise on the parameters may lead outside the domain of a root or a logarithm.
+    groups = _groups(observe, samples, largest) or _groups(
+        lambda places, call: observe(places, replace(call, is_initial=True)), samples, largest
+    )
     if not groups:
         return None
     is_noisy = any(max(group.noise) > 1 for group in groups)
@@ -142,10 +177,13 @@ def examine_splitting(
     # A weight is the sum of its halves, and a metric such as accuracy is their mean.
     is_count = bool(seconds) and halves != 0 and 0.75 < whole / halves < 1.25
     if is_count and kind is None:
-        raise _ambiguous(name, "its first value is not a sum over the samples")
-    if is_count and kind is LossKind.SUM:
-        if not is_noisy and _depends_on_model(observe, negated, samples):
-            raise _ambiguous(name, "its second value depends on the model, as an accuracy does")
+        raise ProgramError(
+            f"loss() in {name} returns a pair that is not (sum, weight): its first value is not a"
+            " sum over the samples",
+            hint="return the loss alone; or the sum over the batch, and the weight that divides it",
+        )
+    second = _second_value(observe, groups, samples) if is_count and kind is LossKind.SUM else None
+    if second in {_Second.WEIGHT, _Second.WEIGHT_BY_MODEL}:
         kind = LossKind.WEIGHTED
     obstacle = ""
     # Class weights are recognised directly, because the samples may lack a rare class.
@@ -158,27 +196,32 @@ def examine_splitting(
     return Splitting(
         kind or LossKind.MEAN,
         obstacle,
-        "loss() draws random numbers that cannot be held fixed" if is_noisy else "",
+        _NOISY if is_noisy else "",
         groups[0].whole.has_more_values and kind is not LossKind.WEIGHTED,
         any(group.whole.has_batch_norm for group in groups),
+        second is _Second.WEIGHT_BY_MODEL,
     )
 
 
-def _ambiguous(name: str, why: str) -> ProgramError:
-    return ProgramError(
-        f"loss() in {name} returns a pair that is not (sum, weight): {why}",
-        hint="return the loss alone, and define correct() for the accuracy; or return the sum over"
-        " the batch and the weight that it is to be divided by",
-    )
+def _second_value(observe: Observe, groups: Sequence[_Group], samples: int) -> _Second:
+    """Distinguish a weight from a number of correct answers, or from another term of the loss.
 
-
-def _depends_on_model(observe: Observe, negated: Observe, samples: int) -> bool:
-    for first in range(0, min(_PAIRS * 2, samples - 1), 2):
+    Those depend on the model. So may a weight, but where it is 0, so is the sum.
+    """
+    if any(group.whole.second_has_gradient for group in groups):
+        return _Second.METRIC
+    tried = [range(first, first + 2) for first in range(0, min(_PAIRS * 2, samples - 1), 2)]
+    tried += [group.places for group in groups if group.whole.second][:_GROUPS_MIN]
+    depends, has_loss_at_zero = False, False
+    for places in tried:
         with suppress(ProgramError):
-            one, other = (look(range(first, first + 2), 1) for look in (observe, negated))
-            if other.is_finite and not math.isclose(one.second or 0, other.second or 0):
-                return True
-    return False
+            one = observe(places, LossCall(0))
+            other = observe(places, LossCall(0, range(len(places)), is_negated=True))
+            depends |= other.is_finite and not math.isclose(one.second or 0, other.second or 0)
+            has_loss_at_zero |= any(seen.loss > 0 and not seen.second for seen in (one, other))
+    if not depends:
+        return _Second.WEIGHT
+    return _Second.METRIC if has_loss_at_zero else _Second.WEIGHT_BY_MODEL
 
 
 def _groups(observe: Observe, samples: int, largest: int) -> list[_Group]:
@@ -188,13 +231,15 @@ def _groups(observe: Observe, samples: int, largest: int) -> list[_Group]:
         size -= size % 2
         is_late = time.perf_counter() - began > _BUDGET_S
         is_covered = start >= min(_SAMPLES_ENOUGH, 2 * samples) and size >= largest - 1
-        if not size or (tried >= _GROUPS_MIN and (is_late or is_covered)):
+        is_enough = len(groups) >= _GROUPS_MIN or tried >= 2 * _GROUPS_MIN
+        if not size or (is_enough and (is_late or is_covered)):
             break
         first = min(start % samples, samples - size)
         places = range(first, first + size)
 
-        def compare(places: range = places) -> None:
-            if (group := _compared(observe, places)) is not None:
+        def compare(places: range = places, tried: int = tried) -> None:
+            call = LossCall(tried, steps=_STEPS[tried % len(_STEPS)])
+            if (group := _compared(observe, places, call)) is not None:
                 groups.append(group)
 
         room = HERE.room_for(compare)
@@ -203,21 +248,22 @@ def _groups(observe: Observe, samples: int, largest: int) -> list[_Group]:
     return groups
 
 
-def _compared(observe: Observe, places: range) -> _Group | None:
-    """Return how a group differs from its halves; None if the program fails on these samples."""
-    middle = len(places) // 2
+def _compared(observe: Observe, places: range, call: LossCall) -> _Group | None:
+    """Return how a group differs from its halves; None if it fails or has nothing to compare."""
+    middle, size = len(places) // 2, len(places)
     try:
-        whole = observe(places, 1)
-        one, other = observe(places[:middle], 1), observe(places[middle:], 1)
-        if not whole.is_finite:
+        whole = observe(places, call)
+        if not whole.is_finite or not (whole.loss or whole.gradient.any()):
             return None
+        one = observe(places[:middle], replace(call, part=range(middle)))
+        other = observe(places[middle:], replace(call, part=range(middle, size)))
         deviation = {
             LossKind.MEAN: _deviation(whole, one, other, 0.5),
             LossKind.SUM: _deviation(whole, one, other, 1.0),
         }
         written, noise = _written(whole, one, other), (0.0, 0.0)
         if written or min(map(max, deviation.values())) > 1:
-            again = observe(places, 2)
+            again = observe(places, replace(call, seed=call.seed + _GROUPS_MAX, part=range(size)))
             noise = _deviation(whole, again, again, 0.5)
     except UnsupportedError:
         raise
@@ -232,6 +278,7 @@ def _compared(observe: Observe, places: range) -> _Group | None:
         second,
         written,
         replace(whole, gradient=whole.gradient[:0].copy(), writes={}),
+        places,
     )
 
 

@@ -11,7 +11,7 @@ from greedw_p2p.programs.flat import ArrayPlace, Outgoing, TrainedArray
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.settings import LossKind
-from greedw_p2p.programs.splitting import Observation
+from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
 """Weights of another revision differ by more, those of another kind of processor by far less."""
@@ -32,12 +32,8 @@ class Scored:
     weight: float = 0.0
 
 
-class Observer(Protocol):
-    """Computes a loss and its gradient without training."""
-
-    def __call__(self, batch: Batch, samples: int, seed: int, /, *, negated: bool) -> Observation:
-        """``negated``: with the signs of all parameters flipped."""
-        ...
+Observer = Callable[[Batch, int, LossCall], Observation]
+"""Computes the loss and the gradient of a batch of so many samples, without training."""
 
 
 class Trainee(Protocol):

@@ -57,6 +57,29 @@ FEATURES = {
         init="self.register_buffer('average', self.last.weight.detach().clone())",
         forward="if self.training: self.average.lerp_(self.last.weight.detach(), 0.2)",
     ),
+    "moving average in a helper object": Feature(
+        top="""
+        class Average:
+            def __init__(self, net):
+                self.shadow = {name: p.detach().clone() for name, p in net.named_parameters()}
+            def update(self, net):
+                for name, p in net.named_parameters():
+                    self.shadow[name] = self.shadow[name].lerp(p.detach(), 0.3)""",
+        init="self.helper = Average(self.first)",
+        forward="""
+        if self.training: self.helper.update(self.first)
+        h = h + x @ self.helper.shadow['weight']""",
+    ),
+    "maximum in a plain attribute": Feature(
+        init="self.most, self.last_seen = torch.ones(()), None",
+        forward="""
+        if self.training: self.most = torch.maximum(self.most, x.max())
+        h, self.last_seen = h * 2 / self.most, h.detach()""",
+    ),
+    "term between samples that starts late": Feature(
+        forward="if self.steps > 2: h = h + h.roll(1, 0) * h"
+    ),
+    "loss that changes its batch": Feature(loss="x /= 2"),
     "centre that is not persistent": Feature(
         init="self.register_buffer('centre', torch.zeros(6), persistent=False)",
         forward="""

@@ -45,6 +45,7 @@ def attending(x: str) -> str:
     return f"F.scaled_dot_product_attention(*[{x}.view(-1, 1, 3, 2)] * 3, dropout_p=0.3).flatten(1)"
 
 
+MASK = "(torch.rand(len(x), 2) < 0.15)"
 INNER = attending("F.dropout(model[0](x)[:, :6])")
 
 
@@ -63,6 +64,12 @@ INNER = attending("F.dropout(model[0](x)[:, :6])")
         ("-torch.distributions.Normal(model(x), 1).rsample().sigmoid().sum()", LossKind.SUM),
         ("cross_entropy(model(x), y, reduction='sum'), len(y)", LossKind.WEIGHTED),
         ("cross_entropy(model(x), y, reduction='sum'), y.sum().clamp(min=1)", LossKind.WEIGHTED),
+        (f"((model(x) - 1).square() * {MASK}).sum()", LossKind.SUM),
+        (f"((model(x) - 1).square() * (mask := {MASK})).sum(), mask.sum()", LossKind.WEIGHTED),
+        (f"(model(x) - 1).square()[{MASK}].mean()", None),
+        ("cross_entropy(model(x), y) + (torch.rand(()) < 0.3) * model(x).std()", None),
+        ("cross_entropy(model(x), y, reduction='none').topk(6).values.mean()", None),
+        ("(model(x) - 1).square().sum() + 0 * (model[2].weight + 1e-6).sqrt().sum()", LossKind.SUM),
         ("(model(x)[:, 0] - y).square().mean().sqrt()", None),
         ("cross_entropy(model(x), y) + 0.1 * model(x).softmax(1).mean(0).square().sum()", None),
         ("cross_entropy(model(x - x.mean(0)), y)", None),
@@ -73,10 +80,48 @@ def test_the_kind_of_a_loss_is_found_despite_dropout_noise_and_zeros(
     make_program: MakeProgram, result: str, kind: LossKind | None
 ) -> None:
     path = make_program(f"{NET}    return {result}")
-    findings, notes = spec_of(path).program.findings, notes_of(path)
+    findings, notes = spec_of(path, grain=16).program.findings, notes_of(path)
     assert (findings.loss if findings.is_splittable else None) is kind
     assert ("only one machine computes each round" in notes) == (kind is None)
     assert "not certain" not in notes
+
+
+@pytest.mark.parametrize(
+    ("second", "kind", "says"),
+    [
+        ("(model(x).argmax(1) == y).sum().item()", LossKind.SUM, "only its first value is used"),
+        ("((model(x).argmax(1) == y) & (x[:, 1] > 1)).sum()", LossKind.SUM, "only its first"),
+        ("model(x).square().sum()", LossKind.SUM, "only its first value is used"),
+        ("model(x).detach().softmax(1)[:, 0].sum()", LossKind.WEIGHTED, "If that is a metric"),
+    ],
+)
+def test_a_second_value_that_depends_on_the_model_is_never_silently_a_weight(
+    make_program: MakeProgram, second: str, kind: LossKind, says: str
+) -> None:
+    path = make_program(f"{NET}    return cross_entropy(model(x), y, reduction='sum'), {second}")
+    assert spec_of(path).program.findings.loss is kind
+    assert says in notes_of(path)
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        """other = torch.randint(2, y.shape)
+    while (same := other == y).any(): other[same] = torch.randint(2, (int(same.sum()),))
+    return cross_entropy(model(x), other)""",
+        """if not (kept := x[:, 0] > 0.8).any(): return torch.tensor(0.0), 0
+    return cross_entropy(model(x[kept]), y[kept], reduction='sum'), kept.sum()""",
+        "batch.pop()\n    return torch.func.vmap(torch.func.jacrev(model[0]))(x).square().mean()",
+    ],
+    ids=["rejection sampling", "micro-batch without labels", "torch.func"],
+)  # fmt: skip
+def test_unusual_losses_train_without_a_skipped_round(
+    make_program: MakeProgram, lines: str
+) -> None:
+    rounds = Rounds(spec_of(make_program(f"{NET}    {lines}")))
+    for _ in range(3):
+        rounds.step()
+    assert np.isfinite(rounds.losses).all()
 
 
 def test_noise_that_cannot_be_held_fixed_is_noted_and_hides_no_sum(
@@ -146,8 +191,14 @@ def test_modes_of_a_pretrained_model_are_noted_and_outlast_an_evaluation(
 @pytest.mark.parametrize(
     ("top", "line", "says"),
     [
-        ("STEP = 0", "global STEP; STEP += 1", "changes the Python variable STEP"),
+        ("STEP = 0", "global STEP; STEP += 1", "changes the variable STEP"),
         ("SEEN = {'calls': 0}", "SEEN['calls'] += 1", "SEEN['calls']"),
+        ("class Clock: step = 0", "Clock.step += 1", "changes the variable Clock.step"),
+        (
+            "import functools\nhead = functools.cache(lambda: nn.Linear(6, 6, bias=False))",
+            "x = head()(x)",
+            "gradient for a parameter of shape (6, 6)",
+        ),
         ("GAIN = nn.Parameter(torch.ones(6))", "x = x * GAIN", "gradient for GAIN, which is not"),
         ("import os", "x = x * os.urandom(1)[0] + os.urandom(1)[0]", "gave another loss"),
     ],

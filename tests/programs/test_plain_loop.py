@@ -28,6 +28,8 @@ NEED_WHOLE_BATCHES = {
     "in-batch negatives",
     "minimum that begins at infinity",
     "count of samples",
+    "maximum in a plain attribute",
+    "term between samples that starts late",
     "gradient clipped by a hook",
 }
 

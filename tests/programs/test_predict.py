@@ -16,8 +16,8 @@ from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.jobs.program_files import ProgramFiles
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.programs import program_prediction
-from greedw_p2p.jobs.programs.trained import TrainedProgram
+from greedw_p2p.jobs.programs import program_prediction, trained
+from greedw_p2p.jobs.programs.trained import TrainedProgram, model_file_of
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
@@ -205,10 +205,10 @@ def model():
     return nn.Sequential(*frozen, nn.Linear(6, 2, bias=False))
 """
     rounds = Rounds(spec_of(make_program(HEAD + source), seed=9))
-    trained = rounds.job._trainee._tried.model.state_dict()
+    wanted = rounds.job._trainee._tried.model.state_dict()
     found = TrainedProgram(rounds.spec, rounds.state, 0).state_dict()
     assert list(found) == ["1.weight", "2.weight", "3.weight"]
-    assert all(tensor.equal(trained[name]) for name, tensor in found.items())
+    assert all(tensor.equal(wanted[name]) for name, tensor in found.items())
     assert "load the file with strict=False" in capsys.readouterr().err
 
 
@@ -228,3 +228,27 @@ def test_a_job_of_version_0_2_is_exported_without_its_data(
     found, wanted = TrainedProgram(rounds.spec, rounds.state, 1).state_dict(), rounds.arrays()
     assert list(found) == list(wanted)
     assert all(found[name].tolist() == wanted[name].tolist() for name in wanted)
+
+
+def test_predict_without_the_data_does_not_initialise_the_model_again(
+    make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    source = """
+class Net(nn.Linear):
+    is_ready, centre = False, None
+    def forward(self, x):
+        if not self.is_ready:
+            self.centre, self.is_ready = x.mean(0), True
+            self.bias.data.fill_(x.std())
+        return super().forward(x - self.centre)
+def model(): return Net(6, 2)
+def read(path): return [(torch.ones(6),)]
+"""
+    rounds = Rounds(spec_of(make_program(HEAD + source)))
+    rounds.step()
+    wanted = said_of(rounds, "/anything")
+    file = model_file_of(rounds.job._program, rounds.job._trainee)
+    monkeypatch.setattr(trained, "_read", lambda _: file)  # as in a state directory
+    make_program(HEAD + source + "def data(): raise FileNotFoundError")
+    assert torch.tensor(said_of(rounds, "/anything")).allclose(torch.tensor(wanted))

@@ -114,11 +114,6 @@ def later(rounds: Rounds) -> Rounds:
         (loss("return torch.ones(())"), "does not depend on the model's parameters", "detach"),
         (loss(SUM + ", -len(batch[0])"), "returned the weight -2.0", ""),
         (
-            loss(SUM + ", (model(batch[0]).argmax(1) == batch[1]).sum()"),
-            "not .sum, weight.: its second value depends on the model",
-            r"define correct\(\)",
-        ),
-        (
             loss(LAST[:-1] + ", ignore_index=7, weight=torch.tensor([1., 9.])), len(batch[0])"),
             "its first value is not a sum",
             "return the loss alone",

@@ -53,12 +53,13 @@ def with_row(table, number, row):
         (IMAGES / 255, IMAGES / 128),
         (IMAGES, IMAGES[..., ::-1]),
         (TABLE, TABLE * [1, 1, 100]),
+        (1013 + TABLE[:, 1:2] / 2, 1013 + TABLE[::-1, 1:2] / 2),
         (TABLE, with_row(TABLE, slice(-20, None), 0)),
         (TABLE, with_row(TABLE, 123, math.nan)),
         ([f"text {n}" for n in range(300)], [f"text {n + (n == 211)}" for n in range(300)]),
         ([list(range(n, n + 50)) for n in range(99)], [list(range(50))] * 99),
     ],
-    ids=["labels", "order", "scale", "channels", "unit", "tail", "nan", "text", "tokens"],
+    ids=["labels", "order", "scale", "channels", "unit", "offset", "tail", "nan", "text", "tokens"],
 )
 def test_other_samples_differ_by_more_than_decoding_can(one, other) -> None:
     assert apart(one, other) > fingerprint.DECODING

@@ -16,7 +16,7 @@ from greedw_p2p.jobs.job import DataSetFacts
 from greedw_p2p.jobs.kinds import MICRO_BATCH, PROGRAM_DEFAULTS
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs import fingerprint
-from greedw_p2p.programs.faults import ProgramError, listing
+from greedw_p2p.programs.faults import LossError, ProgramError, lacks_memory, listing
 from greedw_p2p.programs.flat import Flat
 from greedw_p2p.programs.given import is_mapping
 from greedw_p2p.programs.machine import HERE
@@ -28,7 +28,7 @@ from greedw_p2p.programs.settings import (
     ProgramSettings,
     ProgramUse,
 )
-from greedw_p2p.programs.splitting import Observation, Splitting, examine_splitting
+from greedw_p2p.programs.splitting import LossCall, Observation, Splitting, examine_splitting
 from greedw_p2p.programs.trainee import FROZEN_TOLERANCE, Trainee
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
@@ -137,13 +137,13 @@ def examine(path: str, use: ProgramUse | None) -> DataSetFacts:
         recipe = Recipe(path, is_from_0_2=True)
         _examined[recipe] = made(recipe)
         return facts_of(*_examined[recipe])
-    recipe, notes = Recipe(path, use.seed, use.precision), list[str]()
+    recipe, notes = _workable(Recipe(path, use.seed, use.precision), use), list[str]()
     program, trainee = made(recipe)
     batch = min(use.batch, len(program.train))
     if trainee.initialises:
-        few = _batch(program, trainee, use.seed, range(min(TRIED, batch)))
+        few = _batch(program, trainee, use.seed, range(recipe.first_batch or min(TRIED, batch)))
         room = HERE.room_for(partial(trainee.rehearse, few, use.seed))
-        recipe = replace(recipe, first_batch=int(min(batch, max(room, TRIED))))
+        recipe = replace(recipe, first_batch=int(min(batch, max(room, TRIED, recipe.first_batch))))
         if recipe.first_batch < batch:
             notes.append(
                 f"the model initialises itself from its first {recipe.first_batch} samples: a"
@@ -169,6 +169,29 @@ def examine(path: str, use: ProgramUse | None) -> DataSetFacts:
     return replace(facts_of(program, trainee), findings=findings, about=about)
 
 
+def _workable(recipe: Recipe, use: ProgramUse) -> Recipe:
+    """Try a model on two samples; if its loss fails on so few, on a whole micro-batch.
+
+    Raises:
+        ProgramError: it fails on both.
+    """
+    try:
+        _examined[recipe] = made(recipe)
+    except LossError as error:
+        samples = min(use.batch, use.micro_batch or MICRO_BATCH, len(load(recipe.path).train))
+        if samples <= TRIED:
+            raise
+        first = LossError(str(error), hint=error.hint)  # without the frames that hold the model
+    else:
+        return recipe
+    recipe = replace(recipe, first_batch=samples)
+    try:
+        _examined[recipe] = made(recipe)
+    except LossError as error:
+        raise first if lacks_memory(error) else error from None
+    return recipe
+
+
 def facts_of(program: Program, trainee: Trainee) -> DataSetFacts:
     """Return the digest and the sizes that all machines must have."""
     flat = Flat.of(trainee.buffers, trainee.trained)
@@ -190,12 +213,10 @@ def _batch(program: Program, trainee: Trainee, seed: int, places: range) -> Batc
 def _splitting(program: Program, trainee: Trainee, seed: int, batch: int) -> Splitting:
     with trainee.observing() as observer:
 
-        def observe(places: range, draws: int, *, negated: bool = False) -> Observation:
-            samples = _batch(program, trainee, seed, places)
-            return observer(samples, len(places), draws, negated=negated)
+        def observe(places: range, call: LossCall) -> Observation:
+            return observer(_batch(program, trainee, seed, places), len(places), call)
 
-        negated = partial(observe, negated=True)
-        found = examine_splitting(observe, negated, len(program.train), batch, program.name)
+        found = examine_splitting(observe, len(program.train), batch, program.name)
     doubt = "loss() failed or was not finite on the samples that were tried"
     return found or Splitting(trainee.declared_kind, doubt=doubt)
 
@@ -225,6 +246,11 @@ def _batch_notes(splitting: Splitting, use: ProgramUse, batch: int) -> Iterator[
             "loss() returns more than the loss, and not (sum, weight): only its first value is"
             " used. For an accuracy, define correct(model, batch)"
         )
+    if splitting.is_weighted_by_model:
+        yield (
+            "loss() returns a pair that is taken for (sum, weight), although its second value"
+            " depends on the model. If that is a metric, return the loss alone"
+        )
     if splitting.kind is LossKind.SUM:
         yield (
             "loss() is a sum over the batch: micro-batches add up to the gradient of a plain"
@@ -248,7 +274,7 @@ def _batch_notes(splitting: Splitting, use: ProgramUse, batch: int) -> Iterator[
     elif splitting.doubt and micro_batch < batch:
         yield (
             f"{splitting.doubt}, so it is not certain that micro-batches of {micro_batch} give the"
-            f" gradient of the whole batch. {whole}"
+            f" gradient of the whole batch. --micro-batch {batch} keeps batches whole"
         )
     if splitting.has_batch_norm and micro_batch < batch:
         yield (

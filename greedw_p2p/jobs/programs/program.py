@@ -24,7 +24,7 @@ from greedw_p2p.jobs.job import (
     StateArray,
     StateBytes,
 )
-from greedw_p2p.jobs.programs.examination import Recipe, examine, opened
+from greedw_p2p.jobs.programs.examination import TRIED, Recipe, examine, opened
 from greedw_p2p.jobs.programs.program_update import ProgramUpdate
 from greedw_p2p.jobs.programs.trained import keep_model_file
 from greedw_p2p.jobs.spec import PASSED_OVER_MAX, JobSpec, Reduction
@@ -140,7 +140,7 @@ class ProgramJob:
             if few := (stop - start) % spec.grain:
                 self._rehearse(MicroBatch(0, stop - few, stop))
         if spec.held_out:
-            few = min(2, spec.held_out)
+            few = min(max(TRIED, min(Recipe.of(spec).first_batch, spec.grain)), spec.held_out)
             self._trainee.score(self._read(MicroBatch(HELD_OUT, 0, few)), few, 0)
 
     def _rehearse(self, part: MicroBatch) -> None:

@@ -217,6 +217,9 @@ class TrainedProgram:
         with program.blamed("state_dict()"):
             found: dict[str, Any] = dict(model.state_dict())
             loaded = loaded_alike(model, others)
+        if self.data_error is not None and not found.keys() <= self.file.keys.keys():
+            cause = str(self.data_error).partition("\n")[0]
+            HERE.warn(f"extra state that the program makes from its data may be wrong: {cause}")
         if loaded:
             HERE.warn(
                 f"{len(loaded):,} frozen parameters that model() loads are left out; load the file"

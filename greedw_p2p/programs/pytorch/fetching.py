@@ -6,15 +6,15 @@ before it is called. Some are read without that: ``nn.MultiheadAttention`` never
 through shows in the graph of the loss; then it is asked for, and the micro-batch is repeated.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.given import is_mapping, is_row
+from greedw_p2p.programs.faults import ProgramError
 from greedw_p2p.programs.pytorch.fixed_draws import is_compiled
 from greedw_p2p.programs.pytorch.loss import leaves_of
-from greedw_p2p.programs.pytorch.tensors import Module, Slot, Tensor, intercepting, torch
+from greedw_p2p.programs.pytorch.tensors import Module, Slot, Tensor, flattened, intercepting, torch
 
 
 class ParameterFetcher:
@@ -74,12 +74,16 @@ class ParameterFetcher:
         early: set[int] = set()
 
         def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
-            read = (self._numbers.get(id(value)) for value in _flattened((args, kwargs)))
+            read = (self._numbers.get(id(value)) for value in flattened((args, kwargs)))
             early.update(self._stale.intersection(read))
             return function(*args, **kwargs)
 
-        with intercepting(watch):
-            loss = forward()
+        try:
+            with intercepting(watch):
+                loss = forward()
+        except ProgramError:  # torch.func allows no hook to write a parameter
+            self.fetch_all_first()
+            return
         self.was_too_late(loss)
         self._first = sorted({*self._first, *early})
 
@@ -96,13 +100,3 @@ class ParameterFetcher:
         self._stale.remove(number)
         self._slots[number].set(torch.from_numpy(self._arrays[number]))
         self._fetched(self._slots[number])
-
-
-def _flattened(value: object) -> Iterator[object]:
-    """Yield what a call's arguments consist of."""
-    if is_mapping(value):
-        value = list(value.values())
-    if is_row(value):
-        yield from (one for part in value for one in _flattened(part))
-    else:
-        yield value

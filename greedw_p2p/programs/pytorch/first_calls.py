@@ -6,13 +6,13 @@ the first call exactly. All other writes are undone, because round 1 makes them 
 """
 
 import math
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.programs.given import attributes_of, is_mapping
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.tensors import (
     Module,
@@ -20,15 +20,18 @@ from greedw_p2p.programs.pytorch.tensors import (
     Slot,
     Tensor,
     are_same,
+    flattened,
     intercepting,
     torch,
 )
+from greedw_p2p.programs.pytorch.variables import variables_of
 
 _COPIED_ELEMENTS: Final = 2**24
 """Frozen parameters are copied beforehand up to this size, or twice that of the trained ones."""
 
-_NUMBERS_MAX: Final = 8
-"""A list or dict up to this length is searched for counters."""
+_LIST_ITEM: Final = re.compile(r"\[\d+\]")
+_OVERWRITES: Final = {"copy_", "fill_", "zero_", "normal_", "uniform_", "__set__"}
+_CONVERSIONS: Final = {"item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__"}
 
 Call = Callable[[Callable[[], None]], float]
 """Computes the loss, calls its argument, runs the backward pass, and returns the loss."""
@@ -49,14 +52,23 @@ class Writes:
     initialises: bool = False
     """Whether the model keeps something from its first batch."""
 
-    counters: list[str] = field(default_factory=list[str])
-    """Python numbers that change with each call."""
+    set_once: dict[str, Any] = field(default_factory=dict[str, Any])
+    """By name, the variables that the first call has set and the second has left alone."""
+
+    unsaturated: dict[Slot, Tensor] = field(default_factory=dict[Slot, Tensor])
+    """The original values of tensors like a running maximum, which the first batch has saturated."""
+
+    steps: set[Slot] = field(default_factory=set[Slot])
+    """Tensors that count the calls."""
+
+    not_kept: list[str] = field(default_factory=list[str])
+    """State that changes with each call and cannot be sent, such as Python numbers."""
 
     is_repeatable: bool = True
 
 
 def first_calls(
-    program: Program, model: Module, collect: Callable[[], list[Slot]], call: Call
+    program: Program, model: Module, collect: Callable[[], list[Slot]], call: Call, samples: int
 ) -> Writes:
     """Call the loss two to four times.
 
@@ -65,30 +77,43 @@ def first_calls(
         model: its model, which has not been called yet.
         collect: returns the program's tensors. A call may create or resize some.
         call: computes the loss of the same batch each time.
+        samples: of that batch.
     """
     before = [slot for slot in collect() if slot.is_dense]
-    original, variables = _originals(before), [dict(_variables(program, model))]
-    first_loss, touched, in_backward = _observed(before, call)
-    variables.append(dict(_variables(program, model)))
+    original, values = _originals(before), [_values(program, model)]
+    first_call = _observed(before, call)
+    values.append(_values(program, model))
     slots, new = _merged(before, collect())
     dense = [slot for slot in slots if slot.is_dense]
-    changed = {s for s in dense if s in original and not are_same(original[s], s.now.detach())}
-    first = {s: s.now.detach().clone() for s in dense if s in touched | changed | new}
-    second_loss, touched_again, _ = _observed(dense, call)
-    variables.append(dict(_variables(program, model)))
+    changed = {s for s in dense if s in original and not _is_unchanged(s, original[s])}
+    first = {s: s.now.detach().clone() for s in dense if s in first_call.touched | changed | new}
+    second_call, first_loss = _observed(dense, call), first_call.loss
+    values.append(_values(program, model))
 
-    evolving = {s for s in first if s.has_its_shape and not are_same(first[s], s.now.detach())}
-    written = {s for s in {*first, *touched_again} if s.role is not Role.ATTRIBUTE}
-    written |= evolving - new
-    writes = Writes(slots, written, changed, in_backward)
-    writes.counters = [n for n, v in variables[2].items() if _has_counted(variables[1].get(n), v)]
-    writes.initialises = any(slot.role is not Role.ATTRIBUTE for slot in new) or any(
-        value is not variables[0].get(name) and value is variables[2].get(name)
-        for name, value in variables[1].items()
+    evolving = {s for s in first if not _is_unchanged(s, first[s])}
+    touched = {*second_call.touched, *evolving}
+    # An attribute whose old value is never read is scratch memory.
+    updated = {s for s in touched & second_call.read if s.role is Role.ATTRIBUTE}
+    per_sample = {s for s in updated & new if samples in s.storage.shape}
+    per_sample |= {s for s in updated if not s.has_its_shape}
+    written = {s for s in {*first, *touched} if s.role is not Role.ATTRIBUTE} | (
+        updated - per_sample
     )
-    writes.initialises |= any(s.role is Role.ATTRIBUTE for s in changed - touched_again - evolving)
+    writes = Writes(slots, written, changed, first_call.in_backward)
+    writes.steps = {s for s in evolving & written if _counts_steps(first[s], s.now)}
+    writes.not_kept = [n for n, v in values[2].items() if _has_counted(values[1].get(n), v)]
+    writes.not_kept += (slot.name for slot in slots if slot in per_sample)
+    writes.set_once = {
+        name: value
+        for name, value in values[1].items()
+        if value is not values[0].get(name) and value is values[2].get(name)
+        if name in values[0] or not _LIST_ITEM.search(name)  # not a log that grows
+    } | {s.name: s.now for s in changed - touched if s.role is Role.ATTRIBUTE}
+    writes.initialises = bool(writes.set_once) or any(
+        slot.role is not Role.ATTRIBUTE or slot in written for slot in new
+    )
     if not written:
-        writes.is_repeatable = _is_close(first_loss, second_loss)
+        writes.is_repeatable = _is_close(first_loss, second_call.loss)
         return writes
 
     def put(kept: set[Slot]) -> None:
@@ -110,6 +135,8 @@ def first_calls(
         once, missed = set[Slot](), None
     writes.is_repeatable = missed is None
     writes.initialises |= bool(once or missed)
+    rewritten = (s for s in once & second_call.touched if not s.tensor.requires_grad)
+    writes.unsaturated = {slot: original[slot] for slot in rewritten}
     put(once | (missed or set()))
     return writes
 
@@ -122,19 +149,36 @@ def _originals(slots: list[Slot]) -> dict[Slot, Tensor]:
     return {s: s.storage.clone() for s in slots if not (is_large and s in frozen)}
 
 
-def _observed(slots: list[Slot], call: Call) -> tuple[float, set[Slot], bool]:
-    """Return the loss of a call, the tensors that it wrote, and whether the backward pass did."""
-    by_tensor = {id(slot.tensor): slot for slot in slots}
+@dataclass(frozen=True, slots=True)
+class _Observed:
+    """One call: the tensors that it wrote, and those that it read before it overwrote them."""
+
+    loss: float
+    touched: set[Slot]
+    read: set[Slot]
+    in_backward: bool
+
+
+def _observed(slots: list[Slot], call: Call) -> _Observed:
+    by_tensor = {id(slot.now): (slot, slot.now) for slot in slots}
     aliases: list[tuple[Slot, Tensor]] = []
+    is_read: dict[Slot, bool] = {}
 
     def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
-        # ``tensor.data`` has its own version counter, which counts the writes through it.
-        result = function(*args, **kwargs)
-        if getattr(getattr(function, "__self__", None), "__name__", "") == "data" and args:
-            slot = by_tensor.get(id(args[0])) or by_tensor.get(id(args[0]._base))  # noqa: SLF001
-            if slot is not None and result is not None:
-                aliases.append((slot, result))
-        return result
+        result, name = function(*args, **kwargs), getattr(function, "__name__", "")
+        if name == "__get__" and function.__self__.__name__ == "data":
+            # ``tensor.data`` has its own version counter, which counts the writes through it.
+            if known := by_tensor.get(id(args[0])) or by_tensor.get(id(args[0]._base)):  # noqa: SLF001
+                aliases.append((known[0], result))
+                by_tensor[id(result)] = known[0], result
+        elif isinstance(result, torch.Tensor | list | tuple | None) or name in _CONVERSIONS:
+            for place, value in enumerate(flattened((args, kwargs))):
+                is_metadata = name in {"__get__", "size"} and not isinstance(result, torch.Tensor)
+                if id(value) in by_tensor and not is_metadata:
+                    is_read.setdefault(
+                        by_tensor[id(value)][0], place > 0 or name not in _OVERWRITES
+                    )
+        return result  # pyright: ignore[reportUnknownVariableType]
 
     def count() -> list[object]:
         versions = [alias._version for _, alias in aliases if alias._version]  # noqa: SLF001
@@ -147,7 +191,8 @@ def _observed(slots: list[Slot], call: Call) -> tuple[float, set[Slot], bool]:
         loss = call(lambda: after_forward.extend(count()))
     touched = {slot for slot, mark in zip(slots, marks, strict=True) if slot.mark() != mark}
     touched |= {slot for slot, alias in aliases if alias._version}  # noqa: SLF001
-    return loss, touched, count() != after_forward
+    read = {slot for slot, is_it in is_read.items() if is_it}
+    return _Observed(loss, touched, read, count() != after_forward)
 
 
 def _merged(before: list[Slot], after: list[Slot]) -> tuple[list[Slot], set[Slot]]:
@@ -165,23 +210,19 @@ def _merged(before: list[Slot], after: list[Slot]) -> tuple[list[Slot], set[Slot
     return slots, new
 
 
-def _variables(program: Program, model: Module) -> Iterator[tuple[str, object]]:
-    """Yield the numbers and arrays in the program's globals and in objects of its own classes."""
-    named = [(name, value) for _, name, value in program.variables()]
-    for prefix, root in [("model", model), *named]:
-        is_module = isinstance(root, torch.nn.Module)
-        for path, part in root.named_modules(prefix=prefix) if is_module else [(prefix, root)]:
-            if program.is_own(type(part)):  # pyright: ignore[reportUnknownArgumentType]
-                named += ((f"{path}.{key}", value) for key, value in attributes_of(part).items())
-    for name, value in named:
-        inside: Any = value
-        if type(inside) in {list, dict} and len(inside) <= _NUMBERS_MAX:
-            items: Any = inside.items() if is_mapping(inside) else enumerate(inside)
-            yield from ((f"{name}[{key!r}]", v) for key, v in items if type(v) in {int, float})
-        elif (
-            isinstance(inside, int | float | np.ndarray | torch.Tensor) and ".training" not in name
-        ):
-            yield name, value
+def _values(program: Program, model: Module) -> dict[str, object]:
+    """Return the numbers and arrays in the variables that the program has defined itself."""
+    kinds = int, float, np.ndarray, torch.Tensor
+    own = (variable for variable in variables_of(program, model) if variable.is_own)
+    return {v.name: v.value for v in own if issubclass(type(v.value), kinds)}  # pyright: ignore[reportUnknownArgumentType]
+
+
+def _is_unchanged(slot: Slot, values: Tensor) -> bool:
+    return isinstance(slot.now, torch.Tensor) and are_same(values, slot.now.detach())
+
+
+def _counts_steps(before: Tensor, after: Tensor) -> bool:
+    return bool(before.numel() == after.numel() == 1 and after.item() - before.item() == 1)
 
 
 def _has_counted(before: object, after: object) -> bool:

@@ -1,26 +1,40 @@
 """Makes a model's output for a sample independent of its place in the batch, for ``splitting.py``.
 
-Dropout is off, PyTorch's random functions return constants, and batch normalisation uses its
-running statistics. The model's own ``training`` flags stay as they are, because losses and models
-have branches that only run in training.
+Dropout is off, and batch normalisation uses its running statistics. What PyTorch's random functions
+draw for a group of samples is recorded, and each half gets its part of that. The model's own
+``training`` flags stay as they are, because losses have branches that only run in training.
 """
 
 from collections.abc import Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, intercepting, torch
 
 _RANDOM_LAYERS: Final = ("Dropout", "MultiheadAttention", "RNN", "LSTM", "GRU", "RReLU")
-_UNIFORM: Final = 0.4
-_NORMAL: Final = 0.6
+_RANDOM_FUNCTIONS: Final = {
+    "bernoulli", "bernoulli_", "exponential_", "multinomial", "normal", "normal_", "poisson",
+    "rand", "rand_like", "randint", "randint_like", "randn", "randn_like", "random_", "uniform_",
+}  # fmt: skip
+
+
+@dataclass(slots=True)
+class Recording:
+    """The draws for a group of samples. ``is_usable`` ends when a part does not draw alike."""
+
+    samples: int = 0
+    draws: list[tuple[object, Tensor]] = field(default_factory=list[tuple[object, Tensor]])
+    is_usable: bool = True
 
 
 class FixedDraws:
-    """Also records what the loss uses."""
+    """One call of the loss. Also records what it uses."""
 
-    def __init__(self, model: Module) -> None:
-        self._model = model
+    def __init__(self, model: Module, recording: Recording, part: range | None) -> None:
+        """Replay the draws for a ``part`` of the recorded samples; None: record them."""
+        self._model, self._recording, self._part = model, recording, part
+        self._drawn = 0
         self.has_batch_norm = False
         self.has_class_weights = False
         self.has_half_precision = False
@@ -36,6 +50,7 @@ class FixedDraws:
                 stack.callback(setattr, part, "training", True)  # noqa: FBT003
             with intercepting(self._call):
                 yield
+        self._recording.is_usable &= self._drawn == len(self._recording.draws)
 
     def _is_off(self, part: Module) -> bool:
         names = [k.__name__ for k in type(part).__mro__ if k.__module__.startswith("torch.nn.")]  # pyright: ignore[reportUnknownArgumentType]
@@ -67,9 +82,32 @@ class FixedDraws:
         if not isinstance(result, torch.Tensor):
             return result
         self.has_half_precision |= result.dtype in {torch.float16, torch.bfloat16}
-        if (constant := _constant(name, args, kwargs, result)) is not None:
-            result.detach().copy_(torch.as_tensor(constant).detach())
+        if name == "randperm":  # a permutation of a group has no parts
+            result.copy_(torch.arange(len(result)))
+        elif name in _RANDOM_FUNCTIONS:
+            bounds = [value for value in args if type(value) is int] if "int" in name else []
+            self._fix((name, bounds, kwargs.get("high")), result.detach())
         return result
+
+    def _fix(self, call: object, result: Tensor) -> None:
+        """Record a draw, or replace it by the recorded one."""
+        recording, part, self._drawn = self._recording, self._part, self._drawn + 1
+        if part is None:
+            recording.draws.append((call, result.clone()))
+            return
+        known, values = next(iter(recording.draws[self._drawn - 1 :]), (None, result))
+        sizes = list(zip(values.shape, result.shape, strict=False))
+        batch = [d for d, pair in enumerate(sizes) if pair == (recording.samples, len(part))]
+        # Beside the samples, a part may have less padding.
+        is_part = len(batch) == 1 and values.ndim == result.ndim and all(a >= b for a, b in sizes)
+        if known != call or not (is_part or values.shape == result.shape):
+            recording.is_usable = False
+        elif values.shape == result.shape:
+            if recording.is_usable:
+                result.copy_(values)
+        else:
+            values = values.narrow(batch[0], part.start, len(part))
+            result.copy_(values[tuple(slice(size) for size in result.shape)])
 
     def _backward(self, loss: Tensor) -> None:
         """Keep the draws fixed where activation checkpointing repeats the forward pass.
@@ -80,37 +118,6 @@ class FixedDraws:
         arguments = (loss,), (torch.ones_like(loss),), False, False, ()
         with intercepting(self._call):
             engine.run_backward(*arguments, allow_unreachable=True, accumulate_grad=True)
-
-
-def _constant(name: str, args: tuple[Any, ...], kwargs: dict[str, Any], result: Tensor) -> Any:  # noqa: ANN401, PLR0911
-    """Return the value that replaces a random function's result; None for other functions."""
-
-    def given(place: int, key: str, default: float) -> Any:  # noqa: ANN401
-        return args[place] if len(args) > place else kwargs.get(key, default)
-
-    match name:
-        case "rand" | "rand_like":
-            return _UNIFORM
-        case "uniform_":
-            return given(1, "from", 0) * (1 - _UNIFORM) + given(2, "to", 1) * _UNIFORM
-        case "randn" | "randn_like":
-            return _NORMAL
-        case "normal" | "normal_":
-            first = int(name == "normal_")
-            return given(first, "mean", 0) + _NORMAL * given(first + 1, "std", 1)
-        case "bernoulli" | "bernoulli_":
-            usual = args[0] if name == "bernoulli" and args else 0.5
-            return given(1, "p", usual) >= _UNIFORM
-        case "randint" | "randint_like":
-            bounds = [
-                0,
-                *(v for v in (*args, kwargs.get("low"), kwargs.get("high")) if type(v) is int),
-            ]
-            return sum(bounds[-2:]) // 2
-        case "randperm":
-            return torch.arange(len(result))
-        case _:
-            return None
 
 
 def is_compiled(model: Module) -> bool:

@@ -4,7 +4,8 @@ import math
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.batches import copied
+from greedw_p2p.programs.faults import LossError, ProgramError
 from greedw_p2p.programs.given import is_row
 from greedw_p2p.programs.program import Batch, Program, right_of
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
@@ -23,6 +24,7 @@ class LossFunction:
         self.returns_pair = False
         """Whether the loss returns two numbers."""
 
+        self.second_has_gradient = False
         self.values = 0
         """How many values the loss returns; 0 before its first call."""
 
@@ -34,8 +36,9 @@ class LossFunction:
         """
         name = self._program.name
         self._program.seed(seed)
+        # A copy, because the loss may change its batch, and may be called on it again.
         with self._program.blamed("loss()"), self._autocast():
-            found = self._program.loss(self._model, batch)
+            found = self._program.loss(self._model, copied(batch))
         values: list[Any] = list(found) if is_row(found) and found else [found]
         if self.values and len(values) != self.values:
             raise ProgramError(
@@ -56,24 +59,31 @@ class LossFunction:
             )
         second = _number(values[1]) if len(values) == 2 else None
         self.returns_pair = second is not None
+        self.second_has_gradient = bool(getattr(values[-1], "requires_grad", False))
         if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
             raise ProgramError(f"loss() in {name} returned the weight {second}")
         return loss, second
 
     def for_training(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
-        """Return the same, and check that it has a gradient."""
+        """Return the same, and check that it has a gradient. A plain 0 needs none."""
         loss, second = self(batch, seed)
+        if not loss.requires_grad and float(loss):
+            self.check_gradient(loss)
+        return loss, second
+
+    def check_gradient(self, loss: Tensor) -> None:
+        """Raise ProgramError if a loss has no gradient."""
         if not loss.requires_grad:
-            raise ProgramError(
+            raise LossError(
                 f"the loss in {self._program.name} does not depend on the model's parameters",
                 hint="compute it from model(...), without detach(), item() or torch.no_grad()",
             )
-        return loss, second
 
     def backward(self, loss: Tensor) -> None:
         """Compute the gradients of a loss."""
         with self._program.blamed("the gradient of loss()"):
-            loss.backward()
+            if loss.requires_grad:
+                loss.backward()
 
     def correct(self, batch: Batch, samples: int) -> int:
         """Return how many samples are right; 0 if the program does not say."""

@@ -20,6 +20,7 @@ from greedw_p2p.programs.pytorch.tensors import (
     torch,
 )
 from greedw_p2p.programs.pytorch.trial import listed_parameters
+from greedw_p2p.programs.pytorch.variables import variables_of
 from greedw_p2p.programs.pytorch.written import BATCH_COUNTER, is_statistic
 from greedw_p2p.programs.trainee import FROZEN_TOLERANCE
 
@@ -31,13 +32,18 @@ def described(
     slots: Sequence[Slot],
     places: Mapping[Slot, ArrayPlace],
     round_counters: Collection[Slot],
+    set_once: Mapping[str, object],
 ) -> ModelFile:
     """Return the description of a model; ``places`` are those of its tensors in the state."""
     keys, is_plain = _keys(model, slots)
-    kept = [s for s in slots if s in places or (s.is_in_model and s.role is not Role.ATTRIBUTE)]
+    kept = [
+        s
+        for s in slots
+        if s in places or s.name in set_once or (s.is_in_model and s.role is not Role.ATTRIBUTE)
+    ]
     constant = [s for s in kept if s not in places and s not in round_counters and s.is_dense]
     included: set[Slot] = set()
-    for role in (Role.BUFFER, Role.PARAMETER):
+    for role in Role:
         alike = [slot for slot in constant if slot.role is role]
         if sum(slot.storage.nbytes for slot in alike) <= CONSTANT_BYTES_MAX:
             included.update(alike)
@@ -54,7 +60,9 @@ def described(
         for slot in kept
     )
     needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
-    return ModelFile(True, tensors, keys, needs_program, _frozen(slots, tensors))  # noqa: FBT003
+    flags = {n: v for n, v in set_once.items() if isinstance(v, int | float) and abs(v) < 2**63}
+    flags = {name: float(v) if isinstance(v, float) else v for name, v in flags.items()}
+    return ModelFile(True, tensors, keys, needs_program, _frozen(slots, tensors), flags)  # noqa: FBT003
 
 
 def described_as_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
@@ -74,7 +82,7 @@ def described_as_0_2(program: Program, model: Module, checksum: int) -> ModelFil
         flat = Flat.of(tuple((s.name, tuple(s.tensor.shape)) for s in buffers), arrays)
         if flat.checksum == checksum:
             places = dict(zip((*buffers, *trained), flat.places, strict=True))
-            return described(model, slots, places, [s for s in own if s.key == BATCH_COUNTER])
+            return described(model, slots, places, [s for s in own if s.key == BATCH_COUNTER], {})
     return None
 
 
@@ -119,15 +127,34 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
     Raises:
         DataSetError: it is another model than the job's.
     """
-    modules: dict[str, Any] = dict(model.named_modules())
+    variables = {variable.name: variable for variable in variables_of(program, model)}
+    owners = {name: variable.value for name, variable in variables.items()} | dict(
+        model.named_modules()
+    )
+
+    def attribute(name: str) -> tuple[Any, str]:
+        if name in variables:
+            return variables[name].owner, variables[name].key
+        path, _, key = name.rpartition(".")
+        return owners.get(path), key
+
+    for name, value in file.flags.items():
+        if attribute(name)[0] is not None:
+            setattr(*attribute(name), value)
+    known = {slot.name for slot in slots_of(program, model, listed_parameters(program, model)[0])}
     for stored in file.tensors:
-        path, _, key = stored.name.rpartition(".")
-        found: Any = getattr(modules.get(path), key, ())
+        owner, key = attribute(stored.name)
+        found: Any = getattr(owner, key, None)
         if torch.nn.parameter.is_lazy(found):
             found.materialize(stored.shape)
-        elif found is None and stored.is_stored:  # created by the first batch
-            values = tensor_of(stored, row, rounds)
-            setattr(modules[path], key, torch.nn.Parameter(values) if stored.is_trained else values)
+        elif (
+            stored.name not in known
+            and owner is not None
+            and stored.is_stored
+            and _may_create(stored, owner, key)
+        ):
+            values = tensor_of(stored, row, rounds)  # the first batch has created it
+            setattr(owner, key, torch.nn.Parameter(values) if stored.is_trained else values)
     slots = slots_of(program, model, listed_parameters(program, model)[0])
     by_name = {slot.name: slot for slot in slots}
     for stored in file.tensors:
@@ -149,6 +176,11 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
             f"the frozen parameters of {program.name} are not those that were trained with",
             hint="load them from the same file or the same revision",
         )
+
+
+def _may_create(stored: StoredTensor, owner: object, key: str) -> bool:
+    """Return whether a missing tensor is one that a call creates, and not one of another model."""
+    return not stored.is_trained or hasattr(owner, key)
 
 
 def _other_arrays(program: Program, name: str) -> DataSetError:

@@ -6,21 +6,19 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final
 
-import torch as _torch  # pyright: ignore[reportMissingImports]
-
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.given import attributes_of
+from greedw_p2p.programs.given import is_mapping, is_row
 from greedw_p2p.programs.program import Program
-
-torch: Any = _torch
-"""Without types: it need not be installed where greedw is checked."""
+from greedw_p2p.programs.pytorch.variables import torch as torch
+from greedw_p2p.programs.pytorch.variables import variables_of
 
 Tensor = Any
 Module = Any
 
-_ATTRIBUTE_ELEMENTS_MAX: Final = 2**16
-"""Larger tensors that are neither parameters nor persistent buffers are data or caches."""
+_ATTRIBUTE_ELEMENTS_MAX: Final = 2**22
+"""Larger tensors that are neither parameters nor persistent buffers are data or caches, unless
+they have the shape of a parameter."""
 
 
 class Role(Enum):
@@ -88,19 +86,31 @@ class Slot:
             tensor.detach_()
         if not tensor.is_set_to(self.storage):
             tensor.data = self.storage
-        tensor.detach().copy_(values)
+        self.storage.copy_(values)  # counts no write: slices of one tensor share the counter
 
 
 def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[Slot]:
     """Return a program's tensors, the model's first. ``listed`` are those of ``param_groups()``."""
-    found = list(_module_slots(model, ""))
-    for owner, name, value in program.variables():
-        if isinstance(value, torch.nn.Module):
-            found += _module_slots(value, name)
-        elif isinstance(value, torch.Tensor) and value.requires_grad and value.is_leaf:
-            found.append(Slot(name, Role.PARAMETER, owner, name, value, is_in_model=False))
-        elif _is_attribute(value):
-            found.append(Slot(name, Role.ATTRIBUTE, owner, name, value, is_in_model=False))
+    found, shapes = (
+        list(_module_slots(model, "")),
+        {p.shape for p in model.parameters() if not torch.nn.parameter.is_lazy(p)},
+    )
+    for variable in variables_of(program, model):
+        value, kind = variable.value, type(variable.value)  # pyright: ignore[reportUnknownVariableType]
+        where = variable.owner, variable.key, value
+        if issubclass(kind, torch.nn.Module):
+            found += _module_slots(value, variable.name)
+        elif issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf:
+            found.append(Slot(variable.name, Role.PARAMETER, *where, is_in_model=False))
+        elif kind in {torch.Tensor, torch.nn.Parameter} and not value.requires_grad:
+            found.append(Slot(variable.name, Role.ATTRIBUTE, *where, variable.is_in_model))
+    found = [
+        slot
+        for slot in found
+        if slot.role is not Role.ATTRIBUTE
+        or slot.tensor.numel() <= _ATTRIBUTE_ELEMENTS_MAX
+        or slot.tensor.shape in shapes
+    ]
     found += (
         Slot(f"param_groups.{number}", Role.PARAMETER, None, "", tensor, is_in_model=False)
         for number, tensor in enumerate(listed)
@@ -125,16 +135,10 @@ def _module_slots(root: Module, prefix: str) -> Iterator[Slot]:
             (Role.ATTRIBUTE if key in caches else Role.BUFFER, key, tensor)
             for key, tensor in module.named_buffers(recurse=False)
         )
-        named += ((Role.ATTRIBUTE, key, value) for key, value in attributes_of(module).items())
         for role, key, tensor in named:
-            if role is not Role.ATTRIBUTE or _is_attribute(tensor):
+            if role is not Role.ATTRIBUTE or not tensor.requires_grad:
                 name = f"{path}.{key}" if path else key
                 yield Slot(name, role, module, key, tensor, is_in_model=not prefix)
-
-
-def _is_attribute(value: Any) -> bool:  # noqa: ANN401
-    is_plain = type(value) is torch.Tensor and not value.requires_grad
-    return bool(is_plain and value.numel() <= _ATTRIBUTE_ELEMENTS_MAX)
 
 
 def floats_of(tensor: Tensor) -> Floats:
@@ -160,6 +164,16 @@ def projection(tensors: Iterable[Tensor]) -> float:
             halves = (plain[first::2].sum(dtype=torch.float64) for first in (0, 1))
             total, squares = total + float(next(halves) - next(halves)), squares + norm**2
     return total / math.sqrt(squares) if squares else 0.0
+
+
+def flattened(value: object) -> Iterator[object]:
+    """Yield what a call's arguments consist of."""
+    if is_mapping(value):
+        value = list(value.values())
+    if is_row(value):
+        yield from (one for part in value for one in flattened(part))
+    else:
+        yield value
 
 
 def device_of(wanted: str) -> Any:  # noqa: ANN401

@@ -24,14 +24,14 @@ from greedw_p2p.programs.flat import WEIGHT_UNIT, ArrayPlace, Outgoing, TrainedA
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.programs.pytorch.fetching import ParameterFetcher
-from greedw_p2p.programs.pytorch.fixed_draws import FixedDraws, uncompiled
+from greedw_p2p.programs.pytorch.fixed_draws import FixedDraws, Recording, uncompiled
 from greedw_p2p.programs.pytorch.gradient_sums import GradientSums
 from greedw_p2p.programs.pytorch.saving import described
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import TriedModel
 from greedw_p2p.programs.pytorch.written import CarriedTensor, WriteGuard, is_statistic
 from greedw_p2p.programs.settings import LossKind, Precision
-from greedw_p2p.programs.splitting import Observation, perturbed
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed
 from greedw_p2p.programs.trainee import Observer, Scored
 
 _OBSERVED_ELEMENTS: Final = 2**16
@@ -264,17 +264,36 @@ class TorchTrainee:
             self._loss.precision = Precision.FLOAT32
         try:
             with uncompiled():
-                yield partial(self._observed, near)
+                yield partial(self._observed, near, Recording())
         finally:
             self._loss.precision = precision
             self.use(self.initial, 0)
 
     def _observed(
-        self, near: Sequence[Floats], batch: Batch, _samples: int, seed: int, *, negated: bool
+        self,
+        near: Sequence[Floats],
+        recording: Recording,
+        batch: Batch,
+        samples: int,
+        call: LossCall,
     ) -> Observation:
-        first, draws = len(self._carried), FixedDraws(self._tried.model)
-        self.use([*near[:first], *(np.asarray(-a) for a in near[first:])] if negated else near, 0)
+        first, seed, state = (
+            len(self._carried),
+            call.seed,
+            list(self.initial if call.is_initial else near),
+        )
+        if call.is_negated:
+            state[first:] = (np.asarray(-array) for array in near[first:])
+        for number, carried in enumerate(self._carried):
+            if carried.slot in self._tried.writes.steps:
+                state[number] = np.asarray(near[number] + np.float32(call.steps))
+        if call.part is None:
+            recording.samples, recording.draws, recording.is_usable = samples, [], True
+        draws = FixedDraws(self._tried.model, recording, call.part)
+        self.use(state, 0)
         self._reset()
+        for slot, values in self._tried.writes.unsaturated.items():
+            slot.set(values)
         before = [floats_of(carried.slot.now) for carried in self._carried]
         with draws.active():
             loss, second = self._loss.for_training(moved(batch, self._tried.device), seed)
@@ -296,11 +315,19 @@ class TorchTrainee:
         tolerance = 3e-2 if draws.has_half_precision else 1e-3 if loss.is_cpu else 1e-2
         uses = draws.has_batch_norm, draws.has_class_weights, self._loss.values > 1
         return Observation(
-            float(loss.detach()), np.concatenate(gradients), second, writes, tolerance, *uses
+            float(loss.detach()),
+            np.concatenate(gradients),
+            second,
+            writes,
+            tolerance,
+            *uses,
+            self._loss.second_has_gradient,
         )
 
     def model_file(self, places: Sequence[ArrayPlace]) -> ModelFile:
         """Describe the model; ``places`` are those of its arrays in the state."""
         tried = self._tried
         arrays = dict(zip((*tried.carried, *tried.trained), places, strict=True))
-        return described(tried.model, tried.slots, arrays, tried.round_counters)
+        return described(
+            tried.model, tried.slots, arrays, tried.round_counters, tried.writes.set_once
+        )

@@ -5,14 +5,14 @@ from functools import partial
 from typing import Final
 
 from greedw_p2p.programs.batches import moved
-from greedw_p2p.programs.faults import ProgramError, listing
+from greedw_p2p.programs.faults import LossError, ProgramError, listing
 from greedw_p2p.programs.flat import OwnSettings, TrainedArray
 from greedw_p2p.programs.groups import check_listed, own_settings
 from greedw_p2p.programs.machine import HERE
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.first_calls import first_calls
 from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
-from greedw_p2p.programs.pytorch.loss import LossFunction
+from greedw_p2p.programs.pytorch.loss import LossFunction, leaves_of
 from greedw_p2p.programs.pytorch.modes import Modes
 from greedw_p2p.programs.pytorch.tensors import (
     Module,
@@ -87,11 +87,13 @@ class TriedModel:
         listed, self._settings = listed_parameters(program, self.model)
         for tensor in listed:  # those of the loss are not in the model
             tensor.data = tensor.data.to(self.device)
-        self._is_from_0_2, self._used = is_from_0_2, set[int]()
+        self._is_from_0_2, self._used = is_from_0_2, dict[int, Tensor]()
         self._slots_now = partial(slots_of, program, self.model, listed)
         self._trained_of(self._slots_now())
         with uncompiled():
-            self.writes: Final = first_calls(program, self.model, self._slots_now, self._call)
+            self.writes: Final = first_calls(
+                program, self.model, self._slots_now, self._call, len(samples)
+            )
         self.writes.initialises |= is_own_lazy
         self.modes.record()
         self.slots: Final = self.writes.slots
@@ -124,13 +126,22 @@ class TriedModel:
         return is_own
 
     def _call(self, after_forward: Callable[[], None]) -> float:
-        loss, _ = self.loss.for_training(self.batch, self._seed)
+        try:
+            loss, _ = self.loss(self.batch, self._seed)
+        except ProgramError as error:
+            if error.__cause__ is None:  # greedw has refused what it returned
+                raise
+            raise LossError(str(error), hint=error.hint) from error
+        self.loss.check_gradient(loss)
         after_forward()
         self.loss.backward(loss)
-        for slot in self._slots_now():
-            if slot.role is Role.PARAMETER and slot.tensor.grad is not None:
-                self._used.add(id(slot.tensor))
-                slot.tensor.grad = None
+        leaves = {
+            id(leaf): leaf for leaf in leaves_of(loss) if isinstance(leaf, torch.nn.Parameter)
+        }
+        known = (slot.tensor for slot in self._slots_now() if slot.role is Role.PARAMETER)
+        for tensor in (*known, *leaves.values()):
+            if tensor.grad is not None:
+                self._used[id(tensor)], tensor.grad = tensor, None
         return float(loss.detach())
 
     def _trained_of(self, slots: list[Slot]) -> list[Slot]:
@@ -200,8 +211,12 @@ class TriedModel:
             notes.append(f"{count:,} frozen parameters are not sent: each machine loads them")
         if unused := [slot.name for slot in self.trained if id(slot.tensor) not in self._used]:
             notes.append(f"loss() does not use {len(unused)} parameters, such as {unused[0]}")
+        names = {id(slot.tensor): slot.name for slot in self.slots}
+        others = self._used.keys() - {id(slot.tensor) for slot in trained}
         if strays := [
-            s.name for s in self.slots if id(s.tensor) in self._used and s not in trained
+            names.get(key, f"a parameter of shape {tuple(tensor.shape)}")
+            for key, tensor in self._used.items()
+            if key in others
         ]:
             notes.append(
                 f"loss() has a gradient for {listing(strays)}, which is not trained: it is neither"
@@ -211,9 +226,9 @@ class TriedModel:
             notes.append(
                 f"{listing(doubles)}: float64 parameters are stored and updated as float32"
             )
-        if self.writes.counters:
+        if self.writes.not_kept:
             notes.append(
-                f"loss() changes the Python variable {listing(self.writes.counters)}. Each machine"
+                f"loss() changes the variable {listing(self.writes.not_kept)}. Each machine"
                 " has its own, it changes once per micro-batch, and checkpoints lack it. If"
                 " training depends on it, keep it in a buffer: register_buffer()"
             )

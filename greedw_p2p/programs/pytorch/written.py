@@ -56,7 +56,7 @@ def carried_slots(writes: Writes, trained: Sequence[Slot]) -> list[Slot]:
             )
     chosen = writes.written | set(filter(is_statistic, writes.slots))
     has_counter = any(s.tensor.numel() == 1 and not is_statistic(s) for s in writes.written)
-    has_counter |= bool(writes.counters)
+    has_counter |= bool(writes.not_kept)
     spare = max(_SPARE_ELEMENTS, has_counter * sum(slot.tensor.numel() for slot in trained))
     # A view of a trained parameter follows it, and must not be set from the state.
     memory = {_memory_of(slot) for slot in trained}
@@ -193,7 +193,7 @@ class WriteGuard:
                 raise UnsupportedError(
                     f"loss() writes to {slot.name}, although it did not on the first batch",
                     hint="write to it in every call, if only the same values:"
-                    f" {slot.key}.data.add_(0)",
+                    f" {slot.name.rpartition('.')[2]}.data.add_(0)",
                 )
             if slot.tensor.requires_grad and not was_trained:
                 raise UnsupportedError(

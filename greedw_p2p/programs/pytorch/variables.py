@@ -1,0 +1,107 @@
+"""Finds a program's variables: attributes of its model, its globals, and what these contain.
+
+Programs keep state in many places: helper objects for moving averages, dicts, class attributes.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any, Final
+
+import torch as _torch  # pyright: ignore[reportMissingImports]
+
+from greedw_p2p.programs.given import attributes_of, is_mapping
+from greedw_p2p.programs.program import Program
+
+torch: Any = _torch
+"""Without types: it need not be installed where greedw is checked."""
+
+_DEPTH_MAX: Final = 4
+_ITEMS_MAX: Final = 1024
+"""A longer list or dict holds data."""
+
+_CONTAINERS_MAX: Final = 10_000
+_MODULE_INTERNALS: Final = frozenset(attributes_of(torch.nn.Module()))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Variable:
+    """An attribute ``key`` of ``owner``. ``is_own``: no library has defined the owner."""
+
+    name: str
+    owner: Any
+    key: str
+    value: Any
+    is_own: bool
+    is_in_model: bool = False
+
+
+class _Item:
+    """An item of a list or dict, as the attribute ``value``."""
+
+    def __init__(self, container: Any, key: object) -> None:  # noqa: ANN401
+        self._container, self._key = container, key
+
+    @property
+    def value(self) -> object:
+        try:
+            return self._container[self._key]
+        except LookupError:
+            return None
+
+    @value.setter
+    def value(self, value: object) -> None:
+        self._container[self._key] = value
+
+
+def variables_of(program: Program, model: Any) -> list[Variable]:  # noqa: ANN401
+    """Return the variables under unique names, the model's first. Data sets are left out."""
+    found: dict[str, Variable] = {}
+    seen = {id(model), id(program.train), id(program.held_out)}
+    first = [*_attributes(program, "", model, is_own=True)]
+    first += (Variable(n, owner, n, v, is_own=True) for owner, n, v in program.variables())
+    waiting = deque((variable, 1) for variable in first)
+    while waiting:
+        variable, depth = waiting.popleft()
+        name, value = variable.name, variable.value
+        while name in found:
+            name = f"program.{name}"
+        found[name] = Variable(
+            name, variable.owner, variable.key, value, variable.is_own, variable.is_in_model
+        )
+        if id(value) not in seen and depth < _DEPTH_MAX and len(seen) < _CONTAINERS_MAX:
+            inside = list(_attributes(program, name, value, is_own=variable.is_own))
+            seen |= {id(value)} if inside else set()
+            waiting.extend((inner, depth + 1) for inner in inside)
+    return list(found.values())
+
+
+def _attributes(program: Program, name: str, value: Any, *, is_own: bool) -> Iterator[Variable]:  # noqa: ANN401
+    kind = _type_of(value)
+    if issubclass(kind, torch.nn.Module):
+        for path, part in value.named_modules(prefix=name):
+            is_known = program.is_own(_type_of(part)) or part is value
+            for key, inner in tuple(attributes_of(part).items()):
+                if key not in _MODULE_INTERNALS:
+                    yield Variable(
+                        f"{path}.{key}".lstrip("."), part, key, inner, is_known, not name
+                    )
+    elif kind is list or issubclass(kind, dict):
+        items: Any = value.items() if is_mapping(value) else enumerate(value)
+        for key, inner in tuple(items) if len(value) <= _ITEMS_MAX else ():
+            if type(key) in {str, int}:
+                yield Variable(f"{name}[{key!r}]", _Item(value, key), "value", inner, is_own)
+    elif issubclass(kind, type) or kind is FunctionType:
+        if program.is_own(value):
+            own: dict[str, Any] = dict(value.__dict__)
+            named = [(k, v) for k, v in own.items() if not k.startswith("__")]
+            yield from (Variable(f"{name}.{k}", value, k, v, is_own=True) for k, v in named)
+    elif not issubclass(kind, ModuleType | torch.Tensor):
+        is_known = program.is_own(kind) or (is_own and kind is SimpleNamespace)
+        for key, inner in tuple(attributes_of(value).items()):
+            yield Variable(f"{name}.{key}", value, key, inner, is_known)
+
+
+def _type_of(value: object) -> type[object]:
+    return type(value)
