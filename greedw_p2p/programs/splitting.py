@@ -137,6 +137,7 @@ class _Group:
     """Without its arrays."""
 
     places: range
+    halves_loss: float
 
 
 def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
@@ -176,15 +177,9 @@ def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> 
     whole, halves = (sum(pair[side] for pair in seconds) for side in (0, 1))
     # A weight is the sum of its halves, and a metric such as accuracy is their mean.
     is_count = bool(seconds) and halves != 0 and 0.75 < whole / halves < 1.25
-    if is_count and kind is None:
-        raise ProgramError(
-            f"loss() in {name} returns a pair that is not (sum, weight): its first value is not a"
-            " sum over the samples",
-            hint="return the loss alone; or the sum over the batch, and the weight that divides it",
-        )
-    second = _second_value(observe, groups, samples) if is_count and kind is LossKind.SUM else None
-    if second in {_Second.WEIGHT, _Second.WEIGHT_BY_MODEL}:
-        kind = LossKind.WEIGHTED
+    is_sum = kind is LossKind.SUM or (is_count and kind is None and _grows(groups, name))
+    second = _second_value(observe, groups, samples) if is_count and is_sum else None
+    is_weighted = second in {_Second.WEIGHT, _Second.WEIGHT_BY_MODEL}
     obstacle = ""
     # Class weights are recognised directly, because the samples may lack a rare class.
     if kind is LossKind.MEAN and any(group.whole.has_class_weights for group in groups):
@@ -194,13 +189,32 @@ def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> 
     elif written := next((group.written for group in groups if group.written), ""):
         obstacle = f"what loss() writes to {written} depends on the whole batch"
     return Splitting(
-        kind or LossKind.MEAN,
+        LossKind.WEIGHTED if is_weighted else kind or LossKind.MEAN,
         obstacle,
         _NOISY if is_noisy else "",
-        groups[0].whole.has_more_values and kind is not LossKind.WEIGHTED,
+        groups[0].whole.has_more_values and not is_weighted,
         any(group.whole.has_batch_norm for group in groups),
         second is _Second.WEIGHT_BY_MODEL,
     )
+
+
+def _grows(groups: Sequence[_Group], name: str) -> bool:
+    """Return whether a loss that is neither a sum nor a mean grows with the batch as a sum does.
+
+    Raises:
+        ProgramError: that is not clear.
+    """
+    size = max(len(group.places) for group in groups)
+    largest = [group for group in groups if len(group.places) == size]
+    whole, halves = sum(g.whole.loss for g in largest), sum(g.halves_loss for g in largest)
+    ratio = whole / halves if halves and size > _FIRST_SIZE else math.nan
+    # With in-batch negatives, a mean grows too: by a factor of 0.75 of the halves' sum at size 8.
+    if not (ratio > 0.85 or ratio < 0.8):
+        raise ProgramError(
+            f"loss() in {name} returns a pair, and it is not clear whether that is (sum, weight)",
+            hint="return the loss of the batch alone, such as sum / weight",
+        )
+    return ratio > 0.85
 
 
 def _second_value(observe: Observe, groups: Sequence[_Group], samples: int) -> _Second:
@@ -279,6 +293,7 @@ def _compared(observe: Observe, places: range, call: LossCall) -> _Group | None:
         written,
         replace(whole, gradient=whole.gradient[:0].copy(), writes={}),
         places,
+        one.loss + other.loss,
     )
 
 

@@ -73,7 +73,7 @@ FEATURES = {
     "maximum in a plain attribute": Feature(
         init="self.most, self.last_seen = torch.ones(()), None",
         forward="""
-        if self.training: self.most = torch.maximum(self.most, x.max())
+        if self.training: self.most = torch.maximum(self.most, x.detach().max())
         h, self.last_seen = h * 2 / self.most, h.detach()""",
     ),
     "term between samples that starts late": Feature(
@@ -84,7 +84,7 @@ FEATURES = {
         init="self.register_buffer('centre', torch.zeros(6), persistent=False)",
         forward="""
         seen = self.centre
-        if self.training: self.centre = 0.8 * self.centre + 0.2 * x.mean(0)
+        if self.training: self.centre = 0.8 * self.centre + 0.2 * x.detach().mean(0)
         h = h - seen""",
     ),
     "mask with infinities": Feature(
@@ -95,8 +95,8 @@ FEATURES = {
         init="self.register_buffer('least', torch.full((3,), math.inf))",
         forward="""
         if self.training:
-            self.least[:2] = torch.minimum(self.least[:2], x[:, :2].amin(0))
-            if self.steps >= 2: self.least[2] = torch.minimum(self.least[2], x.relu().min())""",
+            self.least[:2] = torch.minimum(self.least[:2], x.detach()[:, :2].amin(0))
+            if self.steps >= 2: self.least[2] = torch.minimum(self.least[2], x.detach().relu().min())""",
     ),
     "initialised from the first batch": Feature(
         init="""
@@ -154,7 +154,7 @@ FEATURES = {
             x = x + 0.01 * probe.grad.tanh()"""
     ),
     "second backward pass that counts": Feature(
-        loss="if model.training: (0.1 * model.first(x).square().mean()).backward()"
+        loss="if model.training: (0.1 * model.first(x.detach()).square().mean()).backward()"
     ),
     "parameters of the loss": Feature(
         top="OFFSET = nn.Linear(6, 6)",

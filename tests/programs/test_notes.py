@@ -124,6 +124,23 @@ def test_unusual_losses_train_without_a_skipped_round(
     assert np.isfinite(rounds.losses).all()
 
 
+@pytest.mark.parametrize(
+    ("reduction", "kind"), [("sum", LossKind.WEIGHTED), ("mean", LossKind.MEAN)]
+)
+def test_a_count_beside_a_loss_that_cannot_be_split_divides_only_a_sum(
+    make_program: MakeProgram, reduction: str, kind: LossKind
+) -> None:
+    pairs = (
+        f"cross_entropy(model[0](x)[:, :6] @ x.T, torch.arange(len(x)), reduction={reduction!r})"
+    )
+    path = make_program(f"{NET}    return {pairs}, len(x)")
+    findings = spec_of(path).program.findings
+    assert (findings.loss, findings.is_splittable) == (kind, False)
+    assert ("only its first value is used" in notes_of(path)) == (kind is LossKind.MEAN)
+    with pytest.raises(ProgramError, match="not clear whether that is"):
+        notes_of(path, batch=4)
+
+
 def test_noise_that_cannot_be_held_fixed_is_noted_and_hides_no_sum(
     make_program: MakeProgram,
 ) -> None:

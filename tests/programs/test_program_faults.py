@@ -113,11 +113,6 @@ def later(rounds: Rounds) -> Rounds:
         (loss("return model(batch[0])"), r"4 numbers, shape \(2, 2\)", "return their mean"),
         (loss("return torch.ones(())"), "does not depend on the model's parameters", "detach"),
         (loss(SUM + ", -len(batch[0])"), "returned the weight -2.0", ""),
-        (
-            loss(LAST[:-1] + ", ignore_index=7, weight=torch.tensor([1., 9.])), len(batch[0])"),
-            "its first value is not a sum",
-            "return the loss alone",
-        ),
         (net("self.seed += 1"), "writes to seed, whose values float32 cannot hold", "up to 2"),
         (
             net("self.large = torch.cat([self.large, rows[:, 0]])"),

@@ -56,7 +56,7 @@ class Writes:
     """By name, the variables that the first call has set and the second has left alone."""
 
     unsaturated: dict[Slot, Tensor] = field(default_factory=dict[Slot, Tensor])
-    """The original values of tensors like a running maximum, which the first batch has saturated."""
+    """Original values of tensors that the first batch saturates, such as a running maximum."""
 
     steps: set[Slot] = field(default_factory=set[Slot])
     """Tensors that count the calls."""
