@@ -96,7 +96,7 @@ FEATURES = {
         forward="""
         if self.training:
             self.least[:2] = torch.minimum(self.least[:2], x.detach()[:, :2].amin(0))
-            if self.steps >= 2: self.least[2] = torch.minimum(self.least[2], x.detach().relu().min())""",
+            if self.steps >= 2: self.least[2] = min(self.least[2], x.detach().relu().min())""",
     ),
     "initialised from the first batch": Feature(
         init="""

@@ -151,7 +151,10 @@ class TorchTrainee:
         scored = self._scored(loss, second, samples)
         # The root divides by the round's samples.
         factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
-        factor = factors.get(self._loss.kind, WEIGHT_UNIT)
+        # Hooks are to see the gradient of sum / weight, as in a plain loop.
+        divisor = scored.weight or 1.0
+        factor = factors.get(self._loss.kind, WEIGHT_UNIT * divisor)
+        loss = loss / divisor if scored.weight else loss
         self._sums.add_all(factor)  # what a backward pass inside the loss has left
         out.forward_is_done(samples, scored.weight)
         if out.is_last:
@@ -159,7 +162,7 @@ class TorchTrainee:
         if not self._tried.writes.in_backward:
             out.add_changes(changes, samples)
         if self._loss.precision is Precision.FLOAT16:
-            again = lambda: self._forward(batch, seed)[0] * factor  # noqa: E731
+            again = lambda: self._forward(batch, seed)[0] * (factor / divisor)  # noqa: E731
             self._sums.add_scaled(loss * factor, self._loss.backward, again)
         else:
             self._backward(loss, factor, out)
