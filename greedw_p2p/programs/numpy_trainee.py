@@ -22,7 +22,7 @@ from greedw_p2p.programs.groups import check_listed, own_settings
 from greedw_p2p.programs.model_file import ModelFile, StoredTensor
 from greedw_p2p.programs.program import Batch, Program, right_of
 from greedw_p2p.programs.settings import LossKind
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subset
 from greedw_p2p.programs.trainee import NOT_REPEATABLE, Observer, Scored
 
 _STEP: Final = 1e-4
@@ -132,7 +132,7 @@ class NumpyTrainee:
         def observed(batch: Batch, samples: int, call: LossCall) -> Observation:
             seed = call.seed
             self.use(self.initial if call.is_initial else near, 0)
-            gradient = np.concatenate([np.ravel(part) for part in self._gradients(batch, seed)])
+            gradient = np.concatenate([subset(part) for part in self._gradients(batch, seed)])
             return Observation(self._loss(batch, seed), gradient / np.float32(samples))
 
         near = perturbed(self.initial)

@@ -36,6 +36,7 @@ _NOISE_TIMES: Final = 5
 
 _NOISY: Final = "loss() has state or random numbers that greedw cannot hold fixed"
 
+_OBSERVED_ELEMENTS: Final = 2**16
 _PERTURBATION: Final = 0.05
 
 _PAIRS: Final = 8
@@ -138,6 +139,11 @@ class _Group:
 
     places: range
     halves_loss: float
+
+
+def subset(gradient: Floats) -> Floats:
+    """Return the elements of an array's gradient that an observation keeps."""
+    return gradient.ravel()[:: gradient.size // _OBSERVED_ELEMENTS | 1].copy()
 
 
 def perturbed(parameters: Sequence[Floats]) -> list[Floats]:

@@ -33,6 +33,8 @@ def unknown_in(command: str) -> str:
     """Return the first word that the command line does not know; empty if it knows all."""
     at = typer.main.get_command(app)
     for word in shlex.split(command)[1:]:
+        if word == "--":  # a program's own arguments follow
+            break
         if word.startswith("--"):
             name = word.split("=")[0]
             if name != "--help" and not any(

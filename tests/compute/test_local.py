@@ -1,6 +1,5 @@
 """Local steps: what a node adds to a round, whatever befalls its walk."""
 
-import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -180,13 +179,13 @@ def test_each_step_is_told_of_and_buckets_when_all_are_final() -> None:
     assert not zeros[np.isfinite(zeros)].any()
 
 
-def test_a_node_that_can_take_no_step_at_all_has_a_loss_that_is_no_number() -> None:
+def test_a_node_that_can_take_no_step_at_all_counts_all_its_samples_as_skipped() -> None:
     job = opened(spec_of(optimizer="sgd", learning_rate=1e5))
     state = initial_state(job)
     state.view(np.float32)[...] *= 1e30
     job.begin_share(2 * STEP, lambda: None)
     told, way = share(job, state, 0, 0, 2 * STEP)
-    assert math.isnan(told.loss_sum)
+    assert (told.samples, told.skipped, told.loss_sum) == (2 * STEP, 2 * STEP, 0)
     assert not way.any()
 
 

@@ -18,7 +18,7 @@ from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, Tally
 from greedw_p2p.wire.codec import encode
-from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultSummary, StreamOpen
+from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultChunk, ResultSummary, StreamOpen
 
 from .conftest import (
     CHUNKS,
@@ -91,7 +91,7 @@ def test_leftovers_shorter_than_the_head_that_is_due_are_skipped_and_nothing_aft
 ) -> None:
     late = EntryIndex(2**40)
     key = (LINEAGE, late, Ballot(2**40, ME.node), 0)
-    leftover = encode(ResultSummary(*OLDER, ContentDigest(b""), Tally(1, 0.5, 1)))
+    leftover = chunk(0, nbytes=4, key=OLDER, kind=ResultChunk)
     assert len(leftover) < len(encode(PartChunk(*key, 0, 0)))
     frames = [encode(StreamOpen(*key, b"v" * 16, b"p" * 16))]
     frames += [chunk(place, key=key) for place in range(6)]

@@ -31,11 +31,8 @@ from greedw_p2p.programs.pytorch.tensors import Module, Tensor, floats_of, torch
 from greedw_p2p.programs.pytorch.trial import TriedModel
 from greedw_p2p.programs.pytorch.written import CarriedTensor, WriteGuard, is_statistic
 from greedw_p2p.programs.settings import LossKind, Precision
-from greedw_p2p.programs.splitting import LossCall, Observation, perturbed
+from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subset
 from greedw_p2p.programs.trainee import Observer, Scored
-
-_OBSERVED_ELEMENTS: Final = 2**16
-"""Of each gradient in an observation."""
 
 
 class TorchTrainee:
@@ -103,7 +100,9 @@ class TorchTrainee:
 
     def _learn(self, batch: Batch, seed: int) -> None:
         """Find the parameters that are read early, and the gradients that come in parts."""
-        if max(self._sources, default=0) >= len(self._carried) > 0:
+        counts_steps = not all(map(is_statistic, self._tried.writes.steps))
+        # A model that counts its steps may read any parameter at a later one.
+        if counts_steps or not set(self._tried.carried).isdisjoint(self._tried.trained):
             self._fetcher.fetch_all_first()
         self.use(self.initial, 0)
         with uncompiled():
@@ -308,7 +307,7 @@ class TorchTrainee:
             total = np.zeros(array.shape, np.float32)
             if (write := self._sums.pop(number)) is not None:
                 write(total)
-            gradients.append(total.ravel()[:: total.size // _OBSERVED_ELEMENTS | 1].copy())
+            gradients.append(subset(total))
         writes = {
             carried.slot.name: (values, floats_of(carried.slot.now))
             for carried, values in zip(self._carried, before, strict=True)

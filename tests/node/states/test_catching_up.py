@@ -448,8 +448,7 @@ def test_job_goes_on_without_a_failed_worker_and_fails_when_the_rest_is_no_quoru
         lambda: all(cluster.job_state(n) == "failed" for n in range(3)), within_us=5 * SECOND_US
     )
     reason = cluster.jobs(0)[-1].reason
-    assert "host-1: ValueError: one" in reason
-    assert "host-2: ValueError: two" in reason
+    assert reason == "ValueError: one (on host-1)\nValueError: two (on host-2)"
     cluster.run_until(lambda: not any(h.workers for h in cluster.hosts), within_us=SECOND_US)
 
 
