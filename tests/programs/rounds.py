@@ -7,6 +7,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from greedw_daemon.jobs.order import JobOrder
+from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.kinds import PROGRAM, PROGRAM_DEFAULTS
 from greedw_p2p.jobs.programs.trained import model_file_of
@@ -20,6 +22,14 @@ from greedw_p2p.reduction.parts import Tally
 
 Split = Sequence[tuple[int, int]]
 """The (first micro-batch, how many) of each node, in the order in which they are added."""
+
+
+def examined(path: Path, **options: object) -> tuple[JobSpec, str]:
+    """Return the job that ``greedw train`` would start, and its notes."""
+    order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
+    facts = open_data(PROGRAM, str(path), order.data_use())
+    spec = msgspec.structs.replace(order.spec(JobId("plain-1"), facts), data_dir=str(path))
+    return spec, "\n".join(facts.about)
 
 
 def spec_of(path: Path, **changes: Any) -> JobSpec:

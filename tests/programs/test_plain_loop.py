@@ -6,15 +6,11 @@ import msgspec
 import numpy as np
 import pytest
 
-from greedw_daemon.jobs.order import JobOrder
-from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 
 from .conftest import MakeProgram
 from .features import FEATURES, LOSSES, drawn, plain_loop, source_of
-from .rounds import Rounds
+from .rounds import Rounds, examined
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 torch.set_num_threads(1)
@@ -32,14 +28,6 @@ NEED_WHOLE_BATCHES = {
     "term between samples that starts late",
     "gradient clipped by a hook",
 }
-
-
-def examined(path: Path, **options: object) -> tuple[JobSpec, str]:
-    """Return the job that ``greedw train`` would start, and its notes."""
-    order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
-    facts = open_data(PROGRAM, str(path), order.data_use())
-    spec = msgspec.structs.replace(order.spec(JobId("plain-1"), facts), data_dir=str(path))
-    return spec, "\n".join(facts.about)
 
 
 def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "all") -> JobSpec:

@@ -12,8 +12,8 @@ from greedw_daemon.harness.cluster import LocalCluster
 from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes what a program does
 from tests.programs.features import plain_loop, source_of
+from tests.programs.rounds import examined
 from tests.programs.sources import HEAD
-from tests.programs.test_plain_loop import examined
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = pytest.mark.slow
