@@ -4,7 +4,6 @@ import json
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -22,6 +21,8 @@ from greedw_daemon.security.contexts import Contexts
 from greedw_p2p.jobs.prediction import predict
 from greedw_p2p.node.status import NodeStatus
 
+from .archives import unpack
+
 SAMPLES = sorted(Path(__file__).parent.glob("*.tar.xz"))
 NAMES = ("attic", "cellar")
 COMMAND_S = 120.0
@@ -29,11 +30,7 @@ COMMAND_S = 120.0
 
 @pytest.fixture(scope="module", params=SAMPLES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 def sample(request, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("stored")
-    with tarfile.open(request.param) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        packed.extractall(folder)  # noqa: S202 - it is our own
-    return folder
+    return unpack(request.param, tmp_path_factory.mktemp("stored"))
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,6 @@ import json
 import shutil
 import subprocess
 import sys
-import tarfile
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.forked_process import ForkedPopen
 
+from .archives import unpack
 from .make import digests_of
 
 SAMPLES = sorted((Path(__file__).parent / "jobs").glob("*.tar.xz"))
@@ -31,11 +31,7 @@ CASES = [
 
 @pytest.fixture(scope="module", params=SAMPLES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 def sample(request, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("stored")
-    with tarfile.open(request.param) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        packed.extractall(folder)  # noqa: S202 - it is our own
-    return folder
+    return unpack(request.param, tmp_path_factory.mktemp("stored"))
 
 
 @pytest.fixture(scope="module")
