@@ -92,8 +92,8 @@ class DataSetFacts:
 
     ``payload_bytes`` is the size of what a round sums, where that depends on the data.
     ``text`` has what a model of texts is made for, None for other data.
-    ``about`` tells people in lines what was found in the files, and is not compared; nor are the
-    ``findings`` about a program.
+    ``about`` describes the files to the user. Machines compare neither it nor the ``findings``
+    about a program.
     """
 
     digest: ContentDigest

@@ -107,7 +107,7 @@ def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
 
 
 def check(prospect: Prospect, config: Config, *, leave_out: bool) -> None:
-    """Let nobody be left behind who was not meant to be, and no quorum be lost.
+    """Refuse an upgrade that would lose the quorum, or leave a machine out unasked.
 
     Raises:
         DaemonError: a machine is not ready, and which one, and what to do there.
