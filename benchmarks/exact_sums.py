@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from greedw_cli.measuring.bench_kernels import medians_in_turn
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import training_kinds
@@ -23,6 +22,7 @@ from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import PlanStyle, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
 from report import table
+from support import Training
 
 SHARES: Final = (16, 64, 256)
 STEPS: Final = 40

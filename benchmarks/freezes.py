@@ -21,10 +21,10 @@ from typing import Final
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
 from greedw_daemon.system.failures import SUBJECT
 from greedw_p2p.errors import DaemonError
 from report import report
+from support import Training
 
 NAMES: Final = ("a", "b", "c")
 WAIT_S: Final = 60.0

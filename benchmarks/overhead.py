@@ -18,7 +18,6 @@ import psutil
 
 from alone import job_times_s
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
@@ -26,6 +25,7 @@ from greedw_p2p.jobs.kinds import MNIST_2NN
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
 from report import failed, table
+from support import Training
 
 TURNS: Final = 9
 TURN_S: Final = 2.0

@@ -30,7 +30,6 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import training_kinds
@@ -39,6 +38,7 @@ from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.kernels import lines, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from report import table
+from support import Training
 
 TURNS: Final = 30
 FLOATS: Final = 60 * 16 * 1024

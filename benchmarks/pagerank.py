@@ -23,9 +23,9 @@ from numpy.typing import NDArray
 from greedw_daemon.checkpoints.ranks import Ranking, ranking_of
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.training import Training
 from greedw_p2p.data.graphs.graph import Graph, load_graph
 from greedw_p2p.log.entry import Entry
+from support import Training
 
 DAMPING: Final = 0.85
 END_S: Final = 600.0

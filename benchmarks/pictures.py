@@ -21,7 +21,7 @@ from playwright.sync_api import sync_playwright
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.harness.training import Training
+from support import Training
 
 MACHINES: Final = {
     "desk": NodeConditions(200, 200, 16),

@@ -22,10 +22,9 @@ from statistics import median
 from typing import Final
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.process import DaemonProcess, LoggedCommit, round_s, since
-from greedw_daemon.harness.relay_network import RelayNetwork
-from greedw_daemon.harness.training import Training
+from greedw_daemon.harness.process import DaemonProcess
 from report import report, table
+from support import LoggedCommit, RelayNetwork, Training, commits_of, round_s, since
 
 ROLES: Final = {"leader": "the leader", "founder": "the founder", "other": "another one"}
 COLUMNS: Final = {
@@ -66,7 +65,7 @@ class Bench:
         self._settle()
         victim = self._victim(role)
         survivors = [d for d in self._cluster.daemons.values() if d is not victim]
-        pace_s = round_s(survivors[0].commits())
+        pace_s = round_s(commits_of(survivors[0]))
         killed_s = victim.kill()
         after = [self._commits_of(daemon, killed_s, 2) for daemon in survivors]
         started_s = time.time()
@@ -109,7 +108,7 @@ class Bench:
 
 
 def _rounds_since(daemon: DaemonProcess, after_s: float, count: int) -> list[LoggedCommit] | None:
-    rounds = [commit for commit in since(daemon.commits(), after_s) if commit.kind == "round"]
+    rounds = [commit for commit in since(commits_of(daemon), after_s) if commit.kind == "round"]
     return rounds[:count] if len(rounds) >= count else None
 
 

@@ -22,9 +22,9 @@ from typing import Final
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
 from greedw_p2p.errors import DaemonError
 from report import report, table
+from support import Training
 
 NAMES: Final = {
     "founder": "founder",

@@ -21,7 +21,6 @@ from typing import Final
 import msgspec
 
 from greedw_cli.measuring.bench_train import describe
-from greedw_daemon.harness.training import Training
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed, prepare_process
 from network.cluster import PORT, BedCluster, CommandError
@@ -30,6 +29,7 @@ from network.peers import clean_environment
 from network.programs import tell
 from network.topology import Node, Topology
 from report import failed, output_path
+from support import Training
 
 STRANGER: Final = Path(__file__).parent / "peers" / "stranger.py"
 MEMBERS: Final = 2

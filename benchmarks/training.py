@@ -28,7 +28,6 @@ import msgspec
 from greedw_cli.measuring.bench_train import describe
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import ENDED
 from greedw_p2p.errors import DaemonError
 from network import peers
 from network.bed import Bed, prepare_process
@@ -37,6 +36,7 @@ from network.commands import BedError, refuse_unless_possible
 from network.programs import tell
 from network.topology import Topology, TopologyError, load
 from report import output_path
+from support import ENDED
 
 PROGRAM: Final = Path(__file__).parent / "models" / "digits_cnn.py"
 SPEEDS: Final = (1.0, 0.5, 0.25, 0.125)

@@ -13,7 +13,7 @@ import pytest
 import structlog
 from hypothesis import settings
 
-from greedw_daemon.harness.forked_process import ForkedPopen, fork_server
+from tests.support.forked_process import ForkedPopen, fork_server
 
 # A first call may compile a kernel, and the machines that run this are busy: time is no property.
 # Fifty examples, not a hundred: each run draws others.

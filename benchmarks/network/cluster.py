@@ -12,9 +12,9 @@ from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
 from network.bed import Bed
 from network.peers import clean_environment
+from support import Training
 
 PORT: Final = 7946
 QUICK_S: Final = 60.0

@@ -10,10 +10,10 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from greedw_daemon.harness.training import ENDED
 from greedw_p2p.errors import DaemonError
 from network.cluster import BedCluster, CommandError
 from network.peers import clean_environment
+from support import ENDED
 
 ROUNDS: Final = 100_000
 """More than any watcher waits for: it ends the job itself."""

@@ -9,10 +9,10 @@ from typing import Final
 
 import pytest
 
-from greedw_daemon.harness.namespace_network import namespaces_are_allowed
 from network.bed import PREFIX, Bed
 from network.commands import BedError
 from network.topology import Node, load
+from tests.support.faulty_namespaces import namespaces_are_allowed
 
 BENCHMARKS: Final = Path(__file__).parent.parent.parent / "benchmarks"
 BYTES: Final = 1_000_000

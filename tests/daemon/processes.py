@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.harness.forked_process import ForkedPopen, is_fork_server
+from tests.support.forked_process import ForkedPopen, is_fork_server
 
 WAIT_S = 20.0
 

@@ -2,13 +2,7 @@
 
 import pytest
 
-from greedw_daemon.harness.process import (
-    LoggedCommit,
-    longest_pause_s,
-    parse_commits,
-    round_s,
-    since,
-)
+from tests.support.commit_log import LoggedCommit, longest_pause_s, parse_commits, round_s, since
 
 LOG = """\
 timestamp=2026-01-02T03:04:05.250000Z level=debug node=a event="entry committed" entry=7 kind=round

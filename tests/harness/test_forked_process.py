@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.harness.forked_process import ForkedPopen, fork_server, is_fork_server
+from tests.support.forked_process import ForkedPopen, fork_server, is_fork_server
 
 LOOKS = """
 import json, os, signal, sys

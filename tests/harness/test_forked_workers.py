@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.worker.hosting.process import worker_environment
+from tests.support.forked_process import ForkedPopen
 
 
 @pytest.mark.usefixtures("fork")

@@ -8,8 +8,8 @@ from typing import Final
 
 import pytest
 
-from greedw_daemon.harness.namespace_network import NamespaceNetwork, namespaces_are_allowed
 from greedw_daemon.harness.process import DaemonProcess
+from tests.support.faulty_namespaces import FaultyNamespaces, namespaces_are_allowed
 
 SERVE: Final = """
 import socket, sys
@@ -37,13 +37,13 @@ pytestmark = pytest.mark.skipif(
 
 
 @pytest.fixture
-def network() -> Iterator[NamespaceNetwork]:
-    network = NamespaceNetwork("abc")
+def network() -> Iterator[FaultyNamespaces]:
+    network = FaultyNamespaces("abc")
     yield network
     network.close()
 
 
-def placed(network: NamespaceNetwork, name: str) -> tuple[list[str], str, str]:
+def placed(network: FaultyNamespaces, name: str) -> tuple[list[str], str, str]:
     """Return how a daemon is started, and where the others reach it."""
     daemon = DaemonProcess(name, Path("nowhere"), tag="")
     network.before_start(daemon)
@@ -52,7 +52,7 @@ def placed(network: NamespaceNetwork, name: str) -> tuple[list[str], str, str]:
 
 
 @pytest.fixture
-def at_b(network: NamespaceNetwork) -> Iterator[tuple[str, str]]:
+def at_b(network: FaultyNamespaces) -> Iterator[tuple[str, str]]:
     """Serve echoes at b."""
     prefix, host, port = placed(network, "b")
     with subprocess.Popen(
@@ -65,7 +65,7 @@ def at_b(network: NamespaceNetwork) -> Iterator[tuple[str, str]]:
 
 
 def call(
-    network: NamespaceNetwork, name: str, target: tuple[str, str], *, wait_s: float, size: int = 1
+    network: FaultyNamespaces, name: str, target: tuple[str, str], *, wait_s: float, size: int = 1
 ) -> float | None:
     """Return how long an echo of b took, or None where it did not come."""
     prefix, _, _ = placed(network, name)
@@ -80,7 +80,7 @@ def call(
 
 
 def test_partition_is_silent_between_its_groups_only_and_heals(
-    network: NamespaceNetwork, at_b: tuple[str, str]
+    network: FaultyNamespaces, at_b: tuple[str, str]
 ) -> None:
     assert call(network, "a", at_b, wait_s=5) is not None
     network.partition("a", "bc")
@@ -90,7 +90,7 @@ def test_partition_is_silent_between_its_groups_only_and_heals(
     assert call(network, "a", at_b, wait_s=5) is not None
 
 
-def test_limit_is_kept_and_lifted(network: NamespaceNetwork, at_b: tuple[str, str]) -> None:
+def test_limit_is_kept_and_lifted(network: FaultyNamespaces, at_b: tuple[str, str]) -> None:
     network.limit("a", 8.0)
     limited_s = call(network, "a", at_b, wait_s=5, size=500_000)
     assert limited_s is not None
@@ -101,7 +101,7 @@ def test_limit_is_kept_and_lifted(network: NamespaceNetwork, at_b: tuple[str, st
     assert free_s < limited_s / 2
 
 
-def test_network_leaves_nothing_behind(network: NamespaceNetwork) -> None:
+def test_network_leaves_nothing_behind(network: FaultyNamespaces) -> None:
     network.partition("a", "b")
     network.close()
     for command in (["ip", "netns"], ["ip", "-brief", "link"]):

@@ -8,11 +8,11 @@ from typing import Final
 
 import pytest
 
-from greedw_daemon.harness.relay_network import RelayNetwork
 from greedw_p2p.config import Address, Member
 from greedw_p2p.ids import ClusterId, Incarnation, NodeId
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import PROTOCOL_VERSION, Channel, Hello
+from tests.support.relay_network import RelayNetwork
 
 PASS_S: Final = 5.0
 SILENCE_S: Final = 0.2

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_p2p.programs import program
+from tests.support.forked_process import ForkedPopen
 
 MakeProgram = Callable[..., Path]
 StartCommand = Callable[..., "subprocess.Popen[str]"]

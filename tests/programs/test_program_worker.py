@@ -10,7 +10,6 @@ import psutil
 import pytest
 import uvloop
 
-from greedw_daemon.harness.forked_process import fork_server
 from greedw_daemon.worker.equipment import Equipment
 from greedw_daemon.worker.messages import (
     Apply,
@@ -25,6 +24,7 @@ from greedw_p2p.ids import Ballot, EntryId, EntryIndex, NodeId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.reduction.content import state_digest
 from greedw_p2p.reduction.parts import UnitRun
+from tests.support.forked_process import fork_server
 from tests.worker.conftest import share, start_worker  # noqa: F401 - a fixture
 
 from .conftest import MakeProgram

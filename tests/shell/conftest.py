@@ -16,11 +16,11 @@ import pytest
 
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.network import DaemonNetwork
-from greedw_daemon.harness.relay_network import RelayNetwork
 from greedw_p2p.data.images.mnist import SIDE, Digits, load_digits
+from tests.support.forked_process import ForkedPopen
+from tests.support.relay_network import RelayNetwork
 
 COMMAND_S: Final = 60.0
 SMALL_SAMPLES: Final = 600

@@ -10,7 +10,7 @@ from typing import Any, Final, Self
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
+from tests.support.training import Training
 
 GO_ON_S: Final = 60.0
 LEARN_S: Final = 120.0

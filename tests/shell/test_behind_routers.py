@@ -10,9 +10,9 @@ from greedw_cli.diagnosis.findings import Verdict
 from greedw_cli.diagnosis.links import daemon_findings, dials_only_line
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.harness.cluster import LocalCluster, alive_members
-from greedw_daemon.harness.namespace_network import NamespaceNetwork, namespaces_are_allowed
-from greedw_daemon.harness.training import Training
 from greedw_p2p.errors import DaemonError
+from tests.support.faulty_namespaces import FaultyNamespaces, namespaces_are_allowed
+from tests.support.training import Training
 
 from .conftest import closing
 
@@ -37,14 +37,14 @@ table inet router {
 def _routers_are_possible() -> bool:
     if shutil.which("nft") is None or not namespaces_are_allowed():
         return False
-    network = NamespaceNetwork(["probe"])
+    network = FaultyNamespaces(["probe"])
     try:
         return _close(network, "probe").returncode == 0
     finally:
         network.close()
 
 
-def _close(network: NamespaceNetwork, name: str) -> subprocess.CompletedProcess[str]:
+def _close(network: FaultyNamespaces, name: str) -> subprocess.CompletedProcess[str]:
     """Let nobody dial a machine; what it has dialled itself passes both ways."""
     command = [*network.prefix_of(name), "nft", "-f", "-"]
     return subprocess.run(command, input=ROUTER, text=True, capture_output=True, check=False)
@@ -54,7 +54,7 @@ def _close(network: NamespaceNetwork, name: str) -> subprocess.CompletedProcess[
 def cluster() -> Iterator[LocalCluster]:
     if not _routers_are_possible():
         pytest.skip("needs root, ip, tc and nft, and a kernel with namespaces and nftables")
-    network = NamespaceNetwork(NAMES)
+    network = FaultyNamespaces(NAMES)
     for name in CLOSED:
         closed = _close(network, name)
         assert closed.returncode == 0, closed.stderr

@@ -9,9 +9,9 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
-from greedw_daemon.harness.training import Training
 from greedw_p2p.jobs.spec import PlanStyle
+from tests.support.forked_process import ForkedPopen
+from tests.support.training import Training
 
 BENCH_S: Final = 150.0
 FLOAT_BYTES: Final = 4

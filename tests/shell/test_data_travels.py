@@ -11,10 +11,10 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.relay_network import RelayNetwork
-from greedw_daemon.harness.training import Training
+from tests.support.forked_process import ForkedPopen
+from tests.support.relay_network import RelayNetwork
+from tests.support.training import Training
 
 from .conftest import closing
 

@@ -7,11 +7,11 @@ import pytest
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.harness.relay_network import RelayNetwork
-from greedw_daemon.harness.training import Training
 from tests.programs.tiny import TINY
+from tests.support.forked_process import ForkedPopen
+from tests.support.relay_network import RelayNetwork
+from tests.support.training import Training
 
 from .conftest import closing
 

@@ -10,11 +10,11 @@ import xxhash
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
+from tests.support.training import Training
 
 ORDER: dict[str, Any] = {
     "kind": "mnist-2nn",

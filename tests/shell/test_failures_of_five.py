@@ -14,7 +14,8 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.process import DaemonProcess, LoggedCommit, parse_commits, round_s, since
+from greedw_daemon.harness.process import DaemonProcess
+from tests.support.commit_log import LoggedCommit, commits_of, parse_commits, round_s, since
 
 from .ordeal import GO_ON_S, Ordeal
 
@@ -34,7 +35,7 @@ def survive(ordeal: Ordeal, victims: Iterable[str]) -> None:
     """Kill daemons at once and check how soon the others commit again, twice."""
     victims = list(victims)
     survivors = [daemon for name, daemon in ordeal.daemons.items() if name not in victims]
-    pace_s = round_s(survivors[0].commits())
+    pace_s = round_s(commits_of(survivors[0]))
     led = leader(ordeal, survivors[0].name)
     # Logs grow long, and are looked at again and again.
     known = {daemon.name: len(daemon.log()) for daemon in survivors}

@@ -10,7 +10,8 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.process import DaemonProcess, longest_pause_s, round_s
+from greedw_daemon.harness.process import DaemonProcess
+from tests.support.commit_log import commits_of, longest_pause_s, round_s
 
 from .ordeal import GO_ON_S, Ordeal
 
@@ -40,7 +41,7 @@ def test_joiner_on_a_link_ten_times_slower_is_admitted_while_the_others_train_wi
     victim.freeze(daemon=False, worker=True)
     frozen_s = time.time()
     three.job.wait_for_rounds(able, 5, GO_ON_S)
-    pause_s = longest_pause_s(able[0].commits(), frozen_s, time.time())
+    pause_s = longest_pause_s(commits_of(able[0]), frozen_s, time.time())
     sys.stdout.write(f"a paused for {pause_s:.1f} s when the worker of c stood still\n")
     assert pause_s < 8.0
     for daemon in able:
@@ -65,16 +66,16 @@ def seen_by(daemon: DaemonProcess, name: str) -> tuple[str, bool]:
 
 def check_joining(three: Ordeal, others: list[DaemonProcess]) -> None:
     """Let d join; the others may pause for no longer than a round with it takes."""
-    pace_s = round_s(others[0].commits())
+    pace_s = round_s(commits_of(others[0]))
     begin_s = time.time()
     three.cluster.join("d", by="a")
     three.cluster.wait_for_members([*MEMBERS, "d"], GO_ON_S)
     admitted_s = time.time()
     joiner = three.daemons["d"]
     three.job.wait_for_rounds([joiner], 4, GO_ON_S)
-    with_it_s = longest_pause_s(joiner.commits(), admitted_s, time.time())
+    with_it_s = longest_pause_s(commits_of(joiner), admitted_s, time.time())
     for daemon in others:
-        pause_s = longest_pause_s(daemon.commits(), begin_s, admitted_s)
+        pause_s = longest_pause_s(commits_of(daemon), begin_s, admitted_s)
         told = (
             f"rounds of {pace_s:.3f} s, with d {with_it_s:.3f} s at most; admitted after "
             f"{admitted_s - begin_s:.1f} s; {daemon.name} paused for {pause_s:.3f} s at most"

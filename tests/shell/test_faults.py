@@ -14,12 +14,12 @@ import pytest
 
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster, alive_members
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
 from greedw_daemon.system.failures import SUBJECT
 from greedw_daemon.worker.fault import FAULT_VARIABLE
+from tests.support.forked_process import ForkedPopen
+from tests.support.training import Training
 
 from .conftest import closing
 

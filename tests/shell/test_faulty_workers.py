@@ -9,10 +9,10 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
-from greedw_daemon.harness.training import Training
 from greedw_daemon.worker.fault import FAULT_VARIABLE
 from greedw_p2p.errors import DaemonError
+from tests.support.forked_process import ForkedPopen
+from tests.support.training import Training
 
 from .conftest import closing
 

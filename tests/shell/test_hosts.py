@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.namespace_network import NamespaceNetwork, namespaces_are_allowed
-from greedw_daemon.harness.training import Training
+from tests.support.faulty_namespaces import FaultyNamespaces, namespaces_are_allowed
+from tests.support.training import Training
 
 SLOW_MBIT = 50.0
 """Some rounds a second: the job is to go on, not to keep the processors busy."""
@@ -27,7 +27,7 @@ def hosts(greedw: Run) -> Iterator[LocalCluster]:
     if not namespaces_are_allowed():
         pytest.skip("network namespaces need root")
     names = ("attic", "desk")
-    network = NamespaceNetwork(names, is_secured=True)
+    network = FaultyNamespaces(names, is_secured=True)
     with LocalCluster(names, network=network) as cluster:
         cluster.start()
         attic, desk = (("--state-dir", daemon.state_dir) for daemon in cluster.daemons.values())
@@ -55,7 +55,7 @@ def test_machines_that_joined_by_token_train_over_tls_alone(
 ) -> None:
     attic, desk = (("--state-dir", daemon.state_dir) for daemon in hosts.daemons.values())
     job.wait_for_rounds(hosts.daemons.values(), 5, WAIT_S)
-    assert isinstance(hosts.network, NamespaceNetwork)
+    assert isinstance(hosts.network, FaultyNamespaces)
     # On that machine: from here, nobody reaches the other one.
     doctor = [*hosts.network.prefix_of("desk"), sys.executable, "-P", "-m", "greedw_cli", "doctor"]
     examined = subprocess.run(
@@ -69,7 +69,7 @@ def test_machines_that_joined_by_token_train_over_tls_alone(
 def test_machine_that_gets_another_address_comes_back_and_trains_with_it(
     hosts: LocalCluster, job: Training, greedw: Run
 ) -> None:
-    assert isinstance(hosts.network, NamespaceNetwork)
+    assert isinstance(hosts.network, FaultyNamespaces)
     hosts.network.readdress("desk", 77)
 
     def is_back() -> bool:

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import pytest
 
-from greedw_daemon.harness.namespace_network import namespaces_are_allowed
 from tests.programs.tiny import TINY
+from tests.support.faulty_namespaces import namespaces_are_allowed
 
 UP_S: Final = 240.0
 WAIT_S: Final = 60.0

@@ -11,7 +11,7 @@ from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
+from tests.support.training import Training
 
 GO_ON_S: Final = 60.0
 ROUNDS_MISSED: Final = 12

@@ -18,7 +18,6 @@ from greedw_daemon.emulation.conditions import Conditions, NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import CONDITIONS
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
@@ -28,6 +27,7 @@ from tests.conftest import forking
 from tests.programs.conftest import _own_process  # noqa: F401 - undoes what a program does
 from tests.programs.rounds import Rounds
 from tests.programs.tiny import TINY
+from tests.support.training import Training
 
 WAIT_S = 40.0
 PYTORCH_S = 120.0

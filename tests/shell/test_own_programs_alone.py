@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.training import Training
 from tests.programs.tiny import TINY
+from tests.support.training import Training
 
 pytestmark = pytest.mark.slow
 

@@ -12,12 +12,12 @@ import pytest
 import xxhash
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.training import Training
 from greedw_daemon.jobs.order import PageRankOrder
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.pagerank import WHOLE
+from tests.support.training import Training
 
 ROUNDS: Final = 150
 START_S: Final = 60.0

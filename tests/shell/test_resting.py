@@ -7,7 +7,7 @@ import pytest
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.harness.training import Training
+from tests.support.training import Training
 
 from .conftest import Answer
 from .ordeal import GO_ON_S

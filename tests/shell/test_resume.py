@@ -9,8 +9,8 @@ from typing import Any, Final
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.harness.process import DaemonProcess
+from tests.support.forked_process import ForkedPopen
 
 TRAIN_S: Final = 60.0
 ENDED: Final = {"finished", "stopped", "failed"}

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
+from tests.support.forked_process import ForkedPopen
 
 Run = Callable[..., Any]
 

@@ -12,9 +12,9 @@ import pytest
 
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.process import DaemonProcess
+from tests.support.forked_process import ForkedPopen
 
 TRAIN_S: Final = 60.0
 ENDED: Final = {"finished", "stopped", "failed"}

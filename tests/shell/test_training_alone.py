@@ -8,7 +8,7 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.training import Training
+from tests.support.training import Training
 
 from .ordeal import GO_ON_S, Ordeal
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from greedw_daemon.harness.namespace_network import NamespaceNetwork, namespaces_are_allowed
+from tests.support.faulty_namespaces import FaultyNamespaces, namespaces_are_allowed
 
 TUTORIAL: Final = Path(__file__).parents[2] / "docs" / "tutorial.md"
 LINE_S: Final = 120.0
@@ -65,7 +65,7 @@ class Terminal:
 def terminals(tmp_path: Path) -> Iterator[dict[str, Terminal]]:
     if not namespaces_are_allowed():
         pytest.skip("network namespaces need root")
-    network = NamespaceNetwork(MACHINES)
+    network = FaultyNamespaces(MACHINES)
     opened: dict[str, Terminal] = {}
     try:
         for name in MACHINES:

@@ -14,9 +14,9 @@ import pytest
 
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.harness.training import Training
+from tests.support.forked_process import ForkedPopen
+from tests.support.training import Training
 
 from .conftest import closing
 

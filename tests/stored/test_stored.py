@@ -14,12 +14,12 @@ from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_daemon.jobs.resumption import ResumeOrder, choose_checkpoint
 from greedw_daemon.security.certificates import id_of_key, public_key_of
 from greedw_daemon.security.contexts import Contexts
 from greedw_p2p.jobs.prediction import predict
 from greedw_p2p.node.status import NodeStatus
+from tests.support.forked_process import ForkedPopen
 
 from .archives import unpack
 

@@ -12,7 +12,7 @@ import pytest
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
+from tests.support.forked_process import ForkedPopen
 
 from .archives import unpack
 from .make import digests_of

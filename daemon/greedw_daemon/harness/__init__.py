@@ -1,1 +1,1 @@
-"""Real daemons on this machine, for demo, tests and benchmarks, and faults to expose them to."""
+"""Real daemons on this machine, for ``greedw demo``, ``greedw lab`` and ``greedw bench``."""

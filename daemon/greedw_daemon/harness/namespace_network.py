@@ -1,13 +1,10 @@
 """A network of Linux network namespaces, one per daemon, on a bridge: real TCP over real links.
 
 It needs root and the commands ``ip`` and ``tc``. Nothing of it reaches the machine's own network,
-and all of it is named after one random tag, so that it is removed whole. A partition moves ends of
-cables to bridges of their own: packets are lost without a word, as they are behind a dead switch.
+and all of it is named after one random tag, so that it is removed whole.
 """
 
 import contextlib
-import os
-import shutil
 import subprocess
 import uuid
 from collections.abc import Iterable
@@ -26,10 +23,10 @@ QUEUE_MS: Final = 50
 class NamespaceNetwork:
     """Namespaces for daemons by name; ``198.18.0.N`` is the address of the N-th."""
 
-    def __init__(self, names: Iterable[str], *, is_secured: bool = False) -> None:
+    def __init__(self, names: Iterable[str]) -> None:
         """Make namespaces and cables; ``close`` removes them.
 
-        Daemons speak plain TCP, or TLS where ``is_secured``.
+        The daemons use plain TCP.
 
         Raises:
             DaemonError: this machine or user does not allow it.
@@ -37,7 +34,7 @@ class NamespaceNetwork:
         self.tag = f"gw{uuid.uuid4().hex[:6]}"
         """How the name of everything that it makes begins."""
         self._numbers = {name: number for number, name in enumerate(names, 1)}
-        self._options = [] if is_secured else ["--insecure"]
+        self._options = ["--insecure"]
         self._bridges: list[str] = []
         try:
             self._add_bridge()
@@ -64,31 +61,6 @@ class NamespaceNetwork:
         """Return the first address of the named machine."""
         return f"198.18.0.{self._numbers[name]}"
 
-    def readdress(self, name: str, number: int) -> None:
-        """Give the named machine another address, 198.18.0.``number``, as DHCP may do."""
-        device = ["-n", self._namespace(name), "address"]
-        _run("ip", *device, "flush", "dev", "eth0")
-        _run("ip", *device, "add", f"198.18.0.{number}/24", "dev", "eth0")
-
-    def partition(self, *groups: Iterable[str]) -> None:
-        """Let nothing pass between the groups, silently; inside each, all goes on."""
-        for group in groups:
-            bridge = self._add_bridge()
-            for name in group:
-                _run("ip", "link", "set", self._cable(name), "master", bridge)
-
-    def heal(self) -> None:
-        """Let everything pass again; limits stay."""
-        for name in self._numbers:
-            _run("ip", "link", "set", self._cable(name), "master", self._bridges[0])
-        for bridge in self._bridges[1:]:
-            _run("ip", "link", "del", bridge)
-        del self._bridges[1:]
-
-    def limit(self, name: str, mbit_per_s: float) -> None:
-        """Limit what the named daemon sends, and what it receives, each; 0 lifts the limit."""
-        self.limit_each(name, mbit_per_s, mbit_per_s)
-
     def limit_each(self, name: str, up_mbit: float, down_mbit: float) -> None:
         """Limit what the named daemon sends and what it receives; 0 lifts a limit."""
         _shape("eth0", up_mbit, "-n", self._namespace(name))
@@ -98,30 +70,30 @@ class NamespaceNetwork:
         """Remove everything; a daemon that still runs there goes on without a network."""
         for name in self._numbers:
             with contextlib.suppress(DaemonError):
-                _run("ip", "netns", "del", self._namespace(name))
+                run_command("ip", "netns", "del", self._namespace(name))
             with contextlib.suppress(DaemonError):  # a namespace takes its cable along, but later
-                _run("ip", "link", "del", self._cable(name))
+                run_command("ip", "link", "del", self._cable(name))
         for bridge in self._bridges:
             with contextlib.suppress(DaemonError):
-                _run("ip", "link", "del", bridge)
+                run_command("ip", "link", "del", bridge)
         self._bridges.clear()
 
     def _add_bridge(self) -> str:
         bridge = f"{self.tag}-b{len(self._bridges)}"
-        _run("ip", "link", "add", bridge, "type", "bridge")
+        run_command("ip", "link", "add", bridge, "type", "bridge")
         self._bridges.append(bridge)
-        _run("ip", "link", "set", bridge, "up")
+        run_command("ip", "link", "set", bridge, "up")
         return bridge
 
     def _add_node(self, name: str) -> None:
         namespace, cable = self._namespace(name), self._cable(name)
-        _run("ip", "netns", "add", namespace)
+        run_command("ip", "netns", "add", namespace)
         peer = ["peer", "name", "eth0", "netns", namespace]
-        _run("ip", "link", "add", cable, "type", "veth", *peer)
-        _run("ip", "link", "set", cable, "master", self._bridges[0], "up")
-        _run("ip", "-n", namespace, "address", "add", f"{self.host(name)}/24", "dev", "eth0")
+        run_command("ip", "link", "add", cable, "type", "veth", *peer)
+        run_command("ip", "link", "set", cable, "master", self._bridges[0], "up")
+        run_command("ip", "-n", namespace, "address", "add", f"{self.host(name)}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
-            _run("ip", "-n", namespace, "link", "set", device, "up")
+            run_command("ip", "-n", namespace, "link", "set", device, "up")
 
     def _namespace(self, name: str) -> str:
         return f"{self.tag}-{self._numbers[name]}"
@@ -130,34 +102,18 @@ class NamespaceNetwork:
         return f"{self.tag}-c{self._numbers[name]}"
 
 
-def namespaces_are_allowed() -> bool:
-    """Tell whether this machine lets this user make namespaces and shape links, by trying."""
-    if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("tc") is None:
-        return False
-    try:
-        network = NamespaceNetwork(["probe"])
-    except DaemonError:
-        return False
-    try:
-        network.limit("probe", 10.0)
-    except DaemonError:
-        return False
-    finally:
-        network.close()
-    return True
-
-
 def _shape(device: str, mbit_per_s: float, *where: str) -> None:
     if not mbit_per_s:
         with contextlib.suppress(DaemonError):  # it has none
-            _run("tc", *where, "qdisc", "del", "dev", device, "root")
+            run_command("tc", *where, "qdisc", "del", "dev", device, "root")
         return
     rate = ["rate", f"{mbit_per_s}mbit", "burst", str(BURST_BYTES)]
     queue = ["latency", f"{QUEUE_MS}ms"]
-    _run("tc", *where, "qdisc", "replace", "dev", device, "root", "tbf", *rate, *queue)
+    run_command("tc", *where, "qdisc", "replace", "dev", device, "root", "tbf", *rate, *queue)
 
 
-def _run(*command: str) -> None:
+def run_command(*command: str) -> None:
+    """Run ``ip`` or ``tc``; raise a DaemonError with its message if it fails."""
     try:
         done = subprocess.run(  # noqa: S603 - fixed commands, no shell
             command, capture_output=True, text=True, timeout=COMMAND_S, check=False

@@ -2,73 +2,18 @@
 
 import contextlib
 import os
-import re
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import datetime
-from itertools import pairwise
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from signal import Signals
-from statistics import median
 from typing import Any, Final
 
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
 from greedw_daemon.control.client import STARTING_S, ControlClient
-from greedw_daemon.harness.forked_process import is_fork_server
 from greedw_p2p.errors import DaemonError, Exit
-
-# The daemons' clocks are this machine's, so times of different daemons compare.
-PACE_ROUNDS: Final = 20
-"""So many of the newest rounds say how long one takes."""
-
-_COMMITTED: Final = re.compile(
-    r'timestamp=(\S+) level=debug .*event="entry committed" entry=(\d+) kind=(\w+)'
-)
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class LoggedCommit:
-    """That a daemon committed an entry; ``at_s`` as ``time.time`` counts."""
-
-    at_s: float
-    entry: int
-    kind: str
-
-
-def parse_commits(log: str) -> list[LoggedCommit]:
-    """Return the commits that a daemon's log tells of, over all its lives; at level debug only."""
-    return [
-        LoggedCommit(datetime.fromisoformat(at).timestamp(), int(entry), kind)
-        for at, entry, kind in _COMMITTED.findall(log)
-    ]
-
-
-def round_s(commits: Iterable[LoggedCommit]) -> float:
-    """Return the median time between two of the newest rounds, without what pauses added.
-
-    Raises:
-        ValueError: fewer than two rounds were committed.
-    """
-    times = [commit.at_s for commit in commits if commit.kind == "round"][-PACE_ROUNDS:]
-    if len(times) < 2:
-        raise ValueError("fewer than two rounds were committed")
-    return median(later - earlier for earlier, later in pairwise(times))
-
-
-def since(commits: Iterable[LoggedCommit], at_s: float) -> list[LoggedCommit]:
-    """Return the commits after a time."""
-    return [commit for commit in commits if commit.at_s > at_s]
-
-
-def longest_pause_s(commits: Sequence[LoggedCommit], begin_s: float, end_s: float) -> float:
-    """Return the longest time without a commit between two times, both ends included."""
-    times = [commit.at_s for commit in commits if begin_s < commit.at_s < end_s]
-    return max(later - earlier for earlier, later in pairwise([begin_s, *times, end_s]))
-
 
 CALL_S: Final = 10.0
 END_S: Final = 1.0
@@ -89,7 +34,9 @@ _ONE_THREAD: Final = {variable_of("threads"): "1"}
 """Daemons share this machine's cores. A lab also counts the processor time of one thread."""
 
 Popen = Callable[..., subprocess.Popen[bytes]]
-"""Starts a process; ``ForkedPopen`` does it at less cost."""
+"""A function that starts a process, as ``subprocess.Popen`` does."""
+
+_WORKER_MODULE: Final = b"greedw_daemon.worker.main"
 
 _INHERITED_BUT_NOT_OURS: Final = frozenset({"NOTIFY_SOCKET", "WATCHDOG_USEC", "GREEDW_STATE_DIR"})
 
@@ -234,14 +181,10 @@ class DaemonProcess:
         return jobs[-1] if jobs else None
 
     def children(self) -> list[int]:
-        """Return the ids of the daemon's child processes: its workers."""
+        """Return the process ids of the daemon's workers; other child processes are left out."""
         path = Path(f"/proc/{self.pid}/task/{self.pid}/children")
         found = [int(word) for word in path.read_text(encoding="ascii").split()]
-        return [pid for pid in found if not is_fork_server(pid)]
-
-    def commits(self) -> list[LoggedCommit]:
-        """Return what the log tells of commits, over all lives; it does at level debug only."""
-        return parse_commits(self.log())
+        return [pid for pid in found if _is_worker(pid)]
 
     def log(self) -> str:
         """Return all that the daemon has written."""
@@ -266,6 +209,13 @@ class DaemonProcess:
         for pid in workers:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
+
+
+def _is_worker(pid: int) -> bool:
+    try:
+        return _WORKER_MODULE in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+    except OSError:  # the process has ended
+        return False
 
 
 def _manner_of(exit_code: int | None) -> str:

@@ -8,7 +8,6 @@ from greedw_cli.jobs.audit import audit_lines
 from greedw_cli.jobs.job_words import RANKING
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.forked_process import ForkedPopen
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ContentDigest, EntryIndex, Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.ids import StateDigest as Digest
@@ -17,6 +16,7 @@ from greedw_p2p.log.audit import AuditTrail, counted
 from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.log.history import JobHistory, JobRecord, Rounds
 from greedw_p2p.reduction.parts import Contribution
+from tests.support.forked_process import ForkedPopen
 
 NODES = (NodeId("1" * 32), NodeId("2" * 32))
 SPEC = JobSpec(

@@ -27,7 +27,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import IO, Any, Final, NoReturn
 
-from greedw_daemon.harness.forked_process import (
+from tests.support.forked_process import (
     DESCRIPTORS_MAX,
     REQUEST_BYTES_MAX,
     SERVER_MODULE,
@@ -60,7 +60,6 @@ def main() -> None:
     for name in names:
         _load_main(name)
     if kinds:
-        # By its name: it is as high up as the harness.
         importlib.import_module("greedw_daemon.warming").warm(kinds.split(","))
     gc.collect()
     gc.freeze()  # or each process would copy all of it at its first collection
@@ -164,7 +163,7 @@ def _fork_own_server(server: ForkServer) -> None:
         os._exit(0)
     theirs.close()
     ForkedPopen.server = replace(server, channel=ours)
-    subprocess.Popen = ForkedPopen  # type: ignore[misc]
+    subprocess.Popen = ForkedPopen
 
 
 def _open_streams() -> None:
@@ -212,14 +211,10 @@ def _run(module: ModuleType) -> NoReturn:
     if not isinstance(code, int | None):
         sys.stderr.write(f"{code}\n")
         code = 1
-    threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - joins threads
-    atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001
+    threading._shutdown()  # joins threads
+    atexit._run_exitfuncs()
     try:
         sys.stdout.flush()
     except OSError:
         code = _CANNOT_FLUSH
     os._exit(code or 0)
-
-
-if __name__ == "__main__":
-    main()

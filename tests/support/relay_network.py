@@ -14,8 +14,8 @@ from typing import Final, TypeVar
 import uvloop
 
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.harness.relay import Limit, Relay, RelayWay
 from greedw_p2p.config import Address
+from tests.support.relay import Limit, Relay, RelayWay
 
 CHANGE_S: Final = 10.0
 """Limit of a change to take effect: the thread is busy with traffic, never with anything long."""

@@ -17,7 +17,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, AnyStr, ClassVar, Final
 
-SERVER_MODULE: Final = "greedw_daemon.harness.fork_server"
+SERVER_MODULE: Final = "tests.support.fork_server"
+
+_SERVER_PROGRAM: Final = (
+    f"import sys; sys.path.insert(0, {str(Path(__file__).parents[2])!r});"
+    f" import tests.support; del sys.path[0]; from {SERVER_MODULE} import main; main()"
+)
+"""The server's start-up code. The repository is on ``sys.path`` only to find this package, so that
+forked processes import the installed greedw, as started processes do."""
 
 REQUEST_BYTES_MAX: Final = 128 * 1024
 """A packet of this size passes with the limits that Linux has for buffers."""
@@ -124,7 +131,7 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
 
     server: ClassVar[ForkServer | None] = None
 
-    def _execute_child(self, *given: Any) -> None:  # noqa: ANN401 - Popen's own, without types
+    def _execute_child(self, *given: Any) -> None:
         """Take the place of ``fork`` and ``exec``; Popen itself does all the rest."""
         told: Any = SimpleNamespace(**dict(zip(_GIVEN, given, strict=True)))
         environment = dict(os.environ if told.env is None else told.env)
@@ -137,7 +144,7 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
             or told.umask >= 0
             or not server.can_start(told.args, environment)
         ):
-            super()._execute_child(*given)  # type: ignore[misc]
+            super()._execute_child(*given)
             return
         theirs = told.p2cread, told.c2pwrite, told.errwrite
         standard: list[int] = [
@@ -153,7 +160,7 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
         finally:
             os.close(place)
         self._child_created = True
-        self._close_pipe_fds(*given[_FIRST_PIPE : _FIRST_PIPE + 6])  # type: ignore[attr-defined]
+        self._close_pipe_fds(*given[_FIRST_PIPE : _FIRST_PIPE + 6])
 
 
 @contextlib.contextmanager
@@ -168,11 +175,11 @@ def fork_server(
         kinds: kinds of jobs of which the kernels are loaded as well.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    command = [sys.executable, "-P", "-m", SERVER_MODULE, str(theirs.fileno())]
+    command = [sys.executable, "-P", "-c", _SERVER_PROGRAM, str(theirs.fileno())]
     command += [*map(",".join, (modules, libraries, kinds)), " " * _ROOM_BYTES]
     caps = {f"{name}{_THREAD_CAP}": "1" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA")}
     with ours, theirs:
-        server = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+        server = subprocess.Popen(
             command,
             env=os.environ | caps | {_ROOM: " " * _ROOM_BYTES},
             pass_fds=(theirs.fileno(),),
