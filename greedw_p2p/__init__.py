@@ -1,15 +1,19 @@
-"""greedw's library: everything that is decided, agreed and computed, without sockets or threads.
+"""The greedw library: consensus, planning and computation, without network I/O.
 
-Begin reading with one of these:
+The core (protocols and planning) is a set of deterministic state machines that use no sockets,
+files, clocks or threads. Only the compute layer (jobs, models, kernels, data, programs) reads files
+or starts threads.
 
-- ``node/core.py``: a node as one state machine, events in, effects out
-- ``wire/messages.py``: all that nodes say to each other
-- ``plan/planner.py``: who sums for whom, and who computes what
-- ``jobs/registry.py``: which kinds of jobs there are, and how each is opened
-- ``testing/cluster.py``: a cluster of real nodes in one process, in virtual time
+Good entry points:
 
-Each package says in its ``__init__.py`` what it is for. The names below are for other programs. All
-else may change with any version.
+- ``node/core.py``: a node as one state machine that maps events to effects
+- ``wire/messages.py``: all messages that nodes exchange
+- ``plan/planner.py``: the reduction trees and each node's share of a round
+- ``jobs/registry.py``: the job kinds and how each is opened
+- ``testing/cluster.py``: a simulated cluster of real nodes in one process, in virtual time
+
+Each package describes its purpose in its ``__init__.py``. The names in ``__all__`` are the public
+API. Everything else may change in any version.
 """
 
 from importlib import import_module
@@ -34,7 +38,7 @@ _HOMES: Final = {
 
 
 def __getattr__(name: str) -> object:
-    """Load a name when it is asked for: whoever wants an error must not wait for a compiler."""
+    """Import public names lazily, so that importing an error does not load the compiler."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)

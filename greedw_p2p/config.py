@@ -1,4 +1,4 @@
-"""The config: who is a member, in the order they were admitted, and what counts as a quorum."""
+"""The cluster config: the members in order of admission, and the quorum rule."""
 
 from collections.abc import Iterable
 from functools import cached_property
@@ -16,7 +16,7 @@ Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 
 
 class Address(Record, frozen=True, order=True):
-    """Where a node listens: a numeric address, never a host name, and a TCP port."""
+    """A node's listening address: a numeric IP address (never a host name) and a TCP port."""
 
     host: Host
     port: Port
@@ -26,7 +26,7 @@ class Address(Record, frozen=True, order=True):
 
 
 class Member(Record, frozen=True, dict=True):
-    """A node in the config, in one of its lives, with where to reach it and its name for people."""
+    """One incarnation of a node in the config, with its address and human-readable name."""
 
     node: NodeIdField
     incarnation: IncarnationField
@@ -35,15 +35,15 @@ class Member(Record, frozen=True, dict=True):
 
     @cached_property
     def id(self) -> MemberId:
-        """The exact life that votes and takes part."""
+        """The node id and incarnation under which this member votes and takes part in rounds."""
         return MemberId(self.node, self.incarnation)
 
 
 class Config(Record, frozen=True, dict=True):
-    """The members after one entry of the log, senior first; joiners are appended.
+    """The members after one log entry, oldest first; new members are appended.
 
-    At most one life of a node is a member. Seniority breaks ties, not ids: a newcomer must not
-    become the decider of a two-node cluster.
+    At most one incarnation of a node is a member. Ties are broken by order of admission, not by id:
+    a new member must not become the tie-breaker of a two-node cluster.
     """
 
     members: Annotated[tuple[Member, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
@@ -51,17 +51,18 @@ class Config(Record, frozen=True, dict=True):
     def __post_init__(self) -> None:
         nodes = [member.node for member in self.members]
         if len(set(nodes)) != len(nodes):
-            # A ValueError, because msgspec reports it as a mismatch when a peer sent the config.
+            # Raise ValueError, which msgspec reports as a validation error if a peer sent the
+            # config.
             raise ValueError("a node is listed twice in a config")
 
     @cached_property
     def nodes(self) -> tuple[NodeId, ...]:
-        """The members' node ids, senior first."""
+        """The members' node ids, oldest member first."""
         return tuple(member.node for member in self.members)
 
     @cached_property
     def ids(self) -> tuple[MemberId, ...]:
-        """The members' exact ids, senior first."""
+        """The members' ids (node and incarnation), oldest member first."""
         return tuple(member.id for member in self.members)
 
     def __contains__(self, member: object) -> bool:
@@ -72,7 +73,7 @@ class Config(Record, frozen=True, dict=True):
         return frozenset(self.ids)
 
     def find(self, node: NodeId) -> Member | None:
-        """Return the member that is a life of ``node``, or None."""
+        """Return the member that is an incarnation of ``node``, or None."""
         return self._by_node.get(node)
 
     @cached_property
@@ -80,7 +81,7 @@ class Config(Record, frozen=True, dict=True):
         return {member.node: member for member in self.members}
 
     def nodes_named(self, name: str) -> tuple[NodeId, ...]:
-        """Return the members of that name; names are for people, and need not be unique."""
+        """Return the ids of all members with this name; names need not be unique."""
         return self._by_name.get(name, ())
 
     @cached_property
@@ -91,9 +92,9 @@ class Config(Record, frozen=True, dict=True):
         return named
 
     def is_quorum(self, voters: Iterable[MemberId]) -> bool:
-        """Tell whether ``voters`` hold a majority, or exactly half with the senior member.
+        """Return whether ``voters`` are a majority, or exactly half including the oldest member.
 
-        Of a set and its complement exactly one is a quorum; recovery relies on that.
+        Of any set of members and its complement, exactly one is a quorum; recovery relies on this.
         """
         present = self._id_set.intersection(voters)
         twice = 2 * len(present)
@@ -101,13 +102,16 @@ class Config(Record, frozen=True, dict=True):
 
     @property
     def quorum_size(self) -> int:
-        """Members that suffice with the senior one among them."""
+        """The size of the smallest quorum, which may have to include the oldest member."""
         return (len(self.members) + 1) // 2
 
     def changed(
         self, *, removed: Iterable[MemberId] = (), joined: Iterable[Member] = ()
     ) -> "Config":
-        """Return the config without ``removed`` and older lives, with ``joined`` appended."""
+        """Return a new config without ``removed`` and with ``joined`` appended.
+
+        A joining member replaces any earlier incarnation of its node.
+        """
         gone = set(removed)
         newcomers = tuple(joined)
         replaced = {member.node for member in newcomers}

@@ -1,61 +1,61 @@
-"""The errors of greedw, by who must act.
+"""The exception hierarchy of greedw, grouped by who must act.
 
 ::
 
     GreedwError
     ├── ConfigError              the operator must change a setting or a file
-    │   ├── StateDirError        the state directory cannot be used as it is
-    │   │   └── StateDirInUseError   another process uses it now
-    │   ├── TokenError           an invitation is mistyped, cut short, or refused
-    │   │   └── TokenVersionError    another version of greedw made it
-    │   ├── DataSetError         a data set is missing, truncated, or not the job's
+    │   ├── StateDirError        the state directory is unusable
+    │   │   └── StateDirInUseError   another process holds its lock
+    │   ├── TokenError           an invitation is mistyped, truncated or refused
+    │   │   └── TokenVersionError    another version of greedw created it
+    │   ├── DataSetError         a data set is missing, truncated or differs from the job's
     │   │   └── ProgramError     a user's program is at fault (programs/faults.py)
-    │   └── CheckpointError      a checkpoint cannot be written, or is damaged
-    ├── PeerError                a peer is at fault, or its link: drop the link, keep running
+    │   └── CheckpointError      a checkpoint cannot be written or is corrupt
+    ├── PeerError                a peer or its link is at fault: disconnect and keep running
     │   ├── FrameTooLargeError
     │   ├── MalformedFrameError
     │   ├── MalformedMessageError
     │   ├── HandshakeError
-    │   ├── ViewMismatchError    a peer planned from another view
-    │   └── ContributionError    a sum does not hold what the plan wants in it
-    ├── JobError                 a job cannot be started or go on; the cluster can
-    │   └── WorkerError          the process that computes has failed
-    └── DaemonError              a command could not be carried out; carries the exit code
+    │   ├── ViewMismatchError    a peer planned from a different view
+    │   └── ContributionError    a partial sum does not match the plan
+    ├── JobError                 a job cannot start or continue; the cluster keeps running
+    │   └── WorkerError          the worker process failed
+    └── DaemonError              a command failed; carries the exit code
 
-A broken invariant of ours is an ``assert``: no ``except GreedwError`` may hide a bug.
+Internal invariants are checked with ``assert``, so that ``except GreedwError`` never hides a bug.
 """
 
 from enum import IntEnum
 
 
 class Exit(IntEnum):
-    """With what a command of greedw ends."""
+    """Exit codes of greedw commands."""
 
     DONE = 0
     FAILED = 1
     WRONG_USAGE = 2
     NOT_RUNNING = 3
-    """The daemon does not run."""
+    """The daemon is not running."""
 
     UNREACHABLE = 4
-    """A peer or the daemon does not answer in time."""
+    """A peer or the daemon did not respond in time."""
 
     REFUSED = 5
     INCOMPATIBLE = 6
-    """Another version, a configuration or data do not fit."""
+    """A version, a configuration or the data is incompatible."""
 
     DEGRADED = 7
-    """It works, but not well: ``greedw status --check``, ``greedw doctor``."""
+    """Working but degraded; used by ``greedw status --check`` and ``greedw doctor``."""
 
     INTERRUPTED = 130
 
 
 class GreedwError(Exception):
-    """Base of every error that greedw raises on purpose."""
+    """Base class of every error that greedw raises deliberately."""
 
 
 class ConfigError(GreedwError):
-    """A setting, a file or an argument is wrong; ``hint`` says what to do."""
+    """A setting, file or argument is invalid; ``hint`` suggests a fix."""
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
@@ -71,31 +71,31 @@ class StateDirInUseError(StateDirError):
 
 
 class TokenError(ConfigError):
-    """An invitation token cannot be used."""
+    """An invitation token is invalid or was refused."""
 
 
 class TokenVersionError(TokenError):
-    """An invitation token was made by another version of greedw."""
+    """An invitation token was created by another version of greedw."""
 
 
 class DataSetError(ConfigError):
-    """A data set cannot be read, or is not the one that a job names."""
+    """A data set cannot be read, or differs from the one in the job spec."""
 
 
 class CheckpointError(ConfigError):
-    """A checkpoint cannot be written, or what lies there is none that can be gone on from."""
+    """A checkpoint cannot be written, or a stored checkpoint cannot be resumed from."""
 
 
 class PeerError(GreedwError):
-    """A peer broke the protocol, or its connection failed."""
+    """A peer violated the protocol, or its connection failed."""
 
 
 class FrameTooLargeError(PeerError):
-    """A peer announced more bytes than a frame may have; nothing was allocated."""
+    """A peer announced a frame above the size limit; nothing was allocated."""
 
 
 class MalformedFrameError(PeerError):
-    """The bytes on a connection are not a frame of ours."""
+    """The bytes received on a connection are not a greedw frame."""
 
 
 class MalformedMessageError(PeerError):
@@ -103,17 +103,18 @@ class MalformedMessageError(PeerError):
 
 
 class HandshakeError(PeerError):
-    """The peer is of another cluster or version, or is not who it should be."""
+    """The peer belongs to another cluster, runs another version, or has the wrong identity."""
 
 
 class ViewMismatchError(PeerError):
-    """A peer planned the same attempt from another view."""
+    """A peer planned the same attempt from a different view."""
 
 
 class ContributionError(PeerError):
-    """A sum lacks a participant, has one twice, or does not hold every work unit exactly once.
+    """A partial sum omits or repeats a participant or a work unit.
 
-    ``child`` is the place of the child that delivered it, None where no single one can be named.
+    ``child`` is the index of the child that delivered the sum, or None if the error cannot be
+    attributed to one child.
     """
 
     def __init__(self, message: str, child: int | None) -> None:
@@ -122,11 +123,11 @@ class ContributionError(PeerError):
 
 
 class JobError(GreedwError):
-    """A job cannot be started or cannot go on."""
+    """A job cannot be started or cannot continue."""
 
 
 class WorkerError(JobError):
-    """The worker process died, or reported an error; ``detail`` has its last lines."""
+    """The worker process died or reported an error; ``detail`` holds its last output lines."""
 
     def __init__(self, message: str, *, detail: str = "") -> None:
         super().__init__(message)
@@ -134,7 +135,7 @@ class WorkerError(JobError):
 
 
 class DaemonError(GreedwError):
-    """A command failed: what failed, what to try, and the exit code of the command."""
+    """A command failed; carries a message, a suggested fix and the command's exit code."""
 
     def __init__(self, message: str, *, hint: str = "", exit_code: int = Exit.FAILED) -> None:
         super().__init__(message)

@@ -1,8 +1,8 @@
-"""Identifiers: who, which life of whom, which entry, which ballot.
+"""Identifiers of nodes, incarnations, log entries and ballots.
 
-Node, cluster and lineage ids are lower-case hexadecimal text, so that comparing them as text is a
-total order that every node shares. ``NodeId`` and its like are for our own signatures; the
-``...Field`` forms carry the pattern that a value from a peer must match.
+Node, cluster and lineage ids are lower-case hexadecimal strings, so string comparison gives the
+same total order on every node. Plain types such as ``NodeId`` are for function signatures; the
+``...Field`` variants add the constraints that a value received from a peer must satisfy.
 """
 
 import re
@@ -13,25 +13,28 @@ import msgspec
 from greedw_p2p.record import Record
 
 NodeId = NewType("NodeId", str)
-"""A machine, for as long as it keeps its state directory: 32 hexadecimal digits."""
+"""A node's id, stored in its state directory: 32 hexadecimal digits."""
 
 Incarnation = NewType("Incarnation", int)
-"""One life of a node's process, from 1; raised and synced before the process first speaks."""
+"""The number of one run of a node's process, starting at 1.
+
+It is incremented and synced to disk before the process sends its first message.
+"""
 
 ClusterId = NewType("ClusterId", str)
 LineageId = NewType("LineageId", str)
-"""One history of the log. A recovery that had to give up a quorum starts a new one."""
+"""The id of one history of the log. Recovery from the loss of a quorum starts a new lineage."""
 
 JobId = NewType("JobId", str)
 EntryIndex = NewType("EntryIndex", int)
 EntryId = NewType("EntryId", bytes)
-"""Digest of a whole entry, 16 bytes; ``NO_ENTRY`` before the first."""
+"""Digest of a whole entry, 16 bytes; ``NO_ENTRY`` before the first entry."""
 
 StateDigest = NewType("StateDigest", bytes)
-"""Digest of a job's whole replicated state, 16 bytes; empty where no job has state."""
+"""Digest of a job's whole replicated state, 16 bytes; empty if there is no job state."""
 
 ContentDigest = NewType("ContentDigest", bytes)
-"""Digest of a result's bytes, 16 bytes; empty where an entry has no result."""
+"""Digest of a result's bytes, 16 bytes; empty if the entry has no result."""
 
 NO_ENTRY: Final = EntryId(b"")
 NO_STATE: Final = StateDigest(b"")
@@ -51,25 +54,25 @@ EntryIdField = Annotated[EntryId, msgspec.Meta(max_length=16)]
 StateDigestField = Annotated[StateDigest, msgspec.Meta(max_length=16)]
 ContentDigestField = Annotated[ContentDigest, msgspec.Meta(max_length=16)]
 Counter = Annotated[int, _COUNTER]
-"""A whole number from 0, below 2**62, so that sums of a few never leave 64 bits."""
+"""A non-negative integer below 2**62, so that the sum of a few fits in 64 bits."""
 
 
 def is_node_id(text: str) -> bool:
-    """Tell whether a text has the form of a node id."""
+    """Return whether ``text`` has the format of a node id."""
     return re.match(_HEX_PATTERN, text) is not None
 
 
 class MemberId(Record, frozen=True, order=True):
-    """One life of one node. Votes and attempts name members, never bare nodes."""
+    """One incarnation of one node. Votes and attempts always refer to members, not nodes."""
 
     node: NodeIdField
     incarnation: IncarnationField
 
 
 class Ballot(Record, frozen=True, order=True):
-    """A numbered try to decide an entry: by number, then by owner.
+    """A Paxos ballot for one entry, ordered by number and then by owner.
 
-    Number 0 belongs to the leader that the entry before named, and needs no promise.
+    Number 0 belongs to the leader named by the previous entry and skips the prepare phase.
     """
 
     number: Counter
@@ -77,5 +80,5 @@ class Ballot(Record, frozen=True, order=True):
 
 
 def short(identifier: str | bytes) -> str:
-    """Return the first eight hexadecimal digits, for people."""
+    """Return the first eight hexadecimal digits, for display."""
     return identifier.hex()[:8] if isinstance(identifier, bytes) else identifier[:8]

@@ -1,17 +1,17 @@
-"""Invitations: the token that ``greedw invite`` prints and ``greedw join`` takes.
+"""Invitation tokens, printed by ``greedw invite`` and accepted by ``greedw join``.
 
-A token is ``gw1-`` and groups of four characters. The characters are those of bech32, which has no
-``1``, ``b``, ``i`` or ``o``, so nothing in it can be mistaken for something else; case, blanks and
-dashes do not matter. They carry, five bits each::
+A token is ``gw1-`` followed by groups of four characters. It uses the bech32 alphabet, which omits
+the easily confused ``1``, ``b``, ``i`` and ``o``. Case, whitespace and dashes are ignored. Each
+character encodes five bits::
 
-    length of the payload in bytes   2 characters
-    payload                          cluster id 16, token id 8, secret 16, then 1 to 8 addresses
-    checksum                         6 characters, the code of bech32m
+    payload length in bytes   2 characters
+    payload                   cluster id (16 bytes), token id (8), secret (16), 1 to 8 addresses
+    checksum                  6 characters, bech32m
 
-An address is one byte 4 or 6, the address, and the port in two bytes. The code finds every error of
-one or two characters in a token of any length that occurs (a test goes through all of them), so a
-typo is named here and never becomes a refused secret elsewhere. How long an invitation holds, and
-how often, only the inviter knows.
+An address consists of one byte for the IP version (4 or 6), the IP address and a two-byte port. The
+checksum detects every error of one or two characters at every possible token length (tested
+exhaustively), so a typo is reported locally instead of being refused as a wrong secret. The token
+does not contain the invitation's expiry time or use limit; only the inviter knows them.
 
 Source of the checksum: P. Wuille, BIP 350, "Bech32m format" (2020).
 """
@@ -32,7 +32,7 @@ CLUSTER_ID_BYTES: Final = 16
 TOKEN_ID_BYTES: Final = 8
 SECRET_BYTES: Final = 16
 ADDRESSES_MAX: Final = 8
-"""Addresses of one inviter; a host with more has some that no newcomer needs."""
+"""Maximum number of inviter addresses in a token; a joining node does not need more."""
 
 _ALPHABET: Final = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _VALUE_OF: Final = {character: value for value, character in enumerate(_ALPHABET)}
@@ -46,16 +46,19 @@ _FIXED_BYTES: Final = CLUSTER_ID_BYTES + TOKEN_ID_BYTES + SECRET_BYTES
 _ADDRESS_BYTES: Final = {4: 4, 6: 16}
 _PORT_BYTES: Final = 2
 _TOKEN_CHARS_MAX: Final = 1024
-"""Longer text is not looked at: eight IPv6 addresses need about 300 characters."""
+"""Bounds the input that is parsed; a token with eight IPv6 addresses has about 300 characters."""
 
 _RUN: Final = re.compile(r"(?<![a-z0-9])gw[0-9](?:[\s>-]*[a-z0-9])+", re.IGNORECASE)
-"""A prefix, and all that may belong to its token: mail programs break lines, and quote them."""
+"""Matches a version prefix and the following characters that may belong to the token.
+
+Whitespace and ``>`` are included because mail clients wrap and quote lines.
+"""
 
 _AS_TYPED: Final = {
     **dict.fromkeys(map(ord, "\u2010\u2011\u2012\u2013\u2014\u2212"), "-"),
     **dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff")),
 }
-"""What programs make of a dash, and characters that nobody sees."""
+"""Translation table that maps typographic dashes to ``-`` and removes invisible characters."""
 
 _HINT: Final = "copy the whole token again, or ask for a new one: greedw invite"
 
@@ -64,7 +67,7 @@ assert _FIXED_BYTES + ADDRESSES_MAX * (1 + 16 + _PORT_BYTES) < 2 ** (5 * _LENGTH
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """What a token says: which cluster, where to ask, and the secret that opens the door once."""
+    """The content of a token: the cluster id, the inviter's addresses and the join secret."""
 
     cluster: ClusterId
     token_id: bytes
@@ -79,7 +82,10 @@ class Invitation:
 
 
 def hash_of_secret(secret: bytes) -> bytes:
-    """Return the key of the proof, 32 bytes of BLAKE2b: the inviter keeps this, not the secret."""
+    """Return the HMAC key for join proofs: the 32-byte BLAKE2b hash of the secret.
+
+    The inviter stores this hash instead of the secret.
+    """
     return hashlib.blake2b(secret, digest_size=32).digest()
 
 
@@ -92,25 +98,25 @@ def prove(
     nonce: bytes,
     public_key: bytes,
 ) -> bytes:
-    """Return the proof of knowing a secret, bound to one connection: 32 bytes, HMAC-SHA256.
+    """Return a proof of knowledge of the secret, bound to one connection (HMAC-SHA256).
 
     Args:
-        secret_hash: see ``hash_of_secret``.
-        cluster: the one to join.
-        inviter: whose certificate the newcomer was shown, None over plain TCP. An inviter who
-            passes the proof on to another one gets nothing for it.
-        challenge: the inviter's random number.
-        nonce: the newcomer's.
-        public_key: what the newcomer wants a certificate for.
+        secret_hash: the result of ``hash_of_secret``.
+        cluster: the cluster to join.
+        inviter: the node whose certificate the joining node received, or None over plain TCP. It
+            makes the proof useless if the inviter relays it to another node.
+        challenge: the inviter's nonce.
+        nonce: the joining node's nonce.
+        public_key: the key for which the joining node requests a certificate.
     """
     names = bytes.fromhex(cluster) + bytes.fromhex(inviter or "0" * 2 * CLUSTER_ID_BYTES)
-    # All of fixed length, so that no two lists of them are the same text.
+    # All fields have a fixed length, so the concatenation is unambiguous.
     said = b"greedw join" + names + challenge + nonce + public_key
     return hmac.digest(secret_hash, said, "sha256")
 
 
 def format_token(invitation: Invitation) -> str:
-    """Return the token, in groups, for people and for ``parse_token``."""
+    """Return the token as dash-separated groups; the inverse of ``parse_token``."""
     payload = b"".join(
         (
             bytes.fromhex(invitation.cluster),
@@ -128,9 +134,10 @@ def format_token(invitation: Invitation) -> str:
 
 
 def token_in(text: str) -> str:
-    """Return the token in what a person has pasted or saved, with whatever stands around it.
+    """Extract the token from pasted or saved text, ignoring any surrounding text.
 
-    A text that has none comes back as it is: ``parse_token`` says what is wrong with it.
+    Text without a token is returned with only its dashes and invisible characters normalized, so
+    that ``parse_token`` can report the error.
     """
     plain = text.translate(_AS_TYPED)
     found = [_run_of(run[0]) for run in _RUN.finditer(plain)]
@@ -138,7 +145,7 @@ def token_in(text: str) -> str:
 
 
 def _run_of(text: str) -> str:
-    """Return the beginning of a text that is as long as its token, and what is joined to that."""
+    """Cut ``text`` at the token's declared length, extended to the end of that word."""
     ends = [place.end() for place in re.finditer(r"[^\s>-]", text)]
     try:
         wanted = len(_PREFIX) + _expected_chars(_values_of(_plain(text)[len(_PREFIX) :][:2]))
@@ -163,11 +170,11 @@ def _plain(text: str) -> str:
 
 
 def parse_token(text: str) -> Invitation:
-    """Parse what a person typed or pasted.
+    """Parse a token that the user typed or pasted.
 
     Raises:
-        TokenVersionError: the token was made by another version of greedw.
-        TokenError: it is no token, is cut short, or has a typo; the message says which.
+        TokenVersionError: the token was created by another version of greedw.
+        TokenError: the text is not a token, is truncated or is mistyped; the message says which.
     """
     if len(text) > 2 * _TOKEN_CHARS_MAX:
         raise TokenError("this is not an invitation token: it is far too long", hint=_HINT)
@@ -184,13 +191,13 @@ def parse_token(text: str) -> Invitation:
 
 
 def _without_prefix(plain: str) -> str:
-    """Return the token after its version prefix."""
+    """Check the version prefix and return the rest of the token."""
     if not plain:
         raise TokenError("the token is empty", hint=_HINT)
     if plain.startswith(_PREFIX):
         return plain[len(_PREFIX) :]
-    # The digits of another version end at the first dash, which is gone by now; one digit is enough
-    # to tell newer from older until version 10 comes.
+    # The version number ends at the first dash, but dashes are already stripped. One digit
+    # distinguishes newer from older versions up to version 9.
     other = re.match(r"gw([0-9])", plain)
     if other is None:
         raise TokenError(
@@ -208,7 +215,7 @@ def _without_prefix(plain: str) -> str:
 
 
 def _values_of(body: str) -> list[int]:
-    """Return the five-bit values of the characters after the prefix."""
+    """Decode the characters after the prefix to 5-bit values."""
     for position, character in enumerate(body):
         if character not in _VALUE_OF:
             raise TokenError(
@@ -220,7 +227,7 @@ def _values_of(body: str) -> list[int]:
 
 
 def _expected_chars(values: list[int]) -> int:
-    """Return the number of characters that the length in front announces."""
+    """Return the number of characters after the prefix, according to the length field."""
     if len(values) < _LENGTH_CHARS:
         raise _cut_short(len(values), None)
     length = values[0] << 5 | values[1]
@@ -236,7 +243,7 @@ def _cut_short(present: int, expected: int | None) -> TokenError:
 
 
 def _parse_payload(payload: bytes) -> Invitation:
-    """Split a payload whose checksum held."""
+    """Parse a payload whose checksum has been verified."""
     if len(payload) < _FIXED_BYTES:
         raise TokenError("the token is too short to be an invitation", hint=_HINT)
     secret_at = CLUSTER_ID_BYTES + TOKEN_ID_BYTES
@@ -256,12 +263,12 @@ def _parse_addresses(data: bytes) -> tuple[Address, ...]:
         end = at + 1 + size + _PORT_BYTES
         port = int.from_bytes(data[end - _PORT_BYTES : end])
         if size == 0 or end > len(data) or port == 0:
-            raise TokenError("the token holds an address that cannot be read", hint=_HINT)
+            raise TokenError("the token contains an invalid address", hint=_HINT)
         host = str(ipaddress.ip_address(data[at + 1 : at + 1 + size]))
         addresses.append(Address(host, port))
         at = end
     if not 1 <= len(addresses) <= ADDRESSES_MAX:
-        raise TokenError(f"the token holds {len(addresses)} addresses", hint=_HINT)
+        raise TokenError(f"the token contains {len(addresses)} addresses", hint=_HINT)
     return tuple(addresses)
 
 
@@ -271,7 +278,7 @@ def _pack_address(address: Address) -> bytes:
 
 
 def _to_values(data: bytes) -> list[int]:
-    """Cut bytes into groups of five bits, most significant first, the last padded with zeros."""
+    """Split bytes into 5-bit values, most significant first; the last is zero-padded."""
     bits = len(data) * 8
     padding = -bits % 5
     whole = int.from_bytes(data) << padding
@@ -280,7 +287,7 @@ def _to_values(data: bytes) -> list[int]:
 
 
 def _to_bytes(values: list[int]) -> bytes:
-    """Join groups of five bits into bytes; what is over must be zero."""
+    """Join 5-bit values into bytes; the padding bits must be zero."""
     whole = 0
     for value in values:
         whole = whole << 5 | value
@@ -291,7 +298,7 @@ def _to_bytes(values: list[int]) -> bytes:
 
 
 def _prefix_values() -> list[int]:
-    """Return the prefix as the code sees it, so that a changed version does not pass."""
+    """Return the prefix as checksum input, so that the checksum also covers the version."""
     return [*(ord(c) >> 5 for c in _PREFIX), 0, *(ord(c) & 31 for c in _PREFIX)]
 
 
@@ -302,7 +309,7 @@ def _checksum_of(values: list[int]) -> list[int]:
 
 
 def _polymod(values: list[int]) -> int:
-    """Return the remainder of the values as a polynomial over GF(32), by bech32's generator."""
+    """Return the remainder of the polynomial ``values`` over GF(32) modulo bech32's generator."""
     remainder = 1
     for value in values:
         top = remainder >> 25

@@ -1,4 +1,4 @@
-"""Every limit of greedw in one place, with its unit and its reason."""
+"""The limits of greedw, each with its unit and rationale."""
 
 from typing import Final
 
@@ -6,105 +6,133 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
 TICK_US: Final = 250_000
-"""Heartbeat interval, microseconds. Timers of the agreement are multiples of it."""
+"""Heartbeat interval in microseconds. Consensus timers are multiples of it."""
 
 HEARTBEATS_PER_TICK: Final = 10
-"""Peers beyond which not each of them hears a heartbeat every tick: with 200 members that would be
-800 a second to send and as many to take in."""
+"""Number of peers above which each peer receives a heartbeat only every few ticks.
+
+Otherwise, with 200 members, each node would send and receive 800 heartbeats per second.
+"""
 
 SUSPECT_AFTER_TICKS: Final = 8
-"""Silence after which a peer counts as unreachable, 2 s: on a quick link, where nobody else misses
-it and this node itself is well; ``membership.detector`` has the rest. An end of file counts at
-once."""
+"""Silence after which a peer is considered unreachable: 2 s.
+
+This applies on a fast link, if no other node confirms the silence and this node is healthy; see
+``membership.detector`` for the other cases. A closed connection counts immediately.
+"""
 
 RECOVER_AFTER_US: Final = 15_000_000
-"""How long a node that is no member waits, without a sign that the cluster goes on, before it asks
-for a successor of the lineage: who is only late should bring its state in. Less where nobody is
-missing."""
+"""Time that a non-member waits without seeing cluster progress before it starts recovery.
+
+The wait lets a node that is merely late contribute its state to the new lineage. It is shorter if
+no member is missing.
+"""
 
 EVICT_AFTER_US: Final = 120_000_000
-"""How long a quorum must not hear a member before it is removed unasked. It is left out of rounds
-at once; an early removal would only bind those who stay, if it is back before that is decided."""
+"""Time that a member must be unreachable from a quorum before it is removed automatically.
+
+An unreachable member is excluded from rounds immediately. Removing it early would only constrain
+the remaining members if it returned before the removal was decided.
+"""
 
 EVICTED_MAX: Final = 4096
-"""Evicted nodes that a cluster remembers: 140 KB of ids, in one message. A cluster that has thrown
-out more should be founded anew, for every one of them knows the key of its authority."""
+"""Maximum number of evicted nodes that a cluster records: 140 KB of ids in one message.
+
+A cluster that has evicted more should be re-created, because every evicted node knows the key of
+its certificate authority.
+"""
 
 MEMBERS_MAX: Final = 200
-"""Members of one cluster. The control mesh has a connection per pair, and the view a cell per
-ordered pair, which must fit one message."""
+"""Maximum number of members in a cluster.
+
+The control mesh has one connection per pair. The view has one link cell per ordered pair and must
+fit in one message.
+"""
 
 NAME_CHARS_MAX: Final = 64
 TEXT_CHARS_MAX: Final = 4 * KIB
-"""Reasons and error texts that travel; a worker's last lines are cut to this."""
+"""Maximum length of reasons and error texts in messages; worker output is truncated to it."""
 
 CHUNK_BYTES_MAX: Final = 512 * KIB
-"""Largest pipelined slice of a bucket: beyond it nothing is gained (measured on loopback)."""
+"""Maximum size of a pipelined slice of a bucket; larger chunks gained nothing on loopback."""
 
 LINK_CELL_BYTES_MAX: Final = 98
-"""A link cell in msgpack: two ids, a life, a version, three codes and two sources."""
+"""Encoded size of a link cell: two ids, incarnation, version, three codes and two sources."""
 
 COUNTER_BYTES_MAX: Final = 9
-"""An index or a count in msgpack."""
+"""Maximum msgpack size of an index or a count."""
 
 CONTROL_HEADER_BYTES_MAX: Final = 5 * MIB
-"""Largest msgpack header: an entry and a view of ``MEMBERS_MAX`` members with all links fit."""
+"""Maximum control header size; fits an entry and a ``MEMBERS_MAX``-member view with all links."""
 
 CONTROL_BODY_BYTES_MAX: Final = 64 * KIB
-"""Largest body on a control connection: a probe chunk or a piece of a snapshot. Small, so that a
-heartbeat never waits long behind one."""
+"""Maximum body size on a control connection (a probe chunk or a piece of a snapshot).
+
+It is small so that a heartbeat never waits long behind a body.
+"""
 
 BULK_HEADER_BYTES_MAX: Final = 256 * KIB
-"""Largest header on a bulk connection: the reports of a subtree."""
+"""Maximum header size on a bulk connection; fits the reports of a subtree."""
 
 MESSAGE_ITEMS_MAX: Final = 65_536
-"""Elements of any array in a message."""
+"""Maximum number of elements in any array of a message."""
 
 ENTRY_LINKS_MAX: Final = 2048
-"""Measurements that one entry publishes; the rest come with the next ones. An entry travels beside
-a whole view, for a node that is far behind, and several entries in one message."""
+"""Maximum number of link cells that one entry publishes; the rest follow in later entries.
+
+One message must fit several entries, or an entry and a whole view for a node that is far behind.
+"""
 
 RECEIVE_SLOTS: Final = 8
-"""Chunks of one child that may wait to be summed; a child with full slots is not read."""
+"""Number of chunks per child that may wait to be summed.
+
+A child whose slots are full is not read from (backpressure).
+"""
 
 CHILD_SLOTS_BYTES_MAX: Final = 1 * MIB
-"""Of one child's slots: more leave the caches before their turn comes again. Where processors are
-the limit, eight of the largest chunks made an all-reduce take 8 % longer than two."""
+"""Maximum total size of one child's slots; more would leave the CPU caches before reuse.
+
+A CPU-bound all-reduce took 8 % longer with eight maximum-size chunks than with two.
+"""
 
 RECEIVE_SLOTS_BYTES_MAX: Final = 24 * MIB
-"""Memory for such chunks, over all children and stripes; the slots of each child are fewer where
-they would take more, but never below RECEIVE_SLOTS_MIN."""
+"""Memory budget for receive slots over all children and stripes.
+
+Each child gets fewer slots if necessary, but at least ``RECEIVE_SLOTS_MIN``.
+"""
 
 RECEIVE_SLOTS_MIN: Final = 2
-"""One chunk may come in while the one before it waits."""
+"""Minimum number of slots per child: one chunk can arrive while the previous one waits."""
 
 STRIPES_MAX: Final = MEMBERS_MAX
-"""Stripes of one plan: a ring has one for each member."""
+"""Maximum number of stripes in a plan; a ring has one per member."""
 
 TEXT_WORDS_MAX: Final = 512
-"""Words of a text to train on that count; scratch memory grows with the longest text."""
+"""Maximum number of words used per training text; scratch memory grows with the longest text."""
 
 VOCABULARY_MAX: Final = 2_000_000
-"""Different words of a data set; rarer ones are unknown. Every one has a vector in the state."""
+"""Maximum vocabulary size; rarer words count as unknown. Each word has a vector in the state."""
 
 VECTOR_FLOATS_MAX: Final = 1024
-"""Longest vector of a word; those that are published have up to 300 numbers."""
+"""Maximum dimension of a word vector; published embeddings have up to 300."""
 
 CLASSES_MAX: Final = 256
-"""Different labels of a data set: a label is one byte."""
+"""Maximum number of distinct labels in a data set; a label is stored in one byte."""
 
 CHECKPOINTS_KEPT: Final = 3
-"""Newest checkpoints of a job that stay on a node's disk, unless its operator says otherwise."""
+"""Default number of recent checkpoints per job that a node keeps on disk."""
 
 HANDING_OVER_S: Final = 120
-"""How long a command waits for the others to get the result of a job that is finished here. With
-the time for a job's preparation that stays below what a command waits for its daemon."""
+"""Time that a command waits for the other members to receive a locally finished job's result.
+
+This plus the time allowed for job preparation stays below the command's daemon timeout.
+"""
 
 ENTRIES_KEPT: Final = 8
-"""Newest committed entries that are kept for peers that are behind."""
+"""Number of recent committed entries that are kept for lagging peers."""
 
 HELD_MESSAGES_MAX: Final = 8
-"""Messages of later entries held back until this node has caught up, per peer."""
+"""Maximum number of messages per peer that are buffered for later entries during catch-up."""
 
 assert CHUNK_BYTES_MAX >= CONTROL_BODY_BYTES_MAX
 assert MESSAGE_ITEMS_MAX > MEMBERS_MAX * 8

@@ -1,11 +1,11 @@
-"""Records: the immutable values that nodes exchange, and their one encoding.
+"""Records: the immutable values that nodes exchange, and their canonical encoding.
 
-A record is written as a msgpack array of its fields in order, so equal records have equal bytes on
-every host, and a digest of the bytes identifies the value. Parsing checks every field against its
-declared type and bounds.
+A record is encoded as a msgpack array of its fields in order. Equal records therefore have equal
+bytes on every host, and a digest of the bytes identifies the value. Decoding checks every field
+against its declared type and bounds.
 
-A new field goes last and has a default: records on the disk lack it. Nodes that do not know the
-field refuse the record, so it changes the protocol (CONTRIBUTING.md).
+A new field must come last and have a default, because records already on disk lack it. Nodes that
+do not know the field reject the record, so adding one is a protocol change (CONTRIBUTING.md).
 """
 
 import hashlib
@@ -22,35 +22,36 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base of every value that crosses the wire or is hashed."""
+    """Base class of every value that is sent over the wire or hashed."""
 
 
 RecordT = TypeVar("RecordT", bound=Record)
 
 
 def pack(record: Record) -> bytes:
-    """Return the record's canonical bytes: those that msgpack's reference implementation writes.
+    """Return the record's canonical bytes, as msgpack's reference implementation writes them.
 
-    msgspec gives each number, text and array the same shortest form, and takes a third of the time.
+    msgspec produces the same shortest form for every number, string and array, in a third of the
+    time.
     """
     return _encode(record)
 
 
 def unpack(data: bytes | memoryview, kind: type[RecordT]) -> RecordT:
-    """Parse bytes from a peer as a record of the given kind.
+    """Decode bytes from a peer as a record of the given kind.
 
-    The bytes are parsed against the declared fields, never into a generic tree first: what does
-    not fit is refused where it stands, so nesting is as deep as the types nest, and memory grows
-    with the bytes and not with the lengths they announce. That is why msgspec reads what msgpack
-    wrote: a generic parse of 64 KiB of nested array headers took 80 MB.
+    The bytes are decoded directly against the declared fields, never into a generic tree, and
+    decoding stops at the first mismatch. Nesting depth is therefore bounded by the types, and
+    memory use by the input size rather than by the lengths it announces. This is why msgspec is
+    used: a generic msgpack parse of 64 KiB of nested array headers took 80 MB.
 
     Raises:
-        MalformedMessageError: if the bytes are not msgpack, or do not match the record's fields
-            and their bounds.
+        MalformedMessageError: the bytes are not msgpack, or do not match the record's fields and
+            their bounds.
     """
     try:
         record: RecordT = _decoder_of(kind).decode(data)
-    except msgspec.DecodeError as error:  # malformed msgpack, and its subclass for mismatches
+    except msgspec.DecodeError as error:  # malformed msgpack, or (a subclass) a type mismatch
         raise MalformedMessageError(f"not a {kind.__name__}: {error}") from error
     return record
 

@@ -1,4 +1,4 @@
-"""Sizes as people write them: ``100M``, ``6.65MB``, ``2GiB``, or plain bytes."""
+"""Parsing and formatting of human-readable sizes: ``100M``, ``6.65MB``, ``2GiB``, ``4096``."""
 
 import re
 from decimal import Decimal
@@ -11,14 +11,15 @@ HELP: Final = "k, M, G are powers of 1000 and Ki, Mi, Gi of 1024; a B after them
 
 
 def parse_size(text: str) -> int:
-    """Return a size in bytes.
+    """Parse a size and return it in bytes.
 
     Raises:
-        ValueError: it is no size, or not of whole bytes; the message says what one looks like.
+        ValueError: ``text`` is not a size (the message shows examples), or not a whole number of
+            bytes.
     """
     found = _FORM.fullmatch(text)
     if found is None:
-        raise ValueError(f"{text!r} is no size; write 4096, 6.65MB or 2GiB: {HELP}")
+        raise ValueError(f"{text!r} is not a size; write 4096, 6.65MB or 2GiB: {HELP}")
     number, prefix, binary = found.groups(default="")
     power = [known.lower() for known in _PREFIXES].index(prefix.lower())
     size = Decimal(number) * (1024 if binary else 1000) ** power
@@ -28,7 +29,7 @@ def parse_size(text: str) -> int:
 
 
 def shown_size(nbytes: int) -> str:
-    """Return a size with a decimal unit, as exact as three digits are: ``6.65 MB``."""
+    """Format a size with a decimal unit and three significant digits: ``6.65 MB``."""
     amount, power = float(nbytes), 0
     while amount >= 999.5 and power < len(_PREFIXES) - 1:
         amount, power = amount / 1000, power + 1

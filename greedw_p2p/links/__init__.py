@@ -1,1 +1,1 @@
-"""Links: what they cost, estimated locally, published as integers, merged in any order."""
+"""Link bandwidth and latency: estimated locally, published as integers, merged in any order."""

@@ -1,21 +1,22 @@
-"""Blame: whose limit it was that held back a flow.
+"""Bottleneck attribution for network-limited flows.
 
-A flow that the network holds back shows the least of three: what its sender can send, what its
-receiver can receive, and what the way between them carries. One end alone cannot tell. So after
-each attempt the sender tells the receiver of every flow that was held, the receiver decides with
-its own windows at hand, and answers.
+A network-limited flow runs at the minimum of the sender's upload capacity, the receiver's download
+capacity and the bandwidth of the path between them. Neither end can identify the bottleneck alone.
+After each attempt, the sender therefore reports every network-limited flow to its receiver, which
+compares the report with its own measurement windows and responds with a verdict.
 
-1. What is known comes first: a node that moves as much as it is known to can is the limit, and so
-   is a pair. That refines its figure, and nothing else is lowered.
-2. What is known may be wrong. The sender of several held flows, whose sum stands still, holds
-   itself to be the limit, unless the receivers say that they were; so does the receiver of several
-   flows that their senders do not explain.
-3. A single flow is put down to the end that has no other neighbour, and to the pair where there is
-   none, or two. But where that is news, both ends doubt themselves, and try another way
-   (``links.doubt``).
+1. Existing estimates take precedence: a node or path that runs at its estimated capacity is the
+   bottleneck. That estimate is refined, and no other is lowered.
+2. Estimates may be wrong. A sender of several limited flows with a steady total considers itself
+   the bottleneck, unless the receivers claim to be. So does a receiver of several flows that their
+   senders do not explain.
+3. A single flow is attributed to the end that has no other neighbor, or to the path if that holds
+   for neither end or for both. If the path was known to be faster, both ends also cross-check their
+   own capacity over another path (``links.doubt``).
 
-Rule 3, and the second one where several flows share a way, may blame the wrong one. That mends
-itself: a limit is withdrawn as soon as more is seen, and a probe by another way looks for that.
+Rule 3 can misattribute, and so can rule 2 if several flows share a path. Such errors are
+self-correcting: a limit is withdrawn as soon as more bandwidth is observed, and a probe over
+another path tests for it.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -30,14 +31,14 @@ from greedw_p2p.links.episode import Episode, HeldFlow, Level
 from greedw_p2p.links.positions import NEAR_CODES, rate_codes
 
 PATIENCE_US: Final = 50_000
-"""A receiver waits so long after the first word for the other senders' and its own windows."""
+"""Time that a receiver waits after the first report for other reports and its own windows."""
 
 STALE_US: Final = 5_000_000
-"""What waits for so long, for windows here or for an answer, is given up."""
+"""Timeout for a report that awaits local windows, and for a sender that awaits verdicts."""
 
 
 class Blame(IntEnum):
-    """Which of three held a flow back."""
+    """The bottleneck of a network-limited flow: the sender, the receiver or the path."""
 
     SENDER = 0
     RECEIVER = 1
@@ -46,10 +47,10 @@ class Blame(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A sender's word: its flow to the receiver was held back; a typical window of it.
+    """A sender's report of a network-limited flow, described by a typical window.
 
-    ``own``: the sender holds what it can send to be the limit. ``alone``: it had no other
-    neighbour in the attempt.
+    ``own`` is whether the sender considers its own upload capacity the bottleneck. ``alone`` is
+    whether the receiver was its only neighbor in the attempt.
     """
 
     number: int
@@ -61,13 +62,13 @@ class Held:
 
     @property
     def level(self) -> Level:
-        """The flow's rate."""
+        """The flow's bandwidth and the number of windows that support it."""
         return Level(rate_codes(self.nbytes, self.elapsed_us), self.windows)
 
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """A receiver's answer to a sender's word of the same number."""
+    """A receiver's verdict on the sender's report with the same ``number``."""
 
     number: int
     blame: Blame
@@ -75,9 +76,10 @@ class Judged:
 
 @dataclass(slots=True)
 class _Asked:
-    """A sender's episode while receivers have not all answered.
+    """A sender's report that still awaits verdicts from some receivers.
 
-    ``is_news``: a single flow that was slower than its way was known to be.
+    ``is_news`` is whether the report is about a single flow that was slower than its path's
+    estimate.
     """
 
     level: Level
@@ -95,11 +97,11 @@ class _Complaint:
 
 
 PairCodes = Callable[[NodeId], float | None]
-"""What the pair with a peer is known to carry, in one direction."""
+"""Returns the estimated cost code of one direction of the link with a peer, or None."""
 
 
 class Blamer:
-    """Both ends' part: tells receivers of held flows, and judges those held on their way here."""
+    """Both sides of the protocol: reports limited outgoing flows and attributes incoming ones."""
 
     def __init__(self, up: Capacity, down: Capacity) -> None:
         self.up_doubt: Final = Doubt(up)
@@ -112,10 +114,10 @@ class Blamer:
         self._episode: Episode | None = None
         self._episode_us = 0
 
-    # -- the sender's part ----------------------------------------------------------------------
+    # -- sender side ----------------------------------------------------------------------------
 
     def reached(self, episode: Episode, now_us: int) -> None:
-        """Take in what this node has sent and received, whatever held it back."""
+        """Record the peak upload and download bandwidth as lower bounds of this node's capacity."""
         if episode.sent_peak is not None:
             self._up.reached(episode.sent_peak, now_us)
         if episode.received_peak is not None:
@@ -124,7 +126,7 @@ class Blamer:
     def observe(
         self, episode: Episode, pair_out: PairCodes, now_us: int
     ) -> tuple[tuple[NodeId, Held], ...]:
-        """Take in what this node saw; return what to tell the receivers of held flows."""
+        """Record this node's traffic; return the reports for the receivers of limited flows."""
         self._episode, self._episode_us = episode, now_us
         self.reached(episode, now_us)
         found: list[tuple[NodeId, Held]] = []
@@ -140,10 +142,11 @@ class Blamer:
         return tuple(found)
 
     def _groups(self, episode: Episode, pair_out: PairCodes) -> list[tuple[list[HeldFlow], bool]]:
-        """Return the held flows by what explains them, and whether that is this node itself.
+        """Group the limited flows by likely cause; the flag is whether this node is the cause.
 
-        First those that it is known to be the limit of, then those of pairs that are, then the
-        ones that hold each other back as it seems, and each of the rest alone.
+        Flows are classified in this order: those that saturate this node's estimated upload
+        capacity, those that saturate their path (one group each), those that appear to limit each
+        other, and the rest (one group each).
         """
         used_up = [f for f in episode.held if self._up.is_used_up_by(f.sent.codes)]
         rest = [f for f in episode.held if f not in used_up]
@@ -159,7 +162,7 @@ class Blamer:
     def _ask(
         self, level: Level, receivers: Iterable[NodeId], now_us: int, *, is_news: bool
     ) -> None:
-        """Wait for the receivers' answers. What a newer episode says of the same counts for it."""
+        """Await verdicts for a report, merged with any pending report to the same receivers."""
         asked = _Asked(level, tuple(receivers), now_us, is_news)
         for number in [n for n, old in self._asked.items() if old.receivers == asked.receivers]:
             old = self._asked.pop(number)
@@ -169,7 +172,7 @@ class Blamer:
         self._asked[self._number] = asked
 
     def answered(self, receiver: NodeId, judged: Judged, now_us: int) -> None:
-        """Take in a receiver's answer; the last one settles the matter."""
+        """Record a receiver's verdict; apply the result once all receivers have responded."""
         asked = self._asked.get(judged.number)
         if asked is None or receiver not in asked.receivers:
             return
@@ -187,10 +190,10 @@ class Blamer:
         elif asked.is_news and Blame.PAIR in asked.answers.values():
             self.up_doubt.arise(asked.receivers[0], asked.level, now_us)
 
-    # -- the receiver's part --------------------------------------------------------------------
+    # -- receiver side --------------------------------------------------------------------------
 
     def complained(self, sender: NodeId, held: Held, now_us: int) -> None:
-        """Keep a sender's word until it can be judged; a newer one takes its place in the queue."""
+        """Queue a sender's report; it replaces an older one and inherits its time and windows."""
         old = self._complaints.get(sender)
         if old is not None:
             windows = held.windows + old.held.windows
@@ -203,12 +206,12 @@ class Blamer:
         pair_limited: Callable[[NodeId, Level], None],
         now_us: int,
     ) -> tuple[tuple[NodeId, Judged], ...]:
-        """Return the answers that are due.
+        """Attribute the queued reports once the wait is over, and return the verdicts to send.
 
         Args:
-            pair_in: what is known of the way from a peer to here.
-            pair_limited: takes in that this way was the limit.
-            now_us: the time.
+            pair_in: returns the estimate for the path from a peer to this node.
+            pair_limited: called for each path that was a bottleneck.
+            now_us: the current time.
         """
         self._give_up_waiting(now_us)
         episode = self._episode
@@ -223,11 +226,11 @@ class Blamer:
         return tuple((c.sender, Judged(c.held.number, blames[c.sender])) for c in complaints)
 
     def forget(self, peer: NodeId) -> None:
-        """Drop what a peer said that is gone."""
+        """Discard the queued report of a lost peer."""
         self._complaints.pop(peer, None)
 
     def _give_up_waiting(self, now_us: int) -> None:
-        """Settle, or forget, what has waited for too long."""
+        """Resolve timed-out outgoing reports; discard stale incoming reports and local windows."""
         for number in [n for n, a in self._asked.items() if now_us - a.since_us >= STALE_US]:
             self._settle(number, now_us)
         if now_us - self._episode_us >= STALE_US:
@@ -274,5 +277,5 @@ class Blamer:
 
 
 def _fills(codes: float, pair: float | None) -> bool:
-    """Tell whether a flow is as fast as its pair is known to be."""
+    """Return whether a flow reaches the estimated bandwidth of its path."""
     return pair is not None and codes <= pair + NEAR_CODES

@@ -1,11 +1,15 @@
-"""Capacity: what a node can send, or receive, altogether, as far as probes and traffic show.
+"""Estimation of a node's total upload or download capacity from probes and traffic.
 
-A probe shows what one pair can do, so the best pair is what the node can do at least. Traffic adds
-two kinds of words. A rate that was *reached* is possible, whatever held it back. A rate at which
-the node itself was the *limit* is all there is. A limit is believed at once where it is near what
-was known, or where enough windows say it; it is withdrawn as soon as more is seen, because it may
-have been somebody else's: then what was known before holds again. What was refuted soon after it
-was said is not believed again for a while.
+A probe measures one link, so the node's fastest link is a lower bound of its capacity. Traffic adds
+two kinds of observation:
+
+- A *lower bound*: any bandwidth that was reached, whatever the bottleneck was.
+- A *limit*: a bandwidth at which the node itself was the bottleneck.
+
+A limit is accepted immediately if it is close to the current estimate, and otherwise once enough
+windows support it. It may have been misattributed, so it is withdrawn as soon as more bandwidth is
+observed, which restores the earlier estimate. If a limit is refuted soon after it was accepted,
+much lower limits are ignored for ``REFUTED_FOR_US``.
 """
 
 from typing import Final
@@ -18,32 +22,32 @@ from greedw_p2p.links.probe import CHECK_AFTER_US, CLEARLY_CODES
 SMOOTHING: Final = 0.3
 
 SAME_CODES: Final = codes_between(1.04)
-"""A limit that may be another's refines what is known only from so near."""
+"""An ambiguous limit refines the estimate only if it is within this distance (4 %)."""
 
 WRONG_CODES: Final = codes_between(1.5)
-"""So much more than a limit refutes it; less than that moves it."""
+"""Bandwidth that exceeds a limit by this much (1.5 times) refutes it; less only adjusts it."""
 
 ALARM_WINDOWS: Final = 3
-"""Windows, of one attempt or of several in a row, that it takes to believe in a far lower limit."""
+"""Windows needed to accept a much lower limit, from one attempt or consecutive attempts."""
 
 FASTEST_LIMIT_CODES: Final = 54.0
-"""About 1.25 Gbit/s: what is faster our own processors may have held back, as far as we see."""
+"""About 1.25 Gbit/s. Faster flows may be CPU-bound, so they count only as lower bounds."""
 
 REFUTED_WITHIN_US: Final = 20_000_000
-"""Checks from all sides are over in this time."""
+"""Time within which all peers have finished probing a new limit."""
 
 REFUTED_FOR_US: Final = 60_000_000
 
 FORGET_AFTER_US: Final = 600_000_000
-"""Words that nothing has confirmed for so long are dropped."""
+"""Observations that are not confirmed for this long are discarded."""
 
 
 class Capacity:
-    """One direction of one node."""
+    """The capacity estimate for one direction (upload or download) of one node."""
 
     def __init__(self) -> None:
         self.pairs: float | None = None
-        """The best of the pairs, as their cells say it."""
+        """The cost code of the node's fastest link in this direction."""
 
         self._codes: float | None = None
         self._is_limit = False
@@ -56,14 +60,14 @@ class Capacity:
 
     @property
     def codes(self) -> float | None:
-        """What the node can do, on the scale of costs; None where nothing is known."""
+        """The estimated capacity as a cost code, or None if unknown."""
         if self._codes is None or self.pairs is None:
             return self.pairs if self._codes is None else self._codes
         return self._codes if self._is_limit else min(self._codes, self.pairs)
 
     @property
     def source(self) -> Source:
-        """Where that comes from."""
+        """The source of the estimate."""
         codes = self.codes
         if codes is None:
             return Source.NONE
@@ -72,14 +76,15 @@ class Capacity:
         return Source.TRAFFIC if self._is_limit else Source.AT_LEAST
 
     def is_used_up_by(self, codes: float) -> bool:
-        """Tell whether a load leaves nothing of what is known to be possible."""
+        """Return whether a load with this cost code saturates the estimated capacity."""
         return self.codes is not None and codes <= self.codes + NEAR_CODES
 
     def reached(self, level: Level, now_us: int) -> None:
-        """Take in a rate that was possible."""
+        """Record a bandwidth that was reached, as a lower bound of the capacity."""
         codes = level.codes
         if level.windows < 2:
-            # A single window may be a burst; two attempts with one each are no accident.
+            # A single window may be a burst, so wait for a second one and use the slower of the
+            # two.
             once, self._once_reached = self._once_reached, codes
             if once is None:
                 return
@@ -93,10 +98,11 @@ class Capacity:
             self._confirmed_us = now_us
 
     def limited(self, level: Level, now_us: int, *, perhaps: bool = False) -> bool:
-        """Take in the rate at which the node was the limit; tell whether that can be believed.
+        """Record a bandwidth at which this node was the bottleneck; return whether it is credible.
 
-        ``perhaps``: another limit is as near. Then the figure moves by very little at most, or it
-        would follow the others' down, step by step.
+        ``perhaps`` means that another bottleneck explains the observation equally well. The
+        estimate then moves by very little at most; otherwise it would follow other nodes' limits
+        down step by step.
         """
         codes, known = level.codes, self.codes
         if codes < FASTEST_LIMIT_CODES or (perhaps and not self._is_same(codes)):
@@ -114,7 +120,7 @@ class Capacity:
         return self._lower(level, now_us)
 
     def check_is_due(self, now_us: int) -> bool:
-        """Tell whether a probe should try a limit that is far below what pairs have shown."""
+        """Return whether a probe should verify a limit that is far below the fastest link."""
         if not self._is_limit or self._codes is None or self.pairs is None:
             return False
         if self._codes < self.pairs + CLEARLY_CODES:
@@ -122,11 +128,11 @@ class Capacity:
         return self._checked_us is None or now_us - self._checked_us >= CHECK_AFTER_US
 
     def checked(self, now_us: int) -> None:
-        """Note that a probe is under way."""
+        """Record that a verification probe was sent."""
         self._checked_us = now_us
 
     def age(self, now_us: int) -> None:
-        """Drop what nothing has confirmed for long."""
+        """Discard a traffic-based estimate that was not confirmed for ``FORGET_AFTER_US``."""
         if self._codes is not None and now_us - self._confirmed_us >= FORGET_AFTER_US:
             self._codes, self._is_limit = None, False
 
@@ -142,7 +148,7 @@ class Capacity:
         self._codes, self._is_limit, self._confirmed_us = codes, False, now_us
 
     def _lower(self, level: Level, now_us: int) -> bool:
-        """Believe in a far lower limit if enough windows in a row say so."""
+        """Accept a much lower limit once enough consecutive windows support it."""
         if self._refuted_us is not None and now_us - self._refuted_us < REFUTED_FOR_US:
             return False
         before = self._alarm
@@ -160,7 +166,7 @@ class Capacity:
 
 
 def code_to_publish(published: int, estimate: float | None, dead_band: float) -> int:
-    """Return the old code, unless the estimate has left the dead band around it."""
+    """Return the published code, or the new estimate if it has left the dead band (hysteresis)."""
     if estimate is None:
         return published
     if published != CODE_UNKNOWN and abs(estimate - published) < dead_band:

@@ -1,4 +1,4 @@
-"""One published measurement: a node's word about a link to itself, or about itself."""
+"""Link cells: a node's published measurement of an incoming link or of its own capacity."""
 
 from enum import IntEnum
 from typing import Annotated, Final
@@ -9,46 +9,47 @@ from greedw_p2p.ids import Counter, IncarnationField, NodeIdField
 from greedw_p2p.record import Record
 
 CODE_UNKNOWN: Final = -1
-"""A figure not measured yet. Planning takes the optimistic default for it."""
+"""The code of a value that is not measured yet. The planner assumes an optimistic default."""
 
 COST_CODE_MAX: Final = 800
 LATENCY_CODE_MAX: Final = 200
 
 CostCode = Annotated[int, msgspec.Meta(ge=CODE_UNKNOWN, le=COST_CODE_MAX)]
-"""A cost on the logarithmic scale of ``links.scale``: 32 steps to a doubling, about 2.2 % each."""
+"""A cost on the logarithmic scale of ``links.scale``: 32 steps per doubling, about 2.2 % each."""
 
 LatencyCode = Annotated[int, msgspec.Meta(ge=CODE_UNKNOWN, le=LATENCY_CODE_MAX)]
-"""A latency on the logarithmic scale of ``links.scale``: 8 steps to a doubling, about 9 % each."""
+"""A latency on the logarithmic scale of ``links.scale``: 8 steps per doubling, about 9 % each."""
 
 
 class Source(IntEnum):
-    """Where a published cost comes from."""
+    """The source of a published cost."""
 
     NONE = 0
     """Nothing was measured."""
     PROBE = 1
-    """Probes sent for nothing else."""
+    """Dedicated probes."""
     TRAFFIC = 2
-    """Transfers that the link, or the node's own limit, held back."""
+    """Transfers whose bottleneck was this link, or this node's capacity."""
     AT_LEAST = 3
-    """Transfers that something else held back: it may be faster, but is not slower."""
+    """Transfers with another bottleneck: a lower bound of the bandwidth."""
 
 
 class LinkCell(Record, frozen=True, order=True):
-    """What ``writer`` measured of the directed link ``peer`` -> ``writer``, or of itself.
+    """A measurement by ``writer`` of the directed link ``peer`` -> ``writer``, or of itself.
 
-    Only ``writer`` changes its cells, raising ``version`` each time within its ``incarnation``;
-    of two words about one link the later (incarnation, version) counts. The receiver is the
-    writer, because only the receiving end sees when bytes arrive. ``latency`` codes microseconds
-    of half the minimum round trip, ``cost`` codes nanoseconds per MiB.
+    Only ``writer`` changes its cells, and it increments ``version`` within its ``incarnation`` each
+    time. Of two cells for one link, the one with the higher (incarnation, version) wins. The
+    receiver is the writer because only the receiving end sees when bytes arrive. ``latency``
+    encodes half the minimum round-trip time in microseconds, and ``cost`` encodes nanoseconds per
+    MiB.
 
-    Where ``peer`` is ``writer``, it is the node's word about itself: ``cost`` is what all that it
-    receives costs together, ``sent_cost`` what all that it sends does; it has no latency. Cells
-    of pairs have no ``sent_cost``. The sources say where each cost comes from.
+    If ``peer`` equals ``writer``, the cell describes the node: ``cost`` is its total download
+    capacity, ``sent_cost`` is its total upload capacity, and there is no latency. Cells of links
+    have no ``sent_cost``. ``source`` and ``sent_source`` give the source of each cost.
 
-    A pair that ``is_shut`` is no link: both ends are up, and no connection comes about between
-    them. Its costs are those of the time when it was one. A node that says so of itself can dial
-    others, and nobody can dial it.
+    ``is_shut`` marks an unreachable pair: both nodes are up, but they cannot connect. The costs
+    then date from when they last could. In a node's own cell, the flag means that the node can dial
+    out but cannot be dialed.
     """
 
     writer: NodeIdField
@@ -64,5 +65,5 @@ class LinkCell(Record, frozen=True, order=True):
 
     @property
     def is_of_node(self) -> bool:
-        """Whether it is the writer's word about itself."""
+        """Whether the cell describes the writer's own capacity rather than a link."""
         return self.writer == self.peer

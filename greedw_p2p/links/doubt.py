@@ -1,9 +1,9 @@
-"""Doubt: a way has become slow, and one flow alone does not tell whether an end of it has.
+"""Cross-check of whether a path slowed down because this node's own capacity dropped.
 
-In a ring every node sends to one other and receives from one other. If it becomes slow, all that
-shows is a slow way on either side, which look like two slow links. So whoever is at an end of such
-a way tries at once what the node can do by another way, which carried much more before. It need not
-wait until the round is over: where the node is the limit, the probe gets no more than the flow.
+In a ring, each node sends to one node and receives from one node. If a node's capacity drops, the
+only symptom is one slow flow on each side, which looks like two slow links. Each end of a slow path
+therefore immediately probes another path that was much faster before. The probe need not wait for
+the end of the round: if the node is the bottleneck, the probe gets no more bandwidth than the flow.
 """
 
 from typing import Final
@@ -19,23 +19,26 @@ from greedw_p2p.links.episode import Level
 from greedw_p2p.links.positions import codes_between
 
 DOUBTFUL_CODES: Final = codes_between(3.0)
-"""A way this many times slower than what the node can do raises a doubt. The probe may have to
-share the node's link with it: of a link that is as fast as before, two thirds are left to it."""
+"""A path that is this much slower (3 times) than the node's capacity triggers a cross-check.
+
+The probe may share the node's link with the slow flow. If the capacity is unchanged, two thirds of
+it remain for the probe.
+"""
 
 DOUBT_INTERVAL_US: Final = 2_000_000
-"""At most one doubt in this time: each costs a probe, maybe in the middle of a round."""
+"""Minimum time between cross-checks; each costs a probe, possibly during a round."""
 
 OPEN_US: Final = 5_000_000
-"""A probe that has not come back by then says nothing any more."""
+"""A probe result that arrives later than this is ignored."""
 
 
 class Doubt:
-    """What one node can send, or receive, may have become much less."""
+    """Tests the suspicion that a node's upload or download capacity has dropped sharply."""
 
     def __init__(self, capacity: Capacity) -> None:
-        """Doubt this capacity, when there is reason to."""
+        """Create an idle cross-check for ``capacity``."""
         self.peer: NodeId | None = None
-        """Who is at the other end of the slow way."""
+        """The node at the other end of the slow path."""
 
         self._level: Level | None = None
         self._is_asking = False
@@ -43,7 +46,7 @@ class Doubt:
         self._since_us: int | None = None
 
     def arise(self, peer: NodeId, level: Level, now_us: int) -> None:
-        """Take in that the way to or from a peer was slow, which used to be fast."""
+        """Record a slowdown of the path with ``peer``; start a cross-check if it is severe."""
         known, since_us = self._capacity.codes, self._since_us
         if known is None or level.codes < max(known + DOUBTFUL_CODES, FASTEST_LIMIT_CODES):
             return
@@ -52,12 +55,12 @@ class Doubt:
             self._is_asking = True
 
     def ask(self) -> Level | None:
-        """Return the slow way's rate if another way is to be probed now; once for each doubt."""
+        """Return the slow path's bandwidth if a probe should be sent now; once per cross-check."""
         is_asking, self._is_asking = self._is_asking, False
         return self._level if is_asking else None
 
     def settle(self, codes: float, now_us: int) -> None:
-        """Take in the rate of a probe by another way: no more than the slow one means the node."""
+        """Record the probe of another path; if it is about as slow, lower the node's capacity."""
         level, since_us = self._level, self._since_us
         if level is None or since_us is None:
             return

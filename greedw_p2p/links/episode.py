@@ -1,8 +1,9 @@
-"""Episodes: what the windows of one attempt say of the node that saw them.
+"""Traffic summaries: bandwidth statistics over one node's measurement windows of an attempt.
 
-Peaks are not the largest window, which carries a shaper's burst, but the third largest. Levels are
-what a third of the windows reach: in some of the others the flow has starved for a moment. While a
-flow was held, its rate counts over the time that it was, which begins and ends within windows.
+A *peak* is the third-fastest window, because the fastest may contain a traffic shaper's burst. A
+*level* is the bandwidth that a third of the windows reach, because the flow may have starved
+briefly in the others. The bandwidth of a network-limited flow is computed over the time that it was
+limited, which can start and end within a window.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,18 +15,18 @@ from greedw_p2p.links.flows import FlowWindow, Window
 from greedw_p2p.links.positions import NEAR_CODES, codes_between, rate_codes
 
 PEAK_RANK: Final = 2
-"""Place of the peak among windows, counted from the largest at 0."""
+"""Zero-based rank of the peak among the windows, fastest first."""
 
 HELD_IN_PERCENT: Final = 50
-"""Part of the windows with its bytes in which a flow must have been held, to count as held."""
+"""A flow counts as network-limited if it was in at least this percentage of its active windows."""
 
 STILL_CODES: Final = codes_between(1.15)
-"""The middle half of the windows may differ so much where the sum stands still."""
+"""Maximum interquartile spread (15 %) of the windows for the total to count as steady."""
 
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """A rate that windows stood at: its position on the scale, and in how many windows."""
+    """A sustained bandwidth as a cost code, with the number of windows that support it."""
 
     codes: float
     windows: int
@@ -33,10 +34,11 @@ class Level:
 
 @dataclass(frozen=True, slots=True)
 class HeldFlow:
-    """A flow that the network held back: the window that stands for all.
+    """A network-limited outgoing flow, described by a representative window.
 
-    ``sent`` is what the node sent altogether meanwhile; ``still`` tells whether that sum stood
-    still. In ``together`` of the windows another flow was held, too.
+    ``sent`` is the node's total upload bandwidth during the flow, and ``still`` is whether that
+    total was steady. ``together`` is the number of its windows in which another flow was also
+    limited.
     """
 
     peer: NodeId
@@ -49,13 +51,13 @@ class HeldFlow:
 
     @property
     def codes(self) -> float:
-        """Its rate."""
+        """The flow's bandwidth as a cost code."""
         return rate_codes(self.nbytes, self.elapsed_us)
 
 
 @dataclass(frozen=True, slots=True)
 class Episode:
-    """An attempt, or a part of a long one, as one node saw it."""
+    """One node's traffic during an attempt, or during part of a long attempt."""
 
     windows: tuple[Window, ...]
 
@@ -67,11 +69,14 @@ class Episode:
 
     @property
     def is_alone(self) -> bool:
-        """Whether the node had to do with one other only."""
+        """Whether the node exchanged data with exactly one other node."""
         return len(self.neighbours) == 1
 
     def received_while(self, rates: Mapping[NodeId, float], at_least: int) -> Level | None:
-        """Return what all came in while so many of these flows were at their rates, or None."""
+        """Return the total download bandwidth while ``at_least`` flows reached their ``rates``.
+
+        Return None if there was no such window.
+        """
         found = [
             (window.elapsed_us, window.received_bytes)
             for window in self.windows
@@ -81,7 +86,7 @@ class Episode:
 
 
 def episode_of(windows: Sequence[Window]) -> Episode:
-    """Sum up windows."""
+    """Summarize measurement windows."""
     peers = sorted({flow.peer for window in windows for flow in window.flows if _moved(flow)})
     flows = {peer: _flows_of(windows, peer) for peer in peers}
     held = (_held_flow(peer, windows) for peer in peers)
@@ -113,13 +118,13 @@ def _held_flow(peer: NodeId, windows: Sequence[Window]) -> HeldFlow | None:
     _, elapsed_us, nbytes = rates[len(rates) // 3]
     sums = _codes([(window.held_us, window.sent_bytes) for window, _ in held])
     sent = _level(sums)
-    assert sent is not None, "the flow itself has sent something"
+    assert sent is not None, "the flow itself must have sent data"
     together = sum(sum(flow.held_us > 0 for flow in window.flows) >= 2 for window, _ in held)
     return HeldFlow(peer, nbytes, elapsed_us, len(held), sent, _stands_still(sums), together)
 
 
 def _near(window: Window, rates: Mapping[NodeId, float]) -> int:
-    """Count the flows that were about as fast as these, or faster."""
+    """Count the window's incoming flows that nearly reached or exceeded their ``rates``."""
     return sum(
         rate_codes(flow.received_bytes, window.elapsed_us) <= rates[flow.peer] + NEAR_CODES
         for flow in window.flows
@@ -128,22 +133,22 @@ def _near(window: Window, rates: Mapping[NodeId, float]) -> int:
 
 
 def _codes(rates: Sequence[tuple[int, int]]) -> list[float]:
-    """Return the positions of (elapsed, bytes), sorted: the fastest first."""
+    """Return the cost codes of (elapsed_us, bytes) pairs, fastest first."""
     return sorted(rate_codes(nbytes, elapsed_us) for elapsed_us, nbytes in rates if nbytes)
 
 
 def _peak(rates: Sequence[tuple[int, int]]) -> Level | None:
-    """Return the peak of (elapsed, bytes); of two windows it is the slower one."""
+    """Return the peak of (elapsed_us, bytes) pairs; with two windows it is the slower one."""
     codes = _codes(rates)
     return Level(codes[min(PEAK_RANK, len(codes) - 1)], len(codes)) if codes else None
 
 
 def _level(codes: Sequence[float]) -> Level | None:
-    """Return the level of sorted positions."""
+    """Return the level that a third of the sorted cost codes reach."""
     return Level(codes[len(codes) // 3], len(codes)) if codes else None
 
 
 def _stands_still(codes: Sequence[float]) -> bool:
-    """Tell whether the middle half of sorted positions is close together."""
+    """Return whether the interquartile range of the sorted cost codes is small."""
     low, high = codes[len(codes) // 4], codes[(3 * len(codes)) // 4 - (len(codes) > 3)]
     return high - low <= STILL_CODES

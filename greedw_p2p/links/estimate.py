@@ -1,15 +1,17 @@
-"""Link-cost estimation: samples in, published cells out.
+"""Link cost estimation: turns measurement samples into published link cells.
 
-Estimates are floats that only this node sees; what it publishes are integer codes with a dead
-band, so that noise changes nothing and the view stays as it is.
+Estimates are floats that stay local. They are published as integer codes with a dead band
+(hysteresis), so that noise does not change the view.
 
-A transfer that was long enough is *firm*. A short one may be a burst, so it counts as "at least
-this fast" and gives way to samples of more bytes. Of the first samples of one size the best counts,
-because a stall makes a single one too slow. Of traffic, where the sender may have waited for its
-own children, a rate shows that the link is no slower; only where the link is to blame for it
-(``links.blame``) it shows what the link can do, until the next probe.
+A sample is *firm* if its transfer took long enough. A short transfer may be a burst, so it is
+provisional and is replaced by larger samples. Of the first samples of one size the fastest is used,
+because a stall can make any single one too slow.
 
-What a node can send and receive altogether is told by a cell about itself.
+The bandwidth of round traffic is only a lower bound, because the sender may have waited for its own
+children. If the link is identified as the bottleneck (``links.blame``), that bandwidth becomes the
+estimate until the next probe.
+
+A node publishes its total upload and download capacity in a cell about itself.
 """
 
 from collections.abc import Collection, Sequence
@@ -36,38 +38,46 @@ from greedw_p2p.links.probe import PROBE_BYTES_MAX, PROBES_OF_LAST_SIZE, TRUSTED
 from greedw_p2p.links.table import LinkTable
 
 RTT_WINDOW_US: Final = 30_000_000
-"""The minimum is taken over this window and the one before: 120 heartbeats and more."""
+"""Window of the minimum round-trip time filter.
+
+The minimum covers the current and the previous window, which is at least 120 heartbeats.
+"""
 
 RTT_SAMPLES_MIN: Final = 3
-"""The first round trip of a connection may include a process that is still starting."""
+"""Samples needed before publishing a latency; the first may include the peer's startup time."""
 
 WAKE_UP_US: Final = 3_000
-"""By so much heartbeats' least round trip may be longer than the kernel's, if it is to the same
-process. Where it once was, the kernel's counts from then on, however busy the machines become."""
+"""Maximum excess of the heartbeats' minimum round-trip time over the kernel's.
+
+Within this margin, both measure the path to the same process. Once that has been observed, the
+kernel's value stays trusted, however busy the machines become.
+"""
 
 SMOOTHING: Final = 0.2
-"""Noise of 8 % either way then strays less than the dead band."""
+"""EWMA weight of a new sample; it keeps noise of 8 % in either direction within the dead band."""
 
 DECAY: Final = 0.05
-"""Weight of a slower sample where samples are bursts: keep the best, let it fade."""
+"""EWMA weight of a slower sample while samples are bursts: the fastest one decays slowly."""
 
 OUTLIER_CODES: Final = codes_between(1.5)
-"""Two samples in a row on the same side, off by more than 1.5 times, make the estimate jump."""
+"""Two consecutive samples that are off by over 1.5 times in one direction reset the estimate."""
 
 CLEARLY_FASTER_CODES: Final = codes_between(1.2)
-"""Noise does not reach this far."""
+"""A sample that is this much faster (20 %) is not noise and replaces the estimate."""
 
 DEAD_BAND_CODES: Final = 2.75
-"""A published cost moves when the estimate is at least this far from it, 6 %."""
+"""A published cost changes only when the estimate differs from it by at least this much (6 %)."""
 
 LATENCY_DEAD_BAND_CODES: Final = 4.0
-"""The same for a latency, 1.4 times: even a minimum of round trips rises and falls with the load
-of the machines, and a tree is not worth rebuilding for that."""
+"""The dead band for latencies (1.4 times).
+
+Even the minimum round-trip time varies with machine load, which does not justify rebuilding a tree.
+"""
 
 
 @dataclass(slots=True)
 class _RoundTrip:
-    """Minimum over a window and the one before it."""
+    """The minimum round-trip time over the current and the previous window."""
 
     window_start_us: int
     minimum_us: int
@@ -98,7 +108,7 @@ class _RoundTrip:
 
 @dataclass(slots=True)
 class _Rate:
-    """Estimate of a cost in codes, resting on ``samples`` of ``nbytes`` each; lower is faster."""
+    """A link's estimated cost code (lower is faster), from ``samples`` samples of ``nbytes``."""
 
     codes: float
     nbytes: int
@@ -110,7 +120,7 @@ class _Rate:
 
     def add(self, codes: float, nbytes: int, *, firm: bool) -> None:
         if self.source is Source.TRAFFIC and not firm and nbytes < PROBE_BYTES_MAX // 2:
-            return  # a burst says nothing against what a whole attempt has shown
+            return  # a burst does not override a whole attempt's measurement
         self.source = Source.PROBE
         if nbytes > self.nbytes and not self.firm:
             self.codes, self.nbytes, self.firm, self.samples = codes, nbytes, firm, 1
@@ -124,14 +134,17 @@ class _Rate:
             self._smooth(codes, SMOOTHING if codes < self.codes else DECAY)
 
     def reached(self, codes: float) -> None:
-        """Take in a rate that the link has at least."""
+        """Record a lower bound of the link's bandwidth."""
         if codes < self.codes - NOISE_CODES:
             self.codes, self.outlier_side, self.source = codes, 0, Source.AT_LEAST
         if codes < self.codes + NEAR_CODES:
             self.held_windows = 0
 
     def limited(self, level: Level) -> None:
-        """Take in a rate that is all the link has; far less is believed of enough windows."""
+        """Record a bandwidth at which the link was the bottleneck.
+
+        A much lower value is accepted only once enough windows support it.
+        """
         if level.codes < FASTEST_LIMIT_CODES:
             self.reached(level.codes)
             return
@@ -142,7 +155,7 @@ class _Rate:
         elif level.codes < self.codes:
             self.reached(level.codes)
         elif self.held_windows >= ALARM_WINDOWS:
-            # Of its size nothing follows: any probe replaces it.
+            # Zero the sample size, so that any probe replaces this estimate.
             self.codes, self.nbytes, self.firm, self.samples = level.codes, 0, False, 1
             self.held_windows = 0
         else:
@@ -156,8 +169,8 @@ class _Rate:
             self.codes, self.outlier_side = codes, 0
             return
         if not side:
-            # Machines at work make a transfer slower, not faster: one that is clearly faster shows
-            # that those before it were held up.
+            # Machine load can only slow a transfer down, so a clearly faster sample shows that the
+            # earlier ones were delayed.
             self.codes += off if off < -CLEARLY_FASTER_CODES else weight * off
         self.outlier_side = side
 
@@ -170,7 +183,7 @@ class _Link:
 
 
 class LinkEstimator:
-    """Estimates the links from all peers to this node and the node itself; publishes its cells."""
+    """Estimates this node's incoming links and its own capacity, and publishes its cells."""
 
     def __init__(self, me: NodeId, incarnation: Incarnation) -> None:
         self.up: Final = Capacity()
@@ -182,7 +195,7 @@ class LinkEstimator:
         self._version = 0
 
     def add_rtt(self, peer: NodeId, rtt_us: int, now_us: int) -> None:
-        """Take in a round trip to ``peer``; half the windowed minimum is the latency."""
+        """Record a round-trip time to ``peer``; the latency is half the windowed minimum."""
         link = self._links.get(peer)
         if link is None:
             link = self._links[peer] = _Link()
@@ -192,17 +205,17 @@ class LinkEstimator:
             link.round_trip.add(rtt_us, now_us)
 
     def saw_rtt(self, peer: NodeId, rtt_us: int) -> None:
-        """Take in the least round trip that the kernel has seen to ``peer``.
+        """Record the kernel's minimum round-trip time to ``peer``.
 
-        It is better than that of heartbeats, for which a process must wake up at either end. Where
-        it is much shorter, it is not to the peer: something in between ends the connections.
+        It is more accurate than that of heartbeats, which includes a process wake-up at each end.
+        If it is much shorter, it is ignored: a proxy in between terminates the connection.
         """
         link = self._links.get(peer)
         if link is not None and link.round_trip is not None:
             link.round_trip.kernel_us = rtt_us
 
     def add_transfer(self, peer: NodeId, nbytes: int, elapsed_us: int) -> None:
-        """Take in a transfer from ``peer`` to this node that nothing but the link held back."""
+        """Record a transfer from ``peer`` to this node that only the link limited."""
         link = self._links.setdefault(peer, _Link())
         codes = rate_codes(nbytes, elapsed_us)
         firm = elapsed_us >= TRUSTED_US
@@ -212,41 +225,41 @@ class LinkEstimator:
             link.rate.add(codes, nbytes, firm=firm)
 
     def looked(self, peer: NodeId, codes: float) -> None:
-        """Take in a first look at the link from ``peer``, which may be far too fast."""
+        """Record a preliminary measurement of the link from ``peer``; it may be far too fast."""
         link = self._links.setdefault(peer, _Link())
         if link.rate is None or (link.rate.source is Source.AT_LEAST and not link.rate.nbytes):
             self._links[peer].rate = _Rate(codes, 0, firm=False, source=Source.AT_LEAST)
 
     def reached(self, peer: NodeId, codes: float) -> None:
-        """Take in a rate that was seen from ``peer``, whatever held it back."""
+        """Record a bandwidth observed from ``peer`` as a lower bound for the link."""
         link = self._links.setdefault(peer, _Link())
         if link.rate is None:
-            # Of its size nothing follows: any probe replaces it.
+            # Zero the sample size, so that any probe replaces this estimate.
             link.rate = _Rate(codes, 0, firm=False, source=Source.AT_LEAST)
         else:
             link.rate.reached(codes)
 
     def limited(self, peer: NodeId, level: Level) -> None:
-        """Take in the rate of a flow from ``peer`` that the link held back."""
+        """Record the bandwidth of a flow from ``peer`` whose bottleneck was the link."""
         self.reached(peer, level.codes)
         rate = self._links[peer].rate
         assert rate is not None
         rate.limited(level)
 
     def pair_codes(self, peer: NodeId) -> float | None:
-        """Return what is known of the rate of the link from ``peer``."""
+        """Return the estimated cost code of the link from ``peer``, or None if unknown."""
         link = self._links.get(peer)
         return None if link is None or link.rate is None else link.rate.codes
 
     def cells(
         self, table: LinkTable, shut: Collection[NodeId] = (), *, dials_only: bool = False
     ) -> tuple[LinkCell, ...]:
-        """Return this node's cells, sorted by peer; versions rise only where something changed.
+        """Return this node's cells, sorted by peer; only changed cells get a new version.
 
         Args:
-            table: what peers say of the links from here.
-            shut: the peers with which no connection comes about.
-            dials_only: whether nobody can dial this node.
+            table: the link table, with the peers' measurements of this node's outgoing links.
+            shut: the peers with which no connection can be established.
+            dials_only: whether this node can dial out but cannot be dialed.
         """
         for peer in shut:
             self._links.setdefault(peer, _Link())
@@ -261,11 +274,11 @@ class LinkEstimator:
         return tuple(sorted(found, key=lambda cell: cell.peer))
 
     def forget(self, peer: NodeId) -> None:
-        """Drop a node that is a member no more."""
+        """Discard the estimates for a node that has left the cluster."""
         self._links.pop(peer, None)
 
     def _compare_pairs(self, table: LinkTable) -> None:
-        """Find the best of the pairs, each way."""
+        """Update the fastest link of the download and of the upload capacity."""
         rates = [link.rate for link in self._links.values() if link.rate is not None]
         told = (table.get(writer=peer, peer=self._me) for peer in sorted(self._links))
         cells = [cell for cell in told if cell is not None and cell.cost != CODE_UNKNOWN]
@@ -323,19 +336,20 @@ class LinkEstimator:
         return self._about_me
 
     def _next_version(self) -> int:
-        """Count up: one counter for all cells.
+        """Return the next version from a counter shared by all cells.
 
-        A link that was forgotten and came back must not fall behind the cells that others still
-        hold of it.
+        With one counter, a link that was discarded and added again supersedes the old cells that
+        other nodes still hold.
         """
         self._version += 1
         return self._version
 
 
 def _best(pairs: Sequence[tuple[float, Source]]) -> float | None:
-    """Return the fastest of pairs; what was only seen in passing counts if there is nothing else.
+    """Return the cost code of the fastest link, using lower bounds only as a fallback.
 
-    A first look at a pair may be far too fast, and what traffic reaches the node counts by itself.
+    A preliminary measurement may be far too fast, and lower bounds from traffic enter the node's
+    capacity estimate separately.
     """
     sure = [codes for codes, source in pairs if source is not Source.AT_LEAST]
     return min(sure or [codes for codes, _ in pairs], default=None)

@@ -1,10 +1,11 @@
-"""Flows: what the bulk connections of a node carried, in windows of a tenth of a second.
+"""Traffic measurement on a node's bulk connections, in windows of 100 ms.
 
-Every connection is read every 20 ms or so while an attempt runs. Shorter windows carry the bursts
-that shapers and switches let pass (measured: 2 to 8 %). In a window a flow was *held* back by the
-network if it had data in flight all the time, was not waiting for the receiver's window, and more
-data waited here. A flow without these signs may have waited for its own children: its rate is only
-a lower bound of everything on its way.
+Each connection's kernel counters are read about every 20 ms while an attempt runs. Shorter windows
+would be distorted by the bursts that traffic shapers and switches allow (measured: 2 to 8 %).
+
+A flow is *network-limited* in a window if it had data in flight nearly all the time, was not
+blocked by the TCP receive window, and had more data queued. Any other flow may have waited for the
+sender's own children, so its bandwidth is only a lower bound for everything on its path.
 """
 
 from collections.abc import Iterable
@@ -16,29 +17,31 @@ from greedw_p2p.ids import NodeId
 WINDOW_US: Final = 100_000
 
 WINDOW_US_MIN: Final = 50_000
-"""A shorter rest at the end of an attempt says nothing."""
+"""A shorter final window of an attempt is discarded."""
 
 HELD_PERCENT: Final = 90
-"""Part of a window in which data must have been in flight, and not for lack of the receiver's."""
+"""Percentage of a window with data in flight, not receive-window-limited, for a limited flow."""
 
 WAITING_PERCENT: Final = 50
-"""Part of a window's readings at which more data waited. Over a long path data is in flight all the
-time even where the sender waits for its children."""
+"""Percentage of a window's readings at which a limited flow must have more data queued.
+
+On a high-latency path, data is always in flight even if the sender waits for its children.
+"""
 
 WINDOWS_MAX: Final = 64
-"""Windows that are kept for one report; a long attempt makes several."""
+"""Maximum number of windows per report; a long attempt produces several reports."""
 
 SERIES_WINDOWS: Final = 5
-"""Of short attempts, in one report."""
+"""Number of windows per report for a series of short attempts."""
 
 SERIES_PAUSE_US: Final = 2_000_000
-"""Then a series has ended: its windows may say nothing of the network as it is now."""
+"""A longer pause ends a series, because its windows may be out of date."""
 
 
 class Reading(NamedTuple):
-    """What the kernel tells of one connection at one time; counters since it was opened.
+    """One sample of a connection's kernel counters, which are cumulative since it was opened.
 
-    ``waiting_bytes`` were written by this node and have not been sent for the first time yet.
+    ``waiting_bytes`` is the number of bytes that this node has written but not yet sent.
     """
 
     peer: NodeId
@@ -52,9 +55,9 @@ class Reading(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FlowWindow:
-    """What went to and came from one peer in a window, over all connections with it.
+    """The traffic with one peer in one window, summed over all connections to that peer.
 
-    ``held_us`` is for how long the network held back what went there; 0 if it was not held.
+    ``held_us`` is the time for which the outgoing flow was network-limited, or 0 if it was not.
     """
 
     peer: NodeId
@@ -65,30 +68,30 @@ class FlowWindow:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """A stretch of time in which something moved, and every flow in it, sorted by peer."""
+    """A measurement interval with traffic, and its flows sorted by peer."""
 
     elapsed_us: int
     flows: tuple[FlowWindow, ...]
 
     @property
     def sent_bytes(self) -> int:
-        """What this node sent."""
+        """Total bytes that this node sent."""
         return sum(flow.sent_bytes for flow in self.flows)
 
     @property
     def received_bytes(self) -> int:
-        """What this node received."""
+        """Total bytes that this node received."""
         return sum(flow.received_bytes for flow in self.flows)
 
     @property
     def held_us(self) -> int:
-        """For how long anything was held back."""
+        """The longest time for which any flow was network-limited."""
         return max((flow.held_us for flow in self.flows), default=0)
 
 
 @dataclass(slots=True)
 class _Tally:
-    """One connection's part of the window in progress."""
+    """One connection's counters in the current window."""
 
     sent_bytes: int = 0
     received_bytes: int = 0
@@ -104,7 +107,7 @@ class _Tally:
 
 @dataclass(slots=True)
 class _Open:
-    """The window in progress."""
+    """The current, incomplete window."""
 
     start_us: int
     moved_us: int
@@ -114,7 +117,7 @@ class _Open:
 
 
 class FlowMeter:
-    """Makes windows out of readings."""
+    """Aggregates connection readings into measurement windows."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[NodeId, int], Reading] = {}
@@ -122,7 +125,7 @@ class FlowMeter:
         self._windows: list[Window] = []
 
     def read(self, readings: Iterable[Reading], now_us: int) -> None:
-        """Take in readings of all connections, made at one time."""
+        """Record simultaneous readings of all connections."""
         if self._open is None:
             self._open = _Open(now_us, now_us)
         moved = False
@@ -141,11 +144,11 @@ class FlowMeter:
 
     @property
     def is_full(self) -> bool:
-        """Whether so many windows wait that they should be taken."""
+        """Whether ``WINDOWS_MAX`` windows are buffered, so the caller should ``take`` them."""
         return len(self._windows) >= WINDOWS_MAX
 
     def take(self, *, ended: bool) -> tuple[Window, ...]:
-        """Return the windows since the last time; ``ended`` closes the one in progress."""
+        """Remove and return the buffered windows; ``ended`` first closes the current window."""
         if ended and self._open is not None:
             if self._open.moved_us - self._open.start_us >= WINDOW_US_MIN:
                 self._close(self._open.moved_us)
@@ -155,7 +158,7 @@ class FlowMeter:
         return windows
 
     def _count(self, window: _Open, before: Reading | None, now: Reading) -> bool:
-        """Add what a connection did since the reading before; tell whether anything moved."""
+        """Add a connection's change since its last reading; return whether it had traffic."""
         if before is None or _is_another(before, now):
             return False
         tally = window.tallies.setdefault((now.peer, now.stripe), _Tally())
@@ -179,7 +182,7 @@ class FlowMeter:
                 peer,
                 flow.sent_bytes + tally.sent_bytes,
                 flow.received_bytes + tally.received_bytes,
-                # Where one stripe's data waits, all of them fill the way together.
+                # If one stripe's connection is limited, all stripes together saturate the path.
                 max(flow.held_us, tally.held_us(elapsed_us)),
             )
         if any(flow.sent_bytes or flow.received_bytes for flow in flows.values()):
@@ -189,10 +192,11 @@ class FlowMeter:
 
 
 class SeriesMeter:
-    """Makes windows of attempts that are too short to have any: from the start of one to a later.
+    """Builds windows that span several attempts, for attempts shorter than one window.
 
-    Else a link that a first probe has found too slow would stay so: the faster it is in truth, the
-    shorter are the attempts. Nothing counts as held in such a window, for it has pauses in it.
+    Without it, a link that the first probe underestimated would never be corrected: the faster the
+    link really is, the shorter the attempts are. Such windows contain pauses, so no flow in them
+    counts as network-limited.
     """
 
     def __init__(self) -> None:
@@ -201,11 +205,11 @@ class SeriesMeter:
         self._windows: tuple[Window, ...] = ()
 
     def is_due(self, now_us: int) -> bool:
-        """Tell whether a window would end now."""
+        """Return whether the current window is complete and a reading should be taken."""
         return now_us >= self._due_us
 
     def read(self, readings: Iterable[Reading], now_us: int) -> tuple[Window, ...]:
-        """Take in readings of all connections; return windows when there are enough to tell."""
+        """Record readings of all connections; return the windows once there are enough."""
         if now_us - self._due_us > SERIES_PAUSE_US:
             self._meter, self._windows = FlowMeter(), ()
         self._due_us = now_us + WINDOW_US
@@ -217,7 +221,7 @@ class SeriesMeter:
 
 
 def _is_another(before: Reading, now: Reading) -> bool:
-    """Tell whether a reading is of a newer connection than the one before."""
+    """Return whether the counters were reset, which indicates a new connection."""
     return (
         now.acked_bytes < before.acked_bytes
         or now.received_bytes < before.received_bytes

@@ -1,14 +1,14 @@
-"""Active probes: who is probed when and how big, and how the receiver times one.
+"""Active bandwidth probes: scheduling and sizing at the sender, timing at the receiver.
 
-The sender of a link decides, because only it can put bytes on the link; the receiver measures and
-publishes. A shaper or a switch lets a burst pass at full speed, so only the second half of a probe
-is timed, and a pair's probes double until that half took long enough to be trusted (measured: five
-bursts, some 5 ms of the path's rate, are within 15 %).
+The sender schedules probes because only it can put bytes on the link; the receiver measures and
+publishes. A traffic shaper or switch passes a burst at full speed, so only the second half of a
+probe is timed. A link's probes double in size until that half takes long enough to be trusted
+(measured: five bursts, about 5 ms at the path's bandwidth, give an error within 15 %).
 
-A receiver that has no processor for a while reads much at once later. Then the time of the second
-half is too short or too long, up to many times (measured, with a quarter of a processor). What the
-sender's kernel saw of the bytes' way is nearly always within 2 %, where it says something at all,
-and sometimes far off, too; but hardly ever in the same way. So both are needed.
+A receiver that is descheduled later reads a lot of data at once, so its timing can be many times
+too short or too long (measured with a quarter of a CPU). The delivery rate from the sender's
+kernel, if available, is nearly always within 2 %. It is also sometimes far off, but rarely in the
+same way, so both measurements are combined.
 """
 
 from collections.abc import Collection, Sequence
@@ -23,63 +23,77 @@ from greedw_p2p.links.scale import cost_ns_per_mib
 from greedw_p2p.links.table import LinkTable
 
 PIECE_BYTES: Final = 32 * KIB
-"""A heartbeat behind a piece waits 5 ms at 50 Mbit/s."""
+"""Size of a probe piece; a heartbeat queued behind one waits 5 ms at 50 Mbit/s."""
 
 PROBE_BYTES_FIRST: Final = 128 * KIB
 PROBE_BYTES_MAX: Final = 1 * MIB
 
 TRUSTED_US: Final = 5_000
-"""A second half at least this long is not a burst any more."""
+"""Minimum duration of a probe's second half for it not to count as a burst."""
 
 PROBE_INTERVAL_US: Final = 200_000
-"""At most one probe per node in this time: less than a tick, so every tick may have one."""
+"""Minimum time between a node's probes; it is below one tick, so that every tick can have one."""
 
 PAIR_INTERVAL_US: Final = 1_000_000
-"""Pause between two probes of a pair, for the receiver's word to come back by gossip."""
+"""Minimum time between probes of one link, so that the result can return by gossip."""
 
 STALE_AFTER_US: Final = 600_000_000
-"""No pair goes without a probe for longer than this, while no rounds run: 10 minutes."""
+"""Maximum time between probes of a link while no rounds run: 10 minutes."""
 
 LOOK_AGAIN_AFTER_US: Final = 10_000_000
-"""The first probes of a pair follow each other closely, often while the daemons have just started:
-what kept one back may have kept all. So there are further ones, each pause twice the one before."""
+"""Delay before a link's first repeat probe; it doubles with each repeat.
+
+A link's initial probes are close together, often right after the daemons start, so one disturbance
+may have slowed all of them.
+"""
 
 BAD_LOOK_AGAIN_AFTER_US: Final = 5_000_000
-"""The same for a pair that is clearly worse than both its ends, and so is avoided: a wrong figure
-is soon mended, and a slow way is left alone. The pauses count from when it became so: something
-else may have used the link just then."""
+"""The initial repeat delay for a *bad* link: one that is clearly slower than both its ends.
+
+Plans avoid such a link, so a wrong estimate must be corrected soon, while the backoff leaves a
+truly slow link alone. The backoff restarts when the link becomes bad, because other traffic may
+have used it at that time.
+"""
 
 CLEARLY_CODES: Final = 24
-"""Two figures 1.7 times apart contradict each other."""
+"""Two estimates that differ by this much (1.7 times) contradict each other."""
 
 CHECK_AFTER_US: Final = 30_000_000
-"""Time between two checks of one limit."""
+"""Time between two verification probes of the same capacity limit."""
 
 VOID_US_MAX: Final = 100_000
-"""Where a probe's second half took this long, the kernel says nothing of a larger one either."""
+"""If a probe's second half took this long without a kernel rate, a larger one gets none either."""
 
 VOIDS_MAX: Final = 6
-"""Probes of a pair of which the kernel may say nothing before the receiver's time has to do."""
+"""Probes of a link without a kernel rate that are retried before the receiver's timing is used."""
 
 KERNEL_FASTER_PERCENT: Final = 15
-"""Where the kernel's rate is faster than the receiver's by more than this, it is of a burst."""
+"""A kernel rate that exceeds the receiver's by more than this percentage is a burst."""
 
 SPARING_INTERVAL_US: Final = 2_000_000
 BAD_INTERVAL_US: Final = 10_000_000
-"""Time between two probes of a node while rounds run, but for checks, which there are few of."""
+"""Minimum time since a node's last probe before it probes a bad link while rounds run.
+
+``SPARING_INTERVAL_US`` applies to other links. Capacity checks are rare and exempt from both.
+"""
 
 SPARING_TIMES: Final = 20
-"""While rounds run a slow node is sent probes by all its peers for a 20th of the time at most:
-it may be catching up over that very link."""
+"""While rounds run, probes from all peers occupy at most 1/20 of a slow node's time.
+
+The node may be catching up over the same link.
+"""
 
 UNKNOWN, CHECK, BAD, UNTRUSTED, STALE = range(5)
-"""What a probe is for, the most urgent first."""
+"""The reasons for a probe, most urgent first."""
 
 TURN_US: Final = 1_000_000
-"""For so long it is one node's turn to check what another one can receive."""
+"""Length of the time slot in which one node may check another node's download capacity."""
 
 PROBES_OF_LAST_SIZE: Final = 3
-"""One in four single probes is off by a third or more (a stall); the best of three seldom is."""
+"""Number of probes at the final size, of which the fastest is used.
+
+One in four single probes stalls and is off by a third or more; the best of three rarely is.
+"""
 
 assert PIECE_BYTES <= CONTROL_BODY_BYTES_MAX
 assert PROBE_BYTES_FIRST >= 2 * PIECE_BYTES
@@ -94,16 +108,16 @@ class Probe:
     pieces: int
     size: int
     is_check_of_sender: bool = False
-    """Whether it also tries whether the sender can send more than it is held to be able to."""
+    """Whether the probe also tests if the sender's upload capacity exceeds its estimated limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checks:
-    """What of a node's own limits is to be checked.
+    """The capacity checks that a node requests from the probe schedule.
 
-    ``sender``: what this node can send. ``avoid``: peers with which nothing new would be seen,
-    because it was the traffic with them that showed the limit. ``sparing``: rounds are run, so
-    there is little time for anything else.
+    ``sender`` requests a check of this node's upload capacity. ``avoid`` lists the peers whose
+    traffic established the limit, so probing them would add no information. ``sparing`` is whether
+    rounds are running, in which case other probes are throttled.
     """
 
     sender: bool = False
@@ -115,63 +129,62 @@ NO_CHECKS: Final = Checks()
 
 
 class ProbePiece(Protocol):
-    """One arriving piece; the wire's ``ProbeChunk`` is one."""
+    """One received piece of a probe; implemented by the wire message ``ProbeChunk``."""
 
     @property
     def probe(self) -> int:
-        """Number of the probe, by its sender."""
+        """The sender's sequence number of the probe."""
         ...
 
     @property
     def number(self) -> int:
-        """Number of the piece, from 0."""
+        """The zero-based index of the piece."""
         ...
 
     @property
     def count(self) -> int:
-        """Pieces of the probe."""
+        """The number of pieces in the probe."""
         ...
 
     @property
     def size(self) -> int:
-        """Bytes of each piece."""
+        """The size of each piece in bytes."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A timed transfer: this many bytes arrived in this time."""
+    """A timed transfer: ``nbytes`` arrived in ``elapsed_us``."""
 
     nbytes: int
     elapsed_us: int
 
 
 ELAPSED_US_MAX: Final = 2**32 - 1
-"""What a message carries: more than an hour is no measurement."""
+"""Maximum elapsed time in a message; more than an hour is not a valid measurement."""
 
 
 class Trust(IntEnum):
-    """What a sample may count for."""
+    """The confidence level of a probe sample, which determines how it is used."""
 
     FIRST_LOOK = 0
-    """The receiver's time alone, where the kernel might have known better. Counts where nothing
-    else is known."""
+    """Receiver timing only, although a kernel rate was expected. Used if nothing else is known."""
     UNCHECKED = 1
-    """The receiver's time alone, where no kernel tells. Counts for the pair."""
+    """Receiver timing only, because kernel statistics are unavailable. Used for the link."""
     CHECKED = 2
-    """The sender's kernel agrees. Refutes a node's limits, too."""
+    """Confirmed by the sender's kernel. Can also refute a node's capacity limit."""
 
 
 def is_trusted(sample: Sample) -> bool:
-    """Tell whether a probe's second half was no burst, or as large as probes get."""
+    """Return whether a sample is too long to be a burst, or has the maximum probe size."""
     return sample.elapsed_us >= TRUSTED_US or sample.nbytes >= PROBE_BYTES_MAX // 2
 
 
 def rated(sample: Sample, kernel_bytes_per_s: int) -> Sample:
-    """Return what a receiver's sample and the sender's kernel together say, nearly the slower.
+    """Combine the receiver's sample with the sender's kernel rate; roughly, take the slower.
 
-    Neither is often too fast, and both together never were. What is too slow does no harm, because
-    of several probes the best counts.
+    Each is rarely too fast, and in measurements they were never both too fast. A result that is too
+    slow is harmless, because the best of several probes is used.
     """
     kernel_us = min(max(sample.nbytes * 1_000_000 // kernel_bytes_per_s, 1), ELAPSED_US_MAX)
     if (100 + KERNEL_FASTER_PERCENT) * kernel_us < 100 * sample.elapsed_us:
@@ -181,10 +194,12 @@ def rated(sample: Sample, kernel_bytes_per_s: int) -> Sample:
 
 @dataclass(frozen=True, slots=True)
 class _Probed:
-    """What was last done to a peer: when, how big, how often at that size, how often in vain.
+    """The probe history of one peer: time and size of the last probe, and counters.
 
-    ``looks`` counts the further probes since the pair is bad, or since it is not. ``is_short``: the
-    last one took too little time to prove anything. ``is_further``: the first ones were over.
+    ``times`` counts the probes at this size, and ``voids`` those without a kernel rate. ``looks``
+    counts the repeat probes since the link last changed between bad and not bad. ``is_short`` is
+    whether the last probe was too short to be trusted. ``is_further`` is whether the initial probes
+    had finished before it.
     """
 
     at_us: int
@@ -197,12 +212,12 @@ class _Probed:
     is_short: bool = False
 
     def looks_at(self, *, is_bad: bool) -> int:
-        """Return how many further probes there were of the pair as it is now."""
+        """Return the number of repeat probes since the link entered the state ``is_bad``."""
         return self.looks if is_bad == self.was_bad else 0
 
 
 class ProbeSchedule:
-    """Decides which peer this node probes next. Deterministic: no randomness, ties by rotation."""
+    """Decides which peer this node probes next. Deterministic: ties are broken round-robin."""
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
@@ -219,13 +234,13 @@ class ProbeSchedule:
         now_us: int,
         checks: Checks = NO_CHECKS,
     ) -> Probe | None:
-        """Return the probe to send now, if one is due, and count it as sent.
+        """Return the probe to send now, if any, and record it as sent.
 
         Args:
             peers: nodes with an open control connection.
-            table: what is known; a peer's cell about the link from here says what it measured.
-            now_us: the time.
-            checks: which limits of this node are to be checked.
+            table: the link table; a peer's cell for the link from this node has its measurement.
+            now_us: the current time.
+            checks: the capacity checks that this node needs.
         """
         if self._probed_within(PROBE_INTERVAL_US, now_us):
             return None
@@ -247,8 +262,8 @@ class ProbeSchedule:
                 found.append((urgency, peer <= self._last, peer))
         if not found:
             return None
-        # The next after the last one in the ring of ids: nodes that start together then begin
-        # with different receivers.
+        # Take the peer after the last probed one in id order, so that nodes that start together
+        # begin with different receivers.
         _, _, peer = min(found)
         about = table.get(writer=peer, peer=peer)
         if about is not None:
@@ -256,15 +271,16 @@ class ProbeSchedule:
         return self._send(peer, table, now_us, is_check_of_sender=peer in checkers)
 
     def at_once(self, peer: NodeId, table: LinkTable, now_us: int) -> Probe | None:
-        """Return a probe of this peer out of turn, unless it was probed a moment ago."""
+        """Return an unscheduled probe of ``peer``, or None within ``PAIR_INTERVAL_US``."""
         if not self._rested(peer, now_us):
             return None
         return self._send(peer, table, now_us, is_check_of_sender=False)
 
     def is_rough(self, peer: NodeId, table: LinkTable, now_us: int) -> bool:
-        """Tell whether the first probes of a peer go on, or the last one's word may be on its way.
+        """Return whether a peer's initial probes, or their last result, are still pending.
 
-        Until then the link's figure may be many times too fast, of a burst, or too slow.
+        Until they finish, the link's estimate may be too slow, or many times too fast because of a
+        burst.
         """
         probed, cell = self._probed.get(peer), table.get(writer=peer, peer=self._me)
         if probed is None or cell is None or cell.cost == CODE_UNKNOWN:
@@ -274,30 +290,31 @@ class ProbeSchedule:
         return not (_is_trusted(probed, cell.cost) and self._rested(peer, now_us))
 
     def was_short(self, peer: NodeId) -> None:
-        """Take in that a probe was too short to prove anything: the next is larger.
+        """Record that the last probe was too short to be trusted, so that the next is larger.
 
-        Its receiver may publish nothing of it, where rounds have shown the limit of either end.
+        The receiver may publish nothing about that probe if round traffic has already established
+        the limit of either end.
         """
         probed = self._probed.get(peer)
         if probed is not None:
             self._probed[peer] = replace(probed, is_short=True)
 
     def void(self, peer: NodeId) -> None:
-        """Take back that a peer was probed, as little can be made of it: the next is larger.
+        """Discount the last probe, which had no kernel rate, so that the next is larger.
 
-        It has to do where that has been tried often enough.
+        After ``VOIDS_MAX`` such probes, they count like any other.
         """
         probed = self._probed.get(peer)
         if probed is not None and probed.voids < VOIDS_MAX:
             self._probed[peer] = replace(probed, times=probed.times - 1, voids=probed.voids + 1)
 
     def forget(self, peer: NodeId) -> None:
-        """Forget a peer that was lost; when it is back it is probed from the start."""
+        """Discard a lost peer's history, so that probing starts over when it returns."""
         self._probed.pop(peer, None)
         self._checked.pop(peer, None)
 
     def _probed_within(self, time_us: int, now_us: int) -> bool:
-        """Tell whether this node has sent a probe, to anybody, in the time before now."""
+        """Return whether this node has sent any probe within the last ``time_us``."""
         return self._last_us is not None and now_us - self._last_us < time_us
 
     def _rested(self, peer: NodeId, now_us: int) -> bool:
@@ -305,7 +322,7 @@ class ProbeSchedule:
         return probed is None or now_us - probed.at_us >= PAIR_INTERVAL_US
 
     def _took_us(self, peer: NodeId, table: LinkTable) -> int:
-        """Return how long the last probe of a peer took; 0 while nothing is known of the link."""
+        """Return the estimated duration of a peer's last probe; 0 if the link is unmeasured."""
         probed, cell = self._probed.get(peer), table.get(writer=peer, peer=self._me)
         if probed is None or cell is None or cell.cost == CODE_UNKNOWN:
             return 0
@@ -314,9 +331,10 @@ class ProbeSchedule:
     def _urgency(
         self, peer: NodeId, table: LinkTable, now_us: int, *, is_check: bool
     ) -> int | None:
-        """Return how urgent a probe is, the least for the most urgent, None if none is due.
+        """Return the urgency of a probe (lower is more urgent), or None if none is needed.
 
-        Unknown links come first, then checks, bad ones, untrusted values, and at last stale ones.
+        The order is: unknown links, capacity checks, bad links, untrusted estimates, stale
+        estimates.
         """
         cell = table.get(writer=peer, peer=self._me)
         probed = self._probed.get(peer)
@@ -334,9 +352,9 @@ class ProbeSchedule:
         return BAD if is_bad else STALE
 
     def _spares(self, peer: NodeId, urgency: int | None, now_us: int, took_us: int) -> bool:
-        """Tell whether there is time for it while rounds run.
+        """Return whether the probe is allowed while rounds run.
 
-        ``took_us``: time that the last probes of the peer took, if all others sent one like it.
+        ``took_us`` is the total duration if every node sent the peer a probe like the last one.
         """
         if urgency is None or urgency == STALE:
             return False
@@ -347,7 +365,7 @@ class ProbeSchedule:
         return not self._probed_within(pause_us, now_us)
 
     def _is_bad(self, cell: LinkCell, table: LinkTable) -> bool:
-        """Tell whether a link is clearly worse than both its ends."""
+        """Return whether a link is clearly slower than the capacities of both its ends."""
         mine = table.get(writer=self._me, peer=self._me)
         theirs = table.get(writer=cell.writer, peer=cell.writer)
         if mine is None or theirs is None or CODE_UNKNOWN in (mine.sent_cost, theirs.cost):
@@ -357,10 +375,10 @@ class ProbeSchedule:
     def _owes_check(
         self, peer: NodeId, ring: Sequence[NodeId], table: LinkTable, now_us: int
     ) -> bool:
-        """Tell whether it is this node's turn to try whether a peer can receive more than it says.
+        """Return whether it is this node's turn to verify a peer's published download limit.
 
-        All nodes have their turns, as far as clocks go alike: some may be behind what was the
-        limit in truth, and two at a time would hold each other back.
+        Nodes take turns, as far as their clocks agree: some may be behind the true bottleneck, and
+        two simultaneous probes would slow each other down.
         """
         about = table.get(writer=peer, peer=peer)
         cell = table.get(writer=peer, peer=self._me)
@@ -403,7 +421,7 @@ class ProbeSchedule:
 
 
 def _checkers(peers: Collection[NodeId], checks: Checks) -> Collection[NodeId]:
-    """Return the peers to which a probe would check what this node can send."""
+    """Return the peers to which a probe would verify this node's upload capacity."""
     if not checks.sender:
         return ()
     return [peer for peer in peers if peer not in checks.avoid] or peers
@@ -435,9 +453,10 @@ class ProbeReceiver:
         self._arriving: dict[NodeId, _Arriving] = {}
 
     def arrived(self, peer: NodeId, piece: ProbePiece, now_us: int) -> Sample | None:
-        """Take in a piece; return the sample when it was the last one of its probe.
+        """Record a piece; return the sample if it was the last piece of its probe.
 
-        Pieces out of order, or that contradict the ones before, end the probe without a sample.
+        A piece that is out of order or inconsistent with earlier ones ends the probe without a
+        sample.
         """
         if piece.number == 0:
             self._arriving[peer] = _Arriving(
@@ -459,11 +478,11 @@ class ProbeReceiver:
         del self._arriving[peer]
         elapsed_us = now_us - current.half_us
         if current.count > 1:
-            # A second half that was faster than the whole is one that this process read late.
+            # If the second half was faster than the whole probe, this process read it late.
             whole_us = (now_us - current.first_us) * timed // (current.count - 1)
             elapsed_us = max(elapsed_us, whole_us)
         return Sample(timed * current.size, max(elapsed_us, 1))
 
     def forget(self, peer: NodeId) -> None:
-        """Drop a probe in progress from a peer that was lost."""
+        """Discard the incomplete probe from a lost peer."""
         self._arriving.pop(peer, None)

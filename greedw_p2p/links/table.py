@@ -1,4 +1,4 @@
-"""The link table: everybody's published measurements, merged in any order to the same result."""
+"""The link table: all nodes' published measurements; the merge order does not matter."""
 
 from collections.abc import Collection, Iterable
 from typing import TypeAlias
@@ -7,43 +7,43 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.links.cell import LinkCell
 
 LinkKey: TypeAlias = tuple[NodeId, NodeId]
-"""Writer and peer."""
+"""The (writer, peer) pair that identifies a cell."""
 
 
 def _rank(cell: LinkCell) -> tuple[int, ...]:
-    """Order the words about one link.
+    """Return the sort key that orders the cells of one link.
 
-    What it says decides between cells that a cloned writer made with one version: a total order
-    keeps the merge commutative even then.
+    The values break ties between cells that a cloned writer published under the same version: a
+    total order keeps the merge commutative even then.
     """
     said = cell.latency, cell.cost, cell.sent_cost, cell.source, cell.sent_source, cell.is_shut
     return cell.incarnation, cell.version, *said
 
 
 def _is_newer(cell: LinkCell, known: LinkCell | None) -> bool:
-    # The very same one most of the time, where a view has taken it over from the table.
+    # Usually the same object, because views take their cells from the table.
     return known is not cell and (known is None or _rank(cell) > _rank(known))
 
 
 class LinkTable:
-    """Newest cell of each directed link. A join semilattice: merge takes the greater cell."""
+    """The newest cell of each directed link. A join semilattice: merge keeps the greater cell."""
 
     def __init__(self, cells: Iterable[LinkCell] = ()) -> None:
         self._written: dict[NodeId, dict[NodeId, LinkCell]] = {}
-        """By writer, then by peer."""
+        """The cells, by writer and then by peer."""
 
         self._sorted: tuple[LinkCell, ...] | None = None
         self.merge(cells)
 
     def merge(self, cells: Iterable[LinkCell]) -> tuple[LinkCell, ...]:
-        """Take in cells; return those now in the table that were not before, sorted.
+        """Merge cells into the table and return those that changed it, sorted.
 
-        Commutative, associative and idempotent.
+        Merging is commutative, associative and idempotent.
         """
         changed: dict[LinkKey, LinkCell] = {}
         writer, written = None, dict[NodeId, LinkCell]()
         for cell in cells:
-            if cell.writer != writer:  # sorted by writer most of the time
+            if cell.writer != writer:  # usually sorted by writer
                 writer = cell.writer
                 written = self._written.setdefault(writer, {})
             held = written.get(cell.peer)
@@ -55,7 +55,7 @@ class LinkTable:
         return tuple(changed[key] for key in sorted(changed))
 
     def get(self, *, writer: NodeId, peer: NodeId) -> LinkCell | None:
-        """Return what ``writer`` measured of the link from ``peer`` to itself, if anything."""
+        """Return ``writer``'s measurement of the link from ``peer``, or None."""
         return self._written.get(writer, {}).get(peer)
 
     def cells(self) -> tuple[LinkCell, ...]:
@@ -67,7 +67,7 @@ class LinkTable:
         return self._sorted
 
     def written_by(self, writer: NodeId) -> tuple[LinkCell, ...]:
-        """Return what one node measured, sorted by peer."""
+        """Return the cells that one node published, sorted by peer."""
         written = self._written.get(writer, {})
         return tuple(map(written.__getitem__, sorted(written)))
 
@@ -82,15 +82,15 @@ class LinkTable:
         *,
         writer: NodeId | None = None,
     ) -> tuple[LinkCell, ...]:
-        """Return the cells that ``links`` (a view's, a peer's) lacks or holds an older word of.
+        """Return the cells that are missing or older in ``links`` (a view's or a peer's cells).
 
         Args:
             links: the cells to compare with.
-            members: if given, only cells between these nodes count.
-            writer: if given, only its cells count.
+            members: if given, only cells between these nodes are considered.
+            writer: if given, only this node's cells are considered.
         """
         cells = self.cells() if writer is None else self.written_by(writer)
-        if cells == links:  # as in nearly every round
+        if cells == links:  # the case in nearly every round
             return ()
         if members is not None:
             wanted = frozenset(members)
@@ -103,7 +103,7 @@ class LinkTable:
         )
 
     def forget(self, nodes: Collection[NodeId]) -> None:
-        """Drop every cell to or from ``nodes``, which are members no more."""
+        """Discard all cells of links to or from ``nodes``, which have left the cluster."""
         for writer, written in list(self._written.items()):
             kept = {peer: cell for peer, cell in written.items() if peer not in nodes}
             if writer in nodes or not kept:

@@ -1,4 +1,4 @@
-"""Membership: who is around, who is heard, and how news of it spreads.
+"""Membership: peer discovery, failure detection and gossip.
 
-All of it is a hint: who may vote is decided by the log alone.
+All of this is advisory: only the log decides which nodes may vote.
 """

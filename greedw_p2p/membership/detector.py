@@ -1,19 +1,19 @@
-"""The failure detector: when silence becomes lateness, and lateness suspicion.
+"""The failure detector: classifies silent peers as late and then as suspected.
 
-Rules, after SWIM (Das et al., DSN 2002) and Lifeguard (Dadgar et al., DSN-W 2018):
+The rules follow SWIM (Das et al., DSN 2002) and Lifeguard (Dadgar et al., DSN-W 2018):
 
-1. Whatever comes in from a peer counts as heard, whole messages or not: silence is bounded, not
-   the time that anything may take.
-2. A peer whose heartbeat is overdue by a tick, and by more than its link's jitter explains, is
-   late: it is asked directly and through others.
-3. A late peer is suspected when it was asked, its answer is overdue, and the silence is longer than
-   the suspicion time. That time is longest while nobody confirms the silence, shorter with each
-   other node that does not hear the peer either, and stretched by the ill health of this node.
-4. A peer that answers others, while nothing comes from it here, is not dead: its link to here is
-   down. That takes the shortest suspicion time, and is told apart.
-5. Time in which this node itself stood still is not silence of others.
-6. After a long sleep nothing that others said before counts any more, and what comes in may have
-   been sent long ago: a peer is heard again once it answers something that was said since.
+1. Any bytes from a peer count as activity, even part of a message. The detector bounds silence, not
+   the duration of a transfer.
+2. A peer is *late* if its heartbeat is overdue by one tick plus its link's round-trip limit. It is
+   then pinged directly and through other nodes.
+3. A late peer is *suspected* once it was pinged, the response is overdue, and the silence exceeds
+   the suspicion timeout. The timeout is longest without confirmations, shrinks with each other node
+   that confirms the silence, and is scaled by this node's local health multiplier.
+4. A peer that responds to other nodes but not to this one is alive behind a failed link. This case
+   gets the shortest timeout and is reported separately.
+5. Time during which this node was stalled does not count as silence of its peers.
+6. After a long suspend, earlier information is invalid and incoming messages may be old. A peer
+   counts as reachable again only once it responds to a message sent after the wake-up.
 """
 
 from collections.abc import Mapping
@@ -25,22 +25,22 @@ from greedw_p2p.limits import SUSPECT_AFTER_TICKS, TICK_US
 from greedw_p2p.membership.heartbeat import spacing_ticks
 
 MULTIPLIER_MAX: Final = 8
-"""Suspicion is stretched at most so far: silence stays bounded however ill this node is."""
+"""Maximum local health multiplier; it bounds the suspicion timeout however slow this node is."""
 
 
-# Source: V. Jacobson, "Congestion Avoidance and Control", SIGCOMM 1988, in whole microseconds. The
-# estimate of a link's latency is another thing: there, the least of many round trips counts.
+# Source: V. Jacobson, "Congestion Avoidance and Control", SIGCOMM 1988, in integer microseconds.
+# Link latency is estimated separately, as the minimum of many round trips.
 @dataclass(slots=True)
 class SmoothedRoundTrip:
-    """Mean and mean deviation of the round trips to one peer, both smoothed; 0 before the first."""
+    """EWMA of the mean and mean deviation of one peer's round-trip times; initially 0."""
 
     mean_us: int = 0
     deviation_us: int = 0
     samples: int = 0
 
     def add(self, rtt_us: int) -> None:
-        """Take in a round trip, >= 0."""
-        assert rtt_us >= 0, "time does not go back"
+        """Record a non-negative round-trip time."""
+        assert rtt_us >= 0, "a round-trip time cannot be negative"
         if self.samples == 0:
             self.mean_us, self.deviation_us = rtt_us, rtt_us // 2
         else:
@@ -51,31 +51,33 @@ class SmoothedRoundTrip:
 
     @property
     def limit_us(self) -> int:
-        """Within this an answer comes, unless something is wrong: the mean and four deviations."""
+        """The expected upper bound of a round trip: the mean plus four deviations."""
         return self.mean_us + 4 * self.deviation_us
 
 
 LATE_TICKS: Final = 1
-"""How far a heartbeat may be overdue: one is late for many reasons. Where there is one each tick,
-the next has not come either by then."""
+"""Ticks by which a heartbeat may be overdue, since a single one can be late for many reasons.
+
+With one heartbeat per tick, the peer is late once two in a row are missing.
+"""
 
 SUSPECT_US_LEAST: Final = SUSPECT_AFTER_TICKS * TICK_US // 2
-"""Suspicion time on a quick link with enough confirmations."""
+"""The suspicion timeout on a fast link with enough confirmations."""
 
 SUSPECT_US_MOST: Final = 20_000_000
-"""Longest suspicion time of a healthy node, however slow a link is and however it jitters."""
+"""The maximum suspicion timeout of a healthy node, whatever the link's latency and jitter."""
 
 CONFIRMATIONS: Final = 3
-"""With so many other nodes that do not hear a peer either, the shortest time applies."""
+"""Number of other nodes that must confirm the silence for the shortest timeout to apply."""
 
 _SHORTENED_PERCENT: Final = (0, 50, 79, 100)
-"""100 x log(n + 1) / log(``CONFIRMATIONS`` + 1): the first confirmation tells the most."""
+"""100 x log(n + 1) / log(``CONFIRMATIONS`` + 1): the first confirmation has the most weight."""
 
 INDIRECT_US: Final = SUSPECT_AFTER_TICKS * TICK_US
-"""How long the word of another node counts, that it reaches a peer."""
+"""Validity period of another node's report that it can reach a peer."""
 
 SILENCE_US_MAX: Final = SUSPECT_US_MOST * MULTIPLIER_MAX
-"""No peer is silent for longer than this, and a few ticks, without being suspected."""
+"""Upper bound, plus a few ticks, on the silence before a peer is suspected."""
 
 assert len(_SHORTENED_PERCENT) == CONFIRMATIONS + 1
 assert (1 + LATE_TICKS) * TICK_US < SUSPECT_US_LEAST
@@ -83,22 +85,22 @@ assert (1 + LATE_TICKS) * TICK_US < SUSPECT_US_LEAST
 
 @dataclass(slots=True)
 class PeerWatch:
-    """What is known of one life of a peer: when it was heard, and what was done about silence."""
+    """The detector's state for one incarnation of a peer: last activity, pings and suspicion."""
 
     heard_us: int
     round_trip: SmoothedRoundTrip = field(default_factory=SmoothedRoundTrip)
     asked_us: int | None = None
-    """When it was first asked in this silence."""
+    """The time of the first ping in the current period of silence."""
 
     is_suspected: bool = False
     proof_us: int | None = None
-    """Only what answers something that was sent from this time on counts as heard."""
+    """If set, only a response to a message sent at or after this time counts as activity."""
 
     is_replaced: bool = False
-    """Somebody has met a later life of the node."""
+    """Whether some node has seen a later incarnation of the peer."""
 
     back_us: int = 0
-    """When it was heard again after it had been taken for dead."""
+    """The time at which the peer responded again after it was suspected or unverified."""
 
     def late_us(self, spacing: int) -> int:
         """Return the silence after which it is late, with a heartbeat every ``spacing`` ticks."""
@@ -106,25 +108,25 @@ class PeerWatch:
         return ticks * TICK_US + min(self.round_trip.limit_us, SUSPECT_US_LEAST)
 
     def answer_us(self) -> int:
-        """Return within what time an answer comes, if one comes: the other loop has a tick."""
+        """Return the ping timeout: the round-trip limit plus one tick for the peer's loop."""
         return min(self.round_trip.limit_us, SUSPECT_US_MOST // 4) + TICK_US
 
     def least_us(self, spacing: int) -> int:
-        """Return the suspicion time where nothing speaks for the peer."""
+        """Return the shortest suspicion timeout, which applies with enough confirmations."""
         asked_us = self.late_us(spacing) + self.answer_us()
         return min(max(SUSPECT_US_LEAST, asked_us), SUSPECT_US_MOST // 2)
 
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """What has changed: who is late and to be asked, who is suspected now."""
+    """The result of one detector pass: the late peers to ping, and the newly suspected peers."""
 
     late: tuple[MemberId, ...]
     suspected: tuple[MemberId, ...]
 
 
 class Detector:
-    """Watches the peers that this node is connected to. Deterministic; nothing in it is random."""
+    """The failure detector for this node's connected peers. It is deterministic."""
 
     def __init__(self) -> None:
         self.health = LocalHealth()
@@ -132,31 +134,31 @@ class Detector:
         self._reached: dict[MemberId, dict[MemberId, int]] = {}
 
     def watch(self, peer: MemberId, now_us: int) -> None:
-        """Begin, or begin anew, to watch a peer: a connection to it is open."""
+        """Start or restart monitoring a peer after a connection to it was opened."""
         known = self._watches.get(peer)
         self._watches[peer] = PeerWatch(now_us)
         if known is not None:
             self._watches[peer].round_trip = known.round_trip
 
     def unwatch(self, peer: MemberId) -> None:
-        """Forget a peer."""
+        """Stop monitoring a peer and discard its state."""
         self._watches.pop(peer, None)
         self._reached.pop(peer, None)
 
     def measured(self, peer: MemberId, rtt_us: int, sent_us: int) -> None:
-        """Take in a round trip to a peer that began at ``sent_us``.
+        """Record the time of a round trip to a peer that started at ``sent_us``.
 
-        What was on its way while the link was cut says how long that took, not how long an answer
-        takes. If it counted, the next silence of the peer would be noticed seconds late.
+        A round trip that spans a link outage is ignored, because it measures the outage rather than
+        the response time. Counting it would delay the next failure detection by seconds.
         """
         watch = self._watches.get(peer)
         if watch is not None and sent_us >= watch.back_us:
             watch.round_trip.add(rtt_us)
 
     def heard(self, peer: MemberId, now_us: int, answers_us: int | None = None) -> bool:
-        """Note that something came from a peer; True if that ends a suspicion or a doubt.
+        """Record activity from a peer; return whether it was suspected or unverified until now.
 
-        ``answers_us`` is when that was sent which it answers, if it is known to answer anything.
+        ``answers_us`` is the send time of the message that the peer responds to, if known.
         """
         watch = self._watches.get(peer)
         if watch is None:
@@ -166,8 +168,8 @@ class Detector:
         doubted = watch.is_suspected or watch.proof_us is not None
         overdue = watch.asked_us is not None and now_us - watch.asked_us > watch.answer_us()
         if overdue and not doubted:
-            # It lives, and its answer was missed: perhaps it is this node that is slow. Not where
-            # it was silent for so long that something else must have been wrong, a link for one.
+            # The peer is alive but its response was missed, so this node may be the slow one. A
+            # silence long enough for suspicion points to another cause, such as the link.
             self.health.trouble(now_us)
         if doubted:
             watch.back_us = now_us
@@ -178,17 +180,17 @@ class Detector:
         return doubted
 
     def reached_by(self, peer: MemberId, other: MemberId, now_us: int) -> None:
-        """Note another node's word that a peer answers it; this node may have no connection."""
+        """Record that ``other`` can reach ``peer``, to which this node need not be connected."""
         self._reached.setdefault(peer, {})[other] = now_us
 
     def asked(self, peer: MemberId, now_us: int) -> None:
-        """Note that a peer was asked to speak."""
+        """Record that a peer was pinged."""
         watch = self._watches.get(peer)
         if watch is not None and watch.asked_us is None:
             watch.asked_us = now_us
 
     def stood_still(self, now_us: int, lag_us: int) -> None:
-        """Give time in which this node did not run back to everybody."""
+        """Record a stall of this node and subtract it from every peer's silence."""
         self.health.lagged(now_us, lag_us)
         if lag_us < TICK_US:
             return
@@ -198,21 +200,21 @@ class Detector:
                 watch.asked_us = min(now_us, watch.asked_us + lag_us)
 
     def doubt_all(self, now_us: int) -> None:
-        """Take nobody for alive that does not answer from now on."""
+        """Mark all peers as unverified until they respond to a message sent from now on."""
         for watch in self._watches.values():
             watch.proof_us = watch.heard_us = now_us
 
     def doubt(self, peer: MemberId, now_us: int) -> None:
-        """Take a peer for dead that does not answer now: a later life of its node was met."""
+        """Suspect a peer unless it responds now: a later incarnation of its node was seen."""
         watch = self._watches.get(peer)
         if watch is not None and not watch.is_replaced:
             watch.proof_us = now_us
             watch.is_replaced = True
 
     def judge(self, now_us: int, confirmations: Mapping[MemberId, int]) -> Judgement:
-        """Say who is late, and who is suspected from now on.
+        """Return the late peers and the newly suspected peers.
 
-        ``confirmations`` counts the other nodes that do not hear a peer either.
+        ``confirmations`` is the number of other nodes that cannot reach each peer either.
         """
         self.health.heal(now_us)
         self._forget_words(now_us)
@@ -233,7 +235,7 @@ class Detector:
         return Judgement(tuple(late), tuple(suspected))
 
     def suspicion_us(self, peer: MemberId, now_us: int, confirmations: int) -> int:
-        """Return the silence after which a peer is suspected."""
+        """Return the suspicion timeout: the silence after which a peer is suspected."""
         watch = self._watches[peer]
         if watch.is_replaced:
             return 0
@@ -244,22 +246,22 @@ class Detector:
         return (2 * least_us - least_us * shortened // 100) * self.health.multiplier
 
     def is_suspected(self, peer: MemberId) -> bool:
-        """Tell whether a peer was silent for too long."""
+        """Return whether a peer's silence has exceeded the suspicion timeout."""
         watch = self._watches.get(peer)
         return watch is not None and watch.is_suspected
 
     def is_doubted(self, peer: MemberId) -> bool:
-        """Tell whether a peer has not answered since this node woke up."""
+        """Return whether a peer has yet to respond since it was marked as unverified."""
         watch = self._watches.get(peer)
         return watch is not None and watch.proof_us is not None
 
     def is_replaced(self, peer: MemberId) -> bool:
-        """Tell whether a peer is doubted because a later life of its node was met."""
+        """Return whether a peer is unverified because a later incarnation of it was seen."""
         watch = self._watches.get(peer)
         return watch is not None and watch.is_replaced
 
     def through(self, peer: MemberId, now_us: int) -> tuple[MemberId, ...]:
-        """Return the nodes that said of late that they reach a peer, sorted."""
+        """Return the nodes that recently reported that they can reach ``peer``, sorted."""
         words = self._reached.get(peer, {})
         return tuple(sorted(other for other in words if now_us - words[other] <= INDIRECT_US))
 
@@ -273,17 +275,17 @@ class Detector:
 
 
 # Source: A. Dadgar, J. Phillips, J. Currey, "Lifeguard: Local Health Awareness for More Accurate
-# Failure Detection", DSN-W 2018. A node that is slow itself hears others late; the worse it is, the
-# longer it waits before it suspects anybody.
+# Failure Detection", DSN-W 2018. A slow node processes its peers' messages late, so the worse its
+# health, the longer it waits before it suspects a peer.
 HEAL_US: Final = 8 * TICK_US
-"""So long without trouble takes one step back."""
+"""Time without a sign of slowness after which the health score decreases by one."""
 
 LAG_STEPS_MAX: Final = 2
-"""A machine that slept is not a slow one: once awake, it must notice failures as soon as others."""
+"""Maximum score increase per stall; after a suspend, a node must still detect failures promptly."""
 
 
 class LocalHealth:
-    """A score of recent trouble of this node's own; 0 is health."""
+    """Lifeguard's local health score: recent signs that this node is slow; 0 is healthy."""
 
     def __init__(self) -> None:
         self._score = 0
@@ -291,21 +293,21 @@ class LocalHealth:
 
     @property
     def multiplier(self) -> int:
-        """By how much suspicions are stretched: 1 to ``MULTIPLIER_MAX``."""
+        """The factor applied to suspicion timeouts: 1 to ``MULTIPLIER_MAX``."""
         return 1 + self._score
 
     def trouble(self, now_us: int, steps: int = 1) -> None:
-        """Note signs that this node is slow: its loop ran late, others missed it, or it them."""
+        """Record a sign that this node is slow: a loop stall, or a missed message either way."""
         self._score = min(MULTIPLIER_MAX - 1, self._score + steps)
         self._healed_us = now_us
 
     def lagged(self, now_us: int, lag_us: int) -> None:
-        """Note that the own loop stood still: one step per whole tick, a few for one long time."""
+        """Record a stall of this node's loop: one step per whole tick, up to ``LAG_STEPS_MAX``."""
         if lag_us >= TICK_US:
             self.trouble(now_us, min(lag_us // TICK_US, LAG_STEPS_MAX))
 
     def heal(self, now_us: int) -> None:
-        """Let time pass."""
+        """Decrease the score by one for each ``HEAL_US`` since its last change."""
         while self._score and now_us - self._healed_us >= HEAL_US:
             self._score -= 1
             self._healed_us += HEAL_US

@@ -1,35 +1,38 @@
-"""Piggy-backed news, each told a bounded number of times.
+"""Gossip dissemination: piggybacked updates, each transmitted a bounded number of times.
 
-Source: A. Das, I. Gupta, A. Motivala, "SWIM", DSN 2002: news told lambda x log n times reaches
-everybody with high probability; those told least go first.
+Source: A. Das, I. Gupta, A. Motivala, "SWIM", DSN 2002. An update that is transmitted lambda x log
+n times reaches every node with high probability. The least transmitted updates are sent first.
 """
 
 from collections import deque
 from typing import Generic, TypeVar
 
 RETELL_FACTOR = 3
-"""Lambda: how often an item is told, per doubling of the group."""
+"""Lambda: the number of transmissions of an item per doubling of the group size."""
 
 RETELLS_MAX = 12
-"""How often a node tells an item at most. All others do so, too, and of so many words each, one
-node in e¹² hears none: in the largest cluster that is less than a thousandth of a node."""
+"""Maximum number of times that a node transmits an item.
+
+Every node retransmits this often, so one node in e¹² misses the item: under a thousandth of a node
+in the largest cluster.
+"""
 
 STALE_MAX = 64
-"""Places of replaced items that the levels may hold, beside as many as there are items."""
+"""The queue is compacted once its stale entries exceed the number of items by this many."""
 
 KeyT = TypeVar("KeyT", str, tuple[str, str])
 ItemT = TypeVar("ItemT")
 
 
 class TransmitQueue(Generic[KeyT, ItemT]):
-    """News to tell; newer news under the same key replaces older."""
+    """A queue of updates to gossip; a newer update replaces an older one with the same key."""
 
     def __init__(self) -> None:
         self._newest: dict[KeyT, tuple[KeyT, ItemT]] = {}
-        """The place of each item that is still told."""
+        """The current entry of each item that is still being transmitted."""
 
         self._levels: list[deque[tuple[KeyT, ItemT]]] = []
-        """Places by how often their items were told. One that is not its key's newest is stale."""
+        """Entries by transmission count. An entry that is not the newest for its key is stale."""
 
         self._places = 0
 
@@ -37,22 +40,22 @@ class TransmitQueue(Generic[KeyT, ItemT]):
         return len(self._newest)
 
     def put(self, key: KeyT, item: ItemT) -> None:
-        """Queue an item; what was queued under its key is forgotten."""
+        """Queue an item, replacing any item queued under the same key."""
         place = self._newest[key] = key, item
         self._add(0, [place])
         if self._places >= STALE_MAX + 2 * len(self._newest):
-            # Nobody takes, and items are replaced: what was replaced must not pile up.
+            # Compact, so that stale entries do not accumulate while ``take`` is not called.
             self._levels = [deque(filter(self._is_newest, level)) for level in self._levels]
             self._places = len(self._newest)
 
     def drop(self, key: KeyT) -> None:
-        """Tell what is queued under a key no more."""
+        """Stop transmitting the item queued under ``key``."""
         self._newest.pop(key, None)
 
     def take(self, count: int, group: int) -> tuple[ItemT, ...]:
-        """Return up to ``count`` items for one message to a member of a group of ``group``.
+        """Return up to ``count`` items for one message; ``group`` is the group size.
 
-        Least told first, and of these who has waited longest.
+        The least transmitted items come first, and among those the longest waiting.
         """
         limit = min(RETELL_FACTOR * max(1, group.bit_length()), RETELLS_MAX)
         taken: list[ItemT] = []
@@ -74,7 +77,7 @@ class TransmitQueue(Generic[KeyT, ItemT]):
         return tuple(taken)
 
     def _take_level(self, told: int, count: int) -> list[tuple[KeyT, ItemT]]:
-        """Take the places of up to ``count`` items out of a level, the first ones first."""
+        """Remove and return up to ``count`` current entries from the front of a level."""
         level, newest = self._levels[told], self._newest
         taken: list[tuple[KeyT, ItemT]] = []
         before = len(level)

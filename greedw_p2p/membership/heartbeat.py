@@ -1,10 +1,12 @@
-"""The heartbeat: what a node says of itself to every node it knows, and how often.
+"""The heartbeat message, which carries a node's status, and its send schedule.
 
-Each tick in a small cluster. In a larger one a node's heartbeats do not grow with the number of
-its peers: each peer hears one every few ticks. Those who must know sooner still do:
+In a small cluster, every peer receives a heartbeat each tick. In a larger one, each peer receives
+one every few ticks, so that a node's heartbeat rate does not grow with the cluster. There are two
+exceptions:
 
-1. Everybody, when the sender's condition has changed, or while it is catching up.
-2. The leader, every tick: it plans the next round by what each node says.
+1. All peers receive the heartbeat if the sender's condition changed, or while it is joining or
+   catching up.
+2. The leader receives one every tick, because it plans the next round from the heartbeats.
 """
 
 from typing import Annotated
@@ -26,23 +28,29 @@ from greedw_p2p.view import Percent
 
 
 class Heartbeat(Record, frozen=True):
-    """Sent to all known nodes: each tick, or every few ticks in a large cluster.
+    """A node's status, sent to all known nodes each tick, or every few ticks in a large cluster.
 
-    ``committed`` and ``entry_id`` name the newest committed entry, ``state`` the digest of the job
-    state after it (empty while it is not computed yet). ``capable`` says that the sender can take
-    part in the next round of the running job: it has that state or is about to have it, and a
-    worker. ``deaf`` lists nodes that the sender does not hear; ``hears_quorum`` whether it hears a
-    quorum of its config both ways; ``newcomers`` who asks it to be let in. ``wants_in`` and
-    ``leaving`` ask for admission and removal. ``progress`` grows while the sender's worker computes
-    or its transfers move: it tells slow from stuck. ``pace_us`` is how fast rounds may follow each
-    other for a sender that is catching up, 0 at any other. ``sent_us`` is the sender's clock;
-    ``echo_us`` gives back the newest ``sent_us`` of the receiver and ``held_us`` how long ago that
-    came in.
-
-    While another node trains alone, no report says what the sender could do. So ``round_us`` is how
-    long a round of the running job would take it, 0 if that is not known, and ``allowed_percent``
-    how much of its speed its host gives. ``free_mib`` is how much memory a job could have there, 0
-    if that is not known.
+    Attributes:
+        committed: the index of the newest committed entry.
+        entry_id: the digest of that entry.
+        state: the digest of the job state after that entry; empty until it is computed.
+        capable: whether the sender can take part in the next round of the running job: it has a
+            worker, and has that state or is about to.
+        deaf: the nodes that the sender receives no heartbeats from.
+        newcomers: the nodes that have asked the sender for admission.
+        hears_quorum: whether the sender reaches a quorum of its config in both directions.
+        wants_in: whether the sender requests admission.
+        leaving: whether the sender requests removal.
+        progress: increases while the sender's worker computes or its transfers advance, which
+            distinguishes a slow node from a stalled one.
+        pace_us: the minimum interval between rounds while the sender catches up; otherwise 0.
+        sent_us: the sender's clock.
+        echo_us: the newest ``sent_us`` that the sender got from the receiver.
+        held_us: the time since the sender got that heartbeat.
+        round_us: the sender's time for one round of the running job, 0 if unknown. It is needed in
+            single-node mode, where the other members send no round reports.
+        allowed_percent: the percentage of the sender's speed that its host allows it to use.
+        free_mib: the memory available to a job on the sender, 0 if unknown.
     """
 
     committed: EntryIndexField
@@ -65,12 +73,12 @@ class Heartbeat(Record, frozen=True):
 
 
 def spacing_ticks(peers: int) -> int:
-    """Return after how many ticks each of so many peers hears the next heartbeat."""
+    """Return the number of ticks between two heartbeats to the same peer."""
     return max(1, -(-peers // HEARTBEATS_PER_TICK))
 
 
 class HeartbeatSchedule:
-    """Whom a node's heartbeat goes to, tick by tick."""
+    """Selects the peers that receive a node's heartbeat in each tick."""
 
     def __init__(self, me: NodeId) -> None:
         self._ticks = _turn_of(me)
@@ -79,7 +87,7 @@ class HeartbeatSchedule:
     def due(
         self, heartbeat: Heartbeat, peers: tuple[MemberId, ...], leader: NodeId | None
     ) -> tuple[MemberId, ...]:
-        """Return who of the connected peers hears this tick's heartbeat, in their order."""
+        """Return the connected peers that receive this tick's heartbeat, in the given order."""
         self._ticks += 1
         spacing = spacing_ticks(len(peers))
         condition = (heartbeat.capable, heartbeat.hears_quorum, heartbeat.leaving)
@@ -94,5 +102,5 @@ class HeartbeatSchedule:
 
 
 def _turn_of(node: NodeId) -> int:
-    """Return a number that spreads the nodes over the ticks, the same wherever it is asked."""
+    """Return a node's tick offset; it staggers heartbeats and is the same on every node."""
     return int(node[-4:], 16)

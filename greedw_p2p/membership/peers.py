@@ -1,6 +1,6 @@
-"""The peers as this node hears them: connections, heartbeats, silence.
+"""The peer table: connection state, newest heartbeat and reachability of each peer.
 
-A connection that ends is noticed at once; silence is judged by the detector.
+A closed connection is noticed immediately; the failure detector handles silence.
 """
 
 from dataclasses import dataclass, field
@@ -14,21 +14,21 @@ from greedw_p2p.membership.heartbeat import Heartbeat
 
 
 class Condition(StrEnum):
-    """How a peer looks from here."""
+    """A peer's condition as seen from this node."""
 
     ALIVE = "alive"
     SUSPECTED = "suspected"
     INDIRECT = "indirect"
-    """Others reach it; nothing of it comes in here: the link is down, not the node."""
+    """Other nodes reach the peer but this node does not: the link is down, not the peer."""
 
     FAILED = "failed"
     UNKNOWN = "unknown"
-    """It was never met, or has not been heard since this node woke up."""
+    """The peer was never connected, or has not responded since this node resumed from suspend."""
 
 
 @dataclass(slots=True)
 class Peer:
-    """One life of another node, and its newest heartbeat."""
+    """One incarnation of another node, with its newest heartbeat."""
 
     member: Member
     connected: bool = False
@@ -37,29 +37,29 @@ class Peer:
     lost: str = ""
     heartbeat: Heartbeat | None = None
     told_us: int | None = None
-    """When its newest heartbeat came in."""
+    """The time at which the peer's newest heartbeat arrived."""
 
     silent: bool = field(default=False)
     farewell: Heartbeat | None = None
-    """Its last heartbeat, if it said that it was leaving, and then closed the connection."""
+    """The peer's last heartbeat, if it announced that it was leaving and then disconnected."""
 
     elsewhere: bool = field(default=False)
-    """It speaks of another lineage, so it takes no part in ours, alive as it is."""
+    """Whether the peer is in another lineage, so it takes no part in this one although alive."""
 
     doubted: bool = field(default=False)
-    """It has not answered since this node woke up, or since a later life of it was met."""
+    """Whether the peer has yet to respond since this node resumed or saw a later incarnation."""
 
     reachable: bool = field(default=False)
-    """It is heard, and says that it hears this node: what follows from all of the above."""
+    """Whether the peer and this node reach each other; derived from the fields above."""
 
     @property
     def committed(self) -> EntryIndex:
-        """Its newest committed entry, as it said; 0 before it has spoken."""
+        """The peer's newest committed entry; 0 before its first heartbeat."""
         return EntryIndex(0) if self.heartbeat is None else self.heartbeat.committed
 
 
 class Peers:
-    """All peers that this node has met, by node; the newest life of each."""
+    """The newest known incarnation of every peer that has connected, by node id."""
 
     def __init__(self, me: MemberId) -> None:
         self._me = me
@@ -67,18 +67,18 @@ class Peers:
         self._sorted: tuple[Peer, ...] | None = None
         self._now_us = 0
         self._heard_quorum: tuple[Config, bool] | None = None
-        """Whether a quorum of a config is heard; forgotten as soon as anybody's reach changes."""
+        """Cached result of ``hears_quorum``; cleared whenever a peer's reachability changes."""
 
         self.deaf: dict[MemberId, tuple[NodeId, ...]] = {}
-        """Whom a peer does not hear, as it has said last: hardly ever does any have to say that."""
+        """The nodes that each peer last reported as unreachable; usually empty."""
 
         self.newcomers: dict[MemberId, tuple[NodeId, ...]] = {}
-        """Who asks a peer to be let in, as it has said last."""
+        """The nodes that each peer last reported as requesting admission."""
 
         self.detector = Detector()
 
     def connected(self, member: Member, now_us: int) -> bool:
-        """Note an open connection; False if a later life of the node is known."""
+        """Record an open connection; return False if a later incarnation is already known."""
         known = self._peers.get(member.node)
         if known is not None and known.member.incarnation > member.incarnation:
             return False
@@ -98,7 +98,7 @@ class Peers:
         return True
 
     def disconnected(self, peer: MemberId, reason: str) -> bool:
-        """Note a closed connection; False if it was not of the life in question."""
+        """Record a closed connection; return False if this incarnation was not connected."""
         known = self.get(peer)
         if known is None or not known.connected:
             return False
@@ -112,7 +112,7 @@ class Peers:
         return True
 
     def forget(self, node: NodeId) -> None:
-        """Forget a node that was met."""
+        """Discard all state of a node."""
         known = self._peers.pop(node, None)
         self._sorted = self._heard_quorum = None
         if known is not None:
@@ -121,7 +121,7 @@ class Peers:
             self.detector.unwatch(known.member.id)
 
     def heard(self, sender: MemberId, heartbeat: Heartbeat | None, now_us: int) -> bool:
-        """Note that a peer spoke; True if that ends a suspicion or a doubt."""
+        """Record a message from a peer; return whether it was suspected or unverified before."""
         known = self.get(sender)
         if known is None:
             return False
@@ -132,7 +132,7 @@ class Peers:
         return self._heard(known, now_us, answers_us)
 
     def answered(self, sender: MemberId, sent_us: int, now_us: int) -> bool:
-        """Note an answer to what was sent at ``sent_us``; True as above."""
+        """Record a response to a message sent at ``sent_us``; the result is as for ``heard``."""
         known = self.get(sender)
         if known is None or not 0 < sent_us <= now_us:
             return False
@@ -141,12 +141,12 @@ class Peers:
         return comes_back
 
     def bytes_came(self, node: NodeId, now_us: int) -> bool:
-        """Note that bytes of a connected node came in, whole messages or not; True as above."""
+        """Record any received bytes, even a partial message; the result is as for ``heard``."""
         known = self._peers.get(node)
         return known is not None and known.connected and self._heard(known, now_us, None)
 
     def measured(self, sender: MemberId, rtt_us: int, sent_us: int) -> None:
-        """Take in a round trip to a peer: the timers of silence follow from it."""
+        """Record a round-trip time to a peer; the detector derives its timeouts from these."""
         self.detector.measured(sender, rtt_us, sent_us)
 
     def _heard(self, known: Peer, now_us: int, answers_us: int | None) -> bool:
@@ -158,9 +158,9 @@ class Peers:
         return comes_back
 
     def _look(self, known: Peer) -> None:
-        """Bring what others read to what the detector and the peer itself say.
+        """Recompute a peer's derived state from the detector and the peer's heartbeat.
 
-        To be called after each change of either: the others read it far more often.
+        Call this after either changes. The state is cached because it is read far more often.
         """
         life = known.member.id
         known.silent = self.detector.is_suspected(life)
@@ -185,7 +185,7 @@ class Peers:
             self._heard_quorum = None
 
     def heard_elsewhere(self, sender: MemberId, now_us: int) -> None:
-        """Note that a peer spoke of another lineage: what it said of ours holds no more."""
+        """Record a message from a peer in another lineage, and discard the peer's heartbeat."""
         known = self.get(sender)
         if known is None:
             return
@@ -194,31 +194,31 @@ class Peers:
         self._heard(known, now_us, None)
 
     def lineage_changed(self) -> None:
-        """Forget what peers said of the lineage that this node has left."""
+        """Discard the peers' heartbeats, which refer to the lineage that this node has left."""
         for known in self._peers.values():
             known.elsewhere = True
             known.heartbeat = known.farewell = None
             self._look(known)
 
     def stood_still(self, now_us: int, lag_us: int) -> None:
-        """Note for how long this node's own loop stood still; that is no silence of others."""
+        """Record a stall of this node's loop, which must not count as silence of its peers."""
         self.detector.stood_still(now_us, lag_us)
 
     def doubt_all(self, now_us: int) -> None:
-        """Take nobody for alive that does not answer from now on: this node has slept."""
+        """Mark all peers as unverified until they respond; called after a suspend."""
         self.detector.doubt_all(now_us)
         for known in self._peers.values():
             self._look(known)
 
     def doubt(self, peer: MemberId, now_us: int) -> None:
-        """Take a peer for dead unless it answers now: its node is said to have a later life."""
+        """Suspect a peer unless it responds now: a later incarnation of it was reported."""
         self.detector.doubt(peer, now_us)
         known = self.get(peer)
         if known is not None:
             self._look(known)
 
     def judge(self, now_us: int) -> tuple[tuple[Peer, ...], tuple[Peer, ...]]:
-        """Judge silence; return who is late and should be asked, and who is suspected from now."""
+        """Run the detector; return the late peers to ping and the newly suspected peers."""
         self._now_us = max(self._now_us, now_us)
         found = self.detector.judge(now_us, self._confirmations())
         for peer in found.suspected:
@@ -227,7 +227,7 @@ class Peers:
         return late, tuple(self._peers[peer.node] for peer in found.suspected)
 
     def _confirmations(self) -> dict[MemberId, int]:
-        """Return how many of those that are heard say that they do not hear a peer."""
+        """Return, for each peer, the number of reachable peers that report it as unreachable."""
         counts: dict[MemberId, int] = {}
         for witness, deaf in self.deaf.items():
             for node in deaf if self.is_reachable(witness) else ():
@@ -243,18 +243,18 @@ class Peers:
         return self._sorted
 
     def get(self, member: MemberId) -> Peer | None:
-        """Return the peer that is exactly this life."""
+        """Return the peer with exactly this node id and incarnation, or None."""
         known = self._peers.get(member.node)
         return known if known is not None and known.member.id == member else None
 
     def find(self, node: NodeId) -> Peer | None:
-        """Return the newest known life of a node."""
+        """Return the newest known incarnation of a node, or None."""
         return self._peers.get(node)
 
     def condition(self, member: MemberId) -> Condition:
-        """Return how one life of a node looks from here; this node itself is alive."""
+        """Return a member's condition as seen from this node, which itself counts as alive."""
         if member.node == self._me.node:
-            # An older life of this node is as dead as any other.
+            # An earlier incarnation of this node has failed, like that of any other node.
             return Condition.ALIVE if member == self._me else Condition.FAILED
         peer = self.get(member)
         if peer is None:
@@ -267,18 +267,18 @@ class Peers:
         return Condition.SUSPECTED if peer.connected else Condition.FAILED
 
     def through(self, member: MemberId) -> tuple[MemberId, ...]:
-        """Return who said of late that it reaches a peer that is not heard here, sorted."""
+        """Return the nodes that recently reported that they can reach a silent peer, sorted."""
         return self.detector.through(member, self._now_us)
 
     def is_reachable(self, member: MemberId) -> bool:
-        """Tell whether this exact life is heard, and says that it hears us."""
+        """Return whether this node and exactly this incarnation reach each other."""
         if member.node == self._me.node:
             return member == self._me
         peer = self._peers.get(member.node)
         return peer is not None and peer.reachable and peer.member.id == member
 
     def hears_quorum(self, config: Config) -> bool:
-        """Tell whether this node hears a quorum of the config both ways, itself included."""
+        """Return whether this node reaches a quorum in both directions, counting itself."""
         known = self._heard_quorum
         if known is None or known[0] is not config:
             hears = config.is_quorum(tuple(m for m in config.ids if self.is_reachable(m)))
@@ -286,12 +286,12 @@ class Peers:
         return known[1]
 
     def is_gone(self, member: MemberId, config: Config) -> bool:
-        """Tell whether a quorum of the config does not hear a member, this node among them."""
-        # Whom others reach is not gone: it is a link that is down.
+        """Return whether a member is unreachable from a quorum that includes this node."""
+        # If other nodes reach the member, only a link is down.
         if self.is_reachable(member) or self.through(member):
             return False
         newest = self._peers.get(member.node)
-        # Where it has restarted, whom the others hear is a later life.
+        # After a restart, the node that the others reach is a later incarnation.
         has_restarted = newest is not None and newest.member.incarnation > member.incarnation
         return config.is_quorum(
             voter
@@ -301,14 +301,14 @@ class Peers:
         )
 
     def deaf_to(self, config: Config) -> tuple[NodeId, ...]:
-        """Return the config's nodes that this one does not hear in any life, sorted.
+        """Return the config's nodes from which this node receives no heartbeats, sorted.
 
-        A node that has restarted is heard, though the life that is a member is not.
+        A restarted node is not listed, although the incarnation that is a member is unreachable.
         """
         return tuple(sorted(node for node in config.nodes if not self._hears(node)))
 
     def waiting(self, config: Config | None) -> tuple[NodeId, ...]:
-        """Return who is heard, is not in the config and asks to be let in, sorted."""
+        """Return the reachable nodes outside the config that request admission, sorted."""
         return tuple(
             peer.member.node
             for peer in self.all()

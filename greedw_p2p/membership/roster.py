@@ -1,11 +1,11 @@
-"""The roster: every life of every node heard of, and what is believed of it.
+"""The roster: the newest known incarnation and gossiped liveness of every node.
 
-Rules, after SWIM (Das et al., DSN 2002):
+The merge rules follow SWIM (Das et al., DSN 2002):
 
-1. Of two words about one node the one about the later incarnation counts.
-2. About one incarnation, LEFT is final. Between ALIVE and SUSPECT the word with the higher
-   ``word`` number counts, and SUSPECT over ALIVE at the same number.
-3. Only a node itself raises its word number: it does so to refute a suspicion it hears of.
+1. Of two updates about one node, the one about the later incarnation wins.
+2. For one incarnation, LEFT is final. Between ALIVE and SUSPECT, the update with the higher
+   ``word`` wins, and SUSPECT wins a tie.
+3. Only a node itself increments its ``word``, to refute a suspicion about it.
 """
 
 from greedw_p2p.config import Member
@@ -18,7 +18,7 @@ RUMOURS_PER_MESSAGE = 32
 
 
 def supersedes(new: Rumour, old: Rumour) -> bool:
-    """Tell whether ``new`` replaces ``old``, which speaks of the same node."""
+    """Return whether ``new`` replaces ``old``, an update about the same node."""
     return _rank(new) > _rank(old)
 
 
@@ -28,19 +28,19 @@ def _rank(rumour: Rumour) -> tuple[int, int, int, int]:
 
 
 class Roster:
-    """What this node believes of every node it has heard of, itself included."""
+    """The newest gossip update about every known node, including this one."""
 
     def __init__(self, me: Member) -> None:
         self._me = me
         self._rumours: dict[NodeId, Rumour] = {}
         self._news: TransmitQueue[str, Rumour] = TransmitQueue()
         self.refutations = 0
-        """How often this node has refuted a suspicion."""
+        """The number of suspicions that this node has refuted."""
 
         self._learn(Rumour(me, 0, Liveness.ALIVE))
 
     def merge(self, rumours: tuple[Rumour, ...]) -> tuple[Member, ...]:
-        """Take in what a peer said; return the lives that are news here."""
+        """Merge a peer's updates; return the members that new updates report as alive."""
         learned: list[Member] = []
         for rumour in rumours:
             if rumour.member.node == self._me.node:
@@ -50,42 +50,42 @@ class Roster:
         return tuple(learned)
 
     def saw(self, member: Member) -> None:
-        """Note that a life of a node was met, over a connection of our own."""
+        """Record a member as alive because this node has a direct connection to it."""
         self._learn(Rumour(member, self._word_of(member), Liveness.ALIVE))
 
     def declare(self, member: Member, liveness: Liveness) -> None:
-        """Spread a word about another node at the word number it is known by."""
+        """Gossip the liveness of another node, at its current ``word``."""
         self._learn(Rumour(member, self._word_of(member), liveness))
 
     def rumour_of(self, node: NodeId) -> Rumour | None:
-        """Return what is believed of a node, None if it was never heard of."""
+        """Return the newest update about a node, or None if the node is unknown."""
         return self._rumours.get(node)
 
     def __len__(self) -> int:
         return len(self._rumours)
 
     def least_alive_first(self) -> tuple[NodeId, ...]:
-        """Return the other nodes, those that left or died first."""
+        """Return the other nodes in the order left, suspected, alive."""
         others = (rumour for node, rumour in self._rumours.items() if node != self._me.node)
         order = sorted(others, key=lambda rumour: (-rumour.liveness, rumour.member.node))
         return tuple(rumour.member.node for rumour in order)
 
     def forget(self, node: NodeId) -> None:
-        """Believe nothing of a node, until it is heard of again."""
+        """Discard the update about a node; later gossip may add it again."""
         self._rumours.pop(node, None)
         self._news.drop(node)
 
     def everything(self) -> tuple[Rumour, ...]:
-        """Return all beliefs that one message takes, sorted by node."""
+        """Return all updates, sorted by node and truncated to fit one message."""
         return tuple(self._rumours[node] for node in sorted(self._rumours)[:MEMBERS_MAX])
 
     def news(self) -> tuple[Rumour, ...]:
-        """Return what one message should carry."""
+        """Take the next batch of updates to piggyback on one message."""
         return self._news.take(RUMOURS_PER_MESSAGE, len(self._rumours))
 
     @property
     def has_news(self) -> bool:
-        """Tell whether anything is left to spread."""
+        """Whether any update still has to be transmitted."""
         return len(self._news) > 0
 
     def _word_of(self, member: Member) -> int:
@@ -103,7 +103,7 @@ class Roster:
         return True
 
     def _refute(self, rumour: Rumour) -> None:
-        """Answer a suspicion about this very life with a higher word."""
+        """Refute a suspicion about this incarnation by gossiping a higher ``word``."""
         mine = self._rumours[self._me.node]
         if rumour.member.incarnation != self._me.incarnation:
             return

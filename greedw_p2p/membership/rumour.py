@@ -1,4 +1,4 @@
-"""A rumour: one word about one life of a node, as gossip carries it."""
+"""The gossip update: the liveness of one incarnation of a node."""
 
 from enum import IntEnum
 
@@ -8,7 +8,7 @@ from greedw_p2p.record import Record
 
 
 class Liveness(IntEnum):
-    """What is believed of a life of a node, weakest first."""
+    """The gossiped state of an incarnation, in order of increasing precedence."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -16,7 +16,7 @@ class Liveness(IntEnum):
 
 
 class Rumour(Record, frozen=True):
-    """One word about one life of a node; ``word`` counts the refutations it has made."""
+    """The liveness of one incarnation; ``word`` counts the suspicions that it has refuted."""
 
     member: Member
     word: Counter

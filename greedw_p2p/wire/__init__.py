@@ -1,1 +1,1 @@
-"""The wire: framing, messages, and the codec between them. Bytes in, values out, no sockets."""
+"""The wire protocol: framing, message types and their codec. It performs no I/O."""

@@ -1,8 +1,8 @@
-"""Messages to bytes and back: the numbers of the kinds, and what each connection may carry.
+"""Message encoding and decoding: kind numbers, and the messages allowed per connection.
 
-Decoding checks in this order, cheapest first: is the kind one that this connection may carry, is a
-body allowed, does the header match the record's fields and bounds. Whatever fails is a PeerError
-that names the message, so a log line says what the peer got wrong.
+Decoding checks that the connection may carry the message kind, that the header matches the record's
+fields and bounds, and that the body size fits the message. Every failure is a PeerError that names
+the message type, so the log shows what the peer got wrong.
 """
 
 from collections.abc import Collection
@@ -29,13 +29,16 @@ from greedw_p2p.wire.messages import (
 )
 
 LINEAGE_BYTES: Final = 16
-"""A control header begins with the sender's lineage, raw; the record follows."""
+"""Size of the sender's raw lineage id, which precedes the record in a control header."""
 
 HANDSHAKE_LIMITS: Final = FrameLimits(header_bytes_max=8 * KIB, body_bytes_max=0)
-"""For what a stranger may say before it is known who it is, and for the answer to a Hello."""
+"""Limits for frames from an unauthenticated client, and for the response to a Hello."""
 
 JOIN_ANSWER_LIMITS: Final = FrameLimits(header_bytes_max=CONTROL_HEADER_BYTES_MAX, body_bytes_max=0)
-"""For the answer to a JoinRequest, read by a node that chose whom to ask: it lists all members."""
+"""Limits for the response to a JoinRequest, which lists all members.
+
+A larger limit is acceptable because the joining node chose the peer that it reads from.
+"""
 
 CONTROL_LIMITS: Final = FrameLimits(
     header_bytes_max=LINEAGE_BYTES + CONTROL_HEADER_BYTES_MAX,
@@ -53,7 +56,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.JoinChallenge: 6,
     messages.JoinRequest: 7,
     messages.JoinAccepted: 8,
-    # Control connections: 16 to 63. Membership and measuring, then the agreement, then requests.
+    # Control connections: 16 to 63. Membership and measurement, then consensus, then requests.
     messages.Heartbeat: 16,
     messages.Gossip: 17,
     messages.ProbeChunk: 18,
@@ -108,12 +111,15 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.PartSummary: 66,
     messages.ResultSummary: 67,
     messages.ResultChunk: 68,
-    # Control connections again, for all numbers up to 63 are taken: 80 to 127.
+    # Further control messages, because 16 to 63 are all taken: 80 to 127.
     messages.DataLacking: 80,
     messages.JobExpected: 81,
 }
-"""The number of each kind of message. A number is never given to another kind: a message that
-goes leaves a gap, one that changes incompatibly takes a new number."""
+"""The wire number of each message type.
+
+Numbers are never reused: a removed message leaves a gap, and an incompatible change takes a new
+number.
+"""
 
 TYPE_OF: Final[dict[int, type[Record]]] = {kind: of for of, kind in KIND_OF.items()}
 assert len(TYPE_OF) == len(KIND_OF)
@@ -139,9 +145,9 @@ RecordT = TypeVar("RecordT", bound=Record)
 
 
 def encode(message: Message, body: "bytes | bytearray | memoryview[Any]" = b"") -> bytes:
-    """Return prefix and header of a frame without a lineage; the caller sends ``body`` after it.
+    """Return prefix and header of a frame without a lineage; the caller then sends ``body``.
 
-    The body is not copied: only its size goes into the prefix.
+    The body is not copied; only its size is written to the prefix.
     """
     header = pack(message)
     body_bytes = memoryview(body).nbytes  # len() would count the elements of a float view
@@ -151,7 +157,7 @@ def encode(message: Message, body: "bytes | bytearray | memoryview[Any]" = b"") 
 def encode_control(
     lineage: LineageId, message: ControlMessage | ContentMessage, body_bytes: int = 0
 ) -> bytes:
-    """Return prefix and header of a control frame; the caller sends the body after it."""
+    """Return prefix and header of a control frame; the caller then sends the body."""
     header = bytes.fromhex(lineage) + pack(message)
     return pack_prefix(KIND_OF[type(message)], len(header), body_bytes) + header
 
@@ -159,30 +165,31 @@ def encode_control(
 def decode(
     frame_kind: int, header: bytes | memoryview, expected: Collection[type[RecordT]]
 ) -> RecordT:
-    """Parse the header of a frame whose kind must be one of ``expected``.
+    """Decode the header of a frame whose kind must be one of ``expected``.
 
     Raises:
-        MalformedMessageError: another kind, or the header is not that message; names the type.
+        MalformedMessageError: the kind is unexpected or the header does not match it; the error
+            names the message type.
     """
     found = TYPE_OF.get(frame_kind)
     if found is None or found not in expected:
         name = f"kind {frame_kind}" if found is None else f"a {found.__name__}"
         wanted = ", ".join(sorted(kind.__name__ for kind in expected))
-        raise MalformedMessageError(f"{name} is not taken here, expected one of: {wanted}")
+        raise MalformedMessageError(f"{name} is not allowed here, expected one of: {wanted}")
     return unpack(header, cast("type[RecordT]", found))
 
 
 def lineage_of(frame: Frame) -> LineageId:
-    """Return the sender's lineage, with which the header of a control frame begins."""
+    """Return the sender's lineage from the start of a control frame's header."""
     return LineageId(frame.header[:LINEAGE_BYTES].hex())
 
 
 def decode_control(frame: Frame) -> tuple[LineageId, ControlMessage | ContentMessage]:
-    """Parse a control frame: the sender's lineage and the message.
+    """Decode a control frame into the sender's lineage and the message.
 
     Raises:
-        MalformedMessageError: a kind that does not belong here, a header that is not that
-            message, or a body where there is none, or of another size than the message says.
+        MalformedMessageError: the kind is not a control message, the header does not match the
+            kind, or the body size does not fit the message.
     """
     lineage = lineage_of(frame)
     record = decode(frame.kind, memoryview(frame.header)[LINEAGE_BYTES:], CONTROL_TYPES)
@@ -192,7 +199,7 @@ def decode_control(frame: Frame) -> tuple[LineageId, ControlMessage | ContentMes
 
 
 def _check_body(message: ControlMessage | ContentMessage, body_bytes: int) -> None:
-    """Refuse a body of another size than the message allows."""
+    """Raise MalformedMessageError if the message does not allow a body of this size."""
     least, most = 0, 0
     match message:
         case messages.ProbeChunk(size=size):
@@ -205,6 +212,6 @@ def _check_body(message: ControlMessage | ContentMessage, body_bytes: int) -> No
             pass
     if not least <= body_bytes <= most:
         raise MalformedMessageError(
-            f"a {type(message).__name__} came with a body of {body_bytes} bytes, "
-            f"{least} to {most} fit what it says"
+            f"a {type(message).__name__} came with a body of {body_bytes} bytes, expected {least} "
+            f"to {most}"
         )

@@ -1,12 +1,13 @@
-"""Frames: how a stream of bytes from a peer is cut into messages.
+"""Framing: splits the byte stream from a peer into messages.
 
-A frame is a prefix of fixed size, a header, and a body. The prefix announces both lengths, and is
-checked against the connection's limits before anything is allocated, so that what a peer can make
-this node hold is bounded by the limits, and what a peer only *announces* costs nothing::
+A frame consists of a fixed-size prefix, a header and a body. The prefix announces both lengths and
+is checked against the connection's limits before anything is allocated. The limits therefore bound
+the memory that a peer can make this node use, and bytes that are announced but not sent cost
+nothing::
 
     magic "gW" | version u8 | kind u8 | header bytes u32 | body bytes u32     big-endian, 12 bytes
-    header     | a record in msgpack (on control connections after 16 bytes of lineage)
-    body       | raw bytes; only kinds that carry a body may have one
+    header     | a msgpack record (on control connections, preceded by 16 bytes of lineage)
+    body       | raw bytes; allowed only for message kinds that carry a body
 """
 
 import struct
@@ -19,8 +20,11 @@ from greedw_p2p.errors import FrameTooLargeError, MalformedFrameError, PeerError
 
 MAGIC: Final = b"gW"
 FRAME_VERSION: Final = 1
-"""Version of the prefix. Messages have their own, exchanged in Hello: a node of another protocol
-version must still be able to read why it was refused."""
+"""Version of the frame prefix.
+
+The message protocol has a separate version, exchanged in Hello, so that a node with another
+protocol version can still read why it was refused.
+"""
 
 PREFIX_BYTES: Final = 12
 FIELD_MAX: Final = 2**32 - 1
@@ -31,7 +35,7 @@ assert _PREFIX.size == PREFIX_BYTES
 
 @dataclass(frozen=True, slots=True)
 class FrameLimits:
-    """What the header and the body of one frame may measure on one kind of connection."""
+    """Maximum header and body size of a frame on one kind of connection."""
 
     header_bytes_max: int
     body_bytes_max: int
@@ -42,7 +46,7 @@ class FrameLimits:
 
 
 class Prefix(msgspec.Struct, frozen=True, gc=False):
-    """A prefix that was found within the limits."""
+    """A parsed frame prefix whose lengths are within the limits."""
 
     kind: int
     header_bytes: int
@@ -55,7 +59,7 @@ class Prefix(msgspec.Struct, frozen=True, gc=False):
 
 
 class Frame(msgspec.Struct, frozen=True, gc=False):
-    """A whole frame; neither part has been looked at."""
+    """A complete frame; header and body are not yet decoded."""
 
     kind: int
     header: bytes
@@ -63,65 +67,65 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
 
 
 def pack_prefix(kind: int, header_bytes: int, body_bytes: int) -> bytes:
-    """Return the prefix of a frame of ours."""
+    """Return the encoded prefix of an outgoing frame."""
     return _PREFIX.pack(MAGIC, FRAME_VERSION, kind, header_bytes, body_bytes)
 
 
 def parse_prefix(data: bytes | bytearray | memoryview, limits: FrameLimits) -> Prefix:
-    """Parse the first 12 bytes of ``data``; allocates nothing that depends on what they say.
+    """Parse the first 12 bytes of ``data``; the announced lengths cause no allocation.
 
     Raises:
-        MalformedFrameError: fewer bytes, or they are not a prefix of this version.
+        MalformedFrameError: ``data`` is too short, or has the wrong magic or version.
         FrameTooLargeError: the prefix announces more than ``limits`` allow.
     """
     if len(data) < PREFIX_BYTES:
         raise MalformedFrameError(f"frame prefix of {len(data)} bytes instead of {PREFIX_BYTES}")
     magic, version, kind, header_bytes, body_bytes = _PREFIX.unpack_from(data)
     if magic != MAGIC:
-        raise MalformedFrameError(f"not a frame of greedw: starts with {magic.hex()}")
+        raise MalformedFrameError(f"not a greedw frame: starts with {magic.hex()}")
     if version != FRAME_VERSION:
-        raise MalformedFrameError(f"frame version {version}, this node speaks {FRAME_VERSION}")
+        raise MalformedFrameError(f"frame version {version}, this node supports {FRAME_VERSION}")
     if header_bytes > limits.header_bytes_max:
         raise FrameTooLargeError(
-            f"frame of kind {kind} announces a header of {header_bytes} bytes, "
-            f"at most {limits.header_bytes_max} are taken here"
+            f"frame of kind {kind} announces a header of {header_bytes} bytes, the limit is "
+            f"{limits.header_bytes_max}"
         )
     if body_bytes > limits.body_bytes_max:
         raise FrameTooLargeError(
-            f"frame of kind {kind} announces a body of {body_bytes} bytes, "
-            f"at most {limits.body_bytes_max} are taken here"
+            f"frame of kind {kind} announces a body of {body_bytes} bytes, the limit is "
+            f"{limits.body_bytes_max}"
         )
     return Prefix(kind, header_bytes, body_bytes)
 
 
 class FrameDecoder:
-    """Cuts one stream into frames, however the stream was split on its way.
+    """Incremental decoder that splits one byte stream into frames, however it is segmented.
 
-    Rules:
+    Invariants:
 
-    - Holds at most the bytes that have arrived of one unfinished frame.
-    - A stream is trusted up to its first error and no further. The error ends it: every later
-      ``feed`` raises it again, and frames that were completed in the failing call are dropped with
-      it, because the link is about to be dropped and no message is owed to arrive.
+    - The decoder buffers at most the received bytes of one incomplete frame.
+    - The first error ends the stream, and every later ``feed`` raises it again. Frames completed in
+      the failing call are discarded: the connection is about to be closed, and delivery is not
+      guaranteed.
     """
 
     def __init__(self, limits: FrameLimits) -> None:
         self._limits = limits
         self._pending = bytearray()
-        # Parsed once per frame: a peer that sends byte by byte must not make us parse each time.
+        # Cached, so that a peer that sends byte by byte does not cause repeated parsing.
         self._prefix: Prefix | None = None
         self._failure: PeerError | None = None
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes held of a frame that is not whole yet; not 0 at end of file means truncated."""
+        """Buffered bytes of an incomplete frame; nonzero at end of file means truncation."""
         return len(self._pending)
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Frame]:
-        """Take the next bytes of the stream and return the frames that are whole now, in order.
+        """Append the next bytes of the stream and return the completed frames in order.
 
         Raises:
-            MalformedFrameError: the stream is not one of frames.
+            MalformedFrameError: the stream does not consist of valid frames.
             FrameTooLargeError: a frame announces more than the limits allow.
         """
         if self._failure is not None:
@@ -130,14 +134,14 @@ class FrameDecoder:
         try:
             return self._cut()
         except PeerError as error:
-            # Not the error itself: its traceback leads back here, and both would wait for Python's
-            # search for cycles, for each connection of somebody who sends nonsense.
+            # Store a copy: the error's traceback refers to this decoder, so every connection that
+            # sends garbage would leave a reference cycle for the garbage collector.
             self._failure = type(error)(*error.args)
             self._pending.clear()
             raise
 
     def _cut(self) -> list[Frame]:
-        """Remove all whole frames from the front of the pending bytes."""
+        """Remove and return all complete frames at the front of the buffer."""
         frames: list[Frame] = []
         begin = 0
         with memoryview(self._pending) as view:
@@ -146,7 +150,8 @@ class FrameDecoder:
                 if self._prefix is None:
                     if available < PREFIX_BYTES:
                         break
-                    # A copy: an error's traceback would keep a slice alive, and the buffer locked.
+                    # Copy: an error's traceback would keep a slice alive and block resizing the
+                    # buffer.
                     first = bytes(view[begin : begin + PREFIX_BYTES])
                     self._prefix = parse_prefix(first, self._limits)
                 prefix = self._prefix

@@ -1,9 +1,11 @@
-"""Every message that nodes exchange. The wire protocol page lists them with their bytes.
+"""All messages that nodes exchange; docs/wire-protocol.md lists their encodings.
 
-Three kinds of connection carry them. A *control* connection joins each pair of nodes; after the
-handshake each message travels in an envelope with the sender's lineage, and both ends are exact
-lives (node and incarnation) fixed by the handshake. A *bulk* connection follows a tree edge and
-carries partial sums up and results down. A *join* connection redeems an invitation.
+There are three kinds of connection:
+
+- A *control* connection links each pair of nodes. The handshake fixes the node id and incarnation
+  of both ends; after it, each message carries the sender's lineage.
+- A *bulk* connection follows a tree edge and carries partial sums up and results down.
+- A *join* connection redeems an invitation.
 """
 
 import re
@@ -49,13 +51,15 @@ from greedw_p2p.view import RoundReport, View
 PROTOCOL_VERSION = 12
 
 ATTEMPTS_KEPT = 7
-"""Attempts at one entry whose shares are kept for the next one."""
+"""Maximum number of earlier attempts at an entry whose shares the next attempt reuses."""
 
-assert (ATTEMPTS_KEPT + 1) * MEMBERS_MAX <= CONTRIBUTIONS_MAX, "every plan's spans fit an entry"
+assert (ATTEMPTS_KEPT + 1) * MEMBERS_MAX <= CONTRIBUTIONS_MAX, (
+    "the spans of every plan must fit in an entry"
+)
 
 
 class Channel(StrEnum):
-    """What a connection is for."""
+    """The purpose of a connection."""
 
     CONTROL = "control"
     BULK = "bulk"
@@ -66,14 +70,16 @@ class Channel(StrEnum):
 
 
 ProcessId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
-"""Drawn at random by each process: tells a restarted node from a second one with a copied id."""
+"""A random per-process id that distinguishes a restarted node from a clone with the same node id.
+"""
 
 
 class Hello(Record, frozen=True):
-    """First frame of whoever dialled. ``member`` says who, in which life, and where to dial back.
+    """The first frame from the dialing node; ``member`` holds its identity and listening address.
 
-    ``stripe`` is the one that a bulk connection serves; 0 elsewhere. ``process`` is random and
-    stays as long as the process: two that speak at a time in one node's name are a copy.
+    ``stripe`` is the stripe that a bulk connection serves, and 0 on other connections. ``process``
+    is random and fixed for the lifetime of the process: two concurrent processes with one node id
+    indicate a cloned node.
     """
 
     version: Annotated[int, msgspec.Meta(ge=0, lt=65536)]
@@ -85,14 +91,14 @@ class Hello(Record, frozen=True):
 
 
 class Welcome(Record, frozen=True):
-    """Answer to a Hello that is taken; the connection is open."""
+    """Response to an accepted Hello; the connection is open."""
 
     member: Member
     process: ProcessId
 
 
 class RefusalCode(StrEnum):
-    """Why a Hello or a join was refused."""
+    """The reason why a Hello or a join was refused."""
 
     VERSION = "version"
     CLUSTER = "cluster"
@@ -100,12 +106,12 @@ class RefusalCode(StrEnum):
     USER = "user"
     SELF = "self"
     EVICTED = "evicted"
-    TOKEN = "token"  # noqa: S105 - the word for an invitation, no secret
+    TOKEN = "token"  # noqa: S105 - an enum value, not a secret
     BUSY = "busy"
 
 
 class Refused(Record, frozen=True):
-    """Answer to a Hello or a JoinRequest that is not taken; the connection closes."""
+    """Response to a rejected Hello or JoinRequest; the connection is then closed."""
 
     code: RefusalCode
     reason: Text
@@ -115,22 +121,23 @@ class Refused(Record, frozen=True):
 
 
 Nonce = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-"""Drawn at random for one join, by either end."""
+"""A random value that each end generates for one join."""
 
 Pem = Annotated[bytes, msgspec.Meta(max_length=4096)]
 
 
 class JoinChallenge(Record, frozen=True):
-    """Answer to a newcomer's Hello that is taken: what its proof must contain."""
+    """Response to a joining node's accepted Hello: the nonce that its proof must cover."""
 
     nonce: Nonce
 
 
 class JoinRequest(Record, frozen=True):
-    """Redeems an invitation. ``proof`` shows that the sender knows its secret, without telling it.
+    """Request to redeem an invitation; ``proof`` shows knowledge of the secret.
 
-    It is an HMAC over both nonces, both nodes and the cluster, so that it is worth nothing on
-    another connection. ``public_key`` is the point on P-256 for which a certificate is wanted.
+    The proof does not reveal the secret. It is an HMAC over both nonces, the inviter, the public
+    key and the cluster, so it cannot be replayed on another connection. ``public_key`` is the P-256
+    point for which a certificate is requested.
     """
 
     token_id: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
@@ -140,9 +147,9 @@ class JoinRequest(Record, frozen=True):
 
 
 class Credentials(Record, frozen=True):
-    """What makes a node a member to others: its certificate, and the cluster's authority (PEM).
+    """A node's TLS certificate and the cluster's certificate authority, in PEM format.
 
-    The authority's key comes along, because every member may invite.
+    The authority's private key is included because every member may invite other nodes.
     """
 
     certificate: Pem
@@ -150,14 +157,14 @@ class Credentials(Record, frozen=True):
     authority_key: Pem
 
     def __repr__(self) -> str:
-        """Tell nothing, wherever this is printed."""
+        """Omit the fields, so that the key is never printed or logged."""
         return "Credentials(...)"
 
 
 class JoinAccepted(Record, frozen=True):
-    """The invitation holds: which cluster, which history, and whom to talk to.
+    """Response to a valid invitation: the cluster, its lineage and its members.
 
-    There are no ``credentials`` where others could read them: over plain TCP between machines.
+    ``credentials`` is None if it could be intercepted, that is, over plain TCP between machines.
     """
 
     cluster: ClusterIdField
@@ -168,9 +175,9 @@ class JoinAccepted(Record, frozen=True):
 
 
 class Evicted(Record, frozen=True):
-    """These nodes were evicted: nobody talks to them any more.
+    """The evicted nodes, with which no member communicates.
 
-    Sent to all when one is, and to a peer that connects. The set only grows.
+    Broadcast after each eviction and sent to every peer that connects. The set only grows.
     """
 
     nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=EVICTED_MAX)]
@@ -178,26 +185,26 @@ class Evicted(Record, frozen=True):
 
 # -- upgrading --------------------------------------------------------------------------------
 
-# Daemons of different protocol versions refuse each other's Hello. So Hello and Refused stay as
-# they are in every version, and so does the beginning of the reason, from which either side reads
-# what the other one speaks.
+# Daemons with different protocol versions refuse each other's Hello. Hello, Refused and the start
+# of the refusal reason must therefore never change: each side parses the other's protocol version
+# from that reason.
 
 _SPEAKS: Final = re.compile(r"it speaks version (\d{1,5}) of the protocol")
 
 
 class TryInstalled(Record, frozen=True):
-    """Asks a peer to try the greedw that is installed on its machine now, beside the one it runs.
+    """Request to test-start the greedw installed on the peer, alongside the running daemon.
 
-    Repeated with the same ``number`` it asks for nothing new.
+    A repeated request with the same ``number`` starts no new test.
     """
 
     number: Counter
 
 
 class Tried(Record, frozen=True):
-    """Answer to TryInstalled: which build starts there, or ``failure`` says why none does.
+    """Response to ``TryInstalled``: the build that started, or the error in ``failure``.
 
-    ``running`` and ``installed`` are a version and the digest of its code.
+    ``running`` and ``installed`` each consist of a version and the digest of its code.
     """
 
     number: Counter
@@ -207,30 +214,33 @@ class Tried(Record, frozen=True):
 
 
 class RestartAfter(Record, frozen=True):
-    """Has a member end its life after entry ``index``, and its daemon begin anew as installed."""
+    """Request that a member's daemon restart with the installed version after entry ``index``."""
 
     index: EntryIndexField
 
 
 def refusal_of_version(own: int, theirs: int) -> str:
-    """Return what a daemon that speaks ``theirs`` is told by one that speaks ``own``."""
+    """Return the refusal reason that protocol version ``own`` sends to version ``theirs``."""
     speaks = f"it speaks version {own} of the protocol, you speak {theirs}"
     if theirs < own:
         return f"{speaks}: upgrade greedw on your machine to the version of this one"
-    return f"{speaks}: it runs an older greedw, and is to be upgraded"
+    return f"{speaks}: it runs an older greedw and must be upgraded"
 
 
 def version_spoken(reason: str) -> int | None:
-    """Return what a daemon speaks that refused another version with these words."""
+    """Return the protocol version stated in a refusal reason, or None if there is none."""
     found = _SPEAKS.search(reason)
     return None if found is None else int(found[1])
 
 
-# -- heartbeats, gossip, measuring ------------------------------------------------------------
+# -- heartbeats, gossip, measurement ----------------------------------------------------------
 
 
 class Gossip(Record, frozen=True):
-    """Rumours and link cells that the receiver may not have. ``answer`` asks for the like back."""
+    """Gossip updates and link cells that the receiver may lack.
+
+    If ``answer`` is set, the receiver responds with its own.
+    """
 
     rumours: Annotated[tuple[Rumour, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
     links: Annotated[tuple[LinkCell, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)]
@@ -238,7 +248,7 @@ class Gossip(Record, frozen=True):
 
 
 class ProbeChunk(Record, frozen=True):
-    """One of ``count`` equal pieces sent back to back; the receiver times the second half.
+    """One of ``count`` equal probe pieces sent back to back; the receiver times the second half.
 
     The frame's body is ``size`` bytes of padding.
     """
@@ -250,26 +260,26 @@ class ProbeChunk(Record, frozen=True):
 
 
 class Ping(Record, frozen=True):
-    """Asks a peer that has fallen silent to answer at once."""
+    """Request that a silent peer respond immediately."""
 
     nonce: Counter
 
 
 class Pong(Record, frozen=True):
-    """Answers a Ping."""
+    """Response to a Ping."""
 
     nonce: Counter
 
 
 class PingFor(Record, frozen=True):
-    """Asks a third node to ping ``target``, which the sender does not hear."""
+    """Request that a third node ping ``target``, which is silent toward the sender (SWIM)."""
 
     nonce: Counter
     target: MemberId
 
 
 class PongFor(Record, frozen=True):
-    """The third node's answer: ``target`` has spoken to it."""
+    """Response to ``PingFor``: ``target`` responded to the third node."""
 
     nonce: Counter
     target: MemberId
@@ -279,11 +289,11 @@ class PongFor(Record, frozen=True):
 
 
 ElapsedUs = Annotated[int, msgspec.Meta(ge=1, le=ELAPSED_US_MAX)]
-"""Microseconds that bytes took."""
+"""A transfer time in microseconds."""
 
 
 class ProbeTimed(Record, frozen=True):
-    """Answer to a whole probe: so many bytes of it, its second half, arrived in this time."""
+    """Response to a complete probe: its second half, ``nbytes``, arrived in ``elapsed_us``."""
 
     probe: Counter
     nbytes: Counter
@@ -291,9 +301,9 @@ class ProbeTimed(Record, frozen=True):
 
 
 class ProbeRated(Record, frozen=True):
-    """Answer to ProbeTimed: what the sender makes of its probe, which its kernel has seen, too.
+    """Response to ``ProbeTimed``: the measurement, corrected by the prober's kernel statistics.
 
-    ``trust`` tells for what it may count.
+    ``trust`` is the confidence level, which determines what the measurement may be used for.
     """
 
     probe: Counter
@@ -303,15 +313,16 @@ class ProbeRated(Record, frozen=True):
 
 
 class ProbeMe(Record, frozen=True):
-    """Asks for a probe of the way to the sender, which doubts what it can receive."""
+    """Request for a probe toward the sender, which suspects that its download capacity dropped."""
 
 
 class FlowHeld(Record, frozen=True):
-    """The network held back what the sender sent to the receiver in an attempt.
+    """Report that the flow from the sender to the receiver was network-limited in an attempt.
 
-    In a typical window ``nbytes`` went out in ``elapsed_us``, and ``windows`` were like it.
-    ``own``: the sender holds what it can send to be the limit; ``alone``: it had no other neighbour
-    in the attempt. ``number`` counts the sender's attempts; the answer repeats it.
+    A typical window carried ``nbytes`` in ``elapsed_us``, and ``windows`` windows were
+    network-limited. ``own`` is whether the sender considers its own upload capacity the bottleneck.
+    ``alone`` is whether the receiver was its only neighbor in the attempt. ``number`` is the
+    sender's sequence number, which the response echoes.
     """
 
     number: Counter
@@ -323,25 +334,26 @@ class FlowHeld(Record, frozen=True):
 
 
 class FlowJudged(Record, frozen=True):
-    """Answer to FlowHeld: whose limit it was, as far as the receiver can tell."""
+    """Response to ``FlowHeld``: the bottleneck, as far as the receiver can determine it."""
 
     number: Counter
     blame: Blame
 
 
 class ExamineMe(Record, frozen=True):
-    """Asks a peer to dial the sender's address, for ``greedw doctor``.
+    """Request that a peer dial the sender's address, for ``greedw doctor``.
 
-    The body is as large as that of the answer: both show whether full packets pass.
+    The request and the response have bodies of equal size, to test that full-size packets pass in
+    both directions.
     """
 
     number: Counter
 
 
 class Examined(Record, frozen=True):
-    """Answer to ExamineMe: the peer's clock, in microseconds since 1970, as it answered.
+    """Response to ``ExamineMe``, with the peer's clock in microseconds since the Unix epoch.
 
-    ``refusal`` says why the sender's address could not be dialled, empty if it could.
+    ``refusal`` is the reason why the sender's address could not be dialed; empty on success.
     """
 
     number: Counter
@@ -349,11 +361,11 @@ class Examined(Record, frozen=True):
     refusal: Text
 
 
-# -- the agreement (see docs/agreement.md) ----------------------------------------------------
+# -- consensus (see docs/agreement.md) --------------------------------------------------------
 
 
 class Prepare(Record, frozen=True):
-    """Asks for a promise to take part in no lower ballot of the entry after ``previous``."""
+    """Paxos phase 1a: request to reject lower ballots for the entry after ``previous``."""
 
     index: EntryIndexField
     previous: EntryIdField
@@ -361,7 +373,7 @@ class Prepare(Record, frozen=True):
 
 
 class Promise(Record, frozen=True):
-    """The promise, with the entry accepted at the highest ballot so far, if any."""
+    """Paxos phase 1b: the promise, with the entry accepted at the highest ballot, if any."""
 
     index: EntryIndexField
     previous: EntryIdField
@@ -371,7 +383,7 @@ class Promise(Record, frozen=True):
 
 
 class NodePair(Record, frozen=True, order=True):
-    """Two nodes of which at least one does not hear the other; ``one`` is the smaller id."""
+    """Two nodes that cannot reach each other in at least one direction; ``one`` < ``other``."""
 
     one: NodeIdField
     other: NodeIdField
@@ -381,14 +393,16 @@ Participants = Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_M
 
 
 class Start(Record, frozen=True):
-    """Starts an attempt: compute your part of the plan and sum it up the tree.
+    """Start of an attempt: each participant computes its share and reduces it up the tree.
 
-    The plan is not sent: it follows from the view and the fields here, and ``plan`` is its digest.
-    ``before`` lists the participants of earlier attempts at this entry whose shares are kept, the
-    first attempt first, each list a part of the one before it: what a participant has computed
-    stays its own, and only the samples of those who dropped out are shared out anew. ``avoid`` are
-    the edges that no tree of this attempt may use, sorted. ``star``: everybody sends to the root
-    itself, as far as those edges allow.
+    The plan is not sent. It is derived from the view and these fields, and ``plan`` is its digest.
+
+    ``before`` lists the participants of the earlier attempts at this entry whose shares are reused,
+    oldest attempt first; each list is a subset of the previous one. A participant keeps the samples
+    that it has computed, and only the samples of participants that dropped out are redistributed.
+
+    ``avoid`` is the sorted list of edges that no tree of this attempt may use. If ``star`` is set,
+    every participant sends directly to the root, as far as ``avoid`` allows.
     """
 
     index: EntryIndexField
@@ -404,7 +418,7 @@ class Start(Record, frozen=True):
 
 
 class Accept(Record, frozen=True):
-    """Asks to accept the entry at this ballot; ``holder`` has the bytes that it names."""
+    """Paxos phase 2a: request to accept the entry; ``holder`` has the content that it refers to."""
 
     ballot: Ballot
     entry: Entry
@@ -412,7 +426,10 @@ class Accept(Record, frozen=True):
 
 
 class Ack(Record, frozen=True):
-    """The entry ``entry_id`` is accepted, its bytes are held; ``state`` is the digest before it."""
+    """Paxos phase 2b: the sender accepted entry ``entry_id`` and holds its content.
+
+    ``state`` is the digest of the sender's state before the entry.
+    """
 
     index: EntryIndexField
     previous: EntryIdField
@@ -422,7 +439,7 @@ class Ack(Record, frozen=True):
 
 
 class Nack(Record, frozen=True):
-    """Refusal of anything below the promised ballot."""
+    """Rejection of a message whose ballot is below the promised one."""
 
     index: EntryIndexField
     previous: EntryIdField
@@ -431,9 +448,9 @@ class Nack(Record, frozen=True):
 
 
 class Broken(Record, frozen=True):
-    """A participant's word to the ballot's owner: the attempt cannot end here, and why.
+    """A participant's report to the ballot's owner that it cannot complete the attempt.
 
-    ``peer`` is the other end of the edge that failed, or the sender where it cannot take part.
+    ``peer`` is the other end of the failed edge, or the sender itself if it cannot take part.
     """
 
     index: EntryIndexField
@@ -444,22 +461,22 @@ class Broken(Record, frozen=True):
 
 
 class Commit(Record, frozen=True):
-    """The entry is chosen."""
+    """Notification that the entry is chosen."""
 
     entry: Entry
 
 
 class CatchUp(Record, frozen=True):
-    """Asks for the entries after ``committed``; ``fresh`` for the newest one and its view alone."""
+    """Request for the entries after ``committed``; with ``fresh``, only the newest and its view."""
 
     committed: EntryIndexField
     fresh: bool
 
 
 class Entries(Record, frozen=True):
-    """Committed entries in order; or, with ``from_view``, only the newest and the view after it.
+    """Committed entries in order, or only the newest one with the resulting ``from_view``.
 
-    The second form is for a node further behind than entries are kept.
+    The second form is for a node that is behind the oldest retained entry.
     """
 
     entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=64)]
@@ -467,11 +484,11 @@ class Entries(Record, frozen=True):
 
 
 class GetSnapshot(Record, frozen=True):
-    """Asks for the newest committed state, for a node that entries alone do not help any more."""
+    """Request for the newest committed state, from a node that cannot catch up by entries."""
 
 
 class Snapshot(Record, frozen=True):
-    """A committed state: its bytes are kept at the sender for a while, to be fetched by digest."""
+    """A committed state; the sender retains its bytes temporarily, to be fetched by digest."""
 
     checkpoint: Checkpoint
 
@@ -480,10 +497,11 @@ class Snapshot(Record, frozen=True):
 
 
 class RecoveryPrepare(Record, frozen=True):
-    """Asks for a durable promise in the choice of the lineage's successor.
+    """Recovery phase 1a: request a durable promise for choosing the lineage's successor.
 
-    ``needed`` are lives that must have ended for the choice: such a node gives up its votes by
-    becoming a new life, if it is no member, or one of a config that can never choose again.
+    ``needed`` lists incarnations that must end before a successor can be chosen. A listed node
+    gives up its votes by starting a new incarnation, provided that it is not a member, or is a
+    member of a config that can never choose another entry.
     """
 
     ballot: Ballot
@@ -491,10 +509,10 @@ class RecoveryPrepare(Record, frozen=True):
 
 
 class RecoveryPromise(Record, frozen=True):
-    """The promise, with what the sender's disk and memory say.
+    """Recovery phase 1b: the promise, with the sender's durable state and best job state.
 
-    ``base`` is the best state that it can give, in memory or as a checkpoint; None also where a
-    successor was accepted, which is proposed as it is.
+    ``base`` is the best state that the sender can provide, from memory or from a checkpoint. It is
+    also None if the sender has accepted a successor, which is then proposed unchanged.
     """
 
     ballot: Ballot
@@ -503,31 +521,32 @@ class RecoveryPromise(Record, frozen=True):
 
 
 class RecoveryAccept(Record, frozen=True):
-    """Asks to accept this successor, durably."""
+    """Recovery phase 2a: request to accept this successor durably."""
 
     ballot: Ballot
     value: Succession
 
 
 class RecoveryAck(Record, frozen=True):
-    """The successor is accepted and on the disk."""
+    """Recovery phase 2b: the successor is accepted and synced to disk."""
 
     ballot: Ballot
 
 
 class RecoveryNack(Record, frozen=True):
-    """A higher ballot of the recovery was promised."""
+    """Rejection of a recovery ballot, because a higher one was promised."""
 
     ballot: Ballot
     promised: Ballot
 
 
 class NewLineage(Record, frozen=True):
-    """Answer to anything of an older lineage: the history ``new`` replaced it.
+    """Response to any message from an older lineage: lineage ``new`` has replaced it.
 
-    ``config`` is its newest committed config, of entry ``index``, as far as the sender knows;
-    ``ancestors`` all lineages that it replaced, ``old`` among them. ``succession`` is how it
-    begins, from a sender that still stands there.
+    ``config`` is the newest committed config of ``new`` that the sender knows, as of entry
+    ``index``. ``ancestors`` lists all lineages that ``new`` replaced, including ``old``.
+    ``succession`` is the start of the new lineage; it is set only if the sender has not advanced
+    past it.
     """
 
     old: LineageIdField
@@ -538,11 +557,11 @@ class NewLineage(Record, frozen=True):
     succession: Succession | None
 
 
-# -- requests on their way to the leader ------------------------------------------------------
+# -- requests to the leader -------------------------------------------------------------------
 
 
 class RequestKind(StrEnum):
-    """What a node asks the leader to put into the log."""
+    """The kind of change that a node asks the leader to append to the log."""
 
     START_JOB = "start-job"
     STOP_JOB = "stop-job"
@@ -550,7 +569,7 @@ class RequestKind(StrEnum):
 
 
 class RequestFault(StrEnum):
-    """What kind of reason a request was not carried out for."""
+    """The category of the reason why a request was not carried out."""
 
     FAILED = "failed"
     USAGE = "usage"
@@ -560,9 +579,9 @@ class RequestFault(StrEnum):
 
 
 class Propose(Record, frozen=True):
-    """Asks the leader for a change; repeated until it shows in the log or is refused.
+    """Request to the leader for a change; repeated until it is in the log or is declined.
 
-    ``state`` and ``holder`` name the initial state of a job and who has its bytes.
+    ``state`` is the digest of the job's initial state.
     """
 
     request: Counter
@@ -574,13 +593,13 @@ class Propose(Record, frozen=True):
 
 
 class Evict(Record, frozen=True):
-    """Asks the leader to remove a member that is gone; repeated until the log shows it."""
+    """Request that the leader remove an absent member; repeated until the log shows it."""
 
     member: MemberId
 
 
 class Declined(Record, frozen=True):
-    """The leader will not propose the request, and why."""
+    """Response from the leader that it will not propose the request, with the reason."""
 
     request: Counter
     job: JobIdField
@@ -589,10 +608,10 @@ class Declined(Record, frozen=True):
 
 
 class PrepareJob(Record, frozen=True):
-    """Asks every member, before the job enters the log, to load its data and its code.
+    """Request that every member load a job's data and code before the job enters the log.
 
-    ``awaited`` members have not answered yet. ``refusers`` cannot run the job: it will be declined
-    when the others have answered.
+    ``awaited`` lists the members that have not responded yet. ``refusers`` lists those that cannot
+    run the job, which is then declined once the others have responded.
     """
 
     spec: JobSpec
@@ -603,11 +622,12 @@ class PrepareJob(Record, frozen=True):
 
 
 class JobPrepared(Record, frozen=True):
-    """The member can run the job and holds its initial state, or says why not.
+    """Response to ``PrepareJob``: the member can run the job and holds its initial state.
 
-    ``note`` is what the job's user should know of that member. The leader passes it on to the node
-    where the job was submitted. A round takes the member ``round_us`` by itself, 0 if unknown.
-    With ``is_ahead`` it has submitted the job, and trains while the others load it.
+    If it cannot, ``refusal`` gives the reason. ``note`` is a remark about the member for the user;
+    the leader forwards it to the node where the job was submitted. ``round_us`` is the member's
+    round time in single-node mode, 0 if unknown. ``is_ahead`` is whether the member submitted the
+    job and trains while the others load it.
     """
 
     job: JobIdField
@@ -618,25 +638,27 @@ class JobPrepared(Record, frozen=True):
 
 
 class JobExpected(Record, frozen=True):
-    """Tells members that a user submits a job at the sender, so that they start a worker meanwhile.
+    """Notification that a job is being submitted, so that members can start a worker early.
 
-    With an empty ``kind``, nothing has come of it.
+    An empty ``kind`` cancels the notification.
     """
 
     job: JobIdField
     kind: Text
 
 
-# -- stealing ---------------------------------------------------------------------------------
+# -- work stealing ----------------------------------------------------------------------------
 
-# They travel on control connections, between any two participants, and change nothing that is
-# agreed: who has computed which units is told with the sums, and checked where those come together.
+# These messages travel on control connections between any two participants and change no agreed
+# state. The units that each node computed are reported with the partial sums and verified where the
+# sums are combined.
 
 
 class FellBehind(Record, frozen=True):
-    """The sender will be done in ``ends_in_us``, later than planned; the receiver may take units.
+    """Notification that the sender is a straggler and that the receiver may steal its units.
 
-    Sent to those alone who would be done earlier with a part of them.
+    The sender expects to finish in ``ends_in_us``, later than planned. It notifies only
+    participants that would finish earlier even with some of its units.
     """
 
     lineage: LineageIdField
@@ -646,9 +668,10 @@ class FellBehind(Record, frozen=True):
 
 
 class TakeUnits(Record, frozen=True):
-    """Asks a node that fell behind for units that it has not begun.
+    """Request to a straggler for work units that it has not started.
 
-    ``number`` counts the sender's questions in this attempt; none is answered twice.
+    ``number`` is the sender's sequence number within the attempt; each request is answered at most
+    once.
     """
 
     lineage: LineageIdField
@@ -658,9 +681,9 @@ class TakeUnits(Record, frozen=True):
 
 
 class UnitsCeded(Record, frozen=True):
-    """Answer to TakeUnits: the units [start, start + units) of the round are the receiver's now.
+    """Response to ``TakeUnits``: transfers the units [start, start + units) to the receiver.
 
-    None where the sender has begun them all by now. ``number`` is that of the question.
+    ``units`` is 0 if the sender has already started all its units. ``number`` echoes the request.
     """
 
     lineage: LineageIdField
@@ -678,7 +701,7 @@ StealingMessage = FellBehind | TakeUnits | UnitsCeded
 
 
 class GetBytes(Record, frozen=True):
-    """Asks for a piece of the content named by ``digest``."""
+    """Request for a piece of the content identified by ``digest``."""
 
     digest: Annotated[bytes, msgspec.Meta(max_length=16)]
     offset: Counter
@@ -686,7 +709,7 @@ class GetBytes(Record, frozen=True):
 
 
 class Bytes(Record, frozen=True):
-    """A piece of content in the frame's body; ``total`` 0 says that the sender has none of it."""
+    """A piece of content in the frame's body; ``total`` is 0 if the sender does not have it."""
 
     digest: Annotated[bytes, msgspec.Meta(max_length=16)]
     offset: Counter
@@ -694,9 +717,9 @@ class Bytes(Record, frozen=True):
 
 
 class DataLacking(Record, frozen=True):
-    """Tells that the sender lacks a job's data, of which ``came`` bytes have come, or no more.
+    """Report of whether the sender still lacks a job's data, with the download progress.
 
-    ``nbytes`` are all of it; 0 where the sender does not know that yet.
+    ``came`` of ``nbytes`` bytes have arrived; ``nbytes`` is 0 while the size is unknown.
     """
 
     job: JobIdField
@@ -706,10 +729,10 @@ class DataLacking(Record, frozen=True):
 
 
 class TraceOrder(Record, frozen=True):
-    """Asks a peer to note what it does in the next ``rounds``, for ``greedw trace``, and its clock.
+    """Request that a peer trace the next ``rounds`` rounds and report its clock.
 
-    With no rounds, or repeated with the same ``number``, it only asks for the clock. With ``takes``
-    it ends the notes, which can then be fetched.
+    Used by ``greedw trace``. If ``rounds`` is 0 or ``number`` is repeated, only the clock is
+    requested. ``takes`` stops the trace, which can then be fetched.
     """
 
     number: Counter
@@ -719,9 +742,10 @@ class TraceOrder(Record, frozen=True):
 
 
 class TraceAnswer(Record, frozen=True):
-    """Answer to TraceOrder at ``clock_us`` by the sender's clock, which counts from anywhere.
+    """Response to ``TraceOrder``, sent at ``clock_us`` on the sender's clock (arbitrary origin).
 
-    ``rounds`` have begun since; ``digest`` and ``size`` name the notes where they were to be taken.
+    ``rounds`` is the number of rounds started since tracing began. ``digest`` and ``size`` identify
+    the trace if the request stopped it.
     """
 
     number: Counter
@@ -736,9 +760,10 @@ class TraceAnswer(Record, frozen=True):
 
 
 class StreamOpen(Record, frozen=True):
-    """Opens one direction of a connection for a stripe of an attempt; names what both must share.
+    """Opens one direction of a bulk connection for one stripe of an attempt.
 
-    ``stripe`` is its number, here and in all frames on bulk connections.
+    Both ends must have the same ``view`` and ``plan`` digests. ``stripe`` is the stripe number, as
+    in all frames on bulk connections.
     """
 
     lineage: LineageIdField
@@ -750,7 +775,7 @@ class StreamOpen(Record, frozen=True):
 
 
 class PartChunk(Record, frozen=True):
-    """Announces a chunk of a sum on its way up, in the frame's body, by its place in the bucket."""
+    """Header of a partial-sum chunk sent up the tree; ``chunk`` is its index in the bucket."""
 
     lineage: LineageIdField
     index: EntryIndexField
@@ -761,7 +786,7 @@ class PartChunk(Record, frozen=True):
 
 
 class ResultChunk(Record, frozen=True):
-    """Announces a chunk of the result on its way down, in the frame's body."""
+    """Header of a result chunk sent down the tree; the data is in the frame's body."""
 
     lineage: LineageIdField
     index: EntryIndexField
@@ -772,9 +797,9 @@ class ResultChunk(Record, frozen=True):
 
 
 class PartSummary(Record, frozen=True):
-    """Closes a stripe's way up: who is in the subtree's sum, with which figures.
+    """End of a stripe's reduce phase: the contributions to the subtree's sum, and its metrics.
 
-    Reports and measurements ride along with stripe 0 only.
+    Round reports and link cells are piggybacked on stripe 0 only.
     """
 
     lineage: LineageIdField
@@ -788,7 +813,7 @@ class PartSummary(Record, frozen=True):
 
 
 class ResultSummary(Record, frozen=True):
-    """Closes a stripe's way down: the digest of its part of the result, and what that came to."""
+    """End of a stripe's broadcast phase: the digest of its part of the result, and the metrics."""
 
     lineage: LineageIdField
     index: EntryIndexField
@@ -836,7 +861,7 @@ ControlMessage = (
     | JobPrepared
     | DataLacking
 )
-"""What the node's state machine sends and receives."""
+"""Messages that the node's state machine sends and receives."""
 
 UpgradeMessage = TryInstalled | Tried | RestartAfter
 ContentMessage = (
@@ -851,7 +876,7 @@ ContentMessage = (
     | JobExpected
     | UpgradeMessage
 )
-"""What the shell answers by itself."""
+"""Messages that the daemon handles without the node's state machine."""
 
 HandshakeMessage = Hello | Welcome | Refused | JoinChallenge | JoinRequest | JoinAccepted
 BulkMessage = StreamOpen | PartChunk | ResultChunk | PartSummary | ResultSummary
