@@ -1,1 +1,1 @@
-"""The data plane: bulk connections along tree edges, and the all-reduce that runs over them."""
+"""The data plane: bulk connections along tree edges, and the all-reduce over them."""

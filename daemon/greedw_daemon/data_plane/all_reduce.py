@@ -1,9 +1,9 @@
-"""One running all-reduce: all stripes of an attempt at this node, from its begin to its end.
+"""One running all-reduce: all stripes of an attempt on this node.
 
-Each stripe runs by itself (``stripe``). What is here is what they share: the memory, the digest of
-the result, which does not depend on them, and the end, which has come when all are through. The
-round's figures are those of stripe 0, whose root is the leader; the roots of the others have made
-the same checks.
+Each stripe runs independently (``stripe.py``). This module holds what the stripes share: the
+memory, the result digest (which does not depend on the striping), and completion, which requires
+all stripes to finish. The round's metrics are taken from stripe 0, whose root is the leader; the
+roots of the other stripes perform the same checks.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,7 +34,7 @@ from greedw_p2p.wire.messages import BulkMessage, StreamOpen
 
 
 class AllReduce:
-    """One attempt at this node, from its begin until it is finished or dropped."""
+    """One attempt on this node, from its start until it finishes or is aborted."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class AllReduce:
         result = whole_vector(regions.result, elements)
         self.key: Final = order.key
         self.is_over = False
-        """The attempt has ended: nothing of it may be done any more."""
+        """Whether the attempt has ended, after which no work may be done for it."""
 
         self.name_of: Final = name_of
         self.is_awake: Final = is_awake
@@ -68,7 +68,7 @@ class AllReduce:
             StripeMemory(own, own_bytes, result, result_bytes, waiting, digest, arrivals)
             for waiting, digest in zip(slots.of(order, pieces), self._hash.stripes, strict=True)
         ]
-        # Another class, so that nothing is asked for each chunk while nobody traces.
+        # A separate class avoids a per-chunk check while tracing is off.
         make = partial(TracedStripe, recorder=recorder) if recorder.is_on else StripeReduce
         self._stripes: list[StripeReduce] = [
             make(order, stripe, cut, memory, self)
@@ -79,44 +79,44 @@ class AllReduce:
         self._own_finished_us: int | None = None
         self._finished_us: int | None = None
 
-    # -- what the data plane asks ---------------------------------------------------------------
+    # -- queries from the data plane ------------------------------------------------------------
 
     @property
     def transfer_us(self) -> int:
-        """From the end of the own computation to the end of the attempt."""
+        """Time from the end of the local computation to the end of the attempt."""
         return _elapsed(self._own_finished_us, self._finished_us)
 
     @property
     def wait_us(self) -> int:
-        """From the end of the own computation until the first piece of the result was here."""
+        """Time from the end of the local computation to the first chunk of the result."""
         firsts = [stripe.first_result_us for stripe in self._stripes]
         known = [first_us for first_us in firsts if first_us is not None]
         return _elapsed(self._own_finished_us, min(known, default=self._finished_us))
 
     def missing(self) -> list[LinkKey]:
-        """Return the links that must be found: streams that this node opens."""
+        """Return the keys of the links that this node still needs for the streams it opens."""
         return [(p, stripe.order.number) for stripe in self._stripes for p in stripe.missing()]
 
     def is_using(self, link: BulkLink) -> bool:
-        """Tell whether the attempt depends on this link."""
+        """Return whether the attempt depends on this link."""
         stripe = self._by_number.get(link.stripe)
         return stripe is not None and stripe.is_using(link)
 
     def has_used(self, link: BulkLink) -> bool:
-        """Tell whether anything of this attempt went over this link."""
+        """Return whether this link has carried any frame of the attempt."""
         stripe = self._by_number.get(link.stripe)
         return stripe is not None and stripe.has_used(link)
 
     def phase(self) -> str:
-        """Say what is waited for, for people: by the first stripe that is not through."""
+        """Describe what the first unfinished stripe is waiting for (diagnostic only)."""
         stripe = next((s for s in self._stripes if not s.is_done), self._stripes[0])
         phase = stripe.phase()
         return phase if len(self._stripes) == 1 else f"{phase} (stripe {stripe.order.number})"
 
-    # -- own part -------------------------------------------------------------------------------
+    # -- local contribution ---------------------------------------------------------------------
 
     def own_bucket_ready(self, bucket: int) -> None:
-        """Let the chunks of ``bucket`` and of those before it go."""
+        """Release the chunks of ``bucket`` and of all earlier buckets for sending."""
         for stripe in self._stripes:
             if not self.is_over:
                 stripe.own_bucket_ready(bucket)
@@ -128,7 +128,7 @@ class AllReduce:
         report: RoundReport,
         links: Sequence[LinkCell],
     ) -> None:
-        """Add the own figures, at least one contribution; all buckets were ready before."""
+        """Add the local metrics and at least one contribution, after all buckets are ready."""
         assert contributions, "a participant without units contributes an empty run"
         self._own_finished_us = monotonic_us()
         self._stripes[0].frames.carry((report,), links)
@@ -144,39 +144,40 @@ class AllReduce:
         self._by_number[link.stripe].use_link(link)
 
     def release(self, link: BulkLink) -> bool:
-        """Forget a lost link; tell whether the attempt can go on without it."""
+        """Release a lost link and return whether the attempt can continue without it."""
         return self._by_number[link.stripe].release(link)
 
     def announced(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
-        """Check any other frame of this attempt; it is taken in ``received``.
+        """Validate a frame other than an expected chunk; ``received`` then processes it.
 
         Raises:
-            PeerError: the plan does not allow this frame here.
+            PeerError: the plan does not allow this frame on this link.
         """
         if message.stripe != link.stripe:
             raise MalformedMessageError(
-                f"a frame of stripe {message.stripe} came on a connection for stripe {link.stripe}"
+                f"a frame of stripe {message.stripe} arrived on a connection for stripe "
+                f"{link.stripe}"
             )
         stripe = self._by_number.get(link.stripe)
         if stripe is None:
             if isinstance(message, StreamOpen):
-                # By another plan, most likely. That is no fault of the peer's.
+                # Most likely the peer has a different plan, which is not a protocol violation.
                 self._stripes[0].frames.check_opening(message, self.name_of(link.peer))
             raise MalformedMessageError(f"stripe {link.stripe} has no streams in this attempt")
         return stripe.announced(link, message, body_bytes)
 
     def received(self, link: BulkLink) -> None:
-        """Take the frame that was announced last on this link."""
+        """Process the frame that was last announced on this link."""
         self._by_number[link.stripe].received(link)
 
-    # -- what stripes tell ----------------------------------------------------------------------
+    # -- callbacks from stripes -----------------------------------------------------------------
 
     def stripe_failed(self, stripe: StripeReduce, link: BulkLink | None, error: PeerError) -> None:
-        """End the attempt: a peer did what the plan does not allow."""
+        """End the attempt because a peer violated the plan."""
         self._on_fault(self, stripe, link, error)
 
     def stripe_finished(self, stripe: StripeReduce) -> None:
-        """Tell that the result is whole, if this was the last stripe."""
+        """Count a finished stripe, and report the complete result after the last one."""
         del stripe
         self._running -= 1
         if self._running:
@@ -202,5 +203,5 @@ class AllReduce:
 
 
 def _elapsed(since_us: int | None, until_us: int | None) -> int:
-    """Return the time between two moments; 0 if they came the other way round, or never."""
+    """Return the time between two timestamps, or 0 if one is missing or they are reversed."""
     return 0 if since_us is None or until_us is None else max(until_us - since_us, 0)

@@ -1,4 +1,4 @@
-"""The frames of one stripe: what this node sends, and what it lets a neighbour open."""
+"""Builds a stripe's outgoing frames and validates a neighbor's StreamOpen."""
 
 from collections.abc import Sequence
 from functools import cached_property
@@ -15,17 +15,17 @@ from greedw_p2p.wire.codec import KIND_OF, encode
 from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultChunk, ResultSummary, StreamOpen
 
 LINK_CELLS_MAX: Final = 1024
-"""Measurements that one summary carries, so that its header stays within BULK_HEADER_BYTES_MAX.
-What does not fit is not lost: a node offers a cell until a view has it."""
+"""Maximum number of link measurements per summary, which keeps its header within
+BULK_HEADER_BYTES_MAX. The rest is not lost: a node resends a cell until a view includes it."""
 
 _SUM: Final = KIND_OF[PartChunk]
 _RESULT: Final = KIND_OF[ResultChunk]
 
 
 class StripeFrames:
-    """Makes the frames of one stripe of an attempt, each chunk's heads only once.
+    """Builds the frames of one stripe of an attempt, encoding each chunk's head only once.
 
-    ``heads`` are those of the stripe's chunks.
+    ``heads`` holds the reusable parts of the stripe's chunk heads.
     """
 
     def __init__(self, order: AttemptOrder, stripe: StripeOrder, heads: ChunkHeads) -> None:
@@ -35,10 +35,10 @@ class StripeFrames:
         first = PartChunk(order.lineage, order.index, order.ballot, stripe.number, 0, 0)
         header = pack(first)[:-2]
         self.sums: Final = heads.of(_SUM, header)
-        """The head of each chunk on its way up: what comes before its body."""
+        """The head (frame prefix and header) of each partial-sum chunk, sent up the tree."""
 
         self.results: Final = heads.of(_RESULT, header)
-        """The head of each chunk on its way down."""
+        """The head of each result chunk, sent down the tree."""
 
         self._reports: dict[NodeId, RoundReport] = {}
         self._cells: set[LinkCell] = set()
@@ -48,9 +48,9 @@ class StripeFrames:
         return frozenset(member.node for member in self._order.participants)
 
     def carry(self, reports: Sequence[RoundReport], links: Sequence[LinkCell]) -> None:
-        """Take reports and measurements along to whoever sums next.
+        """Add reports and link measurements to the summary for the parent.
 
-        What does not come from a participant is dropped, so the summary cannot outgrow its frame.
+        Items from non-participants are dropped, so the summary cannot outgrow its frame.
         """
         for report in reports:
             if report.node in self._participants:
@@ -58,7 +58,7 @@ class StripeFrames:
         self._cells.update(cell for cell in links if cell.writer in self._participants)
 
     def opening(self) -> bytes:
-        """Return the frame that names all that both ends of an edge must share."""
+        """Return the StreamOpen frame, which lists everything that both ends must agree on."""
         order = self._order
         message = StreamOpen(
             order.lineage,
@@ -71,7 +71,7 @@ class StripeFrames:
         return encode(message)
 
     def part_summary(self, part: Part) -> PartSummary:
-        """Return the message that closes the way up."""
+        """Return the summary that ends the reduce phase."""
         order = self._order
         return PartSummary(
             order.lineage,
@@ -85,7 +85,7 @@ class StripeFrames:
         )
 
     def result_summary(self, figures: Tally, digest: ContentDigest) -> bytes:
-        """Return the frame that closes the way down."""
+        """Return the summary frame that ends the broadcast phase."""
         order = self._order
         message = ResultSummary(
             order.lineage, order.index, order.ballot, self._stripe, digest, figures
@@ -93,15 +93,15 @@ class StripeFrames:
         return encode(message)
 
     def is_same_plan(self, message: StreamOpen) -> bool:
-        """Tell whether a neighbour planned the attempt as this node did."""
+        """Return whether a neighbor has the same view and plan as this node."""
         order = self._order
         return (message.view, message.plan) == (order.view_digest, order.plan_digest)
 
     def check_opening(self, message: StreamOpen, name: str) -> None:
-        """Check that a neighbour planned the attempt as this node did.
+        """Check that a neighbor has the same view and plan as this node.
 
         Raises:
-            ViewMismatchError: another view, or another plan from the same view.
+            ViewMismatchError: the view differs, or the plan derived from the same view differs.
         """
         order = self._order
         if message.view != order.view_digest:

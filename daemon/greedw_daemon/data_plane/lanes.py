@@ -1,4 +1,4 @@
-"""What two neighbours send each other on one connection, and why a frame is not what was due."""
+"""Per-connection state of a stripe, and errors for frames that arrive out of order."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,10 +16,11 @@ from greedw_p2p.wire.messages import (
 
 @dataclass(slots=True)
 class Lane:
-    """One neighbour's connection in one stripe: what it is to this node, and what has come in.
+    """A neighbor's role in one stripe and the frames received on its connection.
 
-    ``child`` is its place among the children of the tree up, None where it is none. It gives
-    results as the parent of the tree down, and takes them as a child of it.
+    ``child`` is the neighbor's index among the children in the reduce tree, or None if it is not
+    one of them. ``gives_results`` means that it is the parent in the broadcast tree, and
+    ``takes_results`` that it is a child in that tree.
     """
 
     child: int | None
@@ -27,28 +28,28 @@ class Lane:
     takes_results: bool
     is_opened_here: bool
     is_open: bool = False
-    """The neighbour has opened its direction."""
+    """Whether the neighbor has opened its direction of the stream."""
 
     sums_in: int = 0
     results_in: int = 0
-    """Chunks that have come, of either kind."""
+    """Numbers of partial-sum chunks and result chunks received."""
 
     is_up_closed: bool = False
     is_down_closed: bool = False
     result_head: bytes | None = None
-    """The head of the chunk of the result that is due."""
+    """The head of the next expected result chunk."""
 
     is_result_coming: bool = False
-    """Which of the chunks that were due is coming in."""
+    """Whether the chunk being received is a result chunk rather than a partial sum."""
 
     arriving: StreamOpen | PartSummary | ResultSummary | None = None
-    """The frame that is coming in; None for a chunk."""
+    """The frame being received, or None for a chunk."""
 
 
 def summary_out_of_place(
     lane: Lane | None, message: PartSummary | ResultSummary, chunks: int
 ) -> PeerError | None:
-    """Explain why a summary cannot come here and now; None if it can."""
+    """Return the error for an unexpected summary, or None if the summary is allowed."""
     if lane is None or not lane.is_open:
         return MalformedMessageError("a summary came before its stream was opened")
     if isinstance(message, PartSummary):
@@ -68,7 +69,7 @@ def wrong_chunk(
     body_bytes: int,
     spans: Sequence[ChunkSpan],
 ) -> PeerError:
-    """Explain why a chunk is not one that is due."""
+    """Return the error for an unexpected chunk."""
     came = f"chunk {message.chunk} of bucket {message.bucket}"
     if isinstance(message, ResultChunk):
         came += " of the result"
@@ -90,5 +91,5 @@ def wrong_chunk(
             f"{came} came with a body of {body_bytes} bytes, the plan says {span.nbytes}"
         )
     return MalformedMessageError(
-        f"{came} came, chunk {span.number} of bucket {span.bucket} was due"
+        f"{came} came, expected chunk {span.number} of bucket {span.bucket}"
     )

@@ -1,16 +1,19 @@
-"""One bulk connection, for one stripe: frames in, bodies into place; frames out, whole.
+"""A bulk connection for one stripe: receives frame bodies in place, sends whole frames.
 
-The link knows frames and nothing of attempts. For each frame it asks its owner where the body goes
-and fills exactly that; what the owner does not want is passed over, and at what it cannot take yet
-reading stops until ``retry``. So the bytes that one link holds in this process are bounded by its
-inbox: ``INBOX_BYTES``, or one head where that is longer.
+The link handles frames and is unaware of attempts. For each frame, it asks its owner for the
+destination of the body and fills exactly that buffer. A frame that the owner does not want is
+skipped; one that the owner cannot take yet pauses reading until ``retry`` (backpressure). The
+received bytes that a link buffers in this process are thus bounded by its inbox: ``INBOX_BYTES``,
+or one head (frame prefix and header) if that is longer.
 
-Frames are written whole and in one call. A sender that gives up an attempt therefore never leaves
-half a frame behind, and the connection can carry the next one, unless frames still wait in this
-process: they are views of memory that the next attempt writes.
+Each frame is written whole, in one call. A sender that aborts an attempt therefore never leaves a
+partial frame, and the connection can carry the next attempt. The exception is a connection with
+frames still queued in this process, because those are views of memory that the next attempt
+overwrites.
 
-TLS gets a frame only when the one before has left it. It encrypts at once whatever it is given: a
-whole window would be copied three times through memory that no cache holds, before any of it left.
+A frame is passed to TLS only after the previous one has left it. TLS encrypts its input
+immediately, so a whole window would be copied three times, outside the CPU caches, before any of it
+is sent.
 """
 
 import array
@@ -32,65 +35,66 @@ from greedw_p2p.wire.codec import BULK_LIMITS
 from greedw_p2p.wire.framing import PREFIX_BYTES, parse_prefix
 
 INBOX_BYTES: Final = 32 * KIB
-"""What has come is read in one go, up to this, whatever frames it is: a call of the loop and of the
-kernel for each head and each body took far longer than to copy so much. The rest of a longer body
-is read straight into its place."""
+"""Maximum size of one read, regardless of frame boundaries. An event loop callback and a system
+call for each head and body cost far more than copying this many bytes. The rest of a longer body is
+read directly into its destination."""
 
 STUCK_US: Final = 1_500_000
-"""A connection that has bytes to deliver and gets none acknowledged for so long is of no use: after
-a loss of the network TCP tries again ever more rarely, and a new connection is there much sooner.
-A slow link acknowledges some in that time."""
+"""Time without an acknowledgment after which a connection with pending bytes is unusable. After a
+network outage, TCP retransmits with exponential backoff and a new connection is much faster. A slow
+link still acknowledges some bytes within this time."""
 
 LinkKey: TypeAlias = tuple[NodeId, int]
-"""Which connections can take each other's place: the peer, and the number of the stripe."""
+"""Peer and stripe number. Connections with the same key are interchangeable."""
 
 
 class FrameVerdict(Enum):
-    """What to do with a frame that gets no destination."""
+    """The action for a frame that is given no destination buffer."""
 
     SKIP = auto()
-    """Read its body and forget it."""
+    """Read and discard the body."""
 
     HOLD = auto()
-    """Read no further until ``retry`` is called."""
+    """Pause reading until ``retry`` is called."""
 
 
 class LinkOwner(Protocol):
-    """Who decides what frames mean that were not due. A PeerError raised here drops the link."""
+    """Handler for frames other than expected chunks. Raising PeerError drops the link."""
 
     def frame_announced(
         self, link: "BulkLink", kind: int, header: bytes, body_bytes: int
     ) -> memoryview | FrameVerdict:
-        """Return where a frame's body goes (``body_bytes`` long), or what to do."""
+        """Return the destination buffer (``body_bytes`` long) for a frame, or a verdict."""
         ...
 
     def frame_received(self, link: "BulkLink") -> None:
-        """Take note that the body of such a frame is whole in its destination."""
+        """Handle an announced frame whose body is complete in its destination."""
         ...
 
     def link_lost(self, link: "BulkLink", reason: str) -> None:
-        """Take note that the connection is gone. Called once; nothing comes after it."""
+        """Handle the loss of the connection. Called once, as the last callback."""
         ...
 
 
 class ChunkTaker(Protocol):
-    """Who takes the frames that were due on a link. A PeerError raised here drops the link."""
+    """Handler for the expected chunks on a link. Raising PeerError drops the link."""
 
     def chunk_began(self, link: "BulkLink", head: bytes) -> memoryview | FrameVerdict:
-        """Return where the body of the frame with this head goes, or that it must wait."""
+        """Return the destination buffer for the chunk with this head, or ``HOLD``."""
         ...
 
     def chunk_ended(self, link: "BulkLink") -> None:
-        """Take note that its body is whole in its destination."""
+        """Handle a chunk whose body is complete in its destination."""
         ...
 
 
 class BulkLink(asyncio.BufferedProtocol):
-    """A bulk connection whose handshake is done.
+    """A bulk connection after its handshake.
 
-    Nearly always it is known which frames can come next (``expect``): by their whole heads, prefix
-    and header. There are two of them where the peer sends both sums and results. Such a head is
-    compared, not parsed, and who expects the frame takes it without asking the owner.
+    The next frame is almost always known in advance by its complete head, prefix and header
+    (``expect``). There are two candidates if the peer sends both partial sums and results. An
+    expected head is compared instead of parsed, and its frame goes directly to the ``ChunkTaker``
+    without consulting the owner.
     """
 
     def __init__(self, peer: NodeId, stripe: int, owner: LinkOwner) -> None:
@@ -99,10 +103,10 @@ class BulkLink(asyncio.BufferedProtocol):
         self.sent_bytes = 0
         self.received_bytes = 0
         self.is_superseded = False
-        """The peer has opened another connection since: this one is a dead end to it."""
+        """Whether the peer has opened a newer connection and abandoned this one."""
 
         self.has_spoken = False
-        """Bytes have come in since this was last set to False."""
+        """Whether bytes have arrived since this flag was last cleared."""
 
         self._owner = owner
         self._due: tuple[bytes, ...] = ()
@@ -110,23 +114,23 @@ class BulkLink(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._inbox = memoryview(bytearray(INBOX_BYTES))
         self._start = self._stop = 0
-        """What is in the inbox between them has come, and was not taken yet."""
+        """Range of the inbox that holds received but unprocessed bytes."""
 
         self._missing = 0
-        """Bytes of a body that are still to be taken; 0 between frames."""
+        """Bytes of the current body that remain to be processed; 0 between frames."""
 
         self._body: memoryview | None = None
-        """Where that body goes, whole; None if it is passed over."""
+        """Destination of the whole current body, or None if the body is skipped."""
 
         self._on_whole: Callable[[BulkLink], None] = owner.frame_received
         self._is_direct = False
-        """The transport was given the body's place, not the inbox."""
+        """Whether the transport reads directly into the body's destination, not the inbox."""
 
         self._is_held = False
         self._send_buffer_bytes = 0
         self._is_encrypted = False
         self._is_full = False
-        """TLS has bytes that it cannot pass on: frames wait in ``_unsent``."""
+        """Whether the TLS write buffer is full, so that frames queue in ``_unsent``."""
 
         self._unsent: deque[tuple[bytes | memoryview, ...]] = deque()
         self._unsent_bytes = 0
@@ -137,17 +141,17 @@ class BulkLink(asyncio.BufferedProtocol):
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes that still wait in this process."""
+        """Number of bytes still queued for sending in this process."""
         if not self.is_open:
             return 0
         return self._unsent_bytes + self._open_transport().get_write_buffer_size()
 
     def tcp_info(self) -> TcpInfo | None:
-        """Return what the kernel tells of the connection, None if it tells nothing."""
+        """Return the kernel's TCP statistics for the connection, or None if unavailable."""
         return tcp_info_of(self._open_transport()) if self.is_open else None
 
     def delivers(self, now_us: int) -> bool:
-        """Tell whether what was sent arrives; to be asked now and then, as it looks for changes."""
+        """Return whether sent bytes are being acknowledged. Must be polled to track progress."""
         if not self.is_open:
             return False
         transport = self._open_transport()
@@ -164,34 +168,34 @@ class BulkLink(asyncio.BufferedProtocol):
 
     @property
     def is_open(self) -> bool:
-        """Tell whether frames can still be sent."""
+        """Whether frames can still be sent."""
         transport = self._transport
         return not self._is_lost and transport is not None and not transport.is_closing()
 
     def attach(self, transport: asyncio.Transport) -> None:
-        """Take over a transport whose reading is paused, and start to read it."""
+        """Take over a transport whose reading is paused, and start reading."""
         self._transport = transport
         transport.set_protocol(self)
         sock = _socket_of(transport)
         if sock is None or transport.is_closing():
-            # The old protocol has been told; nobody would ever tell this one.
+            # The loss was reported to the previous protocol and will not be reported again.
             self._lose("the connection was closed right after the handshake")
             self._closed.set()
             return
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # uvloop then writes at once instead of at the end of the loop's turn, when all that can be
-        # read has been: 6.5 instead of 10 ms for 0.8 MB down and up a chain of four on loopback.
-        # For TLS that would say that it is full while it is empty.
+        # With a limit of 0, uvloop writes immediately instead of after all reads of the loop
+        # iteration: 6.5 ms instead of 10 ms for 0.8 MB down and up a four-node chain on loopback.
+        # With TLS, a limit of 0 would report an empty buffer as full.
         self._is_encrypted = transport.get_extra_info("ssl_object") is not None
         transport.set_write_buffer_limits(high=1 if self._is_encrypted else 0)
         transport.resume_reading()
 
     def set_send_buffer(self, nbytes: int) -> None:
-        """Bound the bytes in the kernel's queue; 0 leaves that as it is, at first to the kernel.
+        """Limit the kernel's send buffer; 0 keeps the current size (initially autotuned).
 
-        The kernel doubles the value, for its own needs. Two segments fit in any case: with less,
-        the peer's delayed acknowledgements set the pace. On loopback a segment has 64 KiB, and with
-        half of that an all-reduce took a hundred times as long.
+        The kernel doubles the value for its bookkeeping. The buffer always fits two segments,
+        because otherwise the peer's delayed acknowledgments limit the bandwidth. On loopback a
+        segment is 64 KiB, and with half of that an all-reduce was 100 times slower.
         """
         if not nbytes or nbytes == self._send_buffer_bytes or not self.is_open:
             return
@@ -202,7 +206,7 @@ class BulkLink(asyncio.BufferedProtocol):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, max(nbytes, 2 * segment))
 
     def send(self, head: bytes, body: memoryview | None = None) -> None:
-        """Queue one whole frame. ``body`` is not copied: it must stay as it is until sent."""
+        """Queue one whole frame. ``body`` is not copied and must not change until it is sent."""
         transport = self._transport
         if self._is_lost or transport is None or transport.is_closing():
             return
@@ -216,13 +220,13 @@ class BulkLink(asyncio.BufferedProtocol):
             transport.writelines(frame)
 
     def _send_oldest(self) -> None:
-        """Give the transport the frame that has waited longest."""
+        """Pass the oldest queued frame to the transport."""
         frame = self._unsent.popleft()
         self._unsent_bytes -= sum(map(len, frame))
         self._open_transport().writelines(frame)
 
     def retry(self) -> None:
-        """Ask the owner again about the frame that was held; nothing happens if there is none."""
+        """Offer the held frame to its handler again; do nothing if no frame is held."""
         if not self._is_held:
             return
         self._is_held = False
@@ -231,20 +235,20 @@ class BulkLink(asyncio.BufferedProtocol):
             self._open_transport().resume_reading()
 
     def expect(self, taker: ChunkTaker, due: tuple[bytes, ...]) -> None:
-        """Let ``taker`` have the frames with these heads, as soon as one of them comes."""
+        """Route frames with the heads in ``due`` directly to ``taker``."""
         self._taker, self._due = taker, due
 
     def forget(self) -> None:
-        """Expect nothing, and skip the rest of a body that is coming in: its place is taken."""
+        """Clear the expected heads and skip the rest of the current body; its buffer is reused."""
         self._due, self._body = (), None
 
     def drop(self, error: PeerError) -> None:
-        """Cut the connection because of what the peer did, and tell the owner."""
+        """Abort the connection because of ``error`` and notify the owner."""
         if self._is_lost:
             return
         transport = self._open_transport()
-        # uvloop closes an aborted socket only when the loop comes round, and until then libuv goes
-        # on writing what waits: memory that is about to have another use.
+        # uvloop closes an aborted socket only in the next loop iteration. Until then, libuv would
+        # keep writing queued data from memory that is about to be reused.
         sock = _socket_of(transport)
         if sock is not None:
             _shut_down(sock)
@@ -252,7 +256,7 @@ class BulkLink(asyncio.BufferedProtocol):
         self._lose(f"{type(error).__name__}: {error}")
 
     async def close(self, timeout_s: float) -> None:
-        """Send what is queued, close, and wait until the socket is gone; abort after a while."""
+        """Flush, close and wait until the socket is closed; abort after ``timeout_s``."""
         if self._transport is None or self._closed.is_set():
             return
         while self._unsent and self.is_open:
@@ -269,8 +273,8 @@ class BulkLink(asyncio.BufferedProtocol):
     # -- asyncio.BufferedProtocol -----------------------------------------------------------
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return where the next bytes go: the rest of a long body, or the inbox."""
-        del sizehint  # the frame decides
+        """Return the buffer for the next read: the rest of a long body, or the inbox."""
+        del sizehint  # the frame determines the size
         self._is_direct = self._missing >= INBOX_BYTES and self._body is not None
         if self._is_direct:
             assert self._body is not None
@@ -282,9 +286,9 @@ class BulkLink(asyncio.BufferedProtocol):
         return self._inbox[self._stop :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Take what has come."""
+        """Process newly received bytes."""
         if self._is_lost:
-            return  # a dying transport may still deliver
+            return  # a closing transport may still deliver data
         self.has_spoken = True
         self.received_bytes += nbytes
         if not self._is_direct:
@@ -301,21 +305,21 @@ class BulkLink(asyncio.BufferedProtocol):
             self._open_transport().pause_reading()
 
     def pause_writing(self) -> None:
-        """Keep further frames from TLS. Without it the transport keeps them, and copies none."""
+        """Hold back further frames from TLS. A plain transport queues them without copying."""
         self._is_full = self._is_encrypted
 
     def resume_writing(self) -> None:
-        """Pass on frames that have waited, until it is full again."""
+        """Pass queued frames to the transport until its buffer is full again."""
         self._is_full = False
         while self._unsent and not self._is_full and self.is_open:
             self._send_oldest()
 
     def eof_received(self) -> bool:
-        """Close at end of file: a bulk connection has no use for half of one."""
+        """Close the connection at EOF; bulk connections do not use half-close."""
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the owner, unless the end was its own wish."""
+        """Notify the owner, unless the owner closed the link itself."""
         self._closed.set()
         at = " in the middle of a frame" if self._missing or self._start < self._stop else ""
         self._lose(f"connection lost{at}: {exc}" if exc else f"the peer closed the connection{at}")
@@ -323,7 +327,7 @@ class BulkLink(asyncio.BufferedProtocol):
     # -- reading ----------------------------------------------------------------------------
 
     def _take_all(self) -> None:
-        """Take from the inbox until it is empty, a head is not whole, or a frame must wait."""
+        """Process the inbox until it is empty, a head is incomplete, or a frame is held."""
         try:
             while self._start < self._stop and not self._is_held:
                 if self._missing:
@@ -334,7 +338,7 @@ class BulkLink(asyncio.BufferedProtocol):
             self.drop(error)
 
     def _take_head(self) -> bool:
-        """Ask what is to become of the frame at the front; tell whether its head is whole."""
+        """Dispatch the next frame in the inbox; return whether its head was complete."""
         come = self._inbox[self._start : self._stop]
         for head in self._due:
             if come[: len(head)].tobytes() == head:
@@ -344,7 +348,7 @@ class BulkLink(asyncio.BufferedProtocol):
                 return True
         if len(come) < PREFIX_BYTES:
             return False
-        prefix = parse_prefix(come, BULK_LIMITS)  # before anything is allocated
+        prefix = parse_prefix(come, BULK_LIMITS)  # checks limits before allocating
         head_bytes = PREFIX_BYTES + prefix.header_bytes
         if len(come) < head_bytes:
             if head_bytes > len(self._inbox):
@@ -359,7 +363,7 @@ class BulkLink(asyncio.BufferedProtocol):
     def _begin_body(
         self, answer: memoryview | FrameVerdict, head_bytes: int, body_bytes: int = 0
     ) -> None:
-        """Go on behind a head as was answered; one that must wait stays in the inbox."""
+        """Apply the handler's answer to a frame. A held frame's head stays in the inbox."""
         if self._is_lost:
             return
         if isinstance(answer, memoryview):
@@ -374,7 +378,7 @@ class BulkLink(asyncio.BufferedProtocol):
             self._is_held = True
 
     def _take_body(self) -> None:
-        """Move what the inbox has of a body into its place."""
+        """Copy the body bytes in the inbox to their destination."""
         start, body = self._start, self._body
         count = min(self._stop - start, self._missing)
         if body is not None:
@@ -386,28 +390,28 @@ class BulkLink(asyncio.BufferedProtocol):
             self._end_body()
 
     def _end_body(self) -> None:
-        """Tell of a body that is whole in its place."""
+        """Notify the handler that the body is complete, unless it was skipped."""
         if self._body is not None:
             self._body = None
             self._on_whole(self)
 
     def _move_to_front(self, inbox: memoryview) -> None:
-        """Put what was not taken yet at the beginning of this inbox, and go on with that."""
+        """Move the unprocessed bytes to the start of ``inbox`` and make it the current inbox."""
         left = self._stop - self._start
         inbox[:left] = self._inbox[self._start : self._stop]
         self._inbox, self._start, self._stop = inbox, 0, left
 
-    # -- the end ----------------------------------------------------------------------------
+    # -- shutdown ---------------------------------------------------------------------------
 
     def _lose(self, reason: str) -> None:
-        """Tell the owner, once, that this link is gone."""
+        """Notify the owner, exactly once, that the link is lost."""
         if self._is_lost:
             return
         self._stop_reading()
         self._owner.link_lost(self, reason)
 
     def _stop_reading(self) -> None:
-        """Take nothing in any more: what was aimed at may soon have another use."""
+        """Stop receiving, because the destination buffer may be reused soon."""
         self._is_lost = True
         self._unsent.clear()
         self.forget()
@@ -415,24 +419,24 @@ class BulkLink(asyncio.BufferedProtocol):
         self._is_held = False
 
     def _open_transport(self) -> asyncio.Transport:
-        """Return the transport, which is there from ``attach`` on."""
+        """Return the transport, which is available after ``attach``."""
         assert self._transport is not None
         return self._transport
 
 
 def _socket_of(transport: asyncio.Transport) -> socket.socket | None:
-    """Return the transport's socket, for options only; None if it has none any more.
+    """Return the transport's socket, for socket options only, or None if it is gone.
 
-    With TLS, uvloop drops it one turn of the loop before it calls ``connection_lost``.
+    With TLS, uvloop drops the socket one loop iteration before it calls ``connection_lost``.
     """
-    # uvloop gives a stand-in that has the methods of a socket but not its type.
+    # uvloop returns a proxy that has the methods of a socket but not its type.
     found: Any = transport.get_extra_info("socket")
     return None if found is None or found.fileno() < 0 else cast("socket.socket", found)
 
 
 def _shut_down(sock: socket.socket) -> None:
-    """Let not a byte more in or out; what the kernel has taken is still delivered."""
-    # uvloop's stand-in has no shutdown(). A copy of the descriptor could fail: all may be in use.
+    """Shut down both directions; bytes already in the kernel are still delivered."""
+    # uvloop's proxy has no shutdown(), and dup() could fail if descriptors are exhausted.
     with contextlib.suppress(OSError):
         same = socket.socket(fileno=sock.fileno())
         try:
@@ -442,7 +446,7 @@ def _shut_down(sock: socket.socket) -> None:
 
 
 def _unacknowledged_bytes(sock: socket.socket) -> int:
-    """Return the bytes in the kernel's queue that the peer's kernel has not acknowledged."""
+    """Return the number of bytes in the kernel's send queue that are not yet acknowledged."""
     count = array.array("i", [0])
     fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, count)
     return count[0]

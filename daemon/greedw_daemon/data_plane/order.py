@@ -1,4 +1,4 @@
-"""What a node must do in one attempt, and in which memory: values that the runtime hands over."""
+"""The spec and the memory of one attempt, as passed to the data plane by the runtime."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -27,20 +27,21 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class ChunkHeads:
-    """What stays the same in a stripe's heads from one attempt to the next."""
+    """Cache of the parts of a stripe's chunk heads that do not change between attempts."""
 
     def __init__(self, spans: Sequence[ChunkSpan]) -> None:
         self._ends = [_encode(span.bucket) + _encode(span.number) for span in spans]
         self._nbytes = [span.nbytes for span in spans]
         self._around: dict[tuple[int, int], list[tuple[bytes, bytes]]] = {}
-        """What comes before and after ``start``, by the kind and the length of that."""
+        """The bytes before and after ``start`` in each head, by frame kind and length of ``start``.
+        """
 
     def of(self, kind: int, start: bytes) -> list[bytes]:
-        """Return the head of each chunk; ``start`` is all of the header before its last fields."""
+        """Return each chunk's head; ``start`` is the header without its last two fields."""
         key = kind, len(start)
         around = self._around.get(key)
         if around is None:
-            # The length of a header grows with the number of the entry, by a byte now and then.
+            # The header occasionally grows by a byte as the entry index increases.
             sizes = [len(start) + len(end) for end in self._ends]
             pairs = zip(sizes, self._nbytes, strict=True)
             prefixes = [pack_prefix(kind, size, nbytes) for size, nbytes in pairs]
@@ -52,15 +53,15 @@ Vector: TypeAlias = NDArray[np.float32]
 """Shape (n,), float32, contiguous."""
 
 AttemptKey: TypeAlias = tuple[EntryIndex, Ballot]
-"""Attempts of one lineage in their order."""
+"""Sort key of the attempts within one lineage."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class StripeOrder:
-    """What one stripe carries, and this node's places in its trees.
+    """The data that one stripe carries, and this node's position in its two trees.
 
-    ``number`` is the stripe's place in the plan, which frames name. Children are sorted: sums are
-    added in that order.
+    The "up" tree reduces and the "down" tree broadcasts. ``number`` is the stripe's index in the
+    plan, which frames refer to. Children are sorted, and partial sums are added in that order.
     """
 
     number: int
@@ -79,35 +80,35 @@ class StripeOrder:
 
     @property
     def is_root(self) -> bool:
-        """Tell whether sums come together and the result begins here."""
+        """Whether this node is the root, where the reduction ends and the broadcast starts."""
         return self.up_parent is None
 
     @cached_property
     def elements(self) -> int:
-        """How many the stripe carries."""
+        """Number of elements that the stripe carries."""
         return self.part.elements
 
     @cached_property
     def opened_here(self) -> tuple[NodeId, ...]:
-        """The neighbours to whom this node opens the stream: its parents.
+        """The neighbors to which this node opens the stream: its parents.
 
-        Where each is the other's child, in the one tree and in the other, it is who sends sums.
+        If two nodes are each other's child, one in each tree, the sender of partial sums opens it.
         """
         parents = dict.fromkeys((self.up_parent, self.down_parent))
         return tuple(p for p in parents if p is not None and p not in self.up_children)
 
     def is_opened_by(self, peer: NodeId) -> bool:
-        """Tell whether a neighbour opens the stream to this node."""
+        """Return whether ``peer`` opens the stream to this node."""
         return peer in self.up_children or (peer in self.down_children and peer != self.up_parent)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptOrder:
-    """What this node must do in one attempt: its places in the trees, the pieces, the checks.
+    """This node's spec for one attempt: tree positions, chunking and values to validate.
 
-    ``stripes`` are those that carry anything, in the order of their numbers, and number 0 always:
-    figures, reports and measurements ride along with it. ``divisor`` is the round's number of
-    samples, by which the roots divide floats.
+    ``stripes`` lists the non-empty stripes, sorted by number. It always includes stripe 0, which
+    also carries metrics, reports and link measurements. ``divisor`` is the number of samples in the
+    round, by which the roots divide floating-point sums.
     """
 
     lineage: LineageId
@@ -137,14 +138,15 @@ class AttemptOrder:
 
     @property
     def key(self) -> AttemptKey:
-        """Where the attempt stands among those of its lineage."""
+        """The attempt's sort key within its lineage."""
         return self.index, self.ballot
 
 
 class AttemptMemory(msgspec.Struct, frozen=True):
-    """The memory of an attempt: the own sums, which stay as they are, and the result.
+    """The buffers of an attempt: the local gradients (never modified) and the result.
 
-    Both hold at least the layout's elements. While chunks go up, ``result`` holds sums.
+    Both hold at least the layout's elements. During the reduce phase, ``result`` holds partial
+    sums.
     """
 
     own: Vector
@@ -154,8 +156,8 @@ class AttemptMemory(msgspec.Struct, frozen=True):
 class StripePieces(msgspec.Struct, frozen=True):
     """The chunks of one stripe.
 
-    ``ready`` is how many of them may go as soon as a bucket is final, by the bucket's number;
-    ``longest`` the most elements of one.
+    ``ready[b]`` is the number of chunks that can be sent once bucket ``b`` is final. ``longest`` is
+    the number of elements in the largest chunk.
     """
 
     spans: tuple[ChunkSpan, ...]
@@ -165,7 +167,7 @@ class StripePieces(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, layout: BucketLayout, part: StripePart, chunk_bytes: int) -> "StripePieces":
-        """Cut a stripe's part of a gradient."""
+        """Split a stripe's part of the gradient into chunks."""
         spans, places = part.chunks(chunk_bytes), layout.places
         travelling = [places[span.bucket] for span in spans]
         ready = tuple(bisect_right(travelling, place) for place in places)
@@ -174,7 +176,7 @@ class StripePieces(msgspec.Struct, frozen=True):
 
 
 class Pieces(msgspec.Struct, frozen=True):
-    """The chunks of each stripe of an attempt: the same for as long as the plan does not change."""
+    """The chunks of all stripes of an attempt, reused until the plan changes."""
 
     layout: BucketLayout
     parts: tuple[StripePart, ...]
@@ -183,7 +185,7 @@ class Pieces(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, order: AttemptOrder, kept: "Pieces | None") -> "Pieces":
-        """Return the attempt's chunks: those kept from one before, if they are the same."""
+        """Return the attempt's chunks, reusing ``kept`` if it has the same chunking."""
         parts = tuple(stripe.part for stripe in order.stripes)
         layout, nbytes = order.layout, order.chunk_bytes
         if kept is not None and (kept.layout, kept.parts, kept.chunk_bytes) == (
@@ -196,9 +198,10 @@ class Pieces(msgspec.Struct, frozen=True):
 
 
 class Slots:
-    """Memory for chunks of children that wait to be summed; it is kept between attempts.
+    """Receive buffers for children's chunks that await summation, reused across attempts.
 
-    It is bounded for all stripes together: where there are many children, each has fewer slots.
+    The size limit applies to all stripes together, so each child gets fewer slots when there are
+    many children.
     """
 
     def __init__(self) -> None:
@@ -206,11 +209,11 @@ class Slots:
 
     @property
     def nbytes(self) -> int:
-        """Bytes that are held."""
+        """Number of bytes allocated."""
         return self._memory.nbytes
 
     def of(self, order: AttemptOrder, pieces: Pieces) -> tuple[NDArray[np.float32], ...]:
-        """Return for each stripe an array of shape (children, slots, elements of a chunk)."""
+        """Return an array of shape (children, slots, chunk elements) for each stripe."""
         longest = [stripe.longest for stripe in pieces.stripes]
         children = [len(stripe.up_children) for stripe in order.stripes]
         one_each = sum(n * size for n, size in zip(children, longest, strict=True))
@@ -218,7 +221,7 @@ class Slots:
         cached = CHILD_SLOTS_BYTES_MAX // (max(1, *longest) * ELEMENT_BYTES)
         count = max(min(fitting, cached, RECEIVE_SLOTS), RECEIVE_SLOTS_MIN)
         if self._memory.size < one_each * count:
-            self._memory = np.empty(0, np.float32)  # give back before taking more
+            self._memory = np.empty(0, np.float32)  # free before allocating more
             self._memory = aligned_floats(one_each * count)
         found: list[NDArray[np.float32]] = []
         start = 0
@@ -230,7 +233,7 @@ class Slots:
 
 
 def whole_vector(vector: Vector, elements: int) -> Vector:
-    """Return the first ``elements`` of a region, after checking that they can be used in place."""
+    """Return the first ``elements`` of a region, checking that they are usable in place."""
     assert vector.dtype == np.float32
     assert vector.ndim == 1
     assert vector.flags.c_contiguous
@@ -239,7 +242,7 @@ def whole_vector(vector: Vector, elements: int) -> Vector:
 
 
 def bytes_of(vector: Vector) -> memoryview:
-    """Return a vector's memory as bytes; works for empty ones too, where a cast would not."""
+    """Return a byte view of a vector. Unlike a memoryview cast, it works for empty ones."""
     return vector.view(np.uint8).data
 
 

@@ -1,24 +1,23 @@
-"""The data plane of a node: its bulk connections, and the attempt that uses them.
+"""A node's data plane: its bulk connections and the attempt that uses them.
 
-Rules
------
+Rules:
 
-1. At most one attempt runs. Attempts of a lineage are ordered by (entry, ballot); beginning one
-   ends whatever ran before.
-2. A frame says which attempt it belongs to. Frames of an attempt that ended here, or was passed
-   over, are read and forgotten; frames of one that has not begun here stay unread in the socket
-   until it does. So a neighbour may be ahead or behind without harm, at no cost in memory.
-3. Two neighbours of a stripe have one connection for it, whatever they are to each other in its
-   trees. The child dials (where each is the other's child, who sends sums), unless a connection for
-   that stripe is open already, whoever opened it. A parent answers on the connection on which the
-   child's stream was opened. Connections outlive attempts.
-4. Every attempt ends: finished, broken (told once, with the peer and the phase), cancelled, or
-   replaced, always at once: no end waits for a peer. What a peer does wrong in one stripe ends the
-   attempt in all, and never raises into the caller.
-5. What an attempt that did not finish has left in a queue of this process is never sent: it is a
-   view of memory that the next attempt writes, and a neighbour that has not heard of the end yet
-   would sum it. So that connection is cut. So is one on which nothing arrives any more, before an
-   attempt can be held up by it.
+1. At most one attempt runs at a time. Attempts of a lineage are ordered by (entry, ballot), and
+   starting one ends the previous one.
+2. Every frame identifies its attempt. Frames of an attempt that has ended or was skipped on this
+   node are read and discarded. Frames of an attempt that has not started yet stay unread in the
+   socket until it does. A neighbor can thus be ahead or behind safely, at no memory cost.
+3. Two neighbors in a stripe share one connection for it, regardless of their roles in its trees.
+   The child dials (if each is the other's child, the sender of partial sums does), unless either
+   side has already opened a connection for that stripe. A parent replies on the connection on which
+   the child opened its stream. Connections outlive attempts.
+4. Every attempt ends as finished, broken (reported once, with the peer and the phase), cancelled or
+   replaced. Ending never waits for a peer. A peer's violation in one stripe ends the attempt in all
+   stripes, and never raises an exception in the caller.
+5. Frames that an unfinished attempt has left queued in this process are never sent. They are views
+   of memory that the next attempt overwrites, and a neighbor that is unaware of the abort would sum
+   them. Such a connection is therefore dropped. So is a stalled connection, before it can delay an
+   attempt.
 """
 
 import asyncio
@@ -52,22 +51,22 @@ __all__ = ["AttemptMemory", "AttemptOrder", "DataPlane"]
 log = get_logger()
 
 REDIALS_MAX: Final = 3
-"""Times that an attempt may lose a fresh connection to a parent, per stripe, and seek another."""
+"""Maximum number of redials per attempt, parent and stripe after losing a new connection."""
 
 CLOSE_TIMEOUT_S: Final = 1.0
 
 SLEPT_S: Final = (ASLEEP_US + 2 * TICK_US) / 1e6
-"""After so long without a tick this process was stopped, or its machine suspended. The node gives
-the attempt up at the tick that is due, and no sum of it leaves before that."""
+"""Time without a tick that indicates a stopped process or a suspended machine. The node aborts the
+attempt at the next tick, and sends none of its partial sums until then."""
 
 IDLE: Final = "idle"
 _SUPERSEDED: Final = "the peer opened another connection"
 
 
 class DataPlane:
-    """Sums up the trees and spreads the result, one attempt at a time.
+    """Runs the tree all-reduce (reduce, then broadcast), one attempt at a time.
 
-    The callbacks run in the event loop and may call back at once.
+    The callbacks run in the event loop and may re-enter the data plane synchronously.
     """
 
     def __init__(
@@ -86,7 +85,7 @@ class DataPlane:
         self._on_broken = on_broken
         self._links: dict[LinkKey, list[BulkLink]] = {}
         self._every: tuple[BulkLink, ...] = ()
-        """All of those, by peer and stripe; replaced when they change."""
+        """All links, sorted by peer and stripe; replaced whenever the set changes."""
 
         self._running: AllReduce | None = None
         self._lineage: LineageId | None = None
@@ -94,7 +93,7 @@ class DataPlane:
         self._newest: AttemptKey | None = None
         self._slots = Slots()
         self._pieces: dict[bool, Pieces] = {}
-        """The newest ones of attempts that sum something, and of those that do not."""
+        """The latest chunking of attempts with buckets (True) and without buckets (False)."""
 
         self._seekers = Seekers(dial)
         self._redials: Counter[LinkKey] = Counter()
@@ -110,7 +109,7 @@ class DataPlane:
     # -- attempts -------------------------------------------------------------------------------
 
     def make_way(self) -> None:
-        """End whatever runs: nothing is read any more of the memory that the next attempt uses."""
+        """Abort any running attempt, so that the next attempt's memory is no longer read."""
         self._give_up()
 
     def begin(
@@ -119,9 +118,9 @@ class DataPlane:
         regions: AttemptMemory,
         on_bucket: Callable[[int], None] | None = None,
     ) -> None:
-        """Take part in an attempt from now on; it must be newer than all before it.
+        """Start an attempt, which must be newer than all previous ones.
 
-        ``on_bucket`` is told of each bucket of the result that is whole here (``Arrivals``).
+        ``on_bucket`` is called for each result bucket that is complete on this node (``Arrivals``).
         """
         if self._is_closing:
             return
@@ -149,7 +148,7 @@ class DataPlane:
         self._retry_all()
 
     def own_bucket_ready(self, index: EntryIndex, ballot: Ballot, bucket: int) -> None:
-        """Let a bucket of the own sums go up; ignored unless that attempt runs."""
+        """Release a bucket of local gradients for sending, if that attempt is running."""
         running = self._run_of(index, ballot)
         if running is not None and not self._has_slept():
             running.own_bucket_ready(bucket)
@@ -163,13 +162,13 @@ class DataPlane:
         report: RoundReport,
         links: Sequence[LinkCell],
     ) -> None:
-        """Add the own figures, after the last bucket; ignored unless that attempt runs."""
+        """Add the local metrics after the last bucket, if that attempt is running."""
         running = self._run_of(index, ballot)
         if running is not None and not self._has_slept():
             running.own_finished(contributions, outcome, report, links)
 
     def cancel(self, index: EntryIndex, ballot: Ballot) -> None:
-        """End the attempt if it runs. Nobody is told; what peers still send is forgotten."""
+        """End the attempt if it is running, notifying no one; later frames are discarded."""
         if self._run_of(index, ballot) is not None:
             self._give_up()
             self._retry_all()
@@ -177,61 +176,65 @@ class DataPlane:
     def own_failed(
         self, index: EntryIndex, ballot: Ballot, reason: str, peer: NodeId | None = None
     ) -> None:
-        """Break the attempt, if it runs, because this node's own share will not come.
+        """Break the attempt, if it is running, because this node cannot deliver its share.
 
-        ``peer`` is at fault, this node itself where that is None.
+        ``peer`` is the node at fault; None means this node.
         """
         running = self._run_of(index, ballot)
         if running is not None:
             self._break(running, self._me.node if peer is None else peer, reason)
 
     def is_running(self, index: EntryIndex, ballot: Ballot) -> bool:
-        """Tell whether this attempt runs."""
+        """Return whether this attempt is running."""
         return self._run_of(index, ballot) is not None
 
     def tick(self, now_us: int) -> None:
-        """Look for connections on which nothing arrives; those that no attempt needs are cut."""
+        """Check for stalled connections and drop those that no attempt needs."""
         self._is_awake()
         self._ticked_s = boot_time_s()
         for link in self._every:
-            carry_on("looking after a connection", partial(self._look_after, link, now_us))
+            carry_on("checking a connection", partial(self._look_after, link, now_us))
 
     @property
     def progress(self) -> int:
-        """Bytes that were taken in or left this process; it only grows."""
+        """Total number of bytes that this process has received or sent; never decreases."""
         links = self._every
         received = self._received_by_lost_links + sum(link.received_bytes for link in links)
         return received + self._sent_bytes() - sum(link.queued_bytes for link in links)
 
     def is_at_work(self) -> bool:
-        """Tell whether an attempt runs here."""
+        """Return whether any attempt is running."""
         return self._running is not None
 
     def phase(self) -> str:
-        """Say what the running attempt waits for, for people."""
+        """Describe what the running attempt is waiting for (diagnostic only)."""
         return IDLE if self._running is None else self._running.phase()
 
     def last_transfer_us(self) -> int:
-        """From the end of the own computation to the end of the attempt that finished last."""
+        """Return the last finished attempt's time from the end of local computation to its end."""
         return self._last_transfer_us
 
     def last_wait_us(self) -> int:
-        """The part of it in which nothing of the result had come yet: others were computing."""
+        """Return the part of ``last_transfer_us`` spent waiting for peers to compute.
+
+        That part ends when the first result chunk arrives.
+        """
         return self._last_wait_us
 
     @property
     def sent_bytes(self) -> int:
-        """Bytes sent for the attempt that finished last, with those of attempts lost before it."""
+        """Bytes sent for the last finished attempt, including failed attempts just before it."""
         return self._last_sent_bytes
 
     # -- connections ----------------------------------------------------------------------------
 
     def adopt(self, member: MemberId, stripe: int, transport: asyncio.Transport) -> None:
-        """Take over an accepted bulk connection for a stripe: handshake done, reading paused.
+        """Take over an accepted bulk connection, after its handshake and with reading paused.
 
-        Who dials has no other connection to us for that stripe that works, so those that are left
-        here are dead ends. A dead end does not show while its reading is paused, but its stream,
-        opened once more on the new connection, would be taken for the real one.
+        A peer dials only if it has no working connection to this node for the stripe, so any
+        existing ones are stale. A stale connection cannot be detected while its reading is paused,
+        and its stream would be mistaken for the real one when the peer reopens the stream on the
+        new connection.
         """
         if self._is_closing:
             transport.abort()
@@ -246,24 +249,24 @@ class DataPlane:
             self._find_links(running)
 
     def flows(self) -> list[BulkLink]:
-        """Return the connections on which something may move, for sampling."""
+        """Return the connections that can carry traffic, for sampling."""
         return [link for link in self._every if link.is_open and not link.is_superseded]
 
     def take_heard(self) -> tuple[NodeId, ...]:
-        """Return the peers from which bytes came in since this was last asked, by node id."""
+        """Return the peers that have sent bytes since the last call, sorted by node id."""
         spoken = [link for link in self._every if link.has_spoken]
         for link in spoken:
             link.has_spoken = False
         return tuple(dict.fromkeys(link.peer for link in spoken))
 
     def peer_lost(self, peer: NodeId, reason: str) -> None:
-        """Drop the connections to a peer of which nothing is expected any more."""
+        """Drop all connections to a peer that is gone."""
         for link in self._every:
             if link.peer == peer:
                 link.drop(PeerError(reason))
 
     async def close(self) -> None:
-        """End the attempt, send what is queued, close every connection."""
+        """Abort the attempt, then flush and close every connection."""
         self._is_closing = True
         self._give_up()
         links = self._every
@@ -276,32 +279,32 @@ class DataPlane:
     def frame_announced(
         self, link: BulkLink, kind: int, header: bytes, body_bytes: int
     ) -> memoryview | FrameVerdict:
-        """Say where a frame's body goes that no attempt was waiting for as the next."""
+        """Return the destination or verdict for a frame that is not an expected chunk."""
         running = self._running
         message = cast("BulkMessage", decode(kind, header, BULK_TYPES))
         verdict = self._verdict_on(message)
         if verdict is not None:
             return verdict
         assert running is not None
-        is_answer = running.has_used(link)  # then what was sent has arrived
+        is_answer = running.has_used(link)  # a reply proves that the link delivers
         if isinstance(message, StreamOpen) and not is_answer and not link.delivers(monotonic_us()):
-            # The result would have to go down on it. The peer dials again, at no loss.
-            raise PeerError("nothing that was sent to it before arrives")
+            # The result would have to use this stalled link. The peer redials and loses nothing.
+            raise PeerError("data sent to it earlier is not being acknowledged")
         try:
             return running.announced(link, message, body_bytes)
         except ViewMismatchError as error:
-            # The peer speaks properly and may be right: it is the attempt that is lost.
+            # The peer follows the protocol and may be right, so break only the attempt.
             self._break(running, link.peer, str(error))
             return FrameVerdict.SKIP
 
     def frame_received(self, link: BulkLink) -> None:
-        """Pass on that the announced frame is whole."""
+        """Pass the completed frame to the running attempt."""
         assert self._running is not None, "the frame was to be skipped when the attempt ended"
         if self._is_awake():
             self._running.received(link)
 
     def link_lost(self, link: BulkLink, reason: str) -> None:
-        """Drop a connection; the attempt breaks if it depends on it."""
+        """Remove a lost link; redial or break the attempt if it depends on the link."""
         self._sent_by_lost_links += link.sent_bytes
         self._received_by_lost_links += link.received_bytes
         key = link.peer, link.stripe
@@ -319,15 +322,15 @@ class DataPlane:
                 return
         self._break(running, link.peer, reason, phase)
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _look_after(self, link: BulkLink, now_us: int) -> None:
         is_needed = self._running is not None and self._running.is_using(link)
         if not link.delivers(now_us) and not is_needed:
-            link.drop(PeerError("nothing that was sent to it arrives"))
+            link.drop(PeerError("data sent to it is not being acknowledged"))
 
     def _move_to(self, lineage: LineageId) -> None:
-        """Note the lineage of the attempts to come; attempts of older ones are over."""
+        """Switch to the lineage of future attempts; those of older lineages have ended."""
         if lineage == self._lineage:
             return
         if self._lineage is not None:
@@ -335,7 +338,7 @@ class DataPlane:
         self._lineage, self._newest = lineage, None
 
     def _verdict_on(self, message: BulkMessage) -> FrameVerdict | None:
-        """Tell a frame of the running attempt (None) from those of older and of newer ones."""
+        """Return None for a frame of the running attempt, SKIP if older and HOLD if newer."""
         if message.lineage != self._lineage:
             return FrameVerdict.SKIP if message.lineage in self._old_lineages else FrameVerdict.HOLD
         key = message.index, message.ballot
@@ -346,12 +349,12 @@ class DataPlane:
         )
 
     def _run_of(self, index: EntryIndex, ballot: Ballot) -> AllReduce | None:
-        """Return the running attempt if it is this one."""
+        """Return the running attempt if it has this index and ballot, else None."""
         running = self._running
         return running if running is not None and running.key == (index, ballot) else None
 
     def _finished(self, running: AllReduce, finished: AttemptFinished) -> None:
-        """Note the figures and tell that the result is whole."""
+        """Record the attempt's timing and traffic, and report its completion."""
         if running is not self._running:
             return
         self._end()
@@ -364,7 +367,7 @@ class DataPlane:
     def _faulted(
         self, running: AllReduce, stripe: StripeReduce, link: BulkLink | None, error: PeerError
     ) -> None:
-        """End an attempt in which a peer did what the plan does not allow."""
+        """End an attempt in which a peer violated the plan."""
         if running is not self._running:
             return
         if isinstance(error, ContributionError):
@@ -372,13 +375,13 @@ class DataPlane:
             blamed = self._me.node if error.child is None else children[error.child]
             self._break(running, blamed, str(error))
         else:
-            assert link is not None, f"nobody to blame for: {error}"
+            assert link is not None, f"no link to attribute the error to: {error}"
             link.drop(error)
 
     def _break(
         self, running: AllReduce, peer: NodeId, reason: str, phase: str | None = None
     ) -> None:
-        """End the running attempt and tell whom it broke on, and in which phase."""
+        """End the running attempt and report the peer at fault and the phase."""
         index, ballot = running.key
         phase = running.phase() if phase is None else phase
         self._give_up()
@@ -394,40 +397,43 @@ class DataPlane:
         self._retry_all()
 
     def _has_slept(self) -> bool:
-        """Tell whether a tick is so late that the others have gone on without this node."""
+        """Return whether the tick is so late that the others have continued without this node."""
         return self._ticked_s is not None and boot_time_s() - self._ticked_s > SLEPT_S
 
     def _is_awake(self) -> bool:
-        """Give the attempt up if this process was stopped meanwhile, before it sends anything."""
+        """Return whether the process ran continuously; if not, abort before anything is sent."""
         slept = self._has_slept()
         if slept:
             self._forsake()
         return not slept
 
     def _forsake(self) -> None:
-        """Give up an attempt that went on without this node, and let its neighbours know at once.
+        """Abort an attempt that continued without this node, and drop the links it used.
 
-        Who is below waits for a result that this node was to pass on. Nobody else tells them, and
-        without it they can take no part in the next entry: that held up the cluster for 5 s.
+        Downstream neighbors are waiting for this node to forward the result. Nothing else notifies
+        them, and without the result they cannot join the next entry, which would stall the cluster
+        for 5 s.
         """
         running = self._running
         self._end()
         if running is not None:
             for link in self._every:
                 if running.has_used(link):
-                    link.drop(PeerError("this node stood still"))
+                    link.drop(PeerError("this node was stalled"))
 
     def _give_up(self) -> None:
-        """Stop the running attempt, if any, before its end (rule 5)."""
+        """Abort the running attempt, if any, and drop links with queued frames (rule 5)."""
         running = self._running
         if running is not None:
             self._end()
             for link in self._every:
                 if running.has_used(link) and link.queued_bytes:
-                    link.drop(PeerError("the attempt was given up before it had read all"))
+                    link.drop(
+                        PeerError("the attempt was aborted before the peer had read all data")
+                    )
 
     def _end(self) -> None:
-        """Stop the running attempt, if any. Nothing that comes in reaches its memory any more."""
+        """Stop the running attempt, if any, so that incoming data cannot reach its memory."""
         if self._running is not None:
             self._running.is_over = True
         self._running = None
@@ -442,22 +448,22 @@ class DataPlane:
         self._every = tuple(link for same in self._links.values() for link in same)
 
     def _sent_bytes(self) -> int:
-        """Return the bytes sent since this life began."""
+        """Return the number of bytes sent since this incarnation started."""
         return self._sent_by_lost_links + sum(link.sent_bytes for link in self._every)
 
     def _retry_all(self) -> None:
-        """Look again at every frame that is held: what it belongs to may have begun or ended."""
+        """Retry every held frame, because its attempt may have started or ended."""
         for link in self._every:
             link.retry()
 
-    # -- the way to the parents -----------------------------------------------------------------
+    # -- links to parents -----------------------------------------------------------------------
 
     def _find_links(self, running: AllReduce) -> None:
-        """Give the attempt the links that it lacks: those that are open, or else dial."""
+        """Give the attempt its missing links, reusing open connections or dialing new ones."""
         for key in running.missing():
             link = self._usable_link(key)
             if running is not self._running:
-                return  # a link that was cut was needed
+                return  # dropping a link broke the attempt
             if link is not None:
                 self._seekers.stop(key)
                 running.use_link(link)
@@ -473,16 +479,16 @@ class DataPlane:
         self._break(running, key[0], reason, f"connecting to {self._name_of(key[0])}")
 
     def _usable_link(self, key: LinkKey) -> BulkLink | None:
-        """Return a connection on which what is sent arrives; those that are none are cut."""
+        """Return a connection that is delivering data, dropping any stalled ones found."""
         for link in tuple(self._links.get(key, ())):
             if link.delivers(monotonic_us()):
                 return link
             if link.is_open:
-                link.drop(PeerError("nothing that was sent to it before arrives"))
+                link.drop(PeerError("data sent to it earlier is not being acknowledged"))
         return None
 
     def _add_link(self, key: LinkKey, transport: asyncio.Transport) -> None:
-        """Keep a connection and read what comes."""
+        """Register a connection and start reading from it."""
         link = BulkLink(*key, self)
         self._set_links(self._links | {key: [*self._links.get(key, ()), link]})
         link.attach(transport)

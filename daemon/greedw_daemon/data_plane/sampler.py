@@ -1,8 +1,7 @@
-"""Sampling: the bulk connections' figures, every 20 ms while a round's attempt runs.
+"""Samples the bulk connections' TCP statistics every 20 ms while an attempt runs.
 
-That costs some 10 us for each connection on which anything moves, 0.05 % of a core. What a node has
-not sent when it has the result, it still owes to its children: so sampling goes on until nothing
-waits any more.
+A sample costs about 10 us per active connection, or 0.05 % of a core. A node that has the result
+may still be sending it to its children, so sampling continues until all queues are empty.
 """
 
 import asyncio
@@ -19,44 +18,44 @@ from greedw_p2p.node.events import TrafficSeen
 SAMPLE_S: Final = 0.02
 
 LAST_SAMPLES: Final = 100
-"""Samples that are waited at most for the last bytes to leave, 2 s."""
+"""Maximum number of samples (2 s) to wait for the queues to drain after an attempt."""
 
 
 class Flow(Protocol):
-    """A bulk connection that is open."""
+    """An open bulk connection."""
 
     @property
     def peer(self) -> NodeId:
-        """Who is at the other end."""
+        """The node at the other end."""
         ...
 
     @property
     def stripe(self) -> int:
-        """Which stripe it carries."""
+        """The number of the stripe that the connection carries."""
         ...
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes that still wait in this process."""
+        """Number of bytes still queued in this process."""
         ...
 
     @property
     def sent_bytes(self) -> int:
-        """Bytes sent, those that wait included."""
+        """Number of bytes sent, including queued ones."""
         ...
 
     @property
     def received_bytes(self) -> int:
-        """Bytes received."""
+        """Number of bytes received."""
         ...
 
     def tcp_info(self) -> TcpInfo | None:
-        """Return what the kernel tells of it."""
+        """Return the kernel's TCP statistics for the connection."""
         ...
 
 
 class _Seen(NamedTuple):
-    """A flow when it was last read: bytes sent and received as counted here, what was read."""
+    """A flow's last sample: this process's sent and received byte counts, and the reading."""
 
     counts: tuple[int, int]
     reading: Reading
@@ -64,12 +63,12 @@ class _Seen(NamedTuple):
 
 
 class TrafficSampler:
-    """Reads all flows now and then, and tells what came of it."""
+    """Samples all flows periodically and reports the measured traffic."""
 
     def __init__(
         self, flows: Callable[[], Iterable[Flow]], tell: Callable[[TrafficSeen], None]
     ) -> None:
-        """Take the open connections from ``flows`` each time, and pass events to ``tell``."""
+        """Get the open connections from ``flows`` for each sample, and pass events to ``tell``."""
         self._flows = flows
         self._tell = tell
         self._meter = FlowMeter()
@@ -78,13 +77,13 @@ class TrafficSampler:
         self._timer: asyncio.TimerHandle | None = None
         self._samples_left: int | None = None
         self._was_short = False
-        """The newest attempt has not come to its second sample."""
+        """Whether the latest attempt has not reached its second sample."""
 
     def start(self) -> None:
-        """Begin with an attempt; what was seen of one before is told now.
+        """Start sampling an attempt, after reporting the previous attempt's measurements.
 
-        After a short one the first sample waits until the second is due: reading all flows takes as
-        long as a message, and short attempts only count as a series.
+        After a short attempt, the initial sample is skipped: reading all flows costs as much as a
+        message, and short attempts are only measured as a series.
         """
         self.close()
         self._set_timer()
@@ -95,20 +94,20 @@ class TrafficSampler:
             carry_on("sampling traffic", self._read_series)
 
     def finish(self) -> None:
-        """End soon: the attempt is over, but for bytes that still wait here."""
+        """Stop sampling once the finished attempt's queued bytes have been sent."""
         if self._timer is not None and self._samples_left is None:
             self._samples_left = LAST_SAMPLES
 
     def close(self) -> None:
-        """End now."""
+        """Stop sampling immediately and report the measurements."""
         timer, self._timer, self._samples_left = self._timer, None, None
         self._seen.clear()
         if timer is not None:
             timer.cancel()
-            carry_on("telling of traffic", lambda: self._report(ended=True))
+            carry_on("reporting traffic", lambda: self._report(ended=True))
 
     def _sample(self) -> None:
-        """Sample now, and again: the next time is set before anything can fail."""
+        """Take a sample, scheduling the next one first in case this one fails."""
         self._set_timer()
         carry_on("sampling traffic", self._read_all)
         if self._samples_left is None:
@@ -135,14 +134,14 @@ class TrafficSampler:
             self._tell(TrafficSeen(windows, is_series=True))
 
     def _read(self, flow: Flow) -> Reading:
-        """Read a flow; one that is at rest is not asked about, and most are with many stripes."""
+        """Read a flow. Skip the system call if it is idle, as most are with many stripes."""
         counts = flow.sent_bytes, flow.received_bytes
         seen = self._seen.get(flow)
         if seen is not None and seen.is_at_rest and seen.counts == counts:
             return seen.reading
         reading = _reading(flow)
-        # What was sent may still be on its way: at rest is what was read twice alike, with nothing
-        # waiting that could leave without another word from here.
+        # Sent bytes may still be in flight, so a flow is idle only after two equal readings with
+        # nothing queued that could be sent without a new write.
         is_at_rest = not reading.waiting_bytes and seen is not None and seen.reading == reading
         self._seen[flow] = _Seen(counts, reading, is_at_rest)
         return reading
@@ -150,7 +149,7 @@ class TrafficSampler:
     def _report(self, *, ended: bool) -> None:
         windows = self._meter.take(ended=ended)
         if windows:
-            # What was possible before this attempt must not refute what it has shown.
+            # Restart the series, so that bandwidth from before this attempt cannot override it.
             self._series = SeriesMeter()
             self._tell(TrafficSeen(windows))
 
@@ -159,7 +158,7 @@ def _reading(flow: Flow) -> Reading:
     queued = flow.queued_bytes
     info = flow.tcp_info()
     if info is None:
-        # What was sent and received can be counted here; what held it back cannot be known.
+        # Byte counts are available without TCP_INFO, but the cause of any delay is not.
         sent = flow.sent_bytes - queued
         return Reading(flow.peer, flow.stripe, sent, flow.received_bytes, 0, 0, queued)
     return Reading(

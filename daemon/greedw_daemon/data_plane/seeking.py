@@ -1,4 +1,4 @@
-"""Dialling for the bulk connections that an attempt lacks: each until it answers, or time is up."""
+"""Dial the bulk connections that an attempt needs, retrying each until a deadline."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,20 +11,20 @@ from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NodeId
 
 DEADLINE_S: Final = 4.0
-"""After this the attempt is broken: a peer must be missed within five seconds."""
+"""Time after which the attempt breaks. A failed peer must be detected within 5 s."""
 
 PAUSE_S: Final = 0.05
-"""Before the second try; doubled each time, up to PAUSE_S_MAX."""
+"""Delay before the first retry; doubles with each retry, up to ``PAUSE_S_MAX``."""
 
 PAUSE_S_MAX: Final = 0.8
 
 Dial: TypeAlias = Callable[[NodeId, int], Awaitable[asyncio.Transport]]
-"""Opens a bulk connection to a node for a stripe, does the handshake and returns the transport with
-reading paused."""
+"""Opens a bulk connection to a node for a stripe, performs the handshake and returns the transport
+with reading paused."""
 
 
 class Seekers:
-    """The tasks that dial, one for each connection that is wanted."""
+    """Runs one dial task for each missing bulk connection."""
 
     def __init__(self, dial: Dial) -> None:
         self._dial = dial
@@ -37,24 +37,24 @@ class Seekers:
         found: Callable[[asyncio.Transport], None],
         failed: Callable[[str], None],
     ) -> None:
-        """Dial, unless that is under way; then call ``found``, or ``failed`` with the reason."""
+        """Dial unless already dialing, then call ``found``, or ``failed`` with the reason."""
         if key not in self._seeking:
             seeking = self._seek(key, found, failed)
-            self._seeking[key] = self._tasks.start(seeking, "seek parent")
+            self._seeking[key] = self._tasks.start(seeking, "dial parent")
 
     def stop(self, key: LinkKey) -> None:
-        """Give up dialling for one connection."""
+        """Cancel the dial for one connection."""
         seeking = self._seeking.pop(key, None)
         if seeking is not None:
             seeking.cancel()
 
     def stop_all(self) -> None:
-        """Give up dialling."""
+        """Cancel all dials."""
         for key in tuple(self._seeking):
             self.stop(key)
 
     async def close(self) -> None:
-        """Give up dialling and wait until nothing of it is left."""
+        """Cancel all dials and wait for their tasks to end."""
         await self._tasks.close()
 
     async def _seek(
@@ -76,14 +76,14 @@ class Seekers:
         found(transport)
 
     async def _dial_until_answered(self, key: LinkKey, failures: list[str]) -> asyncio.Transport:
-        """Dial again and again, with growing pauses; note in ``failures`` what went wrong."""
+        """Dial with exponential backoff until it succeeds; append errors to ``failures``."""
         pause_s = PAUSE_S
         while True:
             try:
                 return await self._dial(*key)
             except (OSError, PeerError) as error:
                 failures.append(str(error) or type(error).__name__)
-            except Exception as error:  # noqa: BLE001 - the attempt must hear of its end all the same
+            except Exception as error:  # noqa: BLE001 - the attempt must still be notified
                 tell_failure("connecting to a peer", error)
                 failures.append(repr(error))
             await asyncio.sleep(pause_s)

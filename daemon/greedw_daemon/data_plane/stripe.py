@@ -1,11 +1,11 @@
-"""One stripe of a running all-reduce: its pure machine, tied to memory and to links.
+"""One stripe of a running all-reduce: binds its pure state machine to memory and links.
 
-``greedw_p2p.reduction.attempt`` decides; this file moves the bytes. Chunks of children are received
-into slots and summed into the result region, chunks of the result straight into their place, and
-what is sent are views of the regions, never copies.
+``greedw_p2p.reduction.attempt`` makes the decisions; this module moves the bytes. Children's chunks
+are received into slots and summed into the result region. Result chunks are received directly in
+place. Everything sent is a view of a region, never a copy.
 
-Two neighbours have one connection for the stripe, whatever they are to each other in its two trees,
-and one of them opens it (``StripeOrder``). The other answers on it.
+Two neighbors share one connection for the stripe, regardless of their roles in its two trees. One
+of them opens the stream (``StripeOrder``), and the other replies on the same connection.
 """
 
 from collections import deque
@@ -54,10 +54,10 @@ from greedw_p2p.wire.messages import (
 
 
 class Arrivals:
-    """Counts the elements that are what they will be, and tells of each bucket that is whole.
+    """Counts the final elements of each result bucket and reports completed buckets.
 
-    Nobody writes a bucket any more in this attempt once it was told of. Whether its bytes are those
-    that the root made shows only when the attempt is finished.
+    A reported bucket is not written again in this attempt. Its bytes are verified against the
+    root's digest only when the attempt finishes.
     """
 
     def __init__(self, layout: BucketLayout, tell: Callable[[int], None]) -> None:
@@ -65,7 +65,7 @@ class Arrivals:
         self._tell: Final = tell
 
     def made_final(self, chunk: ChunkSpan) -> None:
-        """Take note of a chunk of the result, whole and in its place, of whichever stripe."""
+        """Count a complete result chunk from any stripe."""
         self._missing[chunk.bucket] -= chunk.stop - chunk.start
         if not self._missing[chunk.bucket]:
             self._tell(chunk.bucket)
@@ -76,37 +76,37 @@ _RESULT_ARRIVED: Final = attempt.ResultChunkArrived()
 
 
 class StripeOwner(Protocol):
-    """The attempt that a stripe is a part of."""
+    """The attempt that a stripe belongs to."""
 
     @property
     def is_over(self) -> bool:
-        """Tell whether the attempt has ended, for whatever reason: nothing may be done any more."""
+        """Whether the attempt has ended for any reason, after which no work may be done."""
         ...
 
     def name_of(self, node: NodeId, /) -> str:
-        """Return a node's name for people."""
+        """Return a node's human-readable name."""
         ...
 
     def is_awake(self) -> bool:
-        """Tell whether the process has run all the time; if not, the attempt is given up now."""
+        """Return whether the process has run continuously; if not, abort the attempt."""
         ...
 
     def stripe_finished(self, stripe: "StripeReduce") -> None:
-        """Take note that the stripe's part is whole here, and was sent on to all who wait."""
+        """Handle a stripe whose result is complete and has been sent to all its children."""
         ...
 
     def stripe_failed(
         self, stripe: "StripeReduce", link: BulkLink | None, error: PeerError
     ) -> None:
-        """Take note of what a peer did wrong: who is at the end of ``link``, if it is given."""
+        """Handle a peer's violation; ``link``, if given, leads to the peer at fault."""
         ...
 
 
 class StripeMemory(msgspec.Struct, frozen=True):
-    """Where a stripe's bytes are: both whole regions, and its slots (children, slots, elements).
+    """A stripe's buffers: both whole regions, and its slots (children, slots, elements).
 
-    ``digest`` is taken of its part of the result; ``arrivals`` counts that of all stripes, if
-    anybody wants to know.
+    ``digest`` hashes the stripe's part of the result. ``arrivals`` is shared by all stripes, and is
+    None unless the caller requested bucket notifications.
     """
 
     own: Vector
@@ -119,7 +119,7 @@ class StripeMemory(msgspec.Struct, frozen=True):
 
 
 class StripeReduce:
-    """One stripe of one attempt at this node."""
+    """One stripe of one attempt on this node."""
 
     def __init__(
         self,
@@ -132,15 +132,16 @@ class StripeReduce:
         self.order: Final = stripe
         self.frames: Final = StripeFrames(order, stripe, pieces.heads)
         self.finished: tuple[Tally, Part | None] | None = None
-        """The round's figures, and its parts at the root, once the result is whole here."""
+        """The round's metrics and, at the root, its contributions; set when the result is complete.
+        """
 
         self.first_result_us: int | None = None
-        """When the first chunk of the result was here."""
+        """Time at which the first result chunk was available on this node."""
 
         self._owner: Final = owner
         self._spans: Final = pieces.spans
         self._is_root: Final = stripe.is_root
-        # A node without children in the tree up sends its own chunks as they are.
+        # A leaf of the reduce tree sends its own chunks unchanged.
         self._is_sum: Final = stripe.is_root or bool(stripe.up_children)
         self._is_integer: Final = order.layout.kind is ElementKind.INT64
         self._sum: Final = sum_line_slots if order.layout.kind is ElementKind.LINES else sum_slots
@@ -179,27 +180,27 @@ class StripeReduce:
         self._up_summary = b""
         self._down_summary = b""
 
-    # -- what the attempt asks ------------------------------------------------------------------
+    # -- queries from the attempt ---------------------------------------------------------------
 
     @property
     def is_done(self) -> bool:
-        """Tell whether the result is whole here, and sent to everybody who has it from here."""
+        """Whether the result is complete and has been sent to all broadcast children."""
         return self.finished is not None and self._is_down_linked
 
     def missing(self) -> tuple[NodeId, ...]:
-        """Return the neighbours to whom this node must open a stream, and has no link."""
+        """Return the neighbors to which this node must open a stream but has no link yet."""
         return tuple(peer for peer in self.order.opened_here if peer not in self._link_to)
 
     def is_using(self, link: BulkLink) -> bool:
-        """Tell whether the stripe depends on this link: not any more once the result is here."""
+        """Return whether the stripe depends on this link; false once the result is complete."""
         return self.finished is None and link in self._lanes
 
     def has_used(self, link: BulkLink) -> bool:
-        """Tell whether anything of this stripe went over this link."""
+        """Return whether this link has carried any frame of the stripe."""
         return link in self._lanes
 
     def phase(self) -> str:
-        """Say what is waited for, for people."""
+        """Describe what the stripe is waiting for (diagnostic only)."""
         waiting = self._machine.waiting()
         missing = self.missing()
         if missing and waiting.phase is not AttemptPhase.COMPUTE:
@@ -220,20 +221,20 @@ class StripeReduce:
                 parent = self.order.down_parent
                 return f"broadcast: waiting for {due} of {self._names([parent] if parent else [])}"
 
-    # -- own part -------------------------------------------------------------------------------
+    # -- local contribution ---------------------------------------------------------------------
 
     def own_bucket_ready(self, bucket: int) -> None:
-        """Let the chunks of ``bucket`` and of those that travel before it go."""
+        """Release the chunks of ``bucket`` and of all buckets that are sent before it."""
         self._feed(attempt.OwnChunksReady(self._ready[bucket]))
 
     def own_finished(self, part: Part) -> None:
-        """Add the own figures; all buckets were ready before."""
+        """Add the local metrics, after all buckets are ready."""
         self._feed(attempt.OwnFinished(part))
 
     # -- links ----------------------------------------------------------------------------------
 
     def use_link(self, link: BulkLink) -> None:
-        """Open the stream to a parent on this link: nothing has been taken from us before."""
+        """Open the stream to a parent on this link and send all partial sums produced so far."""
         self._open_lane(link, is_opened_here=True)
         self._open_stream(link)
         if link.peer == self.order.up_parent:
@@ -243,11 +244,11 @@ class StripeReduce:
                 link.send(self._up_summary)
 
     def release(self, link: BulkLink) -> bool:
-        """Forget a lost link; tell whether the stripe can go on without it.
+        """Release a lost link and return whether the stripe can continue without it.
 
-        It can once the result is here, and as long as the parent has not opened its stream on it:
-        then nothing that was sent has been used, and all of it is still in its place, to be sent
-        again on another link.
+        The stripe can continue if the result is complete, or if the parent has not yet opened its
+        stream on the link. In the second case the parent has used none of the sent data, which is
+        still in place and can be resent on another link.
         """
         lane = self._lanes.pop(link, None)
         if lane is None or self.finished is not None:
@@ -262,7 +263,7 @@ class StripeReduce:
         return True
 
     def _open_lane(self, link: BulkLink, *, is_opened_here: bool) -> Lane:
-        """Use a link for all that this node and its peer have to do with each other."""
+        """Assign a link to all of this stripe's traffic with the link's peer."""
         order, peer = self.order, link.peer
         lane = self._lanes[link] = Lane(
             child=order.up_children.index(peer) if peer in order.up_children else None,
@@ -281,10 +282,10 @@ class StripeReduce:
     def _is_down_linked(self) -> bool:
         return len(self._down_links) == len(self.order.down_children)
 
-    # -- frames in ------------------------------------------------------------------------------
+    # -- incoming frames ------------------------------------------------------------------------
 
     def chunk_began(self, link: BulkLink, head: bytes) -> memoryview | FrameVerdict:
-        """Return the place of a chunk that is due on this link, and has begun to come."""
+        """Return the destination of an expected chunk, or ``HOLD`` if no slot is free."""
         lane = self._lanes[link]
         lane.is_result_coming = head == lane.result_head
         if lane.is_result_coming:
@@ -301,7 +302,7 @@ class StripeReduce:
         return self._slots_bytes[first : first + self._spans[lane.sums_in].nbytes]
 
     def chunk_ended(self, link: BulkLink) -> None:
-        """Count a chunk that is whole now."""
+        """Process a completely received chunk."""
         if not self._owner.is_awake():
             return
         lane = self._lanes[link]
@@ -318,10 +319,10 @@ class StripeReduce:
             self._feed(self._arrived[lane.child], link)
 
     def announced(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
-        """Check any other frame of this stripe; it is taken in ``received``.
+        """Validate a frame other than an expected chunk; ``received`` then processes it.
 
         Raises:
-            PeerError: the plan does not allow this frame here.
+            PeerError: the plan does not allow this frame on this link.
         """
         lane = self._lanes.get(link)
         if isinstance(message, PartChunk | ResultChunk):
@@ -339,12 +340,12 @@ class StripeReduce:
         return _NO_BODY
 
     def received(self, link: BulkLink) -> None:
-        """Take the frame that was announced last on this link."""
+        """Process the frame that was last announced on this link."""
         lane = self._lanes[link]
         message, lane.arriving = lane.arriving, None
         match message:
             case None:
-                raise AssertionError("chunks are taken by ``chunk_ended``")
+                raise AssertionError("chunks are handled by ``chunk_ended``")
             case StreamOpen():
                 lane.is_open = True
                 self._expect_chunks(link, lane)
@@ -361,7 +362,7 @@ class StripeReduce:
                 self._take_result_summary(link, message)
 
     def _expect_chunks(self, link: BulkLink, lane: Lane) -> None:
-        """Let the link know the heads of the chunks that are due."""
+        """Register the heads of the next expected chunks with the link."""
         chunks = len(self._spans)
         due: tuple[bytes, ...] = ()
         if lane.child is not None and lane.sums_in < chunks:
@@ -373,44 +374,46 @@ class StripeReduce:
         link.expect(self, due)
 
     def _take_result_summary(self, link: BulkLink, message: ResultSummary) -> None:
-        """End here if the bytes received are those that the root made."""
+        """Finish the stripe if the received bytes match the root's digest, else fail it."""
         mine = self._digest.digest()
         if message.digest != mine:
             error = PeerError(
-                f"the result over the link from {self._owner.name_of(link.peer)} has digest"
-                f" {mine.hex()}, the root made {message.digest.hex()}"
+                f"the result over the link from {self._owner.name_of(link.peer)} has digest "
+                f"{mine.hex()}, the root computed {message.digest.hex()}"
             )
             self._owner.stripe_failed(self, link, error)
             return
         self._feed(attempt.ResultFinished(message.outcome), link)
 
     def _check_opening(self, link: BulkLink, lane: Lane | None, message: StreamOpen) -> Lane:
-        """Check that the peer has this node's view and plan, and is a neighbour by them."""
+        """Check that the peer has this node's view and plan, and is a neighbor in that plan."""
         name = self._owner.name_of(link.peer)
         is_expected = self.order.is_opened_by(link.peer)
         if lane is not None and lane.is_open:
             raise MalformedMessageError("opened the same stream twice")
         if lane is None and is_expected and not self.frames.is_same_plan(message):
-            # The peer must find out as well, rather than wait for a result.
+            # Reply so that the peer detects the mismatch too, instead of waiting for a result.
             self._open_stream(link)
         self.frames.check_opening(message, name)
         if lane is not None:
             return lane
         if not is_expected:
-            raise ViewMismatchError(f"{name} opened a stream, but is no child by this node's plan")
+            raise ViewMismatchError(
+                f"{name} opened a stream, but is not a child in this node's plan"
+            )
         if link.peer in self._link_to:
             raise MalformedMessageError("opened the same stream on two connections")
         return self._open_lane(link, is_opened_here=False)
 
-    # -- the machine ----------------------------------------------------------------------------
+    # -- state machine --------------------------------------------------------------------------
 
     def _feed(self, event: attempt.Event, source: BulkLink | None = None) -> None:
-        """Give an event to the machine and do what it says, one event after the other.
+        """Feed an event to the state machine and perform the resulting actions.
 
-        An action may bring in the next event, so events queue up: the actions of one are done
-        before the next is looked at. Children that have a slot again are read only then: whether
-        their next chunk has one too shows when the machine knows of this one. Nothing is done any
-        more once the attempt is over, which any step may bring about.
+        An action can trigger another event, so events are queued and each event's actions complete
+        before the next event is handled. Children with a newly freed slot are resumed only
+        afterward, because the machine must see the current chunk to decide whether the next one has
+        a slot. Any step can end the attempt, which stops all processing.
         """
         events, owner = self._events, self._owner
         events.append((event, source))
@@ -432,7 +435,7 @@ class StripeReduce:
             self._resume()
 
     def _resume(self) -> None:
-        """Read the children again, in turn: nested, those of a large star overflow the stack."""
+        """Resume the held children in a loop; recursion overflows the stack in a large star."""
         self._is_resuming = True
         try:
             while self._resumed and not self._owner.is_over:
@@ -441,7 +444,7 @@ class StripeReduce:
             self._is_resuming = False
 
     def _perform(self, action: attempt.Action) -> None:
-        """Carry out one action of the machine."""
+        """Perform one action of the state machine."""
         match action:
             case attempt.Reduce(first, stop):
                 for span in self._spans[first:stop]:
@@ -465,7 +468,7 @@ class StripeReduce:
                 self._tell_if_done()
 
     def _reduce(self, span: ChunkSpan) -> None:
-        """Sum one chunk into its place in the result, where there is anything to add; send it."""
+        """Sum one chunk into the result region if there is anything to add, and send it."""
         if self._is_sum:
             slot = span.index % self._slots.shape[1]
             place = slot, span.start, span.stop
@@ -480,7 +483,7 @@ class StripeReduce:
             self._up_link.send(self.frames.sums[span.index], cut(self._up_bytes, span))
 
     def _made_final(self, span: ChunkSpan) -> None:
-        """Take note of a chunk of the result that is whole and in its place."""
+        """Record a result chunk that is complete and in place."""
         if self.first_result_us is None:
             self.first_result_us = monotonic_us()
         self._digest.made_final(span.nbytes)
@@ -488,23 +491,24 @@ class StripeReduce:
             self._arrivals.made_final(span)
 
     def _tell_if_done(self) -> None:
-        """Tell that the stripe is through, once everybody who has the result from here is there."""
+        """Report completion once the result is complete and all broadcast children have it."""
         if self.is_done:
             for link in self._lanes:
                 link.expect(self, ())
             self._owner.stripe_finished(self)
 
-    # -- frames out -----------------------------------------------------------------------------
+    # -- outgoing frames ------------------------------------------------------------------------
 
     def _open_stream(self, link: BulkLink) -> None:
-        """Name all that both ends must share, before the first chunk."""
+        """Set the send buffer and send StreamOpen, which precedes the first chunk."""
         link.set_send_buffer(self._send_buffer_bytes)
         link.send(self.frames.opening())
 
     def _answer(self, link: BulkLink, lane: Lane) -> None:
-        """Open the other direction, and send what there is of the result to who has it from here.
+        """Open the reply direction, and send a broadcast child the result chunks so far.
 
-        Where the trees differ, it may come late: nobody sums anything of it here.
+        If the two trees differ, such a child can connect late, because the reduction on this node
+        does not wait for it.
         """
         self._open_stream(link)
         if not lane.takes_results:
@@ -516,10 +520,10 @@ class StripeReduce:
         self._tell_if_done()
 
     def _send_result(self, span: ChunkSpan) -> None:
-        """Send a chunk of the result to every child that is there. Each has its own queue."""
+        """Send a result chunk to every connected child. Each link has its own queue."""
         for link in self._down_links:
             link.send(self.frames.results[span.index], cut(self._result_bytes, span))
 
     def _names(self, nodes: Sequence[NodeId]) -> str:
-        """Return neighbours' names for people."""
+        """Return the nodes' names as a human-readable list."""
         return ", ".join(map(self._owner.name_of, nodes)) or "nobody"

@@ -1,4 +1,4 @@
-"""A stripe that notes when each chunk goes and comes. Only attempts that are traced have any."""
+"""A stripe that records when each chunk is sent and received, for traced attempts only."""
 
 from greedw_daemon.data_plane.links import BulkLink, FrameVerdict
 from greedw_daemon.data_plane.order import AttemptOrder, StripeOrder, StripePieces
@@ -9,7 +9,7 @@ from greedw_p2p.reduction.layout import ChunkSpan
 
 
 class TracedStripe(StripeReduce):
-    """Does what every stripe does, and tells the recorder of it."""
+    """A ``StripeReduce`` that reports its activity to a span recorder."""
 
     def __init__(
         self,
@@ -26,12 +26,12 @@ class TracedStripe(StripeReduce):
         self._began_us: dict[BulkLink, int] = {}
 
     def chunk_began(self, link: BulkLink, head: bytes) -> memoryview | FrameVerdict:
-        """Note the moment."""
+        """Record the time at which the chunk starts to arrive."""
         self._began_us[link] = monotonic_us()
         return super().chunk_began(link, head)
 
     def chunk_ended(self, link: BulkLink) -> None:
-        """Note how long the chunk came."""
+        """Record a span for the chunk's reception."""
         lane = self._lanes[link]
         doing = Doing.TAKE_RESULT if lane.is_result_coming else Doing.TAKE_SUM
         chunk = self._spans[lane.results_in if lane.is_result_coming else lane.sums_in]

@@ -1,1 +1,1 @@
-"""The network: one listening port, a control connection per peer, content by digest."""
+"""Networking: one listening port, one control connection per peer, fetch by digest."""

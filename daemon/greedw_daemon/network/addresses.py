@@ -1,7 +1,7 @@
-"""Where to listen and what to tell peers: numeric addresses only, and none that a peer cannot use.
+"""Listen and advertised addresses, which must be numeric and usable by peers.
 
-A host name would be resolved differently on each machine, and may change; an address of loopback,
-docker, a virtual bridge or a tunnel means another machine, or none, to a peer elsewhere.
+A host name can resolve differently on each machine and can change. A loopback, Docker, virtual
+bridge or tunnel address refers to a different machine, or to none, when a remote peer dials it.
 """
 
 import ipaddress
@@ -18,10 +18,10 @@ DEFAULT_PORT: Final = 7946
 def parse_listen(text: str, option: str) -> tuple[str, int]:
     """Split ``HOST:PORT``, ``[HOST]:PORT`` or ``HOST`` into a numeric host and a port.
 
-    Port 0 lets the system choose one. Without a port, it is ``DEFAULT_PORT``.
+    Port 0 lets the system choose one. A missing port defaults to ``DEFAULT_PORT``.
 
     Raises:
-        ConfigError: not of that form; or the host is a name, or not the same host everywhere.
+        ConfigError: the text is malformed, or the host is a name or a special-purpose address.
     """
     host, port = _split(text.strip())
     if host == "localhost":
@@ -40,37 +40,37 @@ def parse_listen(text: str, option: str) -> tuple[str, int]:
 
 
 def _refuse_special(address: ipaddress.IPv4Address | ipaddress.IPv6Address, option: str) -> None:
-    """Refuse what no interface will ever have, and what the system only calls invalid."""
+    """Reject special-purpose addresses, for which the kernel gives no useful error."""
     if address.is_multicast or (address.version == 4 and address.is_reserved):
         raise ConfigError(
-            f"{option}: {address} is no address that a machine can have",
-            hint="see the addresses it has: ip -brief address",
+            f"{option}: {address} is not an address that a machine can have",
+            hint="list this machine's addresses: ip -brief address",
         )
     if isinstance(address, ipaddress.IPv4Address):
         return
     if address.is_link_local:
         raise ConfigError(
-            f"{option}: {address} is a link-local address, which means something else on each link",
+            f"{option}: {address} is a link-local address, which is only valid on one link",
             hint="choose another address of that interface: ip -brief address",
         )
     if address.ipv4_mapped:
         raise ConfigError(
-            f"{option}: {address} is an IPv4 address in the form of IPv6",
+            f"{option}: {address} is an IPv4-mapped IPv6 address",
             hint=f"write {address.ipv4_mapped}",
         )
 
 
 def parse_advertised(text: str, option: str) -> tuple[str, int]:
-    """Split what peers are to be told, as ``parse_listen`` does.
+    """Parse an advertised address in the same way as ``parse_listen``.
 
     Raises:
-        ConfigError: not of that form, or nothing that can be dialled.
+        ConfigError: the text is malformed, or the address cannot be dialed.
     """
     host, port = parse_listen(text, option)
     if ipaddress.ip_address(host).is_unspecified:
         raise ConfigError(
-            f"{option} {text} is no address that a peer can dial",
-            hint="name the address under which peers reach this machine",
+            f"{option} {text} is not an address that a peer can dial",
+            hint="give the address at which peers reach this machine",
         )
     return host, port
 
@@ -81,19 +81,19 @@ def _split(text: str) -> tuple[str, str]:
         if closing and (not rest or rest.startswith(":")):
             return host, rest.removeprefix(":")
         return text, ""
-    if text.count(":") > 1:  # an IPv6 address without brackets has no room for a port
+    if text.count(":") > 1:  # an IPv6 address without brackets cannot include a port
         return text, ""
     host, _, port = text.partition(":")
     return host, port
 
 
 def is_loopback(host: str) -> bool:
-    """Tell whether only this machine can reach ``host``."""
+    """Return whether ``host`` is reachable only from this machine."""
     return ipaddress.ip_address(host).is_loopback
 
 
 def is_of_this_machine(host: str) -> bool:
-    """Tell whether something could listen at ``host`` here and now."""
+    """Return whether a socket can currently be bound to ``host`` on this machine."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -104,10 +104,10 @@ def is_of_this_machine(host: str) -> bool:
 
 
 def missing_address(listen: tuple[str, int], advertise: str | None) -> str:
-    """Say which address this machine lacks for listening there, empty if it has what it takes.
+    """Describe the address that this machine lacks for ``listen``; empty if none.
 
-    It may come: a machine gets its addresses some time after it has started, and a network's when
-    it is connected to that. What will never come is left to whoever listens, to say what is wrong.
+    A missing address may still appear: interfaces get their addresses some time after boot, or when
+    they connect to a network. Permanent problems are left for the listener to report.
     """
     host = ipaddress.ip_address(listen[0])
     if host.is_loopback or (host.version == 6 and not knows_ipv6()):
@@ -119,16 +119,15 @@ def missing_address(listen: tuple[str, int], advertise: str | None) -> str:
 
 
 def address_for_peers(listen: Address, advertise: str | None) -> Address:
-    """Return the address that peers are told.
+    """Return the address to advertise to peers.
 
     Args:
-        listen: what the listening socket is bound to.
-        advertise: the operator's word, which overrides; without a port (or with port 0) it means
-            the port that is listened on.
+        listen: the address that the listening socket is bound to.
+        advertise: the configured override. A missing port, or port 0, means the listening port.
 
     Raises:
-        ConfigError: ``advertise`` is not an address that can be dialled.
-        DaemonError: this machine has no such address at the moment.
+        ConfigError: ``advertise`` is not an address that can be dialed.
+        DaemonError: this machine currently has no address that a peer could use.
     """
     if advertise is not None:
         return _advertised(listen, advertise)
@@ -139,16 +138,16 @@ def address_for_peers(listen: Address, advertise: str | None) -> Address:
     if not candidates:
         raise DaemonError(
             f"listening on {listen}, but no interface has an address that a peer could use",
-            hint="say which one to tell them: --advertise HOST:PORT",
+            hint="set the address for peers: --advertise HOST:PORT",
         )
     return Address(str(candidates[0].address), listen.port)
 
 
 def moved_address(listen: Address, advertise: str | None, told: Address) -> Address | None:
-    """Return the address to tell peers instead of ``told``, if this machine is losing that one.
+    """Return a replacement for the advertised address ``told`` if it is gone or expiring.
 
-    None where all is as before, where there is no other yet, and where the operator has said which
-    one it is: to listen on, or to tell.
+    Return None if the address is still good, if there is no replacement yet, or if a specific
+    listen or advertised address is configured.
     """
     host = ipaddress.ip_address(listen.host)
     if advertise is not None or not host.is_unspecified:

@@ -1,4 +1,4 @@
-"""The alarm that two processes run as one node, raised once a minute as long as it goes on."""
+"""Duplicate-identity alarm, raised once a minute while two processes run as one node."""
 
 import asyncio
 from typing import Final
@@ -7,11 +7,11 @@ from greedw_daemon.events.feed import EventFeed
 from greedw_p2p.node.effects import Severity
 
 AGAIN_S: Final = 60.0
-"""A copy tries every few seconds; what it is told is told here as seldom as this."""
+"""Minimum interval between reports of a conflict. A duplicate retries every few seconds."""
 
 
 class IdentityAlarm:
-    """Tells of copied identities, and keeps what concerns this very node for its status."""
+    """Reports identity conflicts and keeps this node's own conflict for its status."""
 
     def __init__(self, feed: EventFeed) -> None:
         self._feed = feed
@@ -20,7 +20,7 @@ class IdentityAlarm:
         self._mine_s = 0.0
 
     def conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
-        """Two processes run as one node, which showed at ``peer``; ``is_mine``: as this one."""
+        """Report a conflict detected at ``peer``; ``is_mine`` if it involves this node's id."""
         now_s = asyncio.get_running_loop().time()
         if is_mine:
             self._mine, self._mine_s = reason, now_s
@@ -33,6 +33,6 @@ class IdentityAlarm:
 
     @property
     def text(self) -> str:
-        """What was found of late about this node's own identity, empty if all is well."""
+        """The recent conflict over this node's own identity, or empty if there is none."""
         age_s = asyncio.get_running_loop().time() - self._mine_s
         return self._mine if self._mine and age_s < AGAIN_S else ""

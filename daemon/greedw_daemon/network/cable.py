@@ -1,7 +1,7 @@
-"""Whether this machine is connected to a network at all: a cable that is out, Wi-Fi that is lost.
+"""Detect loss of this machine's own network link (unplugged cable, lost Wi-Fi).
 
-Members that are not heard look the same from here, whether they are gone or the cable is. The
-kernel knows, and says it below /sys/class/net.
+Missing heartbeats do not distinguish failed members from a local link that is down. The kernel
+reports the link state under /sys/class/net.
 """
 
 import errno
@@ -17,18 +17,18 @@ SUBJECT: Final = "network"
 
 _INTERFACES: Final = Path("/sys/class/net")
 _HEARD: Final = frozenset({"alive", "leaving"})
-_GOES_ON: Final = "greedwd goes on by itself as soon as the others are heard"
+_GOES_ON: Final = "greedwd resumes automatically once the other members are reachable"
 
 
 def cable_concerns(
     host: str, members: Iterable[Mapping[str, Any]], interfaces: Path = _INTERFACES
 ) -> Iterator[Concern]:
-    """Say what is wrong with this machine's own connection, while it misses a member.
+    """Yield health warnings about the local link while any member is unreachable.
 
     Args:
-        host: the address that this daemon tells its peers.
-        members: those of the status.
-        interfaces: where the kernel tells of them.
+        host: the address that this daemon advertises.
+        members: the member list from the node's status.
+        interfaces: the sysfs directory of network interfaces.
     """
     misses = any(m["state"] not in _HEARD for m in members if not m["is_self"])
     if not misses or ipaddress.ip_address(host).is_loopback:
@@ -42,7 +42,7 @@ def cable_concerns(
         return
     lost = f"no interface of this machine has the address {host} any more"
     for interface in sorted(interfaces.glob("*")):
-        # Others than those of a device are bridges, tunnels and the like: they follow these.
+        # Interfaces without a device (bridges, tunnels) depend on the physical ones.
         trouble = _trouble(interface) if (interface / "device").exists() else None
         if trouble:
             what, advice = trouble
@@ -52,21 +52,21 @@ def cable_concerns(
 
 
 def _trouble(interface: Path) -> tuple[str, str] | None:
-    """Return what keeps an interface from carrying anything, and what to do; None if nothing."""
+    """Return the problem and the advice for an interface that is down, otherwise None."""
     try:
         if (interface / "carrier").read_text(encoding="ascii").strip() != "0":
             return None
     except OSError as error:
-        if error.errno != errno.EINVAL:  # it is gone, or no interface
+        if error.errno != errno.EINVAL:  # the interface is gone, or the path is not an interface
             return None
         return "is switched off", f"switch it on: ip link set {interface.name} up; {_GOES_ON}"
     if (interface / "wireless").exists() or (interface / "phy80211").exists():
-        return "is connected to no Wi-Fi network", f"connect it, or move closer; {_GOES_ON}"
-    return "has no carrier: is the cable in?", f"check both ends of the cable; {_GOES_ON}"
+        return "is not connected to a Wi-Fi network", f"connect it, or move closer; {_GOES_ON}"
+    return "has no carrier: is the cable plugged in?", f"check both ends of the cable; {_GOES_ON}"
 
 
 def _interface_of(host: str) -> str | None:
-    """Return the interface that has an address, None if none has."""
+    """Return the name of the interface that has the address ``host``, or None."""
     wanted = ipaddress.ip_address(host)
     found = all_addresses(wanted.version)
     return next((each.interface for each in found if each.address == wanted), None)

@@ -1,15 +1,16 @@
-"""Content by digest: states and results, fetched in pieces from a peer over its control connection.
+"""Fetch states and results by digest, in pieces, over a peer's control connection.
 
-Theory of operation. The holder answers each request with one piece, in order, on the connection
-that also carries heartbeats. So what is asked for and has not come is what a heartbeat may have to
-wait behind. The client keeps as much under way as the link takes without a queue: it looks how long
-pieces take, and asks for more while that stays near the least that was seen, for less when it grows
-(the rule is that of LEDBAT, RFC 6817). On a fast link that is megabytes, on one of 1 Mbit/s a few
-KiB. A link that is slow is not dead: only silence ends a fetch.
+The holder answers each request with one piece, in order, on the connection that also carries
+heartbeats, so a heartbeat can be delayed by all bytes in flight. The client therefore uses
+delay-based congestion control (LEDBAT, RFC 6817): it grows its window while the latency of pieces
+stays near the observed minimum and shrinks it when the latency rises. The window is megabytes on a
+fast link and tens of KiB at 1 Mbit/s. A slow link never causes a timeout; only a lack of replies
+does.
 
-What arrives is trusted only after its digest was checked, by whoever asked.
+The caller must verify the digest before it trusts the content.
 
-Gigabytes are fetched part by part, so that they need not be in memory. One window serves all parts.
+Content of gigabytes is fetched part by part, so that it need not fit in memory. All parts share one
+window.
 """
 
 import asyncio
@@ -25,37 +26,37 @@ from greedw_p2p.wire.messages import Bytes, ContentMessage, GetBytes
 
 PIECE_BYTES_MAX: Final = CONTROL_BODY_BYTES_MAX
 PIECE_BYTES_MIN: Final = 8 * KIB
-"""Sizes of pieces: an eighth of the window, so that there are always some under way."""
+"""Bounds of the piece size. A piece is 1/8 of the window, so several are always in flight."""
 
 WINDOW_BYTES_FIRST: Final = 64 * KIB
 WINDOW_BYTES_MIN: Final = 32 * KIB
-"""A quarter of a second at 1 Mbit/s: a heartbeat is late by one tick."""
+"""Takes 0.25 s at 1 Mbit/s, which delays a heartbeat by one tick."""
 
 WINDOW_BYTES_MAX: Final = 8 * MIB
-"""1 Gbit/s over 64 ms; a quarter of what the mesh lets wait for one peer."""
+"""Fills 1 Gbit/s at a 64 ms round trip; a quarter of the mesh's per-peer queue limit."""
 
 QUEUE_US_MAX: Final = 80_000
-"""How long pieces may wait in a queue of the network: a third of a heartbeat interval."""
+"""Target queuing delay in the network: a third of a heartbeat interval."""
 
 SILENCE_S: Final = 2.0
-"""After this without a piece, all that are under way are asked for again."""
+"""Time without a reply after which all pieces in flight are requested again."""
 
 SILENCES_MAX: Final = 5
-"""In a row; then the fetch is given up."""
+"""Consecutive timeouts after which the fetch fails."""
 
 RETRY_S: Final = 0.1
 REFUSALS_MAX: Final = 5
-"""A holder that has none of it yet is asked so often, after pauses that double. One that has lost
-it meanwhile is not asked again."""
+"""Maximum number of requests, with exponential backoff, to a holder that does not have the content
+yet. There is no retry if the holder had the content and lost it."""
 
 Send = Callable[[MemberId, ContentMessage, bytes], None]
 Find = Callable[[bytes], memoryview | None]
 
 
 class ContentServer:
-    """Answers requests for content that this node has.
+    """Serves this node's content to peers.
 
-    ``find`` is asked for each piece, for content may go at any time.
+    ``find`` is called for every piece, because content can be discarded at any time.
     """
 
     def __init__(self, send: Send, find: Find) -> None:
@@ -63,52 +64,52 @@ class ContentServer:
         self._find = find
 
     def requested(self, peer: MemberId, request: GetBytes) -> None:
-        """Send the piece that a peer asks for, or say that there is none."""
+        """Send the requested piece, or an empty reply if the content is not available."""
         content = self._find(request.digest)
         if content is None or request.offset >= len(content):
             self._send(peer, Bytes(request.digest, request.offset, 0), b"")
             return
         size = min(request.size, PIECE_BYTES_MAX)
-        # A copy: the memory may be written again before the piece has left.
+        # Copy, because the buffer may be overwritten before the piece is sent.
         piece = bytes(content[request.offset : request.offset + size])
         self._send(peer, Bytes(request.digest, request.offset, len(content)), piece)
 
 
 class FetchWindow:
-    """How many bytes may be under way from one holder; ``queue_us`` is how long they may wait."""
+    """Congestion window for one holder, with ``queue_us`` as the target queuing delay."""
 
     def __init__(self) -> None:
         self.queue_us = QUEUE_US_MAX
         self.begin()
 
     def begin(self) -> None:
-        """Begin carefully, as if nothing were known of the way."""
+        """Restart in slow start and discard the latency estimate for the path."""
         self.size = float(WINDOW_BYTES_FIRST)
         self._least_us: int | None = None
         self._is_starting = True
 
     def arrived(self, nbytes: int, took_us: int) -> None:
-        """Note a piece that came, and how long it took from the request."""
+        """Update the window for a piece that arrived ``took_us`` after its request."""
         self._least_us = took_us if self._least_us is None else min(self._least_us, took_us)
         room = 1.0 - (took_us - self._least_us) / self.queue_us
         if self._is_starting and room > 0.5:
             self.size += nbytes
         else:
             self._is_starting = False
-            # For each window that came, at most one piece more, or half of it less.
+            # Per window of received data, grow by at most one piece or shrink by at most half.
             step = PIECE_BYTES_MAX / self.size if room > 0 else 0.5
             self.size += step * max(room, -1.0) * nbytes
         self.size = min(max(self.size, WINDOW_BYTES_MIN), WINDOW_BYTES_MAX)
 
     @property
     def piece_bytes(self) -> int:
-        """How much to ask for at a time."""
+        """Number of bytes to request at a time."""
         return int(min(max(self.size / 8, PIECE_BYTES_MIN), PIECE_BYTES_MAX))
 
 
 @dataclass(frozen=True, slots=True)
 class ContentPart:
-    """Which part of a content is fetched: from ``start`` on, of ``total`` bytes."""
+    """The part of the content to fetch: it begins at ``start``, out of ``total`` bytes."""
 
     start: int
     total: int
@@ -122,7 +123,7 @@ class _Asked:
 
 
 class _Fetch:
-    """One content on its way: the first piece alone, then as many as the window allows."""
+    """A fetch in progress. Requests one piece first, then as many as the window allows."""
 
     def __init__(
         self,
@@ -151,35 +152,35 @@ class _Fetch:
         self._retry: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Ask for the first piece."""
+        """Request the first piece."""
         self._ask_next()
 
     def arrived(self, piece: Bytes, body: bytes) -> None:
-        """Take in a piece; what was not asked for is dropped."""
+        """Handle a reply, dropping pieces that were not requested."""
         asked = self._under_way.get(piece.offset)
         if self.ended.done() or asked is None:
             return
         if piece.total == 0:
             self._refused()
         elif piece.total != self._total:
-            self.fail(f"it has {piece.total} bytes there, {self._total} were expected")
-        elif len(body) == asked.size:  # else it answers a request of an earlier fetch
+            self.fail(f"the peer has {piece.total} bytes, {self._total} were expected")
+        elif len(body) == asked.size:  # otherwise it is a reply to an earlier fetch
             self._take(piece.offset, body)
 
     def ask_again(self) -> None:
-        """Ask again for all that is under way, carefully: the way may be another one now."""
+        """Repeat all requests in flight and reset the window, as the path may have changed."""
         self._window.begin()
         for offset in sorted(self._under_way):
             self._request(offset)
 
     def fail(self, reason: str) -> None:
-        """End the fetch."""
+        """Fail the fetch with a ``PeerError``."""
         if not self.ended.done():
             what = f"cannot fetch content {short(self.digest)}"
             self.ended.set_exception(PeerError(f"{what}: {reason}"))
 
     def close(self) -> None:
-        """Ask for nothing more."""
+        """Cancel the fetch and any pending retry."""
         self.ended.cancel()
         if self._retry is not None:
             self._retry.cancel()
@@ -201,9 +202,9 @@ class _Fetch:
         self.answers += 1
         self._refusals += 1
         if self.came:
-            self.fail("it has it no more")
+            self.fail("the peer no longer has it")
         elif self._refusals >= self._refusals_max:
-            self.fail(f"it does not have it, asked {_often(self._refusals)}")
+            self.fail(f"the peer does not have it, asked {_often(self._refusals)}")
         else:
             pause_s = RETRY_S * 2 ** (self._refusals - 1)
             loop = asyncio.get_running_loop()
@@ -240,7 +241,7 @@ class ContentClient:
 
     @property
     def progress(self) -> int:
-        """Bytes that came in; it only grows."""
+        """Total number of bytes received; never decreases."""
         return self._came_before + sum(fetch.came for fetch in self._fetches)
 
     async def fetch(
@@ -252,14 +253,15 @@ class ContentClient:
         has_had: bool = False,
         part: ContentPart | None = None,
     ) -> None:
-        """Fill ``target`` with a content, or a part of it; the digest is not checked here.
+        """Fill ``target`` with the content, or a part of it, without verifying the digest.
 
-        If it is cancelled, nothing is written to ``target`` any more. A holder that ``has_had`` the
-        content has lost it where it refuses, and is not asked again.
+        After cancellation, nothing more is written to ``target``. ``has_had`` means that the holder
+        is known to have had the content, so a refusal means that it was discarded and is not
+        retried.
 
         Raises:
-            PeerError: the holder does not have it, has it in another size, does not answer, or is
-                gone.
+            PeerError: the holder lacks the content, reports a different size, does not answer, or
+                disconnects.
         """
         if not target:
             return
@@ -276,20 +278,20 @@ class ContentClient:
             fetch.close()
 
     def arrived(self, peer: MemberId, piece: Bytes, body: bytes) -> None:
-        """Take in a piece; what nobody waits for is dropped."""
+        """Pass a piece to the fetches that are waiting for it, if any."""
         for fetch in self._fetches:
             if (fetch.holder, fetch.digest) == (peer, piece.digest):
                 fetch.arrived(piece, body)
 
     def peer_lost(self, peer: MemberId, reason: str) -> None:
-        """End the fetches from a peer that is gone."""
+        """Fail all fetches from a disconnected peer."""
         for fetch in self._fetches:
             if fetch.holder == peer:
                 fetch.fail(f"the connection ended: {reason}")
 
 
 async def _watch(fetch: _Fetch) -> None:
-    """Wait for the end of a fetch, or for a silence that is too long."""
+    """Wait until the fetch ends, retrying after timeouts and failing after too many."""
     silences = 0
     while True:
         answers = fetch.answers
@@ -299,6 +301,6 @@ async def _watch(fetch: _Fetch) -> None:
             return
         silences = silences + 1 if fetch.answers == answers else 0
         if silences >= SILENCES_MAX:
-            fetch.fail(f"it did not answer within {SILENCES_MAX * SILENCE_S:g} s")
+            fetch.fail(f"the peer did not answer within {SILENCES_MAX * SILENCE_S:g} s")
         elif silences:
             fetch.ask_again()

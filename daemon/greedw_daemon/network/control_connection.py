@@ -1,4 +1,4 @@
-"""One control connection of the mesh, between two exact lives, after its handshake."""
+"""A control connection of the mesh between two specific node incarnations."""
 
 import asyncio
 from collections.abc import Callable
@@ -15,10 +15,10 @@ from greedw_p2p.wire.framing import Frame, FrameDecoder
 from greedw_p2p.wire.messages import ContentMessage, ControlMessage
 
 QUEUE_BYTES_MAX: Final = 8 * CONTROL_HEADER_BYTES_MAX
-"""Bytes that may wait for one peer: eight of the largest messages. More means it does not read."""
+"""Send queue limit per peer: eight maximum-size messages. A peer that exceeds it is not reading."""
 
 RETIRE_S: Final = 3.0
-"""How long the losing one of two connections stays to deliver what was sent on it."""
+"""How long a duplicate connection stays open to deliver messages already sent on it."""
 
 AnyMessage = ControlMessage | ContentMessage
 
@@ -41,10 +41,10 @@ class ControlConnection(asyncio.Protocol):
         self.process = process
         self.dialled_by = dialled_by
         self.is_open = True
-        self._loop = asyncio.get_running_loop()  # each such call asks the kernel
+        self._loop = asyncio.get_running_loop()  # cached: each call makes a system call
         self.heard_s = self._loop.time()
         self.has_spoken = False
-        """Bytes have come in since this was last set to False."""
+        """Whether bytes have arrived since this flag was last cleared."""
 
         self._transport = transport
         self._decoder = FrameDecoder(CONTROL_LIMITS)
@@ -54,12 +54,12 @@ class ControlConnection(asyncio.Protocol):
         self._retirement: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Take the transport over from the handshake."""
+        """Take over the transport from the handshake."""
         self._transport.set_protocol(self)
         self._transport.resume_reading()
 
     def send(self, frame: bytes, body: bytes) -> None:
-        """Send a frame whose body follows it; dropped if the connection has ended."""
+        """Send a frame followed by its body; drop both if the connection has ended."""
         if not self.is_open or self._transport.is_closing():
             return
         self._transport.write(frame)
@@ -67,10 +67,10 @@ class ControlConnection(asyncio.Protocol):
             self._transport.write(body)
         queued = self._transport.get_write_buffer_size()
         if queued > QUEUE_BYTES_MAX:
-            self.abort(f"it does not read: {queued} bytes were waiting for it")
+            self.abort(f"the peer is not reading: {queued} bytes were queued for it")
 
     def data_received(self, data: bytes) -> None:
-        """Take in what has come, message by message."""
+        """Decode the received bytes and dispatch each complete message."""
         self.heard_s = self._loop.time()
         self.has_spoken = True
         try:
@@ -83,22 +83,22 @@ class ControlConnection(asyncio.Protocol):
             self.abort(str(error))
 
     def eof_received(self) -> bool:
-        """Note the end; the transport closes itself."""
+        """Report the disconnection and let the transport close itself."""
         self._end("it closed the connection")
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Note the end, with its reason if there is one."""
+        """Report the disconnection, with its cause if there is one."""
         if self._retirement is not None:
             self._retirement.cancel()
         self._end(reason_of(exc) if exc is not None else "the connection was closed")
 
     def tcp_info(self) -> TcpInfo | None:
-        """Return what the kernel tells of the connection, None where it does not."""
+        """Return the kernel's TCP statistics for the connection, or None if unavailable."""
         return tcp_info_of(self._transport)
 
     def retire(self) -> None:
-        """Send nothing more, deliver what comes until the peer has closed its half too."""
+        """Half-close the connection and keep delivering messages until the peer closes too."""
         if self._transport.is_closing():
             return
         if self._transport.can_write_eof():
@@ -106,22 +106,22 @@ class ControlConnection(asyncio.Protocol):
         self._retirement = self._loop.call_later(RETIRE_S, self._transport.abort)
 
     def abort(self, reason: str) -> None:
-        """Drop the connection and tell why."""
+        """Drop the connection immediately and report ``reason``."""
         self._end(reason)
         self._transport.abort()
 
     def close(self, reason: str) -> None:
-        """Close the connection after what is queued, and tell why."""
+        """Close the connection after flushing the send queue, and report ``reason``."""
         self._end(reason)
         self._transport.close()
 
     def pause_reading(self) -> None:
-        """Take in nothing more for now."""
+        """Stop reading until ``resume_reading`` is called."""
         if not self._transport.is_closing():
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Go on after ``pause_reading``."""
+        """Resume reading after ``pause_reading``."""
         if not self._transport.is_closing():
             self._transport.resume_reading()
 

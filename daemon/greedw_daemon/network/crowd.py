@@ -1,13 +1,14 @@
-"""The crowd at the door: what strangers may cost, all together and each source.
+"""Handshake limiter: bounds the cost of unauthenticated clients, per source and in total.
 
-A handshake of TLS costs a millisecond of computing, and whoever connects can ask for it. Rules:
+A TLS handshake costs about 1 ms of CPU time, and any client can start one. Rules:
 
-1. So many handshakes are under way at a time. Room for another one is made by dropping the oldest
-   of the source that has most: an honest one ends within milliseconds, so the oldest was never
-   meant to end, and no source can push out the others.
-2. A source of which too many have failed of late, or were dropped, is not answered for a while: its
-   connections are closed as soon as they come. Those that are open stay. A member that comes in
-   makes up for what failed before; and this machine's own daemons never shut each other out.
+1. The number of concurrent handshakes is limited. At the limit, the oldest handshake of the source
+   that has the most is dropped. A legitimate handshake ends within milliseconds, so the oldest one
+   is presumably stalled, and no source can starve the others.
+2. A source with too many recently failed or dropped handshakes is blocked temporarily: its new
+   connections are closed on accept, and its open ones stay. A member's successful handshake clears
+   the failures of its source. Loopback sources are never blocked, so daemons on one machine cannot
+   block each other.
 """
 
 from collections import Counter, OrderedDict, deque
@@ -18,26 +19,26 @@ from typing import Final, Generic, TypeVar
 from greedw_daemon.network.addresses import is_loopback
 
 HANDSHAKES_MAX: Final = 128
-"""Handshakes under way at a time."""
+"""Maximum number of concurrent handshakes."""
 
 HANDSHAKES_PER_SOURCE_MAX: Final = 64
-"""Of one source: a peer may dial a connection for each of many stripes at once."""
+"""Limit per source. A peer may dial one connection per stripe, all at the same time."""
 
 FAILURES_MAX: Final = 32
 FAILURES_WINDOW_S: Final = 10.0
-"""A source with so many failed handshakes in that time is shut out until the first is that old."""
+"""A source with ``FAILURES_MAX`` failures in this window is blocked until the oldest expires."""
 
 SOURCES_MAX: Final = 1024
-"""Sources whose failures are remembered; those that failed last matter."""
+"""Maximum number of sources with recorded failures; the most recent ones are kept."""
 
 _IPV6_SITE: Final = 64
-"""Bits of an IPv6 address that tell sites apart: whoever has one has all addresses in it."""
+"""Length of the IPv6 prefix that identifies a source: one client controls a whole /64."""
 
 VisitorT = TypeVar("VisitorT", bound=Hashable)
 
 
 def source_of(host: str) -> str:
-    """Return whom an address belongs to, as far as that can be told."""
+    """Return the rate-limiting key of a host: its IPv4 address or its IPv6 /64 prefix."""
     if ":" not in host:
         return host
     address = IPv6Address(host.partition("%")[0])
@@ -46,7 +47,7 @@ def source_of(host: str) -> str:
 
 
 class Crowd(Generic[VisitorT]):
-    """Counts visitors and their failures by source."""
+    """Tracks active and failed handshakes by source."""
 
     def __init__(self) -> None:
         self._visitors: dict[VisitorT, str] = {}
@@ -54,14 +55,14 @@ class Crowd(Generic[VisitorT]):
         self._failures_s: OrderedDict[str, deque[float]] = OrderedDict()
 
     def is_shut_out(self, source: str, now_s: float) -> bool:
-        """Tell whether a source has failed so often of late that it gets no answer."""
+        """Return whether a source is blocked because of recent failures."""
         failures_s = self._failures_s.get(source)
         if failures_s is None or len(failures_s) < FAILURES_MAX:
             return False
         return now_s - failures_s[0] < FAILURES_WINDOW_S
 
     def make_room(self, source: str, now_s: float) -> VisitorT | None:
-        """Return who must go before another one of ``source`` may come, None if there is room."""
+        """Evict a handshake to make room for one from ``source``; None if there is room."""
         if self._counts[source] >= HANDSHAKES_PER_SOURCE_MAX:
             crowded = source
         elif len(self._visitors) >= HANDSHAKES_MAX:
@@ -74,12 +75,12 @@ class Crowd(Generic[VisitorT]):
         return oldest
 
     def come(self, visitor: VisitorT, source: str) -> None:
-        """Note that a handshake is under way."""
+        """Record the start of a handshake."""
         self._visitors[visitor] = source
         self._counts[source] += 1
 
     def gone(self, visitor: VisitorT) -> None:
-        """Note that it is over; nothing happens if that was noted."""
+        """Record the end of a handshake. Idempotent."""
         source = self._visitors.pop(visitor, None)
         if source is not None:
             self._counts[source] -= 1
@@ -87,7 +88,7 @@ class Crowd(Generic[VisitorT]):
                 del self._counts[source]
 
     def failed(self, source: str, now_s: float) -> bool:
-        """Note that a handshake of a source came to nothing; tell whether that shuts it out."""
+        """Record a failed handshake and return whether the source became blocked by it."""
         if is_loopback(source):
             return False
         was_shut_out = self.is_shut_out(source, now_s)
@@ -99,5 +100,5 @@ class Crowd(Generic[VisitorT]):
         return not was_shut_out and self.is_shut_out(source, now_s)
 
     def came_in(self, source: str) -> None:
-        """Note that a member has come in from there."""
+        """Clear the failures of a source from which a member has connected."""
         self._failures_s.pop(source, None)

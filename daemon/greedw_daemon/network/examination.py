@@ -1,12 +1,12 @@
-"""Examining the links to peers: what a node cannot tell of itself alone.
+"""Link checks that need a peer's help: inbound reachability, clock offset and path MTU.
 
-Each peer is asked to dial this node's address, which shows whether a firewall lets it in, and that
-it is this node that answers there. It answers with its clock. Question and answer have bodies of
-several full packets: where a tunnel swallows those, heartbeats still pass, and the answer is what
-is missing.
+Each peer is asked to dial this node's address, which shows whether a firewall admits the connection
+and whether this node is the one that answers there. The reply includes the peer's clock. Request
+and reply are padded to several full-size packets: if a tunnel drops such packets, heartbeats still
+pass but the reply is missing.
 
-``greedw doctor`` has all peers asked. Some are asked now and then in any case, so that a node knows
-whether it can only dial out, as behind a router, and can tell the others.
+``greedw doctor`` checks all peers. A few peers are also checked periodically, so that a node can
+detect that it is outbound-only (for example behind NAT) and notify the others.
 """
 
 import asyncio
@@ -25,43 +25,43 @@ from greedw_p2p.node.telling.explanation import RateStatus
 from greedw_p2p.wire.messages import ContentMessage, Examined, ExamineMe
 
 PADDING: Final = bytes(16 * KIB)
-"""Ten full packets of an Ethernet, two of one with jumbo frames."""
+"""More than ten full Ethernet packets, or two with jumbo frames."""
 
 DIAL_S: Final = 3.0
 ANSWER_S: Final = 6.0
-"""The peer's dial, and then some for a slow link."""
+"""Timeout for a reply: the peer's dial timeout plus a margin for a slow link."""
 
 QUESTIONS_MAX: Final = 4
-"""Questions of one peer that a single dial answers: of commands, and in passing."""
+"""Maximum number of one peer's requests, manual or periodic, that a single dial answers."""
 
 assert ANSWER_S > DIAL_S
 
 _NO_STRIPE: Final = STRIPES_MAX - 1
-"""One that no plan has, so that dialling for it replaces no connection in use."""
+"""A stripe that no plan uses, so that the test dial replaces no active connection."""
 
 ASKED_AT_ONCE: Final = 4
-"""Peers that are asked in passing: each dials once. If one of them gets through, that is enough."""
+"""Number of peers per periodic check. Each dials once, and one success is enough."""
 
 LOOK_AGAIN_S: Final = 10.0
-"""While nobody gets through: a port may be opened at any time."""
+"""Check interval while no peer can dial this node. A port may be opened at any time."""
 
 LOOK_SELDOM_S: Final = 600.0
-"""While somebody does."""
+"""Check interval while at least one peer can dial this node."""
 
 REFUSED_TIMES: Final = 2
-"""Looks in a row without anybody who gets through that make a node one that dials out only: a busy
-host may not answer in time."""
+"""Consecutive failed checks after which the node is considered outbound-only. One is not enough,
+because a busy host may not answer in time."""
 
 DialStripe = Callable[[NodeId, int], Awaitable[asyncio.Transport]]
 """Opens a connection to a peer for a stripe, or raises PeerError; see ``Mesh.dial_bulk``."""
 
 
 class PeerExamination(msgspec.Struct, frozen=True):
-    """What one peer answered.
+    """One peer's reply to a link check.
 
-    ``refusal`` says why it could not dial this node, empty if it could. ``ahead_ms`` is by how much
-    its clock is ahead of ours, exact to the time that the answer was on its way. Both are None
-    where no answer came.
+    ``refusal`` is the reason why the peer could not dial this node, or empty if it could.
+    ``ahead_ms`` is the offset of the peer's clock from the local one, accurate to the transit time
+    of the reply. Both are None if the peer did not reply.
     """
 
     refusal: str | None
@@ -69,10 +69,10 @@ class PeerExamination(msgspec.Struct, frozen=True):
 
 
 class PeerLink(msgspec.Struct, frozen=True):
-    """A connected peer, and what is known of the link to it.
+    """A connected peer and the measurements of the link to it.
 
-    ``rtt_ms`` is the least round trip that the kernel has seen of late. The rates are those that
-    plans are made from, None while this node is no member.
+    ``rtt_ms`` is the kernel's recent minimum round-trip time. ``sends`` and ``receives`` are the
+    bandwidth estimates that the planner uses, or None while this node is not a member.
     """
 
     name: str
@@ -84,7 +84,7 @@ class PeerLink(msgspec.Struct, frozen=True):
 
 
 class PeerExaminer:
-    """Asks peers, and answers those who ask."""
+    """Sends link check requests to peers and answers their requests."""
 
     def __init__(
         self,
@@ -101,22 +101,22 @@ class PeerExaminer:
         self._asked = 0
         self._waiting: dict[tuple[MemberId, int], asyncio.Future[PeerExamination]] = {}
         self._dialling: dict[MemberId, list[int]] = {}
-        """Who is being dialled, with the newest questions that this will answer."""
+        """Peers being dialed, each with the latest request numbers that the dial will answer."""
 
         self._tasks = TaskSet()
         self._next_look_s = 0.0
         self._looks = 0
         self._refused_times = 0
         self.is_looking = False
-        """Whether peers are being asked in passing."""
+        """Whether a periodic check is in progress."""
 
     @property
     def dials_only(self) -> bool:
-        """Whether nobody could dial this node when peers were asked last."""
+        """Whether this node is outbound-only: no peer could dial it in the latest checks."""
         return self._refused_times >= REFUSED_TIMES
 
     def tick(self, peers: Sequence[Member]) -> None:
-        """Ask some of the connected peers whether they can dial this node, when it is time to."""
+        """Start a periodic reachability check with a few connected peers, if one is scheduled."""
         now_s = asyncio.get_running_loop().time()
         if not peers or self.is_looking or now_s < self._next_look_s:
             return
@@ -125,7 +125,7 @@ class PeerExaminer:
         self._looks += 1
         first = self._looks * ASKED_AT_ONCE % len(peers)
         asked = [*peers[first:], *peers[:first]][:ASKED_AT_ONCE]
-        self._tasks.start(self._look(asked), "ask who can dial this node")
+        self._tasks.start(self._look(asked), "check inbound reachability")
 
     async def _look(self, peers: Sequence[Member]) -> None:
         try:
@@ -140,7 +140,7 @@ class PeerExaminer:
             self._next_look_s = asyncio.get_running_loop().time() + LOOK_SELDOM_S
 
     async def examine(self, peers: Iterable[Member]) -> dict[NodeId, PeerExamination]:
-        """Ask all of them at once, and wait for the answers, but not for ever."""
+        """Check the links to ``peers`` concurrently and wait for the replies, with a timeout."""
         self._asked += 1
         loop, number = asyncio.get_running_loop(), self._asked
         waiting = {(peer.id, number): loop.create_future() for peer in peers}
@@ -160,12 +160,12 @@ class PeerExaminer:
         }
 
     def received(self, peer: Member | None, message: ExamineMe | Examined) -> None:
-        """Answer a peer, or take its answer in; None is one that has gone meanwhile."""
+        """Handle a request or a reply. ``peer`` is None if the sender has disconnected."""
         if peer is None:
             return
         if isinstance(message, Examined):
             self._answered(peer.id, message)
-        elif peer.id in self._dialling:  # one dial at a time is enough for anybody
+        elif peer.id in self._dialling:  # at most one dial per peer at a time
             numbers = self._dialling[peer.id]
             numbers[:] = [*numbers, message.number][-QUESTIONS_MAX:]
         else:
@@ -173,7 +173,7 @@ class PeerExaminer:
             self._tasks.start(self._answer(peer), f"examine {peer.name}")
 
     async def close(self) -> None:
-        """End the dials under way."""
+        """Cancel the dials in progress."""
         await self._tasks.close()
 
     def _answered(self, peer: MemberId, answer: Examined) -> None:
@@ -183,7 +183,7 @@ class PeerExaminer:
             waiting.set_result(PeerExamination(answer.refusal, ahead_ms))
 
     async def _answer(self, peer: Member) -> None:
-        """Dial a peer at its own address, never at one that it names, and tell how that went."""
+        """Dial back a peer at its known address, never a supplied one, and report the result."""
         refusal = ""
         try:
             async with asyncio.timeout(DIAL_S):

@@ -1,4 +1,4 @@
-"""What nodes ask each other for beside the agreement: content, a look at the link, and notes."""
+"""Peer requests outside consensus: content, link checks, traces, evictions, upgrades."""
 
 from collections.abc import Callable
 
@@ -31,7 +31,7 @@ Inquiry = (
 
 
 class PeerExchange:
-    """Asks peers and answers them. ``find`` returns a job's bytes by their digest."""
+    """Dispatches peer requests and replies. ``find`` looks up a job's content by digest."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class PeerExchange:
         self._name_of = name_of
 
     def received(self, sender: MemberId, message: Inquiry, body: bytes) -> None:
-        """Answer a peer, or take in what it answers."""
+        """Dispatch a request or a reply to its handler."""
         match message:
             case GetBytes():
                 self._server.requested(sender, message)
@@ -81,10 +81,10 @@ class PeerExchange:
         has_had: bool = False,
         part: ContentPart | None = None,
     ) -> None:
-        """Fill ``target`` with content that another node has, or ``has_had`` and may have lost.
+        """Fill ``target`` with content from ``holder``; see ``ContentClient.fetch``.
 
         Raises:
-            PeerError: that node is not connected, or does not give it.
+            PeerError: the holder is not connected or does not deliver the content.
         """
         member, name = self._member_of(holder), self._name_of(holder)
         if member is None:

@@ -1,9 +1,9 @@
-"""Who was evicted for good: a set of node ids that only grows, and that all members come to know.
+"""Permanently evicted nodes: a grow-only set of node ids, replicated to all members.
 
-It needs no agreement: sets that only grow can be merged in any order. Whoever hears of an eviction
-keeps it on disk, ends its connections to that node, and tells those it is connected to; who was not
-there is told as soon as it connects. So a node is out from the moment that one member says so, also
-while the others still have to decide an entry without it.
+The set needs no consensus, because grow-only sets can be merged in any order. A node that learns of
+an eviction persists it, closes its connections to the evicted node and notifies its connected
+peers. Other peers are notified when they connect. An eviction thus takes effect as soon as one
+member announces it, even before the others have decided an entry without the evicted node.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -26,7 +26,7 @@ log = get_logger()
 
 
 class Exclusions:
-    """The evicted nodes, as one node knows them; ``write`` keeps them, before they take effect."""
+    """One node's set of evicted nodes. ``write`` persists changes before they take effect."""
 
     def __init__(
         self,
@@ -43,12 +43,12 @@ class Exclusions:
         return iter(self._nodes)
 
     def add(self, nodes: Collection[NodeId]) -> tuple[NodeId, ...]:
-        """Take nodes in, and return those that are new here.
+        """Add nodes and return the ones that were not in the set.
 
-        Beyond ``EVICTED_MAX`` none is forgotten, and no other is taken in.
+        Once the set holds ``EVICTED_MAX`` nodes, further ones are ignored; none is ever dropped.
 
         Raises:
-            StateDirError: they cannot be kept.
+            StateDirError: the set cannot be written.
         """
         room = EVICTED_MAX - len(self._nodes)
         new = tuple(node for node in dict.fromkeys(nodes) if node not in self._nodes)[:room]
@@ -58,12 +58,12 @@ class Exclusions:
         return new
 
     def forget(self) -> None:
-        """Begin anew, in another cluster."""
+        """Clear the set, for use in a different cluster."""
         self._nodes.clear()
 
 
 class Evictor:
-    """Carries evictions out on the connections of one life, and spreads the word."""
+    """Enforces evictions on one incarnation's connections and propagates them to peers."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Evictor:
         lost: Callable[[NodeId, str], None],
         alarm: IdentityAlarm,
     ) -> None:
-        """``lost`` ends what else goes on with a node; ``alarm`` is raised if it is this one."""
+        """Use ``lost`` to end other work with an evicted node, and ``alarm`` if it is this node."""
         self._exclusions = exclusions
         self._mesh = mesh
         self._send = send
@@ -81,10 +81,10 @@ class Evictor:
         self._alarm = alarm
 
     def evict(self, nodes: Collection[NodeId]) -> None:
-        """Have nobody talk to these nodes any more.
+        """Evict the nodes, notify all peers and close the connections to the evicted nodes.
 
         Raises:
-            StateDirError: that cannot be kept, and was not done.
+            StateDirError: the eviction could not be persisted and has not taken effect.
         """
         new = self._exclusions.add([node for node in nodes if node != self._mesh.me.node])
         if new:
@@ -97,13 +97,13 @@ class Evictor:
             self._lost(node, "it was evicted")
 
     def connected(self, peer: MemberId) -> None:
-        """Tell a new peer what it may not know."""
+        """Send all known evictions to a newly connected peer."""
         known = tuple(self._exclusions)
         if known:
             self._send(peer, Evicted(known))
 
     def received(self, message: Evicted) -> None:
-        """Take in what a peer tells."""
+        """Apply the evictions that a peer announces."""
         if self._mesh.me.node in message.nodes:
             self._alarm.conflict("the cluster", EVICTED, is_mine=True)
         try:

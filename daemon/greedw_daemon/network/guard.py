@@ -1,13 +1,13 @@
-"""The guard: secures connections with mutual TLS 1.3, and keeps out who does not belong here.
+"""TLS authenticator: secures connections with mutual TLS 1.3 and rejects non-members.
 
 Rules:
 
-1. Plain TCP is for addresses that only this machine reaches, or for everything where the operator
-   says ``--insecure``. Both ends follow from the address that was dialled, so none is asked.
-2. TLS is done, and the certificate checked, before a byte from the other end reaches a parser of
-   ours. One without a certificate is a newcomer, and gets that far only while an invitation is
-   open.
-3. Who was evicted is told so, and never heard.
+1. Plain TCP is used for loopback addresses, or for all addresses with ``--insecure``. Both ends
+   derive the choice from the dialed address, so there is no negotiation.
+2. The TLS handshake and the certificate check complete before any byte from the other end reaches a
+   greedw parser. A client without a certificate is a joining node, and passes only while an
+   invitation is open.
+3. An evicted node is notified of its eviction, and its messages are never processed.
 """
 
 import socket
@@ -35,33 +35,33 @@ class Guard:
         has_invited: Callable[[], bool] = lambda: False,
         exclusions: Exclusions | None = None,
     ) -> None:
-        """``is_safe`` tells the hosts to which plain TCP is no risk."""
+        """Use ``is_safe`` to decide for which hosts plain TCP is safe."""
         self._insecure = insecure
         self._is_safe = is_safe
         self._has_invited = has_invited
         self.exclusions = exclusions or Exclusions()
         self.accepts_plain = False
-        """Whether those who dial this node speak plain TCP."""
+        """Whether inbound connections use plain TCP."""
 
         self._contexts: Contexts | None = None
 
     def listen_at(self, *hosts: str) -> None:
-        """Note where others dial this node: all the hosts that it goes by."""
+        """Choose TLS or plain TCP for inbound connections, given all of this node's hosts."""
         self.accepts_plain = all(map(self.is_plain, hosts))
 
     def is_plain(self, host: str) -> bool:
-        """Tell whether connections to ``host`` are plain TCP."""
+        """Return whether connections to ``host`` use plain TCP."""
         return self._insecure or self._is_safe(host)
 
     def enter(self, contexts: Contexts | None) -> None:
-        """Act as a member from now on, or as none."""
+        """Set this member's TLS contexts, or None if the node has no certificate."""
         self._contexts = contexts
 
     async def connect(self, address: Address) -> HandshakeStream:
         """Open a connection to a member.
 
         Raises:
-            PeerError: it cannot be opened, or the other end is no member.
+            PeerError: the connection fails, or the other end is not a member.
         """
         if self.is_plain(address.host):
             return await connect(address)
@@ -73,7 +73,7 @@ class Guard:
         return await connect(address, self._contexts.dialling)
 
     async def greet(self, address: Address, hello: Hello) -> tuple[HandshakeStream, Welcome]:
-        """Open a connection to a member, say Hello and read the answer; see ``greet``."""
+        """Connect to a member, send Hello and read the reply; see ``greet``."""
         stream, welcome = await greet(address, hello, dial=self.connect)
         refused = self.refuse(stream) or self.refuse_node(welcome.member.node)
         if refused is not None:
@@ -84,15 +84,15 @@ class Guard:
         return stream, welcome
 
     async def connect_to(self, address: Address, cluster: ClusterId) -> HandshakeStream:
-        """Open a connection to a member of a cluster of which only the id is known.
+        """Open a connection to a member of a cluster, knowing only the cluster id.
 
         Raises:
-            RefusedError: the other end is no member of that cluster.
-            PeerError: it cannot be opened.
+            RefusedError: the other end is not a member of that cluster.
+            PeerError: the connection fails.
         """
         if self.is_plain(address.host):
             return await connect(address)
-        # Not at the top: commands that need no key should not wait for a third of a second.
+        # Lazy import: it takes about 0.3 s, and many commands need no keys.
         from greedw_daemon.security.certificates import check_cluster  # noqa: PLC0415
 
         stream = await connect(address, newcomer_context())
@@ -104,38 +104,39 @@ class Guard:
         return stream
 
     async def accept(self, accepted: socket.socket) -> HandshakeStream:
-        """Take over an accepted socket; cancel or time out around it.
+        """Take over an accepted socket. The caller must apply a timeout or cancel the call.
 
         Raises:
-            PeerError: the other end is no member, and no newcomer who is expected.
+            PeerError: the other end is neither a member nor an expected joining node.
         """
         if self.accepts_plain:
             return await take_over(accepted)
         if self._contexts is None:
             accepted.close()
-            raise HandshakeError("this node has no certificate: it is in no cluster yet")
+            raise HandshakeError("this node has no certificate: it is not in a cluster yet")
         contexts = self._contexts
         return await take_over(
             accepted, contexts.newcomers if self._has_invited() else contexts.members
         )
 
     def refuse(self, stream: HandshakeStream) -> Refused | None:
-        """Say why a connection that was just accepted is not listened to, None if it is."""
+        """Return the refusal for a newly accepted connection, or None if it is allowed."""
         if not stream.is_secured and not self._insecure and (reason := why_foreign(stream)):
             return Refused(RefusalCode.USER, reason)
         node = stream.node
         return None if node is None else self.refuse_node(node)
 
     def refuse_speaker(self, hello: Hello, stream: HandshakeStream) -> Refused | None:
-        """Say why who says Hello may not come in, None if nothing is known against it.
+        """Return the refusal for the sender of a Hello, or None if it is allowed.
 
         Raises:
-            HandshakeError: it is not who its certificate says; or has none, and is no newcomer.
+            HandshakeError: the sender does not match its certificate, or has none and is not
+                joining.
         """
         if hello.channel is not Channel.JOIN or stream.certificate:
             stream.check_speaker(hello.member.node)
         return self.refuse_node(hello.member.node)
 
     def refuse_node(self, node: NodeId) -> Refused | None:
-        """Say why a node may not come in at all."""
+        """Return the refusal for an evicted node, or None for any other node."""
         return Refused(RefusalCode.EVICTED, EVICTED) if node in self.exclusions else None

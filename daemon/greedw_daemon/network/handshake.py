@@ -1,8 +1,8 @@
-"""Handshakes: the first frames of every connection, one at a time and not a byte too many.
+"""Handshakes: the first frames of a connection, read one at a time without read-ahead.
 
-What follows a handshake belongs to another reader (the control decoder, the data plane), so a
-handshake reads exactly the frame it waits for, and reading is paused in between. Each buffer handed
-to the transport is the rest of that frame; this holds under asyncio, uvloop and TLS alike.
+The bytes after a handshake belong to another reader (the control decoder or the data plane), so a
+handshake reads exactly the frame that it expects and pauses reading between frames. Each buffer
+given to the transport covers only the rest of that frame. This works with asyncio, uvloop and TLS.
 """
 
 import asyncio
@@ -23,28 +23,28 @@ from greedw_p2p.wire.framing import PREFIX_BYTES, Frame, FrameLimits, parse_pref
 from greedw_p2p.wire.messages import HandshakeMessage, Hello, RefusalCode, Refused, Welcome
 
 HANDSHAKE_S: Final = 3.0
-"""Limit from the first packet to the last frame of a handshake: ten round trips of 300 ms."""
+"""Timeout for a whole handshake, from the first packet: ten round trips of 300 ms."""
 
 GOODBYE_S: Final = 1.0
-"""How long TLS may take to close: a peer that does not read does not answer either."""
+"""Timeout for the TLS shutdown, which a peer that is not reading never answers."""
 
 _DRAIN_BYTES: Final = 4096
 _TLS_RECORD: Final = b"\x16\x03"
 
 _TLS_REASONS: Final = {
-    "CERTIFICATE_VERIFY_FAILED": "its certificate is not one of this cluster",
-    "WRONG_VERSION_NUMBER": "it speaks no TLS; was it started with --insecure?",
-    "UNSUPPORTED_PROTOCOL": "it speaks no TLS 1.3",
+    "CERTIFICATE_VERIFY_FAILED": "its certificate does not belong to this cluster",
+    "WRONG_VERSION_NUMBER": "it does not use TLS; was it started with --insecure?",
+    "UNSUPPORTED_PROTOCOL": "it does not support TLS 1.3",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it has no certificate, and no invitation is open here",
 }
-"""OpenSSL's words, and ours."""
+"""Human-readable messages for OpenSSL reason codes."""
 
 
 Dial = Callable[[Address], Awaitable["HandshakeStream"]]
 
 
 class RefusedError(HandshakeError):
-    """The peer answered, and refused; ``code`` says why."""
+    """The peer refused the handshake; ``code`` is the reason."""
 
     def __init__(self, code: RefusalCode, reason: str) -> None:
         super().__init__(reason)
@@ -52,12 +52,12 @@ class RefusedError(HandshakeError):
 
 
 class ShutOutError(HandshakeError):
-    """The peer hung up on TLS, as it does on whoever may not come in; it gives no reason."""
+    """The peer closed the TLS connection without a reason, as it does to reject a client."""
 
     def __init__(self) -> None:
         super().__init__(
-            "it hung up on this node's certificate: it takes members of its cluster alone, by "
-            "TLS 1.3, and newcomers while an invitation is open; its log has the reason"
+            "the peer rejected this node's certificate: it accepts only members of its cluster, "
+            "over TLS 1.3, and joining nodes while an invitation is open; its log has the reason"
         )
 
 
@@ -73,19 +73,19 @@ class HandshakeStream(asyncio.BufferedProtocol):
         self._has_read = False
         self._is_draining = False
 
-    # -- for the transport -------------------------------------------------------------------
+    # -- transport callbacks -----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport; it reads the first prefix at once."""
+        """Store the transport, which immediately starts reading the first frame prefix."""
         self._transport = cast("asyncio.Transport", transport)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return exactly the room that is left of what is waited for."""
+        """Return the unfilled part of the buffer, so that no extra byte is read."""
         del sizehint
         return self._target[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Stop reading as soon as the part is whole."""
+        """Pause reading as soon as the expected prefix or header is complete."""
         if self._is_draining:
             return
         self._has_read = True
@@ -95,77 +95,78 @@ class HandshakeStream(asyncio.BufferedProtocol):
             self._wake()
 
     def eof_received(self) -> bool:
-        """Note the end; the transport closes itself."""
+        """Record the disconnection and let the transport close itself."""
         self._lose("the peer closed the connection")
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Note the end, with its reason if there is one."""
+        """Record the disconnection, with its cause if there is one."""
         self._lose(reason_of(exc) if exc is not None else "the connection was closed")
 
-    # -- for the handshake -------------------------------------------------------------------
+    # -- handshake interface -----------------------------------------------------------------
 
     @property
     def transport(self) -> asyncio.Transport:
-        """The transport, which is there from ``connection_made`` on."""
+        """The transport, available after ``connection_made``."""
         assert self._transport is not None
         return self._transport
 
     @property
     def peer_name(self) -> str:
-        """Where the other end is, for people."""
+        """The human-readable address of the other end."""
         name = self.transport.get_extra_info("peername")
         return f"{name[0]} port {name[1]}" if isinstance(name, tuple) else "an unknown address"
 
     @property
     def is_secured(self) -> bool:
-        """Tell whether TLS is spoken."""
+        """Whether the connection uses TLS."""
         return self.transport.get_extra_info("ssl_object") is not None
 
     @property
     def is_local(self) -> bool:
-        """Tell whether the other end is on this machine."""
+        """Whether the other end has a loopback address."""
         name: Any = self.transport.get_extra_info("peername")
         return bool(name) and is_loopback(str(name[0]))
 
     @property
     def certificate(self) -> bytes:
-        """The other end's certificate (DER), empty where it showed none."""
-        # Not SSLObject: uvloop and asyncio have it from the same module, but say so nowhere.
+        """The other end's certificate (DER), or empty if it presented none."""
+        # Typed as Any: uvloop and asyncio both return an SSLObject, but do not declare it.
         secured: Any = self.transport.get_extra_info("ssl_object")
         return b"" if secured is None else secured.getpeercert(binary_form=True) or b""
 
     @property
     def node(self) -> NodeId | None:
-        """Whose certificate the other end has shown, None if there is none."""
+        """The node id in the other end's certificate, or None if there is no certificate."""
         certificate = self.certificate
         if not certificate:
             return None
-        # Not at the top: commands that need no key should not wait for a third of a second.
+        # Lazy import: it takes about 0.3 s, and many commands need no keys.
         from greedw_daemon.security.certificates import node_of  # noqa: PLC0415
 
         return node_of(certificate)
 
     def check_speaker(self, said: NodeId) -> None:
-        """Check that who speaks is who the certificate says.
+        """Check that the claimed node id matches the certificate.
 
         Raises:
-            HandshakeError: it is another one, or has none where TLS is spoken.
+            HandshakeError: the connection uses TLS, and the certificate is missing or is another
+                node's.
         """
         if self.is_secured and self.node != said:
             shown = "no certificate" if self.node is None else f"the certificate of {self.node}"
-            raise HandshakeError(f"it says to be {said}, and has {shown}")
+            raise HandshakeError(f"the peer claims to be {said}, but has {shown}")
 
     async def read(self, limits: FrameLimits = HANDSHAKE_LIMITS) -> Frame:
-        """Read one frame without a body; reading is paused again when this returns.
+        """Read one frame without a body. Reading is paused on return.
 
         Raises:
-            PeerError: not a frame, too large, or the connection ended.
+            PeerError: the frame is malformed or too large, or the connection ended.
         """
         assert limits.body_bytes_max == 0
         await self._fill()
         if bytes(self._target[:2]) == _TLS_RECORD:
-            raise HandshakeError("it speaks TLS, and this node does not: see --insecure")
+            raise HandshakeError("the peer uses TLS, but this node does not: see --insecure")
         prefix = parse_prefix(bytes(self._target), limits)
         header = b""
         if prefix.header_bytes:
@@ -180,10 +181,10 @@ class HandshakeStream(asyncio.BufferedProtocol):
         self.transport.write(encode(message))
 
     async def finish(self, message: HandshakeMessage) -> None:
-        """Send the last frame and close when the peer has; cancel it to close at once.
+        """Send the last frame and close after the peer does; cancel to close immediately.
 
-        Closing with unread bytes would make the kernel reset the connection, and the peer lose the
-        frame that says why it is refused.
+        Closing with unread bytes would make the kernel reset the connection, and the peer would
+        lose the frame that explains the refusal.
         """
         try:
             self.write(message)
@@ -194,14 +195,14 @@ class HandshakeStream(asyncio.BufferedProtocol):
             while self._lost is None:
                 await self._wait()
         except (OSError, RuntimeError):
-            pass  # the peer has gone already
+            pass  # the peer has already disconnected
         finally:
             self.close()
 
     def detach(self, peer: str) -> asyncio.Transport:
-        """Return the transport to the named peer, reading paused, for another protocol."""
+        """Return the transport to ``peer``, with reading paused, for use by another protocol."""
         if self.transport.is_closing():
-            # With TLS, uvloop tells the protocol of this moment, not the one that is to follow it.
+            # With TLS, uvloop reports the loss to the current protocol, not to its successor.
             self._lose("the connection was closed")
         if self._lost is not None:
             raise HandshakeError(self._lost)
@@ -212,7 +213,7 @@ class HandshakeStream(asyncio.BufferedProtocol):
         if self._transport is not None:
             self._transport.close()
 
-    # -- inside ------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------
 
     def _aim(self, size: int) -> None:
         self._target, self._filled = memoryview(bytearray(size)), 0
@@ -220,16 +221,16 @@ class HandshakeStream(asyncio.BufferedProtocol):
     async def _fill(self) -> None:
         while self._filled < len(self._target):
             if self._lost is not None:
-                # The end of TLS says nothing: asyncio does not send the alert that would.
+                # A TLS rejection carries no reason, because asyncio does not send the alert.
                 is_shut_out = self.is_secured and not self._has_read
                 raise ShutOutError if is_shut_out else HandshakeError(self._lost)
             await self._wait()
 
     async def _wait(self) -> None:
-        """Read until something has happened."""
+        """Resume reading and wait until the buffer is full or the connection ends."""
         self._waiter = asyncio.get_running_loop().create_future()
         if not self.transport.is_reading():
-            with contextlib.suppress(RuntimeError):  # it is closing: connection_lost follows
+            with contextlib.suppress(RuntimeError):  # closing: connection_lost follows
                 self.transport.resume_reading()
         try:
             await self._waiter
@@ -247,10 +248,10 @@ class HandshakeStream(asyncio.BufferedProtocol):
 
 
 async def connect(address: Address, tls: ssl.SSLContext | None = None) -> HandshakeStream:
-    """Open a connection to a numeric address: plain TCP, or TLS.
+    """Open a plain TCP or TLS connection to a numeric address. The caller applies a timeout.
 
     Raises:
-        PeerError: it cannot be opened; cancel or time out around it.
+        PeerError: the connection fails.
     """
     loop, stream = asyncio.get_running_loop(), HandshakeStream()
     goodbye_s = None if tls is None else GOODBYE_S
@@ -266,10 +267,10 @@ async def connect(address: Address, tls: ssl.SSLContext | None = None) -> Handsh
 
 
 async def take_over(accepted: socket.socket, tls: ssl.SSLContext | None = None) -> HandshakeStream:
-    """Begin to speak on a socket that was accepted: plain TCP, or TLS.
+    """Start plain TCP or TLS on an accepted socket. The caller applies a timeout.
 
     Raises:
-        PeerError: TLS fails; cancel or time out around it.
+        PeerError: the TLS handshake fails.
     """
     loop, stream = asyncio.get_running_loop(), HandshakeStream()
     goodbye_s = None if tls is None else GOODBYE_S
@@ -289,11 +290,11 @@ async def greet(
     *,
     dial: Dial = connect,
 ) -> tuple[HandshakeStream, Welcome]:
-    """Dial, say Hello and read the answer; reading is paused when this returns.
+    """Dial, send Hello and read the reply. Reading is paused on return.
 
     Raises:
         RefusedError: the peer refused.
-        PeerError: it cannot be reached, does not answer in time, or answers nonsense.
+        PeerError: the peer is unreachable, does not answer in time, or sends an invalid reply.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -319,7 +320,7 @@ def _welcome(frame: Frame) -> Welcome:
 
 
 def reason_of(error: BaseException) -> str:
-    """Return why a connection failed, in the system's words and without numbers."""
+    """Return a human-readable reason for a connection error, without error numbers."""
     if isinstance(error, ssl.SSLError) and error.reason:
         known = _TLS_REASONS.get(error.reason)
         detail = getattr(error, "verify_message", "")

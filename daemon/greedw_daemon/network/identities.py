@@ -1,12 +1,13 @@
-"""Who speaks for which node: its lives, and copies of its identity.
+"""Track which process represents each node, and detect duplicated identities.
 
-A node's process draws a random number when it starts and says it in every handshake. Rules:
+Each process draws a random number at startup and sends it in every handshake. Rules:
 
-1. A restarted node is a newer life in another process. It replaces the older life as soon as that
-   one's connection has ended, or was silent for ``SILENCE_S`` where no end ever came.
-2. While the older process is heard, the new one is a second one: somebody copied the state
-   directory. It is refused, and both are named.
-3. One life never has two processes: its number is raised on disk before a process first speaks.
+1. A restarted node is a newer incarnation in a different process. It replaces the older incarnation
+   once the old connection has ended or has been silent for ``SILENCE_S``.
+2. If the older process is still sending, the new one is a duplicate that runs on a copy of the
+   state directory. It is refused, and the error names both processes.
+3. An incarnation never has two processes: its number is incremented on disk before a process sends
+   anything.
 """
 
 import asyncio
@@ -18,25 +19,25 @@ from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.limits import MEMBERS_MAX
 
 SILENCE_S: Final = 2.0
-"""A process that says nothing for eight heartbeats does not speak for its node any more."""
+"""Time without data (eight heartbeats) after which a process can be replaced."""
 
 IN_FLIGHT_S: Final = 0.15
-"""What a dead process has sent may still come in for this long after its successor's Hello."""
+"""How long data from a dead process may still arrive after its successor's Hello."""
 
 _LOOK_S: Final = 0.02
 
 REMEDY: Final = (
-    "One of the two runs on a copy of the other's state directory. Stop the copy and start it on a "
-    "new, empty one (--state-dir), then greedw join TOKEN there"
+    "One of the two runs on a copy of the other's state directory. Stop the copy, start it with a "
+    "new, empty state directory (--state-dir), then run greedw join TOKEN there"
 )
 
 
 class Speaker(Protocol):
-    """A connected peer: which life, in which process, and when it was heard last."""
+    """A connected peer's incarnation, process and time of last activity."""
 
     @property
     def member(self) -> Member:
-        """The life."""
+        """The peer's incarnation, as a member record."""
         ...
 
     @property
@@ -46,12 +47,12 @@ class Speaker(Protocol):
 
     @property
     def heard_s(self) -> float:
-        """When bytes of it last came in, by the event loop's clock."""
+        """Event loop time at which bytes last arrived from the peer."""
         ...
 
 
 class Identities:
-    """Decides whether a process may speak for a node."""
+    """Decides whether a process may represent a node."""
 
     def __init__(self, me: Member, connected: Callable[[NodeId], Speaker | None]) -> None:
         self._me = me
@@ -59,43 +60,43 @@ class Identities:
         self._newest: dict[NodeId, tuple[Member, bytes]] = {}
 
     def remember(self, member: Member, process: bytes) -> None:
-        """Note who speaks for a node from now on."""
+        """Record the incarnation and the process that represent a node."""
         self._newest.pop(member.node, None)
         self._newest[member.node] = (member, process)
         while len(self._newest) > 4 * MEMBERS_MAX:
-            # Strangers could grow it for ever; those that were met last matter.
+            # Bound the table against unauthenticated clients; keep the most recent nodes.
             del self._newest[next(iter(self._newest))]
 
     def newest_life(self, node: NodeId) -> Incarnation:
-        """Return the newest life of a node that was met, 0 for none."""
+        """Return the newest known incarnation of a node, or 0 if the node is unknown."""
         known = self._newest.get(node)
         return Incarnation(0) if known is None else known[0].incarnation
 
     def outdated(self, member: Member) -> str:
-        """Say that a later life of a node was met, empty if none was."""
+        """Return an error message if a newer incarnation of the node is known, else empty."""
         if member.incarnation >= self.newest_life(member.node):
             return ""
         newest = self._newest[member.node][0]
         return (
-            f"a newer life ({newest.incarnation}) of this node was met, at {newest.address}; yours "
-            f"is {member.incarnation}. Was the state directory copied, or restored from a backup? "
-            f"{REMEDY}"
+            f"a newer incarnation ({newest.incarnation}) of this node was seen at "
+            f"{newest.address}; yours is {member.incarnation}. Was the state directory copied, or "
+            f"restored from a backup? {REMEDY}"
         )
 
     def is_me(self, member: Member) -> bool:
-        """Tell whether somebody claims to be this very node."""
+        """Return whether ``member`` has this node's id."""
         return member.node == self._me.node
 
     def is_connected(self, member: Member, process: bytes) -> bool:
-        """Tell whether exactly this process of this life has a control connection."""
+        """Return whether this exact incarnation and process has a control connection."""
         speaker = self._connected(member.node)
         return speaker is not None and speaker.member.id == member.id and speaker.process == process
 
     async def conflict_of(self, member: Member, process: bytes, where: str) -> str:
-        """Say why a process may not speak for a node, in words; empty if it may.
+        """Return the reason why a process may not represent its node, or empty if it may.
 
-        Waits until it is sure whether the process that spoke for it before still runs: less than
-        ``SILENCE_S``. ``where`` says where the new one's connection comes from.
+        Wait up to ``SILENCE_S`` to determine whether the node's previous process is still running.
+        ``where`` is the source address of the new connection.
         """
         if self.is_me(member):
             return _twice(self._me, member, where)
@@ -109,7 +110,7 @@ class Identities:
                 return _twice(old.member, member, where)
             if loop.time() - old.heard_s >= SILENCE_S:
                 break
-            # Whichever comes first: its end, a word of it, or the end of the wait.
+            # Poll until the old connection ends, delivers data or times out.
             await asyncio.sleep(_LOOK_S)
         return ""
 

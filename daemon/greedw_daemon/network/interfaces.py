@@ -1,7 +1,7 @@
-"""The addresses of this machine's interfaces that a peer could dial, the best one first.
+"""List and rank the local interface addresses that a peer could dial.
 
-They are read without netlink, which libraries use for it: the system's unit forbids such sockets,
-and units that earlier versions have installed stay as they are.
+The usual libraries read addresses through netlink. This module does not, because the system-wide
+systemd unit forbids netlink sockets and units installed by earlier versions are not updated.
 """
 
 import array
@@ -21,7 +21,7 @@ _LOCAL_ONLY: Final = (
     "br-", "cali", "cni", "docker", "dummy", "flannel", "ip6tnl", "lo", "ppp", "sit", "tap",
     "tailscale", "tun", "utun", "veth", "virbr", "vmnet", "wg", "zt",
 )  # fmt: skip
-"""Names of interfaces whose addresses mean nothing on another machine."""
+"""Name prefixes of interfaces whose addresses are not usable from another machine."""
 
 # From linux/if_addr.h.
 _TEMPORARY: Final = 0x01
@@ -33,12 +33,12 @@ _SITE_BITS: Final = 64
 
 
 class InterfaceAddress(NamedTuple):
-    """An address and whose it is."""
+    """An IP address and the interface that has it."""
 
     interface: str
     address: ipaddress.IPv4Address | ipaddress.IPv6Address
     is_lasting: bool
-    """Whether it is meant to stay: an IPv6 address may be for a day, or on its way out."""
+    """Whether the address is stable. An IPv6 address may be temporary or deprecated."""
 
 
 def addresses_for_peers(version: int) -> list[InterfaceAddress]:
@@ -47,19 +47,19 @@ def addresses_for_peers(version: int) -> list[InterfaceAddress]:
 
 
 def all_addresses(version: int) -> list[InterfaceAddress]:
-    """Return every address of one IP version that an interface has."""
+    """Return all interface addresses of one IP version."""
     return _ipv4_addresses() if version == 4 else ipv6_addresses(_text(_IPV6_TABLE))
 
 
 def ranked(
     found: list[InterfaceAddress], way_out: ipaddress.IPv4Address | ipaddress.IPv6Address | None
 ) -> list[InterfaceAddress]:
-    """Return those of the addresses that mean something elsewhere, the best one first.
+    """Return the addresses that are usable from other machines, the best one first.
 
     Args:
-        found: all that there are.
-        way_out: the one that packets to elsewhere carry. With privacy extensions that is a
-            temporary one: then a lasting one beside it is better.
+        found: all interface addresses.
+        way_out: the source address of the default route. With IPv6 privacy extensions it is
+            temporary, and a stable address on the same interface ranks higher.
     """
     interface = next((each.interface for each in found if each.address == way_out), None)
     usable = [
@@ -80,7 +80,7 @@ def ranked(
 
 
 def ipv6_addresses(table: str) -> list[InterfaceAddress]:
-    """Return the addresses in the kernel's table, but for those that it is still checking."""
+    """Parse the kernel's IPv6 address table, skipping tentative and duplicate addresses."""
     found: list[InterfaceAddress] = []
     for line in table.splitlines():
         digits, _, _, _, flags_text, interface = line.split()
@@ -93,12 +93,12 @@ def ipv6_addresses(table: str) -> list[InterfaceAddress]:
 
 
 def knows_ipv6() -> bool:
-    """Tell whether the kernel speaks IPv6 at all."""
+    """Return whether the kernel supports IPv6."""
     return _IPV6_TABLE.exists()
 
 
 def _ipv4_addresses() -> list[InterfaceAddress]:
-    """Return all of them, second ones of an interface included."""
+    """Return all IPv4 addresses, including secondary ones."""
     room = array.array("B", bytes(_REQUEST_BYTES * _REQUESTS_MAX))
     place, _ = room.buffer_info()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -114,7 +114,7 @@ def _ipv4_addresses() -> list[InterfaceAddress]:
 
 
 def _way_out(version: int) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return the address that packets to elsewhere would carry; sends nothing."""
+    """Return the source address of the default route, without sending a packet."""
     family, target = (
         (socket.AF_INET, "192.0.2.1") if version == 4 else (socket.AF_INET6, "2001:db8::1")
     )
@@ -127,12 +127,12 @@ def _way_out(version: int) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 
 
 def _site(address: ipaddress.IPv4Address | ipaddress.IPv6Address | None) -> int | None:
-    """Return the part of an IPv6 address that all of its network have in common."""
+    """Return the /64 prefix of an IPv6 address, or None for any other address."""
     return int(address) >> _SITE_BITS if isinstance(address, ipaddress.IPv6Address) else None
 
 
 def _text(table: Path) -> str:
     try:
         return table.read_text(encoding="utf-8", errors="replace")
-    except OSError:  # a kernel without IPv6, for one
+    except OSError:  # for example, a kernel without IPv6
         return ""

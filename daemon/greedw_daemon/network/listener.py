@@ -1,7 +1,7 @@
-"""The one listening port: reads each newcomer's Hello and hands the connection on.
+"""The listening port: reads the Hello of each inbound connection and dispatches it.
 
-What a stranger can cost is bounded: a handshake, TLS included, has a time limit, and there are only
-so many at a time, of each source and altogether (``crowd.py``).
+The cost of an unauthenticated client is bounded: a handshake, including TLS, has a timeout, and
+concurrent handshakes are limited per source and in total (``crowd.py``).
 """
 
 import asyncio
@@ -30,24 +30,24 @@ from greedw_p2p.wire.messages import (
 
 BACKLOG: Final = 128
 PAUSE_S: Final = 0.5
-"""How long nothing is accepted when descriptors or memory have run out."""
+"""How long to stop accepting after running out of file descriptors or memory."""
 
 log = get_logger()
 
 
 class Door(Protocol):
-    """Whoever decides on those who say Hello."""
+    """Admission check for inbound connections, based on their Hello."""
 
     def refuse(self, hello: Hello) -> Refused | None:
-        """Say why this one may not come in, or None if it may."""
+        """Return the refusal for a Hello, or None if it is allowed."""
         ...
 
     def version_refused(self, hello: Hello) -> None:
-        """Take note of one that is refused because it speaks another version of the protocol."""
+        """Record a Hello that was refused because of its protocol version."""
         ...
 
     async def admit(self, hello: Hello, stream: HandshakeStream) -> None:
-        """Carry the handshake on; the stream belongs to the door now. May raise PeerError."""
+        """Take ownership of the stream and complete the handshake. May raise PeerError."""
         ...
 
 
@@ -65,11 +65,11 @@ class Listener:
         self._crowd: Crowd[asyncio.Task[None]] = Crowd()
 
     async def open(self, host: str, port: int) -> Address:
-        """Listen, and return the address with the port that the system chose if it was 0.
+        """Start listening and return the address, with the assigned port if ``port`` is 0.
 
         Raises:
-            DaemonError: the port is in use, or this machine has no such address now.
-            ConfigError: the port is not for this user.
+            DaemonError: the port is in use, or this machine currently lacks the address.
+            ConfigError: this user may not open the port.
         """
         listening = _bind(host, port)
         try:
@@ -84,7 +84,7 @@ class Listener:
         return Address(host, int(listening.getsockname()[1]))
 
     async def close(self) -> None:
-        """Stop listening and drop the handshakes under way."""
+        """Stop listening and cancel the handshakes in progress."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
             self._socket.close()
@@ -96,7 +96,7 @@ class Listener:
             asyncio.get_running_loop().add_reader(self._socket, self._accept)
 
     def _accept(self) -> None:
-        """Take one connection; the loop comes back for more, when others had their turn."""
+        """Accept one connection per event loop iteration, so that other tasks can run."""
         loop = asyncio.get_running_loop()
         for _ in range(BACKLOG):
             accepted, name = self._next()
@@ -106,17 +106,18 @@ class Listener:
             if not self._crowd.is_shut_out(source, loop.time()):
                 self._receive_soon(accepted, name, source)
                 return
-            accepted.close()  # and so the next one, at once: a flood should cost no turns
+            accepted.close()  # blocked: continue here, so a flood costs few loop iterations
 
     def _next(self) -> tuple[socket.socket | None, tuple[str, int]]:
-        """Return a connection that waits and where it comes from, or none."""
+        """Return a pending socket, or None if there is none, and its source address."""
         assert self._socket is not None
         try:
             return self._socket.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             pass
         except OSError as error:
-            # Out of descriptors or memory: the connection waits, and asking again at once is vain.
+            # Out of descriptors or memory. The connection stays queued; an immediate retry would
+            # fail.
             log.warning("cannot accept connections", reason=error.strerror)
             loop = asyncio.get_running_loop()
             loop.remove_reader(self._socket)
@@ -124,7 +125,7 @@ class Listener:
         return None, ("", 0)
 
     def _receive_soon(self, accepted: socket.socket, name: tuple[str, int], source: str) -> None:
-        """Begin a handshake, and make room for it if there are too many."""
+        """Start a handshake, cancelling another one if the limit is reached."""
         crowded_out = self._crowd.make_room(source, asyncio.get_running_loop().time())
         if crowded_out is not None:
             crowded_out.cancel()
@@ -134,13 +135,13 @@ class Listener:
 
         def ended(task: asyncio.Task[None]) -> None:
             self._crowd.gone(task)
-            for untouched in waiting:  # cancelled before it began
+            for untouched in waiting:  # the task was cancelled before it started
                 untouched.close()
 
         task.add_done_callback(ended)
 
     async def _receive(self, waiting: list[socket.socket], name: tuple[str, int]) -> None:
-        """Shake hands on the socket that waits, in time or not at all."""
+        """Run the handshake on the socket in ``waiting``, with a timeout."""
         try:
             async with asyncio.timeout(self._handshake_s):
                 stream = await self._guard.accept(waiting.pop())
@@ -162,7 +163,7 @@ class Listener:
             log.warning("source shut out", source=source, reason="too many failed handshakes")
 
     async def _shake_hands(self, stream: HandshakeStream) -> bool:
-        """Hear who it is and let it in, or say why not; tell whether a member has come in."""
+        """Authenticate and admit or refuse a client; return whether a member was admitted."""
         refused = self._guard.refuse(stream)
         if refused is None:
             frame = await stream.read()
@@ -190,11 +191,11 @@ class Listener:
 
 
 def check_port(host: str, port: int) -> None:
-    """Try whether a daemon could listen there.
+    """Check that a daemon could listen on the address.
 
     Raises:
-        DaemonError: the port is in use, or this machine has no such address now.
-        ConfigError: the port is not for this user.
+        DaemonError: the port is in use, or this machine currently lacks the address.
+        ConfigError: this user may not open the port.
     """
     _bind(host, port).close()
 
@@ -208,7 +209,7 @@ def _bind(host: str, port: int) -> socket.socket:
     try:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            # What peers are told is of one family, so only that one is served.
+            # The advertised address has one family, so serve only that family.
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         listening.bind((host, port))
     except OSError as error:
@@ -222,14 +223,14 @@ def _cannot_listen(error: OSError, host: str, port: int) -> ConfigError | Daemon
     if error.errno == errno.EADDRINUSE:
         return port_in_use(f"cannot listen on {where}", host, port, option="--listen")
     if error.errno == errno.EADDRNOTAVAIL:
-        # No ConfigError, after which no service manager tries again: it may come back.
+        # The address may return, and a service manager does not restart after a ConfigError.
         return DaemonError(
             f"cannot listen on {where}: no interface of this machine has that address",
-            hint="see the addresses it has: ip -brief address",
+            hint="list this machine's addresses: ip -brief address",
         )
     if error.errno == errno.EACCES:
         return ConfigError(
             f"cannot listen on {where}: this user may not open that port",
-            hint="choose a port from 1024 on: --listen",
+            hint="choose port 1024 or higher: --listen",
         )
     return ConfigError(f"cannot listen on {where}: {error.strerror}")

@@ -1,15 +1,16 @@
-"""The mesh: one control connection per peer, and the dialling of bulk connections.
+"""The mesh: maintains one control connection per peer and dials bulk connections.
 
 Rules:
 
-1. A connection is between two exact lives (node and incarnation), fixed by Hello and Welcome. A
-   newer life of a node replaces the connection of an older one; an older one is refused, and so is
-   a second process of a node (``identities.py``).
-2. Two nodes may dial each other at the same moment. Both then keep the connection that the smaller
-   node id dialled. The other one is only half closed: what was already sent on it is still
-   delivered, so that choosing loses no message.
-3. Nothing is queued without limit: a peer that does not read is disconnected, and named.
-4. The listener learns of the end of a connection once, with the reason, and of nothing after it.
+1. A connection links two specific incarnations, fixed by Hello and Welcome. A newer incarnation of
+   a node replaces the connection of an older one. An older incarnation is refused, and so is a
+   second process of the same node (``identities.py``).
+2. If two nodes dial each other simultaneously, both keep the connection dialed by the smaller node
+   id. The other connection is half-closed and still delivers what was sent on it, so no message is
+   lost.
+3. Send queues are bounded: a peer that does not read is disconnected and reported.
+4. The listener is notified exactly once of the end of a connection, with the reason, and receives
+   nothing from that connection afterward.
 """
 
 import asyncio
@@ -52,16 +53,16 @@ from greedw_p2p.wire.messages import (
 )
 
 DIALS_MAX: Final = 32
-"""Dials under way at a time."""
+"""Maximum number of concurrent dials."""
 
 BULK_WAIT_S: Final = 1.0
-"""How long a bulk Hello may be ahead of the control connection of the same peer."""
+"""How long a bulk Hello waits for the same peer's control connection."""
 
 
 Greet = Callable[[Address, Hello], Awaitable[tuple[HandshakeStream, Welcome]]]
 
 _NOT_ONESELF: Final = (RefusalCode.IDENTITY, RefusalCode.EVICTED)
-"""Refusals that are about who this node is."""
+"""Refusal codes that reject this node's identity."""
 
 _COMMIT: Final = KIND_OF[Commit]
 _PADDING: Final = bytes(CONTROL_LIMITS.body_bytes_max)
@@ -70,50 +71,50 @@ log = get_logger()
 
 
 class MeshListener(Protocol):
-    """Whoever is told what happens on the mesh."""
+    """Receiver of mesh events."""
 
     def peer_connected(self, member: Member) -> None:
-        """A control connection is open."""
+        """Handle a newly opened control connection."""
         ...
 
     def peer_disconnected(self, peer: MemberId, reason: str) -> None:
-        """A control connection has ended."""
+        """Handle the end of a control connection."""
         ...
 
     def dial_failed(self, node: NodeId, reason: str) -> None:
-        """A connection could not be opened."""
+        """Handle a failure to open a connection."""
         ...
 
     def version_differs(self, node: NodeId, version: int) -> None:
-        """A node answered that it speaks another version of the protocol."""
+        """Handle a node's reply that it uses a different protocol version."""
         ...
 
     def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
-        """Two processes run as one node; ``is_mine``: this process is one of them.
+        """Handle two processes running as one node; ``is_mine`` if this process is one of them.
 
-        ``peer`` is where that showed, for people.
+        ``peer`` is a human-readable description of where the conflict was detected.
         """
         ...
 
     def message_received(
         self, sender: MemberId, lineage: LineageId, message: ControlMessage
     ) -> None:
-        """A message for the node came in."""
+        """Handle a control message for the node."""
         ...
 
     def content_received(self, sender: MemberId, message: ContentMessage, body: bytes) -> None:
-        """A request for content came in, or a piece of it."""
+        """Handle a content request or reply."""
         ...
 
     def bulk_accepted(self, member: MemberId, tree: int, transport: asyncio.Transport) -> None:
-        """A peer opened a bulk connection for a stripe; reading is paused."""
+        """Handle a bulk connection that a peer opened for a stripe. Reading is paused."""
         ...
 
 
 class Mesh:
-    """The control connections of one life of this node.
+    """The control connections of one incarnation of this node.
 
-    ``process`` is the random number of the process that it lives in; ``greet`` opens connections.
+    ``process`` is the random number that identifies this process; ``greet`` opens connections.
     """
 
     def __init__(
@@ -140,40 +141,40 @@ class Mesh:
         self._is_closed = False
         self._newest_frame: tuple[AnyMessage, LineageId, int, bytes] | None = None
         self._config = Config(())
-        """That of the entry which was received last; the next one has seldom another."""
+        """Config of the last received entry, reused because it rarely changes."""
 
         self._due_commit: tuple[bytes, Commit] | None = None
-        """What will commit the entry that was proposed last, and its bytes."""
+        """The expected Commit for the last proposed entry, with its encoding."""
 
-    # -- who is there ------------------------------------------------------------------------
+    # -- connected peers ---------------------------------------------------------------------
 
     def member_of(self, node: NodeId) -> Member | None:
-        """Return the connected life of a node."""
+        """Return the connected incarnation of a node, or None."""
         connection = self._peers.get(node)
         return None if connection is None else connection.member
 
     def members(self) -> tuple[Member, ...]:
-        """Return the connected peers, by node id."""
+        """Return the connected peers, sorted by node id."""
         return tuple(self._peers[node].member for node in sorted(self._peers))
 
     def take_heard(self) -> tuple[NodeId, ...]:
-        """Return the peers from which bytes came in since this was last asked, by node id."""
+        """Return the peers that have sent bytes since the last call, sorted by node id."""
         heard = [node for node in sorted(self._peers) if self._peers[node].has_spoken]
         for node in heard:
             self._peers[node].has_spoken = False
         return tuple(heard)
 
     def tcp_info(self, node: NodeId) -> TcpInfo | None:
-        """Return what the kernel tells of the connection to a peer, None where it does not."""
+        """Return the kernel's TCP statistics for a peer's connection, or None if unavailable."""
         connection = self._peers.get(node)
         return None if connection is None else connection.tcp_info()
 
     @property
     def is_dialling(self) -> bool:
-        """Tell whether a dial is under way."""
+        """Whether a dial is in progress."""
         return bool(self._dialling)
 
-    # -- what the node asks for --------------------------------------------------------------
+    # -- requests from the node --------------------------------------------------------------
 
     def dial(self, node: NodeId, address: Address) -> None:
         """Open a control connection, unless one is open or being opened."""
@@ -188,7 +189,7 @@ class Mesh:
         message: AnyMessage,
         body: bytes = b"",
     ) -> None:
-        """Send a message to exactly this life; dropped if it is not connected."""
+        """Send a message to one specific incarnation; drop it if that one is not connected."""
         connection = self._peers.get(to.node)
         if connection is None or connection.member.id != to:
             return
@@ -197,7 +198,7 @@ class Mesh:
         connection.send(self._encoded(lineage, message, len(body)), body)
 
     def _encoded(self, lineage: LineageId, message: AnyMessage, body_bytes: int) -> bytes:
-        """Return a frame; what goes to everybody comes here once for each, and is encoded once."""
+        """Encode a frame, caching the last one so that a broadcast is encoded only once."""
         newest = self._newest_frame
         if newest is None or newest[0] is not message or newest[1:3] != (lineage, body_bytes):
             frame = encode_control(lineage, message, body_bytes)
@@ -205,16 +206,16 @@ class Mesh:
         return newest[3]
 
     def hang_up(self, peer: MemberId, reason: str) -> None:
-        """Drop the connection to a life that is over."""
+        """Drop the connection to an incarnation that has ended."""
         connection = self._peers.get(peer.node)
         if connection is not None and connection.member.id == peer:
             connection.abort(reason)
 
     async def dial_bulk(self, node: NodeId, tree: int) -> asyncio.Transport:
-        """Open a bulk connection to a connected peer; reading is paused.
+        """Open a bulk connection to a connected peer. Reading is paused on return.
 
         Raises:
-            PeerError: it is not connected, cannot be reached, or refuses.
+            PeerError: the peer is not connected, is unreachable, or refuses.
         """
         connection = self._peers.get(node)
         if connection is None:
@@ -223,40 +224,40 @@ class Mesh:
         stream, welcome = await self._greet(member.address, self._hello(Channel.BULK, tree))
         if welcome.member.id != member.id:
             stream.close()
-            raise HandshakeError(f"{member.address} answers as another node or another life")
+            raise HandshakeError(f"{member.address} answers as another node or incarnation")
         return stream.detach(member.name)
 
     def pause_reading(self) -> None:
-        """Take in nothing more from peers for now."""
+        """Stop reading from all peers until ``resume_reading`` is called."""
         for connection in (*self._peers.values(), *self._retired):
             connection.pause_reading()
 
     def resume_reading(self) -> None:
-        """Go on after ``pause_reading``."""
+        """Resume reading after ``pause_reading``."""
         for connection in (*self._peers.values(), *self._retired):
             connection.resume_reading()
 
     async def close(self) -> None:
-        """Close all connections after what is queued, without telling the listener."""
+        """Flush and close all connections without notifying the listener."""
         self._is_closed = True
         await self._tasks.close()
         for connection in (*self._peers.values(), *self._retired):
-            connection.close("this node ends")
+            connection.close("this node is shutting down")
         self._peers.clear()
         self._retired.clear()
 
-    # -- those who dial us -------------------------------------------------------------------
+    # -- inbound connections -----------------------------------------------------------------
 
     def refuse(self, hello: Hello) -> Refused | None:
-        """Say why a Hello for a control or bulk connection is not taken."""
+        """Return the refusal for a control or bulk Hello, or None if it is allowed."""
         if self._is_closed:
-            return Refused(RefusalCode.BUSY, "it is on its way out")
+            return Refused(RefusalCode.BUSY, "it is shutting down")
         if hello.cluster != self._cluster:
             return Refused(RefusalCode.CLUSTER, "it belongs to another cluster")
         caller = hello.member
         if self._identities.is_me(caller):
             said = Refused(RefusalCode.SELF, "it has the same node id: you dialled yourself")
-            # A copy is refused by ``admit``, which tells it here, too.
+            # A duplicate process is refused by ``admit``, which also reports the conflict locally.
             return said if hello.process == self._process else None
         outdated = self._identities.outdated(caller)
         if outdated:
@@ -281,7 +282,7 @@ class Mesh:
         self._register(connection)
 
     async def refuse_process(self, hello: Hello, where: str) -> Refused | None:
-        """Say why the process that says Hello may not speak for its node, None if it may."""
+        """Return a refusal if the sending process may not represent its node, else None."""
         conflict = await self._identities.conflict_of(hello.member, hello.process, where)
         if not conflict:
             return None
@@ -300,13 +301,13 @@ class Mesh:
                 await self._changed.wait_for(is_connected)
         except TimeoutError:
             await stream.finish(
-                Refused(RefusalCode.IDENTITY, "there is no control connection to this life")
+                Refused(RefusalCode.IDENTITY, "there is no control connection to this incarnation")
             )
             return
         stream.write(Welcome(self.me, self._process))
         self._listener.bulk_accepted(member.id, hello.stripe, stream.detach(member.name))
 
-    # -- inside ------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------
 
     def _hello(self, channel: Channel, tree: int = 0) -> Hello:
         return Hello(PROTOCOL_VERSION, channel, self._cluster, self.me, tree, self._process)
@@ -331,7 +332,7 @@ class Mesh:
                 spoken = version_spoken(str(error))
                 if spoken is not None:
                     self._listener.version_differs(node, spoken)
-            # A peer that dialled us meanwhile is connected, whatever became of this dial.
+            # The failure does not matter if the peer has dialed this node in the meantime.
             if node not in self._peers:
                 self._listener.dial_failed(node, f"{address}: {error}")
             return
@@ -342,9 +343,9 @@ class Mesh:
     async def _check_answer(self, node: NodeId, address: Address, welcome: Welcome) -> None:
         member = welcome.member
         if member.node != node:
-            raise HandshakeError(f"{address} is the address of another node now: {member.name}")
+            raise HandshakeError(f"{address} now belongs to another node: {member.name}")
         if member.incarnation < self._identities.newest_life(node):
-            raise HandshakeError(f"{address} answers as an older life of {member.name}")
+            raise HandshakeError(f"{address} answers as an older incarnation of {member.name}")
         conflict = await self._identities.conflict_of(member, welcome.process, str(address))
         if conflict:
             self._listener.identity_conflict(str(address), conflict, is_mine=False)
@@ -364,7 +365,7 @@ class Mesh:
         )
 
     def _register(self, new: ControlConnection) -> None:
-        """Take a connection in, beside or instead of one that is there (rules 1 and 2)."""
+        """Register a connection, resolving a conflict with an existing one (rules 1 and 2)."""
         node = new.member.node
         old = self._peers.get(node)
         if old is not None and old.member.id == new.member.id and old.dialled_by != new.dialled_by:
@@ -372,13 +373,13 @@ class Mesh:
         else:
             if old is not None:
                 restarted = old.member.id != new.member.id
-                old.close("it was restarted" if restarted else "it connected anew")
+                old.close("it was restarted" if restarted else "it reconnected")
             self._peers[node] = new
             self._identities.remember(new.member, new.process)
-            # Before its first message is read.
+            # Notify the listener before the first message is read.
             self._listener.peer_connected(new.member)
         new.start()
-        self._tasks.start(self._tell_waiters(), "tell waiters")
+        self._tasks.start(self._tell_waiters(), "notify waiters")
 
     def _choose(self, old: ControlConnection, new: ControlConnection) -> None:
         kept, retired = sorted((old, new), key=lambda connection: connection.dialled_by)
@@ -392,7 +393,7 @@ class Mesh:
             self._changed.notify_all()
 
     def _decode(self, frame: Frame) -> tuple[LineageId, AnyMessage]:
-        """Parse a message; a commit is mostly known by its bytes, and is the largest of a round."""
+        """Decode a message. An expected Commit, the largest of a round, is matched by its bytes."""
         due = self._due_commit
         is_due = due is not None and frame.kind == _COMMIT and not frame.body
         if due is not None and is_due and frame.header[LINEAGE_BYTES:] == due[0]:

@@ -1,7 +1,7 @@
-"""Whose program is at the other end of a connection within this machine.
+"""Identify the user who owns the other end of a local connection.
 
-Anybody who has an account here can reach a port on loopback, and listen on one that is free. The
-kernel's table of sockets names each one's user, as it did for identd (RFC 1413).
+Any local user can connect to a loopback port or listen on a free one. The kernel's socket table
+gives the owner of each socket, as used by identd (RFC 1413).
 """
 
 import ipaddress
@@ -16,26 +16,25 @@ from greedw_p2p.errors import HandshakeError
 
 _TABLES: Final = (Path("/proc/self/net/tcp"), Path("/proc/self/net/tcp6"))
 _UID_FIELD: Final = 4
-"""Of the fields that follow the two addresses."""
+"""Index among the fields that follow the two addresses."""
 
 _INODE_FIELD: Final = 6
 _NO_INODE: Final = "0"
 
 _NOBODY: Final = 65_534
-"""This one also stands for all users that a sandbox does not know."""
+"""The uid of "nobody", which also stands for every user that is unmapped in a sandbox."""
 
 _WHAT_WORKS: Final = (
-    "daemons that listen on loopback talk to those of the same user alone. Start both where the"
-    " network reaches them, each with a port of its own (greedwd --listen 0.0.0.0:PORT), and make a"
-    " new invitation"
+    "daemons on loopback accept only daemons of the same user. Start both on a network address, "
+    "each with its own port (greedwd --listen 0.0.0.0:PORT), and create a new invitation"
 )
 
 
 def owner_of(local: Address, remote: Address) -> int | None:
-    """Return the user id that a socket of this machine belongs to.
+    """Return the uid that owns a local socket.
 
-    None if there is none such, or no program has it: of a socket that was closed, or not accepted
-    yet, the kernel says that it is root's.
+    Return None if the socket does not exist or no process holds it. The kernel attributes a closed
+    or not yet accepted socket to root.
     """
     for table in _TABLES:
         is_long = table.name == "tcp6"
@@ -48,9 +47,9 @@ def owner_of(local: Address, remote: Address) -> int | None:
 
 
 def why_foreign(stream: HandshakeStream) -> str:
-    """Say why the other end is none of this process's user or root, empty if it is one.
+    """Return an error message unless this user or root owns the other end, else empty.
 
-    Either end may read it, and both users.
+    The message is worded for both ends and both users.
     """
     transport = stream.transport
     ends = [transport.get_extra_info(name) for name in ("peername", "sockname")]
@@ -59,7 +58,7 @@ def why_foreign(stream: HandshakeStream) -> str:
     theirs, ours = (Address(*end[:2]) for end in ends)
     owner, own = owner_of(theirs, ours), os.geteuid()
     if owner is None:
-        return "no program has the other end any more"
+        return "the process at the other end has closed the connection"
     if owner in {0, own}:
         return ""
     return f"one is run by {_name_of(own)}, the other by {_name_of(owner)}, and {_WHAT_WORKS}"
@@ -75,7 +74,7 @@ def _name_of(user: int) -> str:
 
 
 def _entry(address: Address, *, is_long: bool) -> str:
-    """Return an address as the kernel prints it: words of the machine's own byte order."""
+    """Format an address as in the kernel's table: hex words in native byte order."""
     parsed = ipaddress.ip_address(address.host)
     if isinstance(parsed, ipaddress.IPv6Address):
         parsed = parsed.ipv4_mapped or parsed

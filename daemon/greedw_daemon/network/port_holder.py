@@ -1,4 +1,4 @@
-"""Who holds a TCP port that this process wants, as far as this user may see it."""
+"""Identify the process that holds a TCP port, as far as this user's permissions allow."""
 
 import ipaddress
 from typing import Final
@@ -11,16 +11,16 @@ _DAEMON_MODULE: Final = "greedw_daemon"
 
 
 def port_in_use(failed: str, host: str, port: int, *, option: str) -> DaemonError:
-    """Return that a port is in use, and by whom.
+    """Return an error that reports a port in use and the process that holds it.
 
     Args:
-        failed: what could not be done for it, with the address.
-        host: where to listen.
-        port: the port there.
-        option: what chooses another one.
+        failed: the operation that failed, including the address.
+        host: the host to listen on.
+        port: the port to listen on.
+        option: the option that selects a different port.
     """
     holder = _holder_of(host, port)
-    look = "" if holder else f"root sees which one: ss -ltnp 'sport = :{port}'; "
+    look = "" if holder else f"find the process as root: ss -ltnp 'sport = :{port}'; "
     return DaemonError(
         f"{failed}: the port is in use by {holder or 'a process of another user'}",
         hint=f"{look}stop it, or choose another port: {option}",
@@ -28,7 +28,7 @@ def port_in_use(failed: str, host: str, port: int, *, option: str) -> DaemonErro
 
 
 def _holder_of(host: str, port: int) -> str | None:
-    """Return program and number of the process that listens there, None where none can be seen."""
+    """Return the name and pid of the listening process, or None if it is not visible."""
     try:
         for connection in psutil.net_connections("tcp"):
             bound = connection.laddr
@@ -37,17 +37,17 @@ def _holder_of(host: str, port: int) -> str | None:
             if bound.port == port and _overlap(bound.ip, host):
                 return f"{_name_of(psutil.Process(connection.pid))} (process {connection.pid})"
     except (psutil.Error, OSError):
-        pass  # it has just ended, or /proc is closed to this user
+        pass  # the process has just exited, or this user cannot read /proc
     return None
 
 
 def _overlap(one: str, other: str) -> bool:
-    """Tell whether one port cannot be listened on at both hosts."""
+    """Return whether binding the same port on both hosts would conflict."""
     both = ipaddress.ip_address(one), ipaddress.ip_address(other)
     return both[0] == both[1] or any(host.is_unspecified for host in both)
 
 
 def _name_of(process: psutil.Process) -> str:
-    """Return a program's name; a daemon's may be that of its interpreter."""
+    """Return a process's name, or "greedwd" for a daemon named after its interpreter."""
     is_daemon = any(_DAEMON_MODULE in word for word in process.cmdline()[:4])
     return "greedwd" if is_daemon else process.name()

@@ -1,7 +1,8 @@
-"""Whether other machines can dial this node, as they must: one on loopback can only dial them.
+"""Detect a node that listens on loopback although its cluster has remote members.
 
-It would pass for a member as long as those live whom it has dialled itself. When they die, the rest
-cannot reach it, and a quorum may be lacking.
+Such a node can dial other machines, but they cannot dial it. It appears to be a healthy member
+while the peers that it dialed are alive. When they fail, the remaining members cannot reach it and
+may lose the quorum.
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,16 +14,16 @@ from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.invitation import Invitation
 
 _LISTEN: Final = "greedwd --listen 0.0.0.0, or listen = '0.0.0.0' in greedw.toml"
-LISTEN_HINT: Final = f"start the daemon anew where the others reach it: {_LISTEN}"
-ONLY_HERE: Final = "only this machine reaches its address"
+LISTEN_HINT: Final = f"restart the daemon on an address that the other members can reach: {_LISTEN}"
+ONLY_HERE: Final = "its address is reachable only from this machine"
 
 
 def is_cut_off(status: Mapping[str, Any], contacts: Iterable[Member]) -> bool:
-    """Tell whether members elsewhere are to dial this node at an address of loopback.
+    """Return whether this node advertises a loopback address to remote members.
 
     Args:
-        status: the node's own.
-        contacts: whom it knew when it started; until it is admitted, it knows no others.
+        status: this node's status.
+        contacts: the members known at startup, which are the only ones known until admission.
     """
     own, *members = (
         parse_listen(each["address"], "address")[0] for each in (status, *status["members"])
@@ -31,15 +32,16 @@ def is_cut_off(status: Mapping[str, Any], contacts: Iterable[Member]) -> bool:
 
 
 def check_way_back(host: str, invitation: Invitation, *, is_running: bool) -> None:
-    """Let nobody join whom the cluster cannot dial.
+    """Refuse a join if the cluster could not dial this node.
 
     Args:
-        host: what the others would be told.
-        invitation: its inviter stands for the others.
-        is_running: whether a daemon listens there already, or will by its settings.
+        host: the host that this node would advertise.
+        invitation: the invitation, whose inviter represents the other members.
+        is_running: whether a daemon already listens on ``host``; otherwise it comes from the
+            settings.
 
     Raises:
-        DaemonError: this machine alone reaches ``host``, and the inviter is another one.
+        DaemonError: ``host`` is a loopback address and the inviter is on another machine.
     """
     if not _is_cut_off(host, (address.host for address in invitation.addresses)):
         return
@@ -47,14 +49,15 @@ def check_way_back(host: str, invitation: Invitation, *, is_running: bool) -> No
         what = f"its daemon is at {host}"
         hint = f"{LISTEN_HINT}. Then join again"
     else:
-        what = f"by its settings, its daemon would be at {host}"
+        what = f"with the current settings, its daemon would be at {host}"
         hint = (
-            "write listen = '0.0.0.0' into greedw.toml (greedw paths says where that is) and join "
+            "set listen = '0.0.0.0' in greedw.toml (greedw paths shows its location) and join "
             "again; or first start greedwd --listen 0.0.0.0"
         )
     inviter = ", ".join(map(str, invitation.addresses))
     raise DaemonError(
-        f"the cluster at {inviter} could not dial this machine: {what}, which no other one reaches",
+        f"the cluster at {inviter} could not dial this machine: {what}, which no other machine "
+        "can reach",
         hint=hint,
         exit_code=Exit.INCOMPATIBLE,
     )

@@ -1,7 +1,7 @@
-"""What listens at an address: a daemon of greedw, encrypted or not, or something else.
+"""Detect what listens at an address: a greedw daemon (plain or TLS) or another program.
 
-A connection that fails in its handshake seldom says why: who speaks plain TCP and who speaks TLS
-only hang up on each other. Here both are tried.
+A failed handshake rarely gives a reason: when one end uses plain TCP and the other TLS, the
+connection is simply closed. This module tries both.
 """
 
 import asyncio
@@ -18,24 +18,24 @@ from greedw_p2p.wire.codec import decode
 from greedw_p2p.wire.messages import PROTOCOL_VERSION, Channel, Hello, Refused, Welcome
 
 LISTEN_S: Final = 3.0
-"""How long to wait for a word, for each of the two ways to speak."""
+"""Timeout for each connection attempt and reply, for both plain TCP and TLS."""
 
 _NOBODY: Final = "0" * 32
 _ASKING: Final = Member(NodeId(_NOBODY), Incarnation(1), "doctor", Address("127.0.0.1", 1))
-"""Who says Hello in no cluster's name, so that every daemon refuses; that is an answer."""
+"""Dummy sender that belongs to no cluster. Every daemon refuses it, which identifies the daemon."""
 
 
 class SpeakerKind(Enum):
-    """What was found at an address."""
+    """The kind of service found at an address."""
 
     PLAIN = auto()
-    """A daemon that speaks plain TCP there."""
+    """A daemon that uses plain TCP."""
 
     SECURED = auto()
-    """A daemon that speaks TLS there."""
+    """A daemon that uses TLS."""
 
     HANGS_UP = auto()
-    """Whoever hangs up without a word, as a daemon does that wants TLS and is in no cluster."""
+    """A service that closes without a reply, such as a TLS daemon that is not in a cluster."""
 
     SILENT = auto()
     STRANGER = auto()
@@ -43,10 +43,10 @@ class SpeakerKind(Enum):
 
 
 async def find_speaker(address: Address) -> SpeakerKind:
-    """Find out who listens at a numeric address.
+    """Detect the kind of service that listens at a numeric address.
 
     Raises:
-        PeerError: nobody takes a connection.
+        PeerError: the connection is not accepted.
     """
     try:
         async with asyncio.timeout(LISTEN_S):
@@ -60,7 +60,7 @@ async def find_speaker(address: Address) -> SpeakerKind:
 
 
 async def _hear_plain(stream: HandshakeStream) -> SpeakerKind:
-    """Say Hello without encryption."""
+    """Send a Hello over plain TCP and classify the response."""
     try:
         async with asyncio.timeout(LISTEN_S):
             stream.write(
@@ -87,8 +87,8 @@ async def _hear_plain(stream: HandshakeStream) -> SpeakerKind:
 
 
 async def _hear_secured(address: Address) -> SpeakerKind | None:
-    """Look at the certificate that is shown; None where TLS is not spoken."""
-    # Not at the top: commands that need no key should not wait for a third of a second.
+    """Classify the service by its TLS certificate; return None if TLS fails."""
+    # Lazy import: it takes about 0.3 s, and many commands need no keys.
     from greedw_daemon.security.certificates import is_of_a_cluster  # noqa: PLC0415
 
     try:

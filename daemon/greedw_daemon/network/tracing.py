@@ -1,8 +1,8 @@
-"""``greedw trace``: every node notes what it does in the next rounds, on one clock.
+"""``greedw trace``: record every node's spans for the next rounds on a common clock.
 
-The node that is asked orders all peers to take notes, and asks them for their clocks all the while.
-As in NTP, an answer tells how far a clock is ahead, to half the round trip: the one that came back
-fastest counts. In the end the notes are fetched like any other content.
+The node that receives the command asks all peers to record spans and polls their clocks throughout.
+As in NTP, each reply gives the clock offset to within half the round-trip time, and the fastest
+reply is used. The recorded spans are then fetched like any other content.
 """
 
 import asyncio
@@ -19,21 +19,21 @@ from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.wire.messages import ContentMessage, TraceAnswer, TraceOrder
 
 ASK_S: Final = 0.05
-"""Pause between two questions for the clocks."""
+"""Interval between clock polls."""
 
 CLOCKS_WANTED: Final = 10
 IDLE_S: Final = 10.0
-"""The notes are taken when nothing was done for so long: the job has ended, or stands still."""
+"""Idle time after which recording stops, because the job has ended or is stalled."""
 
 ANSWER_S: Final = 3.0
 ROUNDS_MAX: Final = 1000
 
 
 class NodeTrace(msgspec.Struct, frozen=True):
-    """What one node did, by the clock of the node that asked.
+    """One node's spans, on the clock of the requesting node.
 
-    Its own clock was ahead by ``ahead_us``, which may be wrong by ``exact_us``. ``missing`` says
-    why there are no spans.
+    ``ahead_us`` is the offset of the node's clock, with an error of at most ``exact_us``.
+    ``missing`` is the reason why there are no spans.
     """
 
     node: NodeId
@@ -46,7 +46,7 @@ class NodeTrace(msgspec.Struct, frozen=True):
 
 
 class _Peer:
-    """What is known of a peer that takes notes."""
+    """Clock offset and pending result of a peer that is recording."""
 
     def __init__(self, member: Member) -> None:
         self.member: Final = member
@@ -55,7 +55,7 @@ class _Peer:
         self.taken: asyncio.Future[TraceAnswer] = asyncio.get_running_loop().create_future()
 
     def answered(self, answer: TraceAnswer, now_us: int) -> None:
-        """Keep the clock of the answer that was under way for the shortest time."""
+        """Handle a reply, keeping the clock offset of the one with the shortest round trip."""
         exact_us = (now_us - answer.sent_us + 1) // 2
         if self.exact_us is None or exact_us < self.exact_us:
             self.exact_us = exact_us
@@ -65,7 +65,7 @@ class _Peer:
 
 
 class PeerTracer:
-    """Has peers take notes, and takes notes for them."""
+    """Collects traces from peers and records traces at their request."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class PeerTracer:
         self._order: tuple[MemberId, int] | None = None
         self._packed: dict[bytes, bytes] = {}
 
-    # -- for a command on this machine ------------------------------------------------------------
+    # -- requests from a local command ------------------------------------------------------------
 
     async def trace(
         self,
@@ -94,27 +94,28 @@ class PeerTracer:
         *,
         works: Callable[[], bool] = lambda: False,
     ) -> list[NodeTrace]:
-        """Return what this node and its peers do in the next rounds, by this node's clock.
+        """Trace the next rounds on this node and its peers, on this node's clock.
 
-        ``works`` tells whether a round or an evaluation is under way, however long it takes.
+        ``works`` returns whether a round or an evaluation is in progress, which suspends the idle
+        timeout.
 
         Raises:
-            DaemonError: another trace is being taken here, or no round begins.
+            DaemonError: another trace is in progress on this node, or no round starts.
         """
         if self._peers or self._recorder.is_on:
-            raise DaemonError("a trace is being taken already", exit_code=Exit.REFUSED)
+            raise DaemonError("a trace is already in progress", exit_code=Exit.REFUSED)
         self._number = self._clock_us()
         self._peers = {member.id: _Peer(member) for member in members}
         try:
             await self._compare_clocks()
-            # One more: a peer may hear of it when a round has just begun.
+            # One extra round: a peer may receive the request just after a round has started.
             self._recorder.start(rounds + 1)
             await self._until_ended(rounds + 1, works)
             notes = unpack(self._recorder.take())
             if not self._recorder.rounds:
                 raise DaemonError(
-                    f"no round has begun for {IDLE_S:g} s",
-                    hint="greedw train starts a job; greedw status says why one stands still",
+                    f"no round has started for {IDLE_S:g} s",
+                    hint="greedw train starts a job; greedw status shows why a job is stalled",
                     exit_code=Exit.UNREACHABLE,
                 )
             self._ask(0, takes=True)
@@ -126,7 +127,7 @@ class PeerTracer:
             self._recorder.is_on = False
 
     async def _until_ended(self, rounds: int, works: Callable[[], bool]) -> None:
-        """Ask for clocks until all rounds are noted here, or none begins any more."""
+        """Poll the peers' clocks until all rounds are recorded locally or the node is idle."""
         seen, since_us = 0, self._clock_us()
         while self._recorder.is_on:
             self._ask(rounds, takes=False)
@@ -137,7 +138,7 @@ class PeerTracer:
                 return
 
     async def _compare_clocks(self) -> None:
-        """Ask for clocks a few times before anything is noted."""
+        """Sample the peers' clocks before recording starts."""
         for _ in range(CLOCKS_WANTED):
             self._ask(0, takes=False)
             await asyncio.sleep(ASK_S)
@@ -147,7 +148,7 @@ class PeerTracer:
             self._send(peer, TraceOrder(self._number, self._clock_us(), rounds, takes), b"")
 
     async def _taken(self, peer: _Peer) -> NodeTrace:
-        """Fetch a peer's notes, and put them on this node's clock."""
+        """Fetch a peer's spans and convert them to this node's clock."""
         node, name = peer.member.node, peer.member.name
         try:
             async with asyncio.timeout(ANSWER_S):
@@ -163,17 +164,17 @@ class PeerTracer:
 
     async def _fetched(self, node: NodeId, answer: TraceAnswer) -> Notes:
         if answer.size > SPANS_BYTES_MAX:
-            raise PeerError(f"its notes have {answer.size} bytes")
+            raise PeerError(f"its trace is too large: {answer.size} bytes")
         packed = bytearray(answer.size)
         await self._fetch(node, answer.digest, memoryview(packed))
         if digest_of(packed) != answer.digest:
-            raise PeerError("its notes came damaged")
+            raise PeerError("its trace arrived corrupted")
         return unpack(packed)
 
-    # -- for peers --------------------------------------------------------------------------------
+    # -- requests from peers ----------------------------------------------------------------------
 
     def received(self, sender: MemberId, message: TraceOrder | TraceAnswer) -> None:
-        """Take notes for a peer and tell it the time, or take in what it answers."""
+        """Handle a peer's trace request and reply with the local time, or handle its reply."""
         now_us = self._clock_us()
         if isinstance(message, TraceAnswer):
             peer = self._peers.get(sender)
@@ -194,13 +195,13 @@ class PeerTracer:
         self._send(sender, answer, b"")
 
     def content(self, digest: bytes) -> memoryview | None:
-        """Return the newest notes that a peer has had taken, if these are they."""
+        """Return the latest trace recorded for a peer if it has this digest, else None."""
         packed = self._packed.get(digest)
         return None if packed is None else memoryview(packed)
 
 
 def _of_same_rounds(traces: Sequence[NodeTrace], rounds: int) -> list[NodeTrace]:
-    """Return the traces cut to the newest rounds that all nodes have noted which took part."""
+    """Trim the traces to the latest rounds that all participating nodes have recorded."""
     noted = [{s.entry for s in trace.spans if s.doing is Doing.ROUND} for trace in traces]
     common = sorted(set[int].intersection(*filter(None, noted)))[-rounds:] if any(noted) else []
     return [

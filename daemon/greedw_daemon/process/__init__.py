@@ -1,1 +1,1 @@
-"""The process around the node: its start, ticks, files and end."""
+"""The daemon process that hosts the node: startup, tick loop, state files and shutdown."""

@@ -1,4 +1,4 @@
-"""The end of a daemon: who asked for it, by a signal or a command, and what forced it."""
+"""Daemon shutdown, whether requested by a signal or a command or forced by a failure."""
 
 import asyncio
 import signal
@@ -13,50 +13,50 @@ if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
 
 LEAVE_S: Final = 10.0
-"""How long a signal waits for the others' agreement to the leave, after the round in progress."""
+"""How long a signal-triggered shutdown waits, after the current round, for the leave to commit."""
 
 LEAVE_MOST_S: Final = 600.0
 STOP_WITHIN_S: Final = 40
-"""How long after a sign of life the service manager may kill a daemon that stops."""
+"""Stop timeout requested from the service manager; renewed while the shutdown makes progress."""
 
 log = get_logger()
 
 
 class Ending:
-    """Whether this process is to end, how soon, and why."""
+    """Shutdown state of this process: whether it is requested, how urgently, and why."""
 
     def __init__(self) -> None:
         self.asked = asyncio.Event()
-        """To end after the round in progress."""
+        """Set to stop after the current round."""
 
         self.hurry = asyncio.Event()
-        """To end at once, without the others' agreement."""
+        """Set to stop immediately, without waiting for the leave to commit."""
 
         self.failure: str | None = None
-        """What forced the end, None if somebody wanted it."""
+        """The failure that forced the shutdown, or None if the shutdown was requested."""
 
         self.restarts = False
-        """Whether the process begins anew, with what is installed by then."""
+        """Whether the process restarts afterward, with the version that is installed by then."""
 
         self._works = True
 
     @property
     def is_asked(self) -> bool:
-        """Tell whether the process is to end."""
+        """Whether a shutdown has been requested."""
         return self.asked.is_set()
 
     def fail(self, reason: str) -> None:
-        """End because it cannot go on."""
+        """Shut down because of a fatal error."""
         self.failure = reason
         self.asked.set()
 
     def restart(self) -> None:
-        """End in order to begin anew."""
+        """Shut down and restart."""
         self.restarts = True
         self.asked.set()
 
     async def leave_politely(self, runtime: "NodeRuntime | None", notifier: Notifier) -> None:
-        """Leave the cluster if that can be done in time; the directory still belongs to it."""
+        """Leave the cluster gracefully, time permitting. The state directory stays in it."""
         if runtime is None or runtime.ended.done():
             return
         leaving = asyncio.ensure_future(
@@ -74,7 +74,7 @@ class Ending:
             self.fail(runtime.ended.result().reason)
 
     def watch_signals(self, reload: Callable[[], None], *, works: bool = True) -> None:
-        """End by SIGTERM and SIGINT; SIGHUP does so where a terminal sends it, else it reloads."""
+        """Stop on SIGTERM and SIGINT. SIGHUP stops if there is a terminal, else it reloads."""
         self._works = works
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):

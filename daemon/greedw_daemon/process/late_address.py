@@ -1,8 +1,7 @@
-"""A daemon whose machine does not have its address yet: it waits, and says for what.
+"""Wait at startup until the machine has the daemon's address, and report what is missing.
 
-A machine starts its services before DHCP has answered, Wi-Fi has connected or a VPN is up. To give
-up would end the service for good, as of a setting that is wrong; to fail and be started again every
-few seconds would leave commands without an answer.
+A machine starts its services before DHCP, Wi-Fi or a VPN is up. Exiting with a configuration error
+would stop the service permanently, and a restart every few seconds would leave commands unanswered.
 """
 
 import asyncio
@@ -41,29 +40,32 @@ log = get_logger()
 
 
 def address_concern(settings: Settings) -> Concern | None:
-    """Say which address this machine lacks for a daemon with these settings, None if it has all."""
+    """Return a health warning if this machine lacks an address that the settings need."""
     asked = [("listen", settings.listen, settings.advertise)]
     if settings.metrics_listen is not None:
         asked.append(("metrics-listen", settings.metrics_listen, ""))
     for name, place, advertise in asked:
         if missing := missing_address(place, advertise):
             other = (
-                "set advertise to the address that peers are to dial, and restart greedwd"
+                "set advertise to the address that peers should dial, and restart greedwd"
                 if ip_address(place[0]).is_unspecified
-                else f"change {name} (greedw config show --origin tells where it is set) and "
-                "restart greedwd. The address of a router that forwards here belongs in advertise"
+                else (
+                    f"change {name} (greedw config show --origin shows where it is set) and "
+                    "restart greedwd. The address of a router that forwards to this machine "
+                    "belongs in advertise"
+                )
             )
             return Concern("address", missing, f"connect this machine to the network; or {other}")
     return None
 
 
 def connection_concerns(status: Mapping[str, Any], settings: Settings) -> tuple[Concern, ...]:
-    """Say what is wrong with this machine's own connection: a cable, or an address that it lacks.
+    """Return health warnings about this machine's link state or a missing address.
 
-    ``status`` is the node's own; its members tell whether anybody is missed.
+    ``status`` is this node's status; its member list shows whether any member is unreachable.
     """
     host = str(status["address"]).rpartition(":")[0].strip("[]")
-    # One that is told to peers may be a router's, which forwards here: it is on no interface.
+    # An advertised address may belong to a port-forwarding router and not to any local interface.
     may_be_lost = settings.advertise is None or is_of_this_machine(host)
     found = tuple(cable_concerns(host, status["members"])) if may_be_lost else ()
     missing = None if found else address_concern(settings)
@@ -71,7 +73,7 @@ def connection_concerns(status: Mapping[str, Any], settings: Settings) -> tuple[
 
 
 class LateAddress:
-    """Stands in for the daemon until its address is there."""
+    """Answers control calls in place of the daemon until its address is available."""
 
     def __init__(
         self,
@@ -81,9 +83,9 @@ class LateAddress:
         notifier: Notifier,
         read_settings: Callable[[], Settings],
     ) -> None:
-        """Take what the daemon will be given."""
+        """Take the same arguments that the daemon will receive."""
         self.settings = settings
-        """They may be read again meanwhile."""
+        """The current settings, which may be reloaded during the wait."""
 
         self._told = told
         self._directory = directory
@@ -92,20 +94,20 @@ class LateAddress:
         self._ending = Ending()
 
     async def wait(self) -> bool:
-        """Return when the address is there; False if the daemon is to end instead.
+        """Wait until the address is available; return False if a shutdown is requested first.
 
         Raises:
-            ConfigError, DaemonError: the daemon could not listen even then.
+            ConfigError, DaemonError: the daemon could not listen even with the address.
         """
         concern = address_concern(self.settings)
         if concern is None:
             return True
-        if is_of_this_machine(self.settings.listen[0]):  # 0.0.0.0 is, without any other one
+        if is_of_this_machine(self.settings.listen[0]):  # 0.0.0.0 can always be bound
             check_port(*self.settings.listen)
-        self._ending.watch_signals(self._reload, works=False)  # the daemon has its own
+        self._ending.watch_signals(self._reload, works=False)  # the daemon replaces these
         control = ControlServer(self._directory.path, self._call)
         await control.open()
-        # Not after the wait: until a service is ready, the machine's start is not complete.
+        # Report readiness before waiting, because the machine's boot waits for this service.
         self._notifier.ready()
         log.warning("waiting for an address", reason=concern.text, hint=concern.advice)
         try:
@@ -145,26 +147,26 @@ class LateAddress:
             case "settings":
                 answer = await answer_settings(self._told, arguments)
             case "shutdown":
-                # Not at once: the end closes the connection that the answer leaves by.
+                # Delay the shutdown, because it closes the connection that carries the reply.
                 asyncio.get_running_loop().call_later(_ANSWER_S, self._ending.asked.set)
                 answer = {}
             case _:
                 concern = address_concern(self.settings)
-                missing = "it has come just now" if concern is None else concern.text
+                missing = "it has just become available" if concern is None else concern.text
                 raise DaemonError(
-                    f"the daemon still waits for an address: {missing}",
+                    f"the daemon is still waiting for an address: {missing}",
                     hint="try again in a moment" if concern is None else concern.advice,
                     exit_code=Exit.UNREACHABLE,
                 )
         return {"schema": _SCHEMA} | answer
 
     def _status(self) -> dict[str, Any]:
-        """Return a status: of a node that is no member at the moment, or in no cluster at all."""
+        """Return the status of a node that is currently not a member or is in no cluster."""
         record = self._directory.cluster()
         address = str(Address(*self.settings.listen))
         status = unprepared_status(self._directory.identity, address, JobBook(self._directory))
         if record is not None:
-            pause = "this machine waits for its address"
+            pause = "this machine is waiting for its address"
             status |= {"state": NodeState.JOINING.value, "cluster": record.name, "pause": pause}
         return status | {
             "concerns": msgspec.to_builtins(connection_concerns(status, self.settings)),

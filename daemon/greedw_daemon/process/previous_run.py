@@ -24,7 +24,7 @@ log = get_logger()
 
 @dataclass(frozen=True, slots=True)
 class PreviousRun:
-    """How the previous daemon of this state directory ran. An unknown port is 0."""
+    """Facts about the previous daemon run in this state directory. An unknown port is 0."""
 
     port: int
     metrics_port: int

@@ -1,7 +1,7 @@
-"""The pulse of a daemon: what is done at each tick, and what now and then.
+"""The daemon's tick loop: runs per-tick tasks and less frequent periodic tasks.
 
-The next tick is set before anything is done at this one, and each part is done whatever became of
-the others: a tick that never came again would leave a daemon that looks healthy and does nothing.
+The next tick is scheduled before any work is done, and each task runs even if another one fails. A
+lost tick would leave a daemon that looks healthy but does nothing.
 """
 
 import asyncio
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 SELDOM_TICKS: Final = 8
 STUCK_EVENTS: Final = 1024
-"""So many events waiting mean that the node does not get on: the watchdog is not fed then."""
+"""Event backlog at which the node is considered stalled and the watchdog is not fed."""
 
 
 class Pulse:
-    """Ticks from ``start`` to ``close``."""
+    """Runs the tick loop from ``start`` until ``close``."""
 
     def __init__(
         self,
@@ -35,29 +35,29 @@ class Pulse:
         metrics: Metrics,
         seldom: Mapping[str, Callable[[], None]],
     ) -> None:
-        """``runtime`` returns the node that runs, None while there is none.
+        """Set up the tasks. ``runtime`` returns the running node, or None if there is none.
 
-        ``seldom`` is done every ``SELDOM_TICKS`` ticks; each part is named for people.
+        ``seldom`` maps human-readable names to tasks that run every ``SELDOM_TICKS`` ticks.
         """
         self._runtime = runtime
         self._notifier = notifier
         self._metrics = metrics
         self._parts: dict[str, Callable[[], None]] = {
-            "looking at the load": politeness.tick,
-            "telling the service manager": self._feed_watchdog,
+            "checking the load": politeness.tick,
+            "notifying the service manager": self._feed_watchdog,
         }
-        self._seldom = {"telling how the node is": self._tell, **seldom}
+        self._seldom = {"reporting the node's status": self._tell, **seldom}
         self._ticks = 0
         self._pacemaker: Pacemaker | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Tick now, and from now on."""
+        """Run the first tick immediately and schedule the following ones."""
         self._pacemaker = Pacemaker(asyncio.get_running_loop().time(), boot_time_s())
         self._tick()
 
     def close(self) -> None:
-        """Tick no more."""
+        """Stop the tick loop."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -68,7 +68,7 @@ class Pulse:
         self._timer = loop.call_at(self._pacemaker.due_s, self._tick)
         runtime = self._runtime()
         if runtime is not None:
-            carry_on("letting the node tick", lambda: runtime.tick(lag_us))
+            carry_on("running the node's tick", lambda: runtime.tick(lag_us))
         parts = self._parts if self._ticks % SELDOM_TICKS else self._parts | self._seldom
         self._ticks += 1
         for doing, work in parts.items():
@@ -80,35 +80,36 @@ class Pulse:
             self._notifier.alive()
 
     def _tell(self) -> None:
-        """Tell the service manager how the node is, and show it to the metrics."""
+        """Publish the node's status to the service manager and the metrics."""
         runtime = self._runtime()
         status: dict[str, Any] | None = None if runtime is None else runtime.status()
         self._metrics.show(status)
         if status is None:
-            self._notifier.status("in no cluster yet: greedw init, or greedw join TOKEN")
+            self._notifier.status("not in a cluster yet: greedw init, or greedw join TOKEN")
         else:
             self._notifier.status(one_line(status))
 
 
-# The event loop's clock goes on while the process is stopped, but stands still while the machine is
-# suspended; the kernel's boot-time clock counts both. The wall clock is not asked: it may be set.
+# The event loop's clock advances while the process is stopped, but not while the machine is
+# suspended; the kernel's boot-time clock advances in both cases. The wall clock is not used because
+# it can be set.
 TICK_S: Final = TICK_US / 1e6
 
 
 class Pacemaker:
-    """Counts time from one tick to the next."""
+    """Schedules ticks and measures their lag."""
 
     def __init__(self, now_s: float, boot_s: float) -> None:
-        """Begin: a tick is due now. Both clocks in seconds, from wherever they count."""
+        """Schedule the first tick for now. Both clocks are in seconds, with any epoch."""
         self.due_s = now_s
         self._now_s = now_s
         self._boot_s = boot_s
 
     def beat(self, now_s: float, boot_s: float) -> int:
-        """Return how late this tick is, microseconds, and set ``due_s`` for the next one."""
+        """Return this tick's lag in microseconds, and set ``due_s`` for the next tick."""
         late_s = max(0.0, now_s - self.due_s)
         suspended_s = max(0.0, (boot_s - self._boot_s) - (now_s - self._now_s))
         self._now_s, self._boot_s = now_s, boot_s
-        # Ticks that were missed, in a suspended machine for one, are not made up for.
+        # Missed ticks, for example during a suspend, are skipped.
         self.due_s = max(self.due_s, now_s - TICK_S) + TICK_S
         return int((late_s + suspended_s) * 1e6)

@@ -1,4 +1,4 @@
-"""SIGHUP where no terminal sends it: settings are read again while the daemon runs."""
+"""Reload the settings on SIGHUP while the daemon runs without a controlling terminal."""
 
 import os
 from collections.abc import Callable
@@ -13,7 +13,7 @@ log = log_setup.get_logger()
 
 
 def has_terminal() -> bool:
-    """Tell whether a terminal controls this process: when it is closed, SIGHUP says so."""
+    """Return whether this process has a controlling terminal, whose closing sends SIGHUP."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC))
     except OSError:
@@ -22,9 +22,10 @@ def has_terminal() -> bool:
 
 
 def reload(old: Settings, read: Callable[[], Settings], node: str) -> Settings:
-    """Return the settings that hold from now on, and say in the log what became of each change.
+    """Return the new effective settings, and log which changes apply or need a restart.
 
-    Settings that cannot be read change nothing. Logging, under the name ``node``, obeys at once.
+    If the settings cannot be read, nothing changes. Logging is reconfigured immediately, with
+    ``node`` as the node name.
     """
     try:
         new = read()

@@ -1,9 +1,9 @@
-"""The state directory while a daemon runs: files that somebody removes there are written back.
+"""Protect the state directory of a running daemon by restoring deleted files.
 
-Cleaners remove what nobody has touched for days below ``/tmp`` and other places, but no live
-sockets: so everything seems well until a restart, which makes the machine a new node in no cluster.
-``systemd-tmpfiles`` passes over a directory that is locked, with all below it (tmpfiles.d(5)), so
-this one is. Others remove what they like, and the daemon still knows what was in the files.
+Cleanup tools delete files that have been unused for days under ``/tmp`` and elsewhere, but not live
+sockets. The daemon then looks healthy until a restart turns the machine into a new node without a
+cluster. ``systemd-tmpfiles`` skips a locked directory and everything below it (tmpfiles.d(5)), so
+the daemon locks its directory. Files deleted by other tools are restored from the daemon's memory.
 """
 
 import asyncio
@@ -49,27 +49,27 @@ COPIED: Final = (
     INVITES,
     HOST,
 )
-"""Files that seldom change: copies of them are held in memory. The record of the cluster is written
-after what belongs to it, as in ``StateDir.write_cluster``."""
+"""Files that rarely change and are cached in memory. The cluster record is written after the files
+that it depends on, as in ``StateDir.write_cluster``."""
 
 CHECKPOINTS: Final = "checkpoints"
-"""As in ``checkpoints.store``, which needs what a daemon loads only later."""
+"""Duplicated from ``checkpoints.store``, whose imports the daemon loads only later."""
 
 SUBJECT: Final = "state"
 
 Version: TypeAlias = tuple[int, int, int]
-"""What tells a file from the one that replaced it: inode, time, size."""
+"""Inode, modification time and size, which distinguish a file from its replacement."""
 
 
 class StateKeeper:
-    """Looks after the files of one daemon's state directory."""
+    """Monitors one daemon's state directory and restores deleted files."""
 
     def __init__(
         self, directory: Path, feed: EventFeed, writers: Mapping[str, Callable[[], bool]]
     ) -> None:
-        """``writers`` write the files that change all the time again, if they know what was there.
+        """Lock the directory. ``writers`` restore the frequently changing files, by name.
 
-        They return whether they did.
+        Each writer rewrites its file if it knows the content, and returns whether it did.
         """
         self._path = directory
         self._feed = feed
@@ -77,29 +77,30 @@ class StateKeeper:
         self._copies: dict[str, tuple[Version, bytes]] = {}
         self._change = asyncio.Lock()
         self._had: set[str] = set()
-        """What else was there. On a full disk a file may never have come into being: then it is
-        written as soon as it can be, and nobody has removed it."""
+        """Uncached files and directories that are known to have existed. On a full disk, a file may
+        never have been created; it is then written as soon as possible and not reported as deleted.
+        """
 
         self._returned: dict[str, float] = {}
-        """When files were written back that somebody had removed."""
+        """The time at which each deleted file was restored."""
 
         self._missing: dict[str, str] = {}
-        """Why files that are missing cannot be written back."""
+        """The reason why each missing file cannot be restored."""
 
         self._held = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._lock: int | None = None
-        with contextlib.suppress(OSError):  # some network file systems have no such locks
+        with contextlib.suppress(OSError):  # some network file systems lack flock
             fcntl.flock(self._held, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def close(self) -> None:
-        """Let the directory go."""
+        """Release the directory's locks."""
         for descriptor in (self._held, self._lock):
             if descriptor is not None:
                 os.close(descriptor)
 
     @contextlib.asynccontextmanager
     async def changing(self) -> AsyncGenerator[None]:
-        """Let one at a time enter or leave a cluster, and take other files for the right ones."""
+        """Serialize joining or leaving a cluster, and adopt the resulting files afterward."""
         async with self._change:
             self.look()
             try:
@@ -111,14 +112,14 @@ class StateKeeper:
                 self._look_at_files()
 
     def look_now_and_then(self) -> None:
-        """Look, unless the files are being changed."""
+        """Run ``look`` unless the files are being changed."""
         if not self._change.locked():
             self.look()
 
     def look(self) -> None:
-        """Write back what is gone, and take note of what has changed."""
+        """Restore missing files and refresh the cached copies of changed ones."""
         if not self._is_in_place():
-            return  # removed or replaced as a whole: what is there now is not ours to write
+            return  # the whole directory was removed or replaced: do not write to it
         before, self._missing = self._missing, {}
         returned = [name for name in self._gone() if self._write_back(name)]
         if returned:
@@ -131,14 +132,15 @@ class StateKeeper:
         self._look_at_files()
 
     def concerns(self) -> Iterator[Concern]:
-        """Say what was lost, and what to do about it."""
+        """Yield health warnings about lost files or an unwritable directory, with advice."""
         if self._missing:
             reasons = "; ".join(dict.fromkeys(self._missing.values()))
             yield Concern(
                 SUBJECT,
                 f"files are missing from the state directory {self._path}:"
                 f" {', '.join(self._missing)}; they cannot be written back: {reasons}",
-                "let greedwd write there, and do not restart it before: it would be a new node",
+                "give greedwd write access there, and do not restart it until then: it would "
+                "start as a new node",
             )
         elif not os.access(self._path, os.W_OK | os.X_OK, effective_ids=True):
             yield Concern(
@@ -152,11 +154,11 @@ class StateKeeper:
                 SUBJECT,
                 f"files were removed from the state directory {self._path}, and written back:"
                 f" {', '.join(returned)}",
-                "keep it where nothing is cleaned away: stop greedwd, move the directory, and name"
-                " its new place with --state-dir",
+                "keep it where no cleanup tool runs: stop greedwd, move the directory, and give "
+                "its new location with --state-dir",
             )
 
-    # -- inside ------------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------------
 
     def _is_in_place(self) -> bool:
         try:
@@ -165,10 +167,10 @@ class StateKeeper:
             return False
 
     def _has(self, name: str) -> bool:
-        return os.path.exists(self._path / name)  # Path.exists() raises if it may not look
+        return os.path.exists(self._path / name)  # Path.exists() raises without permission
 
     def _gone(self) -> Iterator[str]:
-        """Yield what was there and is not any more."""
+        """Yield the names of the expected files that are missing."""
         for name in (LOCK, *self._copies, *self._writers):
             if not self._has(name):
                 yield name
@@ -180,7 +182,7 @@ class StateKeeper:
             if name == LOCK:
                 self._lock_again()
             elif name == CHECKPOINTS:
-                (self._path / name).mkdir(mode=0o700)  # the next ones go there
+                (self._path / name).mkdir(mode=0o700)  # for future checkpoints
             elif name in self._writers:
                 return self._writers[name]() and name in self._had
             else:
@@ -190,7 +192,7 @@ class StateKeeper:
         return name not in self._missing
 
     def _lock_again(self) -> None:
-        """Lock the directory for this process once more: the file that it has locked is gone."""
+        """Recreate and lock the lock file, because the one this process locked was deleted."""
         lock = os.open(self._path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -205,7 +207,7 @@ class StateKeeper:
     def _look_at_files(self) -> None:
         self._had.update(filter(self._has, (*self._writers, CHECKPOINTS)))
         for name in COPIED:
-            with contextlib.suppress(OSError, StateDirError):  # then the copy that there is stays
+            with contextlib.suppress(OSError, StateDirError):  # on error, keep the old copy
                 self._copy(name)
 
     def _copy(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""What a daemon says of itself while its node is in no cluster."""
+"""Status and error replies of a daemon whose node is not in a cluster."""
 
 from typing import Any, Final
 
@@ -9,12 +9,12 @@ from greedw_daemon.jobs.book import JobBook
 from greedw_daemon.jobs.totals import RoundTotals
 from greedw_p2p.errors import DaemonError, Exit
 
-HINT: Final = "greedw init makes a new cluster, greedw join TOKEN enters one"
+HINT: Final = "greedw init creates a cluster, greedw join TOKEN joins one"
 
 
 def unprepared_error() -> DaemonError:
-    """Return what a call is told that needs a cluster."""
-    return DaemonError("this node is in no cluster yet", hint=HINT, exit_code=Exit.INCOMPATIBLE)
+    """Return the error for a call that requires a cluster."""
+    return DaemonError("this node is not in a cluster yet", hint=HINT, exit_code=Exit.INCOMPATIBLE)
 
 
 def unprepared_status(identity: Identity, address: str, book: JobBook) -> dict[str, Any]:

@@ -1,1 +1,1 @@
-"""Who a node is to others: keys, certificates, and TLS contexts made of them."""
+"""Node authentication: keys, certificates and the TLS contexts built from them."""

@@ -1,13 +1,13 @@
-"""Keys and certificates: one authority per cluster, one certificate per node.
+"""Keys and certificates: one certificate authority (CA) per cluster, one certificate per node.
 
 Rules:
 
-1. An id is the hash of a public key: a node's id of the node's, a cluster's id of its authority's.
-   So nobody can be another node, or stand for another cluster, whatever he signs.
-2. The authority is named after its own public key. So whoever has a member's certificate and the
-   cluster's id can tell whether one belongs to the other, without the authority's certificate.
-3. No certificate ends: clocks of small machines begin in 1970, and a cluster must not stop on a
-   certain day. Who must not come in any more is named (``network.exclusions``).
+1. A node id is the hash of the node's public key, and a cluster id is the hash of its CA's public
+   key. No signature can therefore impersonate another node or cluster.
+2. The CA's name is its own public key. A member's certificate can thus be verified against the
+   cluster id alone, without the CA certificate.
+3. Certificates never expire: the clocks of small machines start in 1970, and a cluster must not
+   stop on a given date. Revocation uses an explicit list (``exclusions.py``).
 """
 
 import base64
@@ -33,32 +33,32 @@ from greedw_p2p.ids import ClusterId, NodeId
 
 ID_BYTES: Final = 16
 BEGIN: Final = datetime.datetime(1950, 1, 1, tzinfo=datetime.UTC)
-"""The earliest date that a certificate can name."""
+"""The earliest date that a certificate can specify."""
 
 END: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
-"""The date that says: without an end (RFC 5280, 4.1.2.5)."""
+"""The date that means "no expiration" (RFC 5280, 4.1.2.5)."""
 
 _CURVE: Final = ec.SECP256R1()
 
 
 def make_key() -> bytes:
-    """Return a new private key for P-256, as PEM."""
+    """Return a new P-256 private key as PEM."""
     key = ec.generate_private_key(_CURVE)
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def public_key_of(private_key: bytes) -> bytes:
-    """Return the public half of a private key in PEM: the point, compressed, 33 bytes."""
+    """Return the public key of a PEM private key as a compressed point (33 bytes)."""
     return _point(_load(private_key).public_key())
 
 
 def id_of_key(public_key: bytes) -> str:
-    """Return the id of whoever has that public key: 32 hexadecimal digits."""
+    """Return the id that belongs to a public key: 32 hexadecimal digits."""
     return hashlib.blake2b(public_key, digest_size=ID_BYTES).hexdigest()
 
 
 def make_authority(private_key: bytes) -> bytes:
-    """Return the certificate of a cluster's authority, signed by itself, as PEM."""
+    """Return a cluster's self-signed CA certificate as PEM."""
     key = _load(private_key)
     name = _authority_name(_point(key.public_key()))
     return _sign(
@@ -71,15 +71,15 @@ def make_authority(private_key: bytes) -> bytes:
 
 
 def certify(public_key: bytes, authority_key: bytes) -> bytes:
-    """Return a certificate for a node's public key, as PEM.
+    """Return a certificate for a node's public key as PEM.
 
     Raises:
-        HandshakeError: that is no point of the curve.
+        HandshakeError: the public key is not a point on the curve.
     """
     try:
         subject_key = ec.EllipticCurvePublicKey.from_encoded_point(_CURVE, public_key)
     except ValueError:
-        raise HandshakeError("its public key is none") from None
+        raise HandshakeError("its public key is invalid") from None
     key = _load(authority_key)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, id_of_key(public_key))])
     issuer = _authority_name(_point(key.public_key()))
@@ -98,28 +98,28 @@ def certify(public_key: bytes, authority_key: bytes) -> bytes:
 
 
 def node_of(certificate: bytes) -> NodeId:
-    """Return whose certificate that is (DER), by its key; whether it holds, TLS has checked."""
+    """Return the node id of the key in a DER certificate that TLS has already validated."""
     return NodeId(id_of_key(_point(_node_key(x509.load_der_x509_certificate(certificate)))))
 
 
 def check_cluster(certificate: bytes, cluster: ClusterId) -> None:
-    """Check that a certificate (DER) is signed by the authority of a cluster, by the id alone.
+    """Check that a DER certificate is signed by the CA with the given cluster id.
 
-    For a newcomer, who has nothing else yet.
+    A joining node uses this check, because it knows only the cluster id.
 
     Raises:
-        HandshakeError: it is not.
+        HandshakeError: the certificate is not signed by that CA.
     """
     try:
         found = _cluster_of(certificate)
     except (IndexError, ValueError, TypeError, InvalidSignature):
-        raise HandshakeError("its certificate is not of the token's cluster") from None
+        raise HandshakeError("its certificate does not belong to the token's cluster") from None
     if found != cluster:
         raise HandshakeError("it belongs to another cluster than the token's")
 
 
 def is_of_a_cluster(certificate: bytes) -> bool:
-    """Tell whether a certificate (DER) is a node's, of whichever cluster."""
+    """Return whether a DER certificate belongs to a node of any greedw cluster."""
     try:
         _cluster_of(certificate)
     except (IndexError, ValueError, TypeError, InvalidSignature):
@@ -128,7 +128,7 @@ def is_of_a_cluster(certificate: bytes) -> bool:
 
 
 def _cluster_of(certificate: bytes) -> ClusterId:
-    """Return whose authority has signed a certificate, which names it by its key."""
+    """Verify a certificate with the key in its issuer name, and return the cluster id."""
     found = x509.load_der_x509_certificate(certificate)
     name = found.issuer.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value
     public_key = base64.urlsafe_b64decode(name)
@@ -140,7 +140,7 @@ def _cluster_of(certificate: bytes) -> ClusterId:
 def _load(private_key: bytes) -> ec.EllipticCurvePrivateKey:
     key = load_pem_private_key(private_key, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ValueError("not a key for P-256")  # noqa: TRY004 - as the loader says of any other
+        raise ValueError("not a key for P-256")  # noqa: TRY004 - same type as the loader raises
     return key
 
 
@@ -151,7 +151,7 @@ def _point(public_key: ec.EllipticCurvePublicKey) -> bytes:
 def _node_key(certificate: x509.Certificate) -> ec.EllipticCurvePublicKey:
     key = certificate.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey):
-        raise HandshakeError("its certificate has no key for P-256")
+        raise HandshakeError("its certificate has no P-256 key")
     return key
 
 

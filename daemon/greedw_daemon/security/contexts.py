@@ -1,7 +1,7 @@
-"""TLS contexts: version 1.3 alone, the cluster's authority alone, no session that goes on.
+"""TLS contexts: TLS 1.3 only, trusting only the cluster's CA, without session resumption.
 
-The system's trust store plays no part. A resumed session would skip the look at the certificate, so
-there is none.
+The system trust store is not used. Resumption is disabled because a resumed session would skip
+certificate verification.
 """
 
 import ssl
@@ -16,7 +16,7 @@ AUTHORITY: Final = "ca.crt"
 
 
 class Contexts(NamedTuple):
-    """What a member needs: to dial, to let members in, and to let newcomers in as well."""
+    """A member's TLS contexts: for dialing, accepting members, and also accepting joiners."""
 
     dialling: ssl.SSLContext
     members: ssl.SSLContext
@@ -24,10 +24,10 @@ class Contexts(NamedTuple):
 
     @classmethod
     def of(cls, directory: Path) -> Self | None:
-        """Read a state directory's key and certificates; None if its cluster gave it none.
+        """Load the key and certificates of a state directory; None if it has no certificate.
 
         Raises:
-            StateDirError: they cannot be read, or do not belong together.
+            StateDirError: the files cannot be read or do not match.
         """
         if not (directory / CERTIFICATE).exists():
             return None
@@ -37,7 +37,7 @@ class Contexts(NamedTuple):
                 _member_context(ssl.PROTOCOL_TLS_SERVER, directory),
                 _member_context(ssl.PROTOCOL_TLS_SERVER, directory, ssl.CERT_OPTIONAL),
             )
-        except OSError as error:  # SSLError is one
+        except OSError as error:  # includes SSLError
             raise StateDirError(
                 f"{directory / CERTIFICATE} and {NODE_KEY} cannot be used: {error}",
                 hint="use a new state directory, and join again as a new node",
@@ -45,7 +45,10 @@ class Contexts(NamedTuple):
 
 
 def newcomer_context() -> ssl.SSLContext:
-    """Return a context for whoever has no certificate yet, and checks the other's by himself."""
+    """Return a context for a joining node, which has no certificate.
+
+    The context verifies nothing: the caller must check the server's certificate.
+    """
     context = _context(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_mode = ssl.CERT_NONE
     return context
@@ -63,7 +66,7 @@ def _member_context(
 
 def _context(protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
-    # Addresses change; who is who, the key says.
+    # Addresses can change; the key identifies the node.
     context.check_hostname = False
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     if protocol == ssl.PROTOCOL_TLS_SERVER:

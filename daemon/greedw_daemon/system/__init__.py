@@ -1,1 +1,1 @@
-"""What the daemon needs of the operating system, and of asyncio."""
+"""The daemon's interfaces to the operating system and to asyncio."""

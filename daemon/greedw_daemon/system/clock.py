@@ -4,14 +4,14 @@ import time
 from typing import Final
 
 _CLOCK_BOOTTIME: Final = 7
-"""The kernel's number: a Python that was built against an old glibc has no name for it."""
+"""The kernel's clock id. A Python built against an old glibc lacks the constant."""
 
 
 def monotonic_us() -> int:
-    """Return a time that only differences are taken of."""
+    """Return monotonic time in microseconds; only differences are meaningful."""
     return time.monotonic_ns() // 1000
 
 
 def boot_time_s() -> float:
-    """Return seconds since the machine was started, suspended or not."""
+    """Return the seconds since boot, including time spent suspended."""
     return time.clock_gettime(_CLOCK_BOOTTIME)

@@ -1,9 +1,9 @@
-"""What raised inside the daemon although nobody expected it to: said, and everything else goes on.
+"""Report unexpected exceptions in the daemon while the rest keeps running.
 
-Whatever repeats itself (the tick, the sampling of traffic) arms its next turn first, and does each
-part of its work by ``carry_on``. What fails there, in a task or in any callback of the event loop
-ends in the loop's exception handler, and that is ``Failures``. The node's own state machine is no
-such part: after an error of its own it must not vote (``NodeRuntime``).
+Periodic work (the tick, traffic sampling) schedules its next run first and runs each step through
+``carry_on``. Exceptions from those steps, from tasks and from event loop callbacks all reach the
+loop's exception handler, ``Failures``. The node's state machine is not isolated in this way,
+because it must not vote after an internal error (``NodeRuntime``).
 """
 
 import asyncio
@@ -16,34 +16,35 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.node.status import Concern
 
 SHOWN_S: Final = 3600.0
-"""So long after its last time a failure is no concern any more, and logged anew if it returns."""
+"""Time after its last occurrence at which a failure's health warning expires. If the failure recurs
+later, it is logged again."""
 
 KINDS_MAX: Final = 16
-"""Kinds that are told apart; each has a line in the status."""
+"""Maximum number of distinct failure kinds; each has a line in the status."""
 
 SUBJECT: Final = "internal"
 TEXT_CHARS_MAX: Final = 200
 ADVICE: Final = (
-    "everything else goes on; the daemon's log has the details, please report them. If anything"
-    " stays slow or missing, restart greedwd"
+    "the rest of the daemon keeps running; its log has the details, please report them. If "
+    "anything stays slow or missing, restart greedwd"
 )
 
 Kind: TypeAlias = tuple[type[BaseException], str, int]
-"""An error's type, and the file and the line that raised it."""
+"""An exception's type, and the file and line that raised it."""
 
 log = get_logger()
 
 
 def carry_on(doing: str, work: Callable[[], object]) -> None:
-    """Do a part of what must go on; if it fails, that is told, and the caller goes on."""
+    """Run ``work``; if it raises, report the exception and return normally."""
     try:
         work()
-    except Exception as error:  # noqa: BLE001 - any; it is logged where it is told
+    except Exception as error:  # noqa: BLE001 - logged by the exception handler
         tell_failure(doing, error)
 
 
 def tell_failure(doing: str, error: BaseException) -> None:
-    """Tell of an error that nothing else handles; ``doing`` says what it came from, for people."""
+    """Report an unhandled exception; ``doing`` describes the activity that raised it."""
     context = {"message": doing, "exception": error}
     asyncio.get_running_loop().call_exception_handler(context)
 
@@ -56,24 +57,24 @@ class _Failure:
 
 
 class Failures:
-    """The failures of one process, by kind: each is logged once, with its trace."""
+    """Tracks a process's internal errors by kind, logging each once with its traceback."""
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
         self._kinds: dict[Kind, _Failure] = {}
 
     def handle(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Take note; to be set as the loop's exception handler."""
+        """Record an exception. Install this method as the event loop's exception handler."""
         error = context.get("exception")
         is_of_network = isinstance(error, OSError) and "transport" in context
         if error is None or "future" in context or is_of_network:
-            # Something to know, such as an error that nobody was there to hear of: no part failed.
+            # Informational, such as an exception that was never retrieved; no component failed.
             loop.default_exception_handler(context)
         else:
             self.note(str(context.get("message", "in a callback")), error)
 
     def note(self, doing: str, error: BaseException) -> None:
-        """Take note of an error in something that goes on."""
+        """Record an exception from an activity that keeps running."""
         self._forget_old()
         kind = _kind_of(error)
         known = self._kinds.get(kind)
@@ -85,7 +86,7 @@ class Failures:
             known.last_s = self._now_s()
 
     def concerns(self) -> tuple[Concern, ...]:
-        """Return a concern for each kind that was seen lately."""
+        """Return a health warning for each kind of failure seen recently."""
         self._forget_old()
         return tuple(
             Concern(SUBJECT, f"{failure.text}{_repeated(failure.times)}", ADVICE)
@@ -108,7 +109,7 @@ def _kind_of(error: BaseException) -> Kind:
 
 
 def _described(doing: str, error: BaseException) -> str:
-    words = " ".join(f"an error of greedwd, {doing}: {error!r}".split())
+    words = " ".join(f"internal error in greedwd, {doing}: {error!r}".split())
     return words if len(words) <= TEXT_CHARS_MAX else f"{words[: TEXT_CHARS_MAX - 3]}..."
 
 

@@ -1,6 +1,6 @@
-"""Logging of the daemon: one line per event on stderr, key=value, always with the node's name.
+"""Daemon logging: one key=value line per event on stderr, always with the node's name.
 
-Events quote programs and peers, so every format escapes control characters.
+Events can contain text from programs and peers, so every format escapes control characters.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ LEVELS: Final = ("debug", "info", "warning", "error")
 _KEY_ORDER: Final = ("timestamp", "level", "node", "event")
 
 _PRIORITIES: Final = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
-"""Of syslog(3), as sd-daemon(3) has them."""
+"""syslog(3) priorities, as used by sd-daemon(3)."""
 
 _DETAILED: Final = tuple(
     map(structlog.make_filtering_bound_logger, (logging.NOTSET, logging.DEBUG))
@@ -30,9 +30,9 @@ _DETAILED: Final = tuple(
 
 
 def configure(*, node: str, log_format: str, level: str, stream: TextIO | None = None) -> None:
-    """Set up structlog, and send what libraries log through the standard module the same way.
+    """Configure structlog, and route the standard ``logging`` module through it.
 
-    ``auto`` is for people on a terminal and ``text`` elsewhere.
+    The ``auto`` format is human-readable on a terminal and the same as ``text`` elsewhere.
     """
     chosen = sys.stderr if stream is None else stream
     target = cast("TextIO", _Unfailing(chosen))
@@ -61,28 +61,28 @@ def configure(*, node: str, log_format: str, level: str, stream: TextIO | None =
 
 
 def get_logger() -> FilteringBoundLogger:
-    """Return a logger; it obeys whatever was configured last."""
+    """Return a logger that follows the latest configuration."""
     logger: FilteringBoundLogger = structlog.get_logger()
     return logger
 
 
 def logs_details() -> bool:
-    """Tell whether the level is debug. A line that is left out takes 25 us without asking this."""
+    """Return whether debug logging is on. Checking first saves 25 us per filtered line."""
     return structlog.get_config()["wrapper_class"] in _DETAILED
 
 
 def is_journal(stream: TextIO, environment: Mapping[str, str] = os.environ) -> bool:
-    """Tell whether a stream goes to systemd's journal, which names that one by a variable."""
+    """Return whether a stream goes to the systemd journal, according to JOURNAL_STREAM."""
     wanted = environment.get("JOURNAL_STREAM", "")
     try:
         found = os.fstat(stream.fileno()) if wanted else None
-    except (OSError, ValueError):  # closed, or no file at all
+    except (OSError, ValueError):  # closed, or not a file
         return False
     return found is not None and wanted == f"{found.st_dev}:{found.st_ino}"
 
 
 def for_journal(text: str, level: str) -> str:
-    """Return lines that the journal files under their severity, as ``journalctl -p`` wants it."""
+    """Prefix each line with its priority, so that ``journalctl -p`` can filter by it."""
     return "\n".join(f"<{_PRIORITIES[level]}>{line}" for line in text.split("\n"))
 
 
@@ -112,7 +112,7 @@ def _renderers(log_format: str, stream: TextIO) -> list[Processor]:
 
 
 def _escape_values(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
-    """Escape control characters before the renderer adds its own colours."""
+    """Escape control characters before the renderer adds its own colors."""
     for key, value in event.items():
         text = value if isinstance(value, str) else repr(value)
         if (escaped := escape_controls(text)) != text:
@@ -121,31 +121,31 @@ def _escape_values(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
 
 
 class _Unfailing:
-    """A stream whose failures end nothing: the disk is full, or the terminal was closed."""
+    """A stream wrapper that suppresses errors such as a full disk or a closed terminal."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
 
     def write(self, text: str) -> None:
-        """Write as far as that can be done."""
+        """Write, suppressing I/O errors."""
         try:
             self._stream.write(text)
         except OSError as error:
             self._failed(error)
 
     def flush(self) -> None:
-        """Flush as far as that can be done."""
+        """Flush, suppressing I/O errors."""
         try:
             self._stream.flush()
         except OSError as error:
             self._failed(error)
 
     def isatty(self) -> bool:
-        """Tell whether people read it."""
+        """Return whether the stream is a terminal."""
         return self._stream.isatty()
 
     def _failed(self, error: OSError) -> None:
-        """Log to nowhere where nobody reads any more; a full disk may get space again."""
+        """Redirect to /dev/null if the reader is gone. A full disk may recover, so keep it."""
         if error.errno not in {errno.EPIPE, errno.EIO}:
             return
         with contextlib.suppress(OSError), Path(os.devnull).open("wb") as nowhere:
@@ -153,7 +153,7 @@ class _Unfailing:
 
 
 class _ToStructlog(logging.Handler):
-    """Hands the records of the standard module on, so that there is one stream and one format."""
+    """Forwards ``logging`` records to structlog, so there is one stream and one format."""
 
     def emit(self, record: logging.LogRecord) -> None:
         logger = get_logger().bind(logger=record.name)

@@ -1,4 +1,4 @@
-"""Messages to the service manager, as sd_notify(3) has them; silent without NOTIFY_SOCKET."""
+"""sd_notify(3) messages to the service manager; disabled without NOTIFY_SOCKET."""
 
 import contextlib
 import os
@@ -10,28 +10,28 @@ _STATUS_CHARS_MAX: Final = 200
 
 
 class Notifier:
-    """Tells the service manager how the daemon is. Nothing here can fail or block the daemon."""
+    """Reports the daemon's state to the service manager. Never fails or blocks."""
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._socket: socket.socket | None = None
         self._status = ""
         self.watchdog_s = _watchdog_s(environment)
-        """Interval in which the manager wants a sign of life, None if it does not."""
+        """The service manager's watchdog interval, or None if the watchdog is disabled."""
         target = environment.get("NOTIFY_SOCKET", "")
         if target.startswith(("/", "@")):
             with contextlib.suppress(OSError):
                 self._socket = _connect(target)
 
     def ready(self) -> None:
-        """Say that the daemon serves."""
+        """Report that the daemon is ready."""
         self._send("READY=1")
 
     def stopping(self) -> None:
-        """Say that the daemon is on its way out."""
+        """Report that the daemon is shutting down."""
         self._send("STOPPING=1")
 
     def needs(self, seconds: int) -> None:
-        """Ask for so much more time to start or to stop, from now on."""
+        """Extend the start or stop timeout to ``seconds`` from now."""
         self._send(f"EXTEND_TIMEOUT_USEC={seconds * 1_000_000}")
 
     def alive(self) -> None:
@@ -40,7 +40,7 @@ class Notifier:
             self._send("WATCHDOG=1")
 
     def status(self, text: str) -> None:
-        """Give a line for ``systemctl status``; sent only when it changes."""
+        """Set the line that ``systemctl status`` shows; it is sent only when it changes."""
         line = " ".join(text.split())[:_STATUS_CHARS_MAX]
         if line != self._status:
             self._status = line
@@ -54,7 +54,7 @@ class Notifier:
 
     def _send(self, message: str) -> None:
         if self._socket is not None:
-            # A manager that does not read must not stop us: the socket does not block.
+            # The socket is nonblocking, so a manager that does not read cannot stall the daemon.
             with contextlib.suppress(OSError):
                 self._socket.send(message.encode())
 
@@ -72,7 +72,7 @@ def _connect(target: str) -> socket.socket:
 
 
 def _watchdog_s(environment: Mapping[str, str]) -> float | None:
-    """Return the watchdog's interval, if it is set and meant for this process."""
+    """Return the watchdog interval if it is set and applies to this process."""
     interval_us = environment.get("WATCHDOG_USEC", "")
     process = environment.get("WATCHDOG_PID", "")
     if not interval_us.isdigit() or int(interval_us) == 0:

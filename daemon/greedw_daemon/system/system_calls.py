@@ -1,6 +1,6 @@
-"""System calls that Python's standard library has only where it was built against a new glibc.
+"""System calls that the standard library provides only if built against a recent glibc.
 
-conda-forge's and older standalone Pythons lack them. The kernel has had them since Linux 5.3.
+conda-forge and older standalone Python builds lack them. The kernel has had them since Linux 5.3.
 """
 
 import ctypes
@@ -19,10 +19,10 @@ _PIDFD_OPEN: Final = {"x86_64": 434, "aarch64": 434}
 
 
 def memfd_create(name: str, flags: int) -> int:
-    """Return the descriptor of a new, empty file that has no place in any file system.
+    """Return the descriptor of a new, empty anonymous file.
 
     Raises:
-        OSError: the host has no descriptors or memory left, or a sandbox forbids it.
+        OSError: the host is out of descriptors or memory, or a sandbox forbids the call.
     """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
@@ -30,10 +30,10 @@ def memfd_create(name: str, flags: int) -> int:
 
 
 def pidfd_open(process: int) -> int:
-    """Return a descriptor that becomes readable when the process has ended.
+    """Return a descriptor that becomes readable when the process exits.
 
     Raises:
-        OSError: there is no such process, no descriptor is left, or a sandbox forbids it.
+        OSError: the process does not exist, no descriptor is left, or a sandbox forbids the call.
     """
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(process)
@@ -41,8 +41,8 @@ def pidfd_open(process: int) -> int:
 
 
 def _call(numbers: dict[str, int], *arguments: object) -> int:
-    """Make a call that returns a descriptor, or raise what its error number says."""
-    number = numbers.get(os.uname().machine, -1)  # which is no call: "function not implemented"
+    """Make a system call that returns a descriptor; raise OSError from errno on failure."""
+    number = numbers.get(os.uname().machine, -1)  # -1 fails with ENOSYS
     result = int(ctypes.CDLL(None, use_errno=True).syscall(ctypes.c_long(number), *arguments))
     if result < 0:
         code = ctypes.get_errno()

@@ -1,4 +1,4 @@
-"""Tasks of a part that lives as long as it wants and then ends all of them."""
+"""A set of background tasks that a component owns and cancels when it closes."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -8,9 +8,9 @@ from greedw_daemon.system.failures import tell_failure
 
 
 class TaskSet:
-    """Holds tasks so that none is lost, none fails unseen, and all end with their owner.
+    """Keeps tasks referenced, reports their failures and cancels them with their owner.
 
-    ``asyncio.TaskGroup`` is not it: there, one connection that fails would end all others.
+    ``asyncio.TaskGroup`` is unsuitable, because one failing connection would cancel all others.
     """
 
     def __init__(self) -> None:
@@ -20,19 +20,19 @@ class TaskSet:
         return len(self._tasks)
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Run ``work``; an error that it does not handle is a bug, and is told as one."""
+        """Run ``work`` as a task. An unhandled exception is reported as an internal error."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._done)
         return task
 
     async def finish(self) -> None:
-        """Wait for tasks that end by themselves."""
+        """Wait for the current tasks to finish, without cancelling them."""
         if self._tasks:
             await asyncio.wait(self._tasks)
 
     async def close(self) -> None:
-        """Cancel all tasks and wait until they have ended; the caller's own one excepted."""
+        """Cancel all tasks except the calling one, and wait until they have ended."""
         tasks = self._tasks - {asyncio.current_task()}
         for task in tasks:
             task.cancel()

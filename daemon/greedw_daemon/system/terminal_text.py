@@ -29,7 +29,7 @@ def escape_controls(text: str) -> str:
 
 
 def single_line(text: str) -> str:
-    """Return a label or name for one cell of a line: tab and newline are spelled out too."""
+    """Escape a label or name for a single line, including its tabs and newlines."""
     return escape_controls(text.replace("\t", r"\t").replace("\n", r"\n"))
 
 
@@ -39,5 +39,5 @@ def escape_json_controls(encoded: str) -> str:
 
 
 def plain(line: str) -> str:
-    """Return a line of a program's output without colours and overwritten progress bars."""
+    """Return a line of a program's output without colors and overwritten progress bars."""
     return _CONTROLS.sub("?", _SEQUENCES.sub("", line.rstrip("\r").rpartition("\r")[2]))
