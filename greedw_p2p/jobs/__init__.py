@@ -1,6 +1,6 @@
-"""Jobs: what is iterated, in which units, and how partial results are made and applied.
+"""Job definitions: state, work units, and how partial sums are computed and applied.
 
-- ``built_in``: Training and asking the models that come with greedw.
-- ``programs``: Training and asking models that users bring.
-- ``around``: Ways to run any training: exact sums, sums in 8 bits, local steps.
+- ``built_in``: training and inference for the models that ship with greedw.
+- ``programs``: training and inference for user programs.
+- ``wrappers``: wrappers for any training job (exact sums, int8 quantization, local SGD).
 """

@@ -1,13 +1,13 @@
-"""The all-reduce alone: nothing is learned, so that its time and its exactness can be measured.
+"""A benchmark job that measures the time and checks the exactness of the all-reduce.
 
-Unit ``u`` contributes ``u + 1`` times a pattern of small whole numbers. All sums of it, in whatever
-order they are added, and the mean over all units are exact in float32. So every node can tell
-whether the result is right to the last bit, whichever units it contributed itself.
+Work unit ``u`` contributes ``u + 1`` times a pattern of small integers. Every partial sum, in any
+order of addition, and the mean over all units are exact in float32. Each node can therefore check
+the result bit for bit, whichever units it contributed.
 
-A node's own sum is the same in every round but for its markers, and so is not written anew: the
-rounds that are measured compute next to nothing. The state is the number of rounds. A result is
-compared when the accuracy is asked for, in the entry after the round: not while others still wait
-for the round to end, as a comparison right at its arrival would make them on a shared machine.
+A node's partial sum is the same in every round except for its markers, so only the markers are
+rewritten and the measured rounds compute almost nothing. The state is the number of completed
+rounds. A result is verified by the evaluation in the entry after its round. Verifying it on arrival
+would delay other nodes on a shared machine that are still waiting for the round to end.
 """
 
 from collections.abc import Callable
@@ -36,22 +36,22 @@ PAYLOAD_BYTES_MIN: Final = ELEMENT_BYTES
 PAYLOAD_BYTES_MAX: Final = 2**40
 
 UNITS_MAX: Final = 256
-"""Units of a round: the sum of all must be exact in a float's 24 bits."""
+"""Maximum work units per round. Their sum must be exact in float32's 24-bit significand."""
 
 STATE_BYTES: Final = 64
 
 ENDS_MIN: Final = 2
-"""A vector of fewer elements is written anew in every round: it is all markers."""
+"""Minimum vector length for reuse. A shorter vector is all markers and is always rewritten."""
 
 assert PERIOD * UNITS_MAX * (UNITS_MAX + 1) // 2 <= 2**24
 assert STATE_BYTES >= ELEMENT_BYTES
 
 
 def allreduce_layout(payload_bytes: int) -> JobLayout:
-    """Return the memory of a job that sums so many bytes, rounded up to whole floats.
+    """Return the layout of a job that sums ``payload_bytes``, rounded up to whole floats.
 
     Raises:
-        JobError: if that is less than a float, or far more than any host has.
+        JobError: the payload is smaller than one float or above ``PAYLOAD_BYTES_MAX``.
     """
     if not PAYLOAD_BYTES_MIN <= payload_bytes <= PAYLOAD_BYTES_MAX:
         raise JobError(
@@ -62,22 +62,22 @@ def allreduce_layout(payload_bytes: int) -> JobLayout:
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return the memory that a job needs.
+    """Return the job's memory layout.
 
     Raises:
-        JobError: if it sums less than a float, or far more than any host has.
+        JobError: the payload is smaller than one float or above ``PAYLOAD_BYTES_MAX``.
     """
     return allreduce_layout(spec.payload_bytes)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
-    """Return the one array of the state."""
+    """Return the state's only array, the round counter."""
     del spec
     return (StateArray("rounds", (1,), 0),)
 
 
 def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
-    """Refuse: there is no data.
+    """Reject the call, because an all-reduce job has no data set.
 
     Raises:
         JobError: always.
@@ -87,17 +87,17 @@ def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
 
 
 def open_job(spec: JobSpec) -> Job:
-    """Make the job.
+    """Create the job.
 
     Raises:
-        JobError: if its sums would not be exact, or the spec is none of an all-reduce.
+        JobError: the sums would not be exact, or the spec does not describe an all-reduce.
     """
     return AllReduceJob(spec)
 
 
 @dataclass(slots=True)
 class _Filled:
-    """What this job wrote into a vector, by the vector's address."""
+    """The factor and the two probe elements that this job last wrote into a vector."""
 
     factor: int
     first: float
@@ -105,22 +105,22 @@ class _Filled:
 
 
 class AllReduceJob:
-    """Implements :class:`greedw_p2p.jobs.job.Job`.
+    """The all-reduce benchmark. Implements :class:`greedw_p2p.jobs.job.Job`.
 
-    It keeps the result that was applied last, to compare it later: results stay in their place
-    until two further rounds have begun.
+    The job keeps a reference to the last applied result and verifies it later. A result's memory
+    stays valid until two more rounds have started.
     """
 
     def __init__(self, spec: JobSpec) -> None:
         """Check that the sums will be exact.
 
         Raises:
-            JobError: if they would not, or the spec is none of an all-reduce.
+            JobError: the sums would not be exact, or the spec does not describe an all-reduce.
         """
         if not 1 <= spec.samples <= UNITS_MAX or spec.batch != spec.samples:
             raise JobError(
-                f"an all-reduce sums from 1 to {UNITS_MAX} units in each round, all of them; not"
-                f" {spec.batch} of {spec.samples}"
+                f"an all-reduce needs 1 to {UNITS_MAX} units and sums all of them in each round, "
+                f"not {spec.batch} of {spec.samples}"
             )
         self._layout = allreduce_layout(spec.payload_bytes)
         self._elements = _elements(spec.payload_bytes)
@@ -131,7 +131,7 @@ class AllReduceJob:
 
     @property
     def layout(self) -> JobLayout:
-        """The sizes of vector and state."""
+        """The sizes of the reduced vector and the state."""
         return self._layout
 
     def warm(self) -> None:
@@ -142,7 +142,7 @@ class AllReduceJob:
         assert first_wrong(vector, 1, np.float32(1), 0) < 0
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write that no round was done."""
+        """Set the round counter to zero."""
         state[...] = 0
 
     def compute(
@@ -155,7 +155,7 @@ class AllReduceJob:
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Write the sum over units [start, start + count), unless it is there already."""
+        """Write the sum over units [start, start + count), reusing the vector if it matches."""
         del state
         assert 0 <= start <= start + count <= self._units
         factor = count * start + count * (count + 1) // 2
@@ -170,8 +170,8 @@ class AllReduceJob:
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
-        """Count the round, and remember the result."""
-        del round_number  # the state has counted them since the job began
+        """Increment the round counter and keep the result for ``evaluate``."""
+        del round_number  # the state counts rounds from the start of the job
         new_state[...] = state
         rounds = new_state.view(np.float32)
         self._applied = int(rounds[0]), result
@@ -179,10 +179,10 @@ class AllReduceJob:
         rounds[0] += 1
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Tell whether the newest round's result is exact here: all of ``count``, or none.
+        """Report ``count`` correct samples if the latest result is exact on this node, else 0.
 
-        One that was applied by another process, which has died since, counts as wrong: nobody has
-        looked at it.
+        A result that was applied by an earlier worker process counts as wrong, because it was never
+        verified.
         """
         del start
         round_number = int(state.view(np.float32)[0]) - 1
@@ -196,15 +196,15 @@ class AllReduceJob:
     def _compare(self, round_number: int) -> bool:
         if self._applied is None or self._applied[0] != round_number:
             return False
-        # The mean of 1 to n is half of a whole number.
+        # The mean of 1 to n is a multiple of 0.5, so it is exact.
         mean = np.float32((self._units + 1) / 2)
         return first_wrong(self._applied[1], self._elements, mean, round_number) < 0
 
     def _holds(self, gradient: Gradient, factor: int) -> bool:
-        """Tell whether a vector holds ``factor`` times the pattern, but for the markers.
+        """Return whether a vector still holds ``factor`` times the pattern, markers aside.
 
-        Whoever adds to a vector that was filled here changes every element of it: the last one and
-        the one after the first marker tell.
+        Adding to a filled vector changes every element, so two probe elements are enough to detect
+        a change: the one after the first marker, and the last one.
         """
         filled = self._filled.get(gradient.ctypes.data)
         if filled is None or filled.factor != factor or self._elements < ENDS_MIN:
@@ -215,7 +215,7 @@ class AllReduceJob:
         self._filled[gradient.ctypes.data] = _Filled(factor, *self._ends(gradient))
 
     def _ends(self, gradient: Gradient) -> tuple[float, float]:
-        """Return the element after the first marker and the last one."""
+        """Return the element after the first marker and the last element."""
         return float(gradient[min(1, self._elements - 1)]), float(gradient[self._elements - 1])
 
 

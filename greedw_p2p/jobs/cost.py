@@ -1,30 +1,30 @@
-"""What a job costs on one host, as far as it was timed there."""
+"""The measured compute cost of a job on one host."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class JobCost:
-    """Times in nanoseconds; all are 0 where nothing was timed."""
+    """Durations in nanoseconds. All are 0 if nothing was measured."""
 
     sample_ns: float = 0.0
 
     fixed_ns: float = 0.0
-    """What a computation takes before its first sample."""
+    """Fixed overhead of a computation, independent of its sample count."""
 
     apply_ns: float = 0.0
-    """What it takes to apply a result and to take the digest of the state after it."""
+    """Time to apply a result and compute the digest of the new state."""
 
     def of(self, samples: int) -> float:
-        """Return how long a computation of so many samples takes."""
+        """Return the duration of a computation over ``samples`` samples, in nanoseconds."""
         return self.fixed_ns + samples * self.sample_ns
 
     @property
     def fixed_units(self) -> float:
-        """What a computation costs before its first sample, in samples."""
+        """The fixed overhead of a computation, expressed in samples."""
         return self.fixed_ns / self.sample_ns if self.sample_ns else 0.0
 
     @property
     def apply_units(self) -> float:
-        """What it costs to apply a result, in samples."""
+        """The cost of applying a result, expressed in samples."""
         return self.apply_ns / self.sample_ns if self.sample_ns else 0.0

@@ -1,4 +1,4 @@
-"""A job as its worker sees it: state, partial results that add up, and how a result is applied."""
+"""The job interface of a worker: state, partial sums, and applying a reduced result."""
 
 import math
 from collections.abc import Callable
@@ -20,49 +20,50 @@ from greedw_p2p.reduction.parts import Tally
 
 
 class GraphUse(Record, frozen=True, tag="graph"):
-    """How a job uses a graph; ``undirected``: each edge counts both ways."""
+    """Options for reading a graph. With ``undirected``, each edge counts in both directions."""
 
     undirected: bool = False
 
 
 StateBytes = NDArray[np.uint8]
-"""One copy of a job's replicated state: flat, ``JobLayout.state_bytes`` long, starting at a
-multiple of 64 bytes."""
+"""One copy of a job's replicated state: flat, ``JobLayout.state_bytes`` long, 64-byte aligned."""
 
 Gradient = NDArray[np.float32]
-"""A flat vector of ``JobLayout.gradient.elements`` floats, starting at a multiple of 64 bytes.
+"""A flat, 64-byte aligned vector of ``JobLayout.gradient.elements`` floats.
 
-Where the layout's kind is int64, the same memory holds half as many of those: ``view`` it."""
+If the layout's element kind is int64, the same memory holds half as many int64 values; access them
+with ``view``.
+"""
 
 
 DataUse = TextUse | GraphUse | ProgramUse
-"""What a user says of a job that decides what is made of its data."""
+"""The user's job options that affect how the data is read and prepared."""
 
 STATE_RESULT_BYTES_MAX: Final = 64 * MIB
-"""Largest state that may always be a result: four of them fit where earlier results are kept."""
+"""Largest state that can always be sent as a result. Four fit in the cache of earlier results."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobLayout:
-    """What memory a job needs: the vector that is reduced, in buckets, and the state's size."""
+    """A job's memory layout: the buckets of the reduced vector and the size of the state."""
 
     gradient: BucketLayout
     state_bytes: int
     has_room: bool = False
-    """Whether results may be states however large those are, as the job's spec says."""
+    """Whether the job's spec reserves memory for a state of any size to be sent as a result."""
 
     applies_in_place: bool = False
-    """Whether ``Job.apply`` may write the very state that it reads. That saves a copy of what a
-    round leaves as it is, for one who does not need the state before."""
+    """Whether ``Job.apply`` may write to the state that it reads. If the caller does not need the
+    old state, this saves copying the parts that a round leaves unchanged."""
 
     @property
     def holds_states(self) -> bool:
-        """Tell whether the memory for results has room for states as well."""
+        """Whether the result buffers are also large enough for a state."""
         return self.has_room or self.state_bytes <= STATE_RESULT_BYTES_MAX
 
     @property
     def result_bytes(self) -> int:
-        """Bytes of the longest result: a gradient, or a state that one node has trained alone."""
+        """Size of the largest result: a gradient, or the state after a solo segment."""
         state_bytes = self.state_bytes if self.holds_states else 0
         return max(self.gradient.nbytes, state_bytes)
 
@@ -71,8 +72,7 @@ class JobLayout:
 class StateArray:
     """An array within a job's state: little-endian, C order, at byte ``offset``.
 
-    ``type`` is numpy's name of the elements' type. The bytes of a state that belong to no array are
-    zero.
+    ``type`` is the numpy dtype string. State bytes outside all arrays are zero.
     """
 
     name: str
@@ -82,18 +82,17 @@ class StateArray:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the array."""
+        """Size of the array in bytes."""
         return math.prod(self.shape) * np.dtype(self.type).itemsize
 
 
 @dataclass(frozen=True, slots=True)
 class DataSetFacts:
-    """Which data set it is: the digest of its decoded content, and the sizes of its two parts.
+    """A data set's identity: the digest of its decoded content and the sizes of its splits.
 
-    ``payload_bytes`` is the size of what a round sums, where that depends on the data.
-    ``text`` has what a model of texts is made for, None for other data.
-    ``about`` describes the files to the user. Machines compare neither it nor the ``findings``
-    about a program.
+    ``payload_bytes`` is the size of the reduced vector, if that depends on the data. ``text`` holds
+    the dimensions of a text model, and is None for other data. ``about`` describes the files to the
+    user. Machines do not compare ``about`` or a program's ``findings``.
     """
 
     digest: ContentDigest
@@ -106,9 +105,9 @@ class DataSetFacts:
 
 
 class Job(Protocol):
-    """A job whose data is loaded. One thread calls it; each call ends before the next begins.
+    """A job with its data loaded. A single thread calls it, and calls never overlap.
 
-    Every state that is passed in may live in shared memory, at another place in each call.
+    Any state argument may be in shared memory, at a different address in each call.
     """
 
     @property
@@ -121,9 +120,10 @@ class Job(Protocol):
         ...
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write the state before the first round, from the spec's seed.
+        """Write the initial state, derived from the spec's seed.
 
-        Who comes to other bytes than the node where the job was started fetches those.
+        A node whose bytes differ from those of the node that started the job fetches that node's
+        state.
         """
         ...
 
@@ -137,43 +137,45 @@ class Job(Protocol):
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Write the SUM of the gradients of a share of the round into ``gradient``.
+        """Write the SUM of the gradients over a share of the round into ``gradient``.
 
-        Sums of int64 that do not fit come back to ``apply`` as ``kernels.summation.OVERFLOWN``.
+        An int64 sum that overflows reaches ``apply`` as ``kernels.summation.OVERFLOWN``.
 
         Args:
-            state: the state before the round; not written.
-            round_number: counts training rounds from 0; it decides the epoch.
-            start: first position of the share within the epoch's permutation.
-            count: samples of the share; with 0 the gradient is all zeros.
+            state: the state before the round; not modified.
+            round_number: the training round, counted from 0; it determines the epoch.
+            start: the share's first position in the epoch's permutation.
+            count: the number of samples in the share; with 0 the gradient is all zeros.
             gradient: overwritten, padding included.
-            ready: called with each bucket's number, in order, as soon as the bucket is final.
+            ready: called with each bucket's index, in order, as soon as the bucket is final.
         """
         ...
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
-        """Write the state after a round whose MEAN gradient is ``result``; of int64, the SUM.
+        """Write the state after a round. ``result`` is the MEAN gradient, or the SUM if int64.
 
-        ``round_number`` is the one that its gradients were computed with.
+        ``round_number`` is the number that the gradients were computed with.
 
-        Uses only +, -, *, / and square root in a fixed order, unfused, so that equal inputs give
-        equal bytes on every node. Writes neither ``state`` nor ``result``, which must not overlap
-        ``new_state``; but both states may be one object where the layout ``applies_in_place``.
+        Use only +, -, *, / and square root, unfused and in a fixed order, so that equal inputs give
+        equal bytes on every node. Do not modify ``state`` or ``result``. Neither may overlap
+        ``new_state``, except that both states may be the same object if the layout has
+        ``applies_in_place``.
         """
         ...
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score ``count`` held-out samples from ``start`` on; 0 gives zeros."""
+        """Evaluate ``count`` held-out samples from ``start``. A count of 0 gives zeros."""
         ...
 
 
 @runtime_checkable
 class EarlyJob(Job, Protocol):
-    """A job that can begin a round while the result of the one before it still comes in.
+    """A job that can start a speculative round while the previous result is still arriving.
 
-    Its state grows bucket by bucket, and a computation says which of them it is about to read.
+    The new state is written bucket by bucket, and a computation announces each bucket before
+    reading it.
     """
 
     def apply_bucket(
@@ -184,9 +186,10 @@ class EarlyJob(Job, Protocol):
         new_state: StateBytes,
         bucket: int,
     ) -> None:
-        """Write what ``apply`` makes of one bucket of the result, and read no other.
+        """Apply one bucket of the result without reading the other buckets.
 
-        After all buckets, in any order, the new state has the bytes that ``apply`` writes.
+        After all buckets are applied, in any order, the new state equals the output of ``apply``
+        byte for byte.
         """
         ...
 
@@ -201,38 +204,38 @@ class EarlyJob(Job, Protocol):
         ready: Callable[[int], None],
         needs: Callable[[int], None] = ...,
     ) -> Tally:
-        """Do what every job does, on a state that may lack buckets when it begins.
+        """Run ``Job.compute`` on a state whose buckets may not all be applied yet.
 
-        ``needs(bucket)`` is called before anything is read that ``apply_bucket`` writes for that
-        bucket, and returns when it is there. Whatever it or ``ready`` raises ends the computation;
-        the next one is not affected.
+        ``needs(bucket)`` is called before reading anything that ``apply_bucket`` writes for that
+        bucket, and blocks until the bucket is applied. An exception from ``needs`` or ``ready``
+        aborts the computation and does not affect the next one.
         """
         ...
 
 
 @runtime_checkable
 class WalkingJob(Job, Protocol):
-    """A job for which it matters which computations belong to one share.
+    """A job whose computations within one share form a single trajectory, as in local SGD.
 
-    What the computations of a share write adds up to the share's sum. Not each by itself is that of
-    its samples.
+    The outputs of a share's computations add up to the share's sum, but one output alone is not the
+    sum over its own samples.
     """
 
     def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
-        """Begin another share, to which all belongs that is computed from now on.
+        """Start a new share. All following computations belong to it.
 
         Args:
-            samples: how many it probably has: others may take some, or leave some to this node.
-            step_done: called after each step on the way, at moments when a pause does no harm.
+            samples: the expected size of the share; work stealing may shrink or grow it.
+            step_done: called after each local step, when it is safe to pause.
         """
         ...
 
 
 class Family(Protocol):
-    """Kinds of jobs that are opened alike: a module with these functions."""
+    """The interface of a module that implements a group of related job kinds."""
 
     def layout_of(self, spec: JobSpec) -> JobLayout:
-        """Return the memory that a job needs when sums are float32."""
+        """Return the job's memory layout for float32 sums."""
         ...
 
     def state_arrays(self, spec: JobSpec) -> tuple[StateArray, ...]:
@@ -249,10 +252,10 @@ class Family(Protocol):
 
 
 def check_data(spec: JobSpec, found: DataSetFacts) -> None:
-    """Compare what was read with what the spec names.
+    """Check that the data set that was read is the one that the spec names.
 
     Raises:
-        DataSetError: it is another data set.
+        DataSetError: the data sets differ.
     """
     payload_bytes = spec.payload_bytes
     wanted = DataSetFacts(spec.data_digest, spec.samples, spec.held_out, payload_bytes)
@@ -260,7 +263,8 @@ def check_data(spec: JobSpec, found: DataSetFacts) -> None:
         return
     place = f"the data in {spec.data_dir}" if spec.data_dir else "the embedded data set"
     raise DataSetError(
-        f"{place} is not the job's: here {_described(found)}, the job needs {_described(wanted)}",
+        f"{place} is not the job's: this machine has {_described(found)}, the job needs "
+        f"{_described(wanted)}",
         hint="put the same data files on every node, at the same path, or start the job again",
     )
 
@@ -269,5 +273,6 @@ def _described(facts: DataSetFacts) -> str:
     sizes = f"{facts.samples} samples, {facts.held_out} held out"
     if facts.payload_bytes:
         sizes = f"{facts.payload_bytes // 8} nodes, {facts.samples} blocks of edges"
-    # Members are told of this. Who knows the whole digest of data counts as one that may have it.
+    # This text is sent to members. Shorten the digest, as the full digest grants access to the
+    # data.
     return f"{short(facts.digest)} ({sizes})"

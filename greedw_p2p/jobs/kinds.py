@@ -1,4 +1,4 @@
-"""The kinds of jobs, and what each uses where the user says nothing."""
+"""The job kinds and their default settings."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -11,15 +11,15 @@ TEXT_CNN: Final = "text-cnn"
 ALLREDUCE: Final = "allreduce"
 PAGERANK: Final = "pagerank"
 WEIGHTED_PAGERANK: Final = "weighted-pagerank"
-"""The same; the third field of each edge is its weight."""
+"""PageRank in which the third field of each edge is its weight."""
 
 PROGRAM: Final = "program"
-"""Trains a user's own program. Nobody types this name: they name the program's file."""
+"""Trains a user program. Users give the program's file and never type this name."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainingDefaults:
-    """What a training job uses where the user says nothing."""
+    """The default hyperparameters of a training job."""
 
     epochs: int
     batch: int
@@ -41,9 +41,9 @@ DEFAULTS: Final = {
         optimizer=OptimizerKind.ADAM,
     ),
 }
-"""By kind of training job. On the embedded digits, Mnist-CNN then classifies 98.0 % of the held-out
-ones, the mean of the last three epochs and of the seeds 1 to 3; TextCNN 80.8 % of the held-out
-definitions."""
+"""Defaults by training job kind. With them, Mnist-CNN reaches 98.0 % held-out accuracy on the
+embedded digits (mean of the last three epochs and of seeds 1 to 3), and TextCNN 80.8 % on the
+embedded definitions."""
 
 PROGRAM_DEFAULTS: Final = TrainingDefaults(
     epochs=10,
@@ -53,17 +53,18 @@ PROGRAM_DEFAULTS: Final = TrainingDefaults(
     seed=1,
     optimizer=OptimizerKind.ADAMW,
 )
-"""For any program. A rate that suits one model makes another diverge with momentum: a small network
-with batch normalisation did at 0.05. AdamW's steps have the same size whatever the gradient's."""
+"""Defaults for all programs. With momentum, a learning rate that suits one model makes another
+diverge: a small network with batch normalization diverged at 0.05. AdamW's step size does not
+depend on the scale of the gradient."""
 
 ADAM_LEARNING_RATE: Final = 1e-3
-"""Of Adam and AdamW where the user says nothing, whatever the kind: steps are of this size."""
+"""Default learning rate of Adam and AdamW for every job kind. It is about the size of a step."""
 
 ADAMW_WEIGHT_DECAY: Final = 0.01
 
 MICRO_BATCH: Final = 16
-"""Samples that are computed together where sums are exact. With fewer, each costs more; with more,
-fewer nodes find work in a round."""
+"""Default micro-batch size, as used for exact sums. A smaller size costs more per sample; a larger
+one leaves work for fewer nodes in a round."""
 
 
 def job_kinds() -> tuple[str, ...]:
@@ -72,26 +73,27 @@ def job_kinds() -> tuple[str, ...]:
 
 
 def training_kinds() -> tuple[str, ...]:
-    """Return the kinds of jobs that train, sorted."""
+    """Return the training job kinds, sorted."""
     return tuple(sorted(DEFAULTS))
 
 
 def defaults_of(kind: str) -> TrainingDefaults:
-    """Return what a training job of this kind uses where the user says nothing."""
+    """Return the default hyperparameters of a training job kind."""
     return PROGRAM_DEFAULTS if kind == PROGRAM else DEFAULTS[kind]
 
 
 def only_measures(kind: str) -> bool:
-    """Tell whether jobs of this kind only measure.
+    """Return whether this job kind is only a benchmark.
 
-    Their state is not worth keeping, and their pace says nothing of how fast a node computes.
+    A benchmark's state is not worth saving, and its throughput does not reflect a node's compute
+    speed.
     """
     return kind == ALLREDUCE
 
 
 def ranks_nodes(kind: str) -> bool:
-    """Tell whether jobs of this kind are PageRank.
+    """Return whether this job kind is a PageRank variant.
 
-    Their work units are blocks of edges, and their loss is how much a round has changed the ranks.
+    PageRank's work units are blocks of edges, and its loss is the change in the ranks over a round.
     """
     return kind in {PAGERANK, WEIGHTED_PAGERANK}

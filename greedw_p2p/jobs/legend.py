@@ -1,7 +1,7 @@
-"""What the numbers of a model stand for: the names of its classes, and the words that it knows.
+"""A model's class labels and vocabulary.
 
-A job learns that from its data. Checkpoints and exports carry it on, so that the model can be asked
-where the data are not. This imports no arrays: the command line reads it, too.
+A job reads both from its data. Checkpoints and exports store them, so that inference works without
+the data. This module imports no array library, because the command line uses it too.
 """
 
 from collections import Counter
@@ -15,15 +15,15 @@ from greedw_p2p.ids import ContentDigest
 
 PADDING_WORD: Final = "<padding>"
 UNKNOWN_WORD: Final = "<unknown>"
-"""What the first two rows of an embedding stand for, in exports: no text has such words, for each
-mark of punctuation is one by itself."""
+"""Names of an embedding's first two rows in exports. They cannot occur in a text, because each
+punctuation mark is a separate token."""
 
 
 class Guess(msgspec.Struct, frozen=True):
-    """What somebody reaches who knows how frequent each class is, and looks at no sample.
+    """The baseline of a constant classifier that knows only the class frequencies.
 
-    ``share`` of the held-out samples are of the most frequent of so many ``classes``. ``loss`` is
-    the mean that no constant answer can be below.
+    ``share`` is the fraction of held-out samples in the most frequent of the ``classes`` classes.
+    ``loss`` is the lowest mean loss that a constant prediction can reach.
     """
 
     classes: int
@@ -32,9 +32,9 @@ class Guess(msgspec.Struct, frozen=True):
 
 
 class Legend(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The classes' names in their order, and the words from an embedding's third row on.
+    """The class names in index order, and the words of the embedding from its third row on.
 
-    ``held_out`` counts the held-out samples of each class.
+    ``held_out`` is the number of held-out samples in each class.
     """
 
     labels: tuple[str, ...]
@@ -43,7 +43,7 @@ class Legend(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _opened: Final[dict[ContentDigest, Legend]] = {}
-"""That of the data that this process has read last: a worker has one job."""
+"""The labels of the data set that this process read last. A worker runs only one job."""
 
 
 class _Counts(msgspec.Struct, frozen=True):
@@ -53,13 +53,13 @@ class _Counts(msgspec.Struct, frozen=True):
 def keep_legend(
     data: ContentDigest, classes: Sequence[str], held_out: bytes, words: tuple[str, ...] = ()
 ) -> None:
-    """Keep what the data that a job has read stand for, for ``legend_of_data``.
+    """Cache a data set's labels and vocabulary for ``legend_of_data``.
 
     Args:
-        data: their digest.
-        classes: the names of the labels.
-        held_out: the labels of the held-out samples, a byte each.
-        words: the vocabulary of texts.
+        data: the data set's digest.
+        classes: the class names.
+        held_out: the labels of the held-out samples, one byte each.
+        words: the vocabulary of a text data set.
     """
     counts = Counter(held_out)
     _opened.clear()
@@ -67,28 +67,28 @@ def keep_legend(
 
 
 def legend_of_data(data: ContentDigest) -> str:
-    """Return what the data that this process has read last stand for; empty: nothing."""
+    """Remove and return the cached labels of a data set as JSON; empty if not cached."""
     legend = _opened.pop(data, None)
     return "" if legend is None else as_text(legend)
 
 
 def as_text(legend: Legend) -> str:
-    """Return a legend as it is kept."""
+    """Encode labels and vocabulary as JSON, the stored form."""
     return msgspec.json.encode(legend).decode()
 
 
 def legend_in(text: str) -> Legend:
-    """Read a legend; raises ``msgspec.DecodeError`` where it is none."""
+    """Decode labels and vocabulary. Raise ``msgspec.DecodeError`` if ``text`` is invalid."""
     return msgspec.json.decode(text, type=Legend)
 
 
 def guess_in(text: str | bytes) -> Guess | None:
-    """Return what guessing reaches, by a legend as it is kept; None where nothing was counted."""
+    """Return the baseline for JSON-encoded labels, or None if they have no class counts."""
     return guess_of(msgspec.json.decode(text, type=_Counts).held_out)
 
 
 def guess_of(held_out: Sequence[int]) -> Guess | None:
-    """Return what guessing reaches where there are so many held-out samples of each class."""
+    """Return the baseline for the given number of held-out samples per class."""
     total = sum(held_out)
     if not total:
         return None

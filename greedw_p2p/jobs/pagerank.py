@@ -1,12 +1,12 @@
-"""PageRank: a round is one power iteration, its work units are blocks of edges.
+"""PageRank: a round is one power iteration, and the work units are blocks of edges.
 
-The state is the ranks as whole numbers (``kernels/pagerank.py``), so the same graph has the same
-ranks, to the last bit, however many nodes have computed them, and whoever was lost on the way.
-Edges are sorted by target, so a share of them brings something to a run of nodes, and the vector of
-sums is final bucket by bucket.
+The state holds the ranks as integers (see ``kernels/pagerank.py``), so a graph's ranks are
+bit-identical for any number of machines and any failures. Edges are sorted by target, so a share of
+edges contributes to a contiguous range of graph nodes, and the vector of sums becomes final bucket
+by bucket.
 
-The loss of a round is the L1 change that the round before has made: every node reads it in its own
-state, and no sum is needed for it.
+A round's loss is the L1 change made by the previous round. Every machine reads it from its own
+state, so it needs no reduction.
 """
 
 from collections.abc import Callable
@@ -37,38 +37,38 @@ from greedw_p2p.reduction.layout import ALIGNMENT, ELEMENT_BYTES, BucketLayout, 
 from greedw_p2p.reduction.parts import Tally
 
 BLOCK_EDGES: Final = 1024
-"""A work unit: some microseconds, so that shares can follow the speeds of nodes closely."""
+"""Edges per work unit. A unit takes a few microseconds, so shares can track throughput closely."""
 
 RANK_BYTES: Final = 8
 
 BUCKET_RANKS_MIN: Final = 32 * 1024
-"""256 KiB: a chunk, where links are fast."""
+"""Minimum ranks per bucket: 256 KiB, the chunk size on fast links."""
 
 BUCKETS_MAX: Final = 256
-"""Of a large graph: each bucket is announced by itself."""
+"""Maximum buckets for a large graph, because each bucket is announced separately."""
 
 _EDGES_MIN: Final = 50_000
-"""Worth a thread: about 100 us."""
+"""Minimum edges per thread, about 100 us of work."""
 
 _RUNS: Final = 4
-"""For each thread: some nodes have most of the edges."""
+"""Tasks per thread, for load balancing: a few graph nodes have most of the edges."""
 
 _LINE_RANKS: Final = ALIGNMENT * ELEMENT_BYTES // RANK_BYTES
 
 CHANGE_MAX: Final = 2.0
-"""No two distributions differ by more. It stands for the change before the first round."""
+"""Maximum L1 distance of two distributions. It is reported as the change before the first round."""
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return the memory of the sums and of the ranks."""
+    """Return the memory layout of the sums and the ranks."""
     return pagerank_layout(_nodes_of(spec))
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     """Return the arrays of the state.
 
-    ``ranks`` are parts of 2**60, ``ids`` the nodes' numbers in the file of edges, ``gained`` is
-    half of the newest L1 change, as parts of 2**60.
+    ``ranks`` are in units of 2**-60. ``ids`` are the node IDs from the edge file. The last array is
+    half of the latest L1 change, also in units of 2**-60.
     """
     nodes = _nodes_of(spec)
     row = RANK_BYTES * _padded(nodes)
@@ -83,7 +83,7 @@ def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
     """Read the graph.
 
     Raises:
-        DataSetError: if the file is missing, truncated or malformed, naming file and line.
+        DataSetError: the file is missing, truncated or malformed. The message names the line.
     """
     undirected = isinstance(use, GraphUse) and use.undirected
     return facts_of(_graph_of(kind, data_dir, undirected=undirected))
@@ -93,7 +93,7 @@ def open_job(spec: JobSpec) -> Job:
     """Load the graph.
 
     Raises:
-        DataSetError: if it cannot be read, or is not the one that the spec names.
+        DataSetError: the graph cannot be read, or is not the one that the spec names.
     """
     graph = _graph_of(spec.kind, spec.data_dir, undirected=spec.undirected)
     check_data(spec, facts_of(graph))
@@ -105,14 +105,14 @@ def _graph_of(kind: str, path: str, *, undirected: bool) -> Graph:
 
 
 def facts_of(graph: Graph) -> DataSetFacts:
-    """Return what a job on this graph must know of it; the samples are its blocks of edges."""
+    """Return a graph's digest and sizes. Its blocks of edges count as samples."""
     blocks = -(-len(graph.sources) // BLOCK_EDGES)
     about = (graph.facts.line, *graph.facts.notes)
     return DataSetFacts(graph.digest, blocks, 0, RANK_BYTES * len(graph.ids), about=about)
 
 
 def pagerank_layout(nodes: int) -> JobLayout:
-    """Return the memory of a job on a graph of so many nodes."""
+    """Return the memory layout for a graph with ``nodes`` nodes."""
     bucket = max(BUCKET_RANKS_MIN, _padded(-(-nodes // BUCKETS_MAX)))
     ranks = [min(bucket, _padded(nodes - first)) for first in range(0, nodes, bucket)]
     words = RANK_BYTES // ELEMENT_BYTES
@@ -121,13 +121,13 @@ def pagerank_layout(nodes: int) -> JobLayout:
 
 
 class PageRankJob:
-    """Implements :class:`greedw_p2p.jobs.job.Job`."""
+    """PageRank by power iteration. Implements :class:`greedw_p2p.jobs.job.Job`."""
 
     def __init__(self, spec: JobSpec, graph: Graph) -> None:
-        """Take the graph as it is; its facts are the spec's.
+        """Use a loaded graph that matches the spec.
 
         Raises:
-            JobError: the spec does not take all edges in each round.
+            JobError: the spec's batch does not cover all edges.
         """
         assert spec.samples == facts_of(graph).samples
         if spec.batch != spec.samples:
@@ -135,17 +135,17 @@ class PageRankJob:
                 f"a round of PageRank takes all {spec.samples} blocks of edges, not {spec.batch}"
             )
         self._units = spec.samples
-        self._graph = replace(graph, names=())  # as long as the file may be, and of no use here
+        self._graph = replace(graph, names=())  # names are unused and may be as large as the file
         self._nodes = len(graph.ids)
         self._layout = pagerank_layout(self._nodes)
-        # A power of two times a float is exact, and what has no place in an integer is below it.
+        # Scaling by a power of two is exact; int() drops only a fraction of one unit.
         self._damping = int(spec.damping * WHOLE)
         self._carried: Numbers = np.empty(self._nodes, np.int64)
         self._team = HERE.team
 
     @property
     def layout(self) -> JobLayout:
-        """The sizes of sums and state."""
+        """The sizes of the reduced vector and the state."""
         return self._layout
 
     def warm(self) -> None:
@@ -156,7 +156,7 @@ class PageRankJob:
         self.apply(state, 0, sums, new_state)
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write equal ranks, which are ``WHOLE`` together."""
+        """Write uniform ranks that add up to ``WHOLE``."""
         ranks, ids, gained = self._views(state)
         state[...] = 0
         each, over = divmod(WHOLE, self._nodes)
@@ -175,7 +175,7 @@ class PageRankJob:
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Write what the blocks [start, start + count) of edges bring to each node."""
+        """Write the contribution of edge blocks [start, start + count) to each node."""
         del round_number
         assert 0 <= start <= start + count <= self._units
         ranks, _, gained = self._views(state)
@@ -194,7 +194,7 @@ class PageRankJob:
                 ready(bucket)
 
         self._team.each(len(runs), collect, told, max((edges[1] - edges[0]) // _EDGES_MIN, 1))
-        # The first block alone speaks for the round: no sum of floats depends on who has which.
+        # Only the share with block 0 reports the loss, so no float sum depends on the shares.
         speaks = start == 0 and count > 0
         change = CHANGE_MAX * int(gained[0]) / WHOLE
         return Tally(count, change * self._units if speaks else 0.0, 0)
@@ -211,19 +211,19 @@ class PageRankJob:
         new_gained[0] = kernels.apply(ranks, sums, self._damping, new_ranks, self._team)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score nothing: no edges are held out."""
+        """Return an empty tally, because no edges are held out."""
         del state, start
         assert count == 0
         return Tally(0, 0.0, 0)
 
     def _carry(self, ranks: Numbers, sources: Sources) -> None:
-        """Find out what each edge of these sources carries, unless each has its own weight."""
+        """Compute each source's rank contribution per edge. Weighted graphs skip this step."""
         graph = self._graph
         if graph.is_weighted:
             return
         runs = cut_elements(self._team, self._nodes, 3 * RANK_BYTES)
         if len(runs) * len(sources) < self._nodes:
-            # A small share must not cost what the whole graph does.
+            # Keep the cost of a small share proportional to its size, not to the graph's.
             kernels.parts_of(sources, ranks, graph.fractions, self._carried)
             return
 
@@ -234,9 +234,9 @@ class PageRankJob:
         self._team.each(len(runs), carry)
 
     def _runs(self, edges: tuple[int, int]) -> list[tuple[int, int, int | None]]:
-        """Cut the vector of sums into runs [first, stop) of nodes, with about as many edges each.
+        """Split the vector of sums into node ranges [first, stop) of about equal edge count.
 
-        The last one of a bucket has its number.
+        The third value is the bucket index for a bucket's last range, and None otherwise.
         """
         threads = min(self._team.threads, (edges[1] - edges[0]) // _EDGES_MIN)
         ends: list[int] = []
@@ -256,9 +256,9 @@ class PageRankJob:
         return runs
 
     def _collect(self, ranks: Numbers, first: int, edges: tuple[int, int], sums: Numbers) -> None:
-        """Write the sums of the nodes from ``first`` on, and zeros behind the last node."""
+        """Write the sums of the nodes from ``first`` on, and zeros after the last node."""
         graph = self._graph
-        # Edges are sorted by target: only a run of nodes is reached by these.
+        # Edges are sorted by target, so they reach only a contiguous range of nodes.
         low = max(int(np.searchsorted(graph.bounds, edges[0], "right")) - 1, first)
         high = min(int(np.searchsorted(graph.bounds, edges[1], "left")), first + len(sums))
         sums[...] = 0
@@ -271,7 +271,7 @@ class PageRankJob:
             kernels.collect(self._carried, bounds, graph.sources, edges, own)
 
     def _views(self, state: StateBytes) -> tuple[Numbers, Numbers, Numbers]:
-        """Return ranks, ids and half of the change in a state."""
+        """Return views of a state's ranks, node IDs and half of the L1 change."""
         numbers = state.view(np.int64)
         row = _padded(self._nodes)
         return (
@@ -282,17 +282,17 @@ class PageRankJob:
 
 
 def _nodes_of(spec: JobSpec) -> int:
-    """Return how many nodes the job's graph has.
+    """Return the number of nodes in the job's graph.
 
     Raises:
-        JobError: the spec is none of such a job.
+        JobError: the spec does not describe a PageRank job.
     """
     nodes, rest = divmod(spec.payload_bytes, RANK_BYTES)
     if nodes < 1 or rest:
-        raise JobError(f"{spec.payload_bytes} bytes are not the ranks of a graph")
+        raise JobError(f"{spec.payload_bytes} bytes is not a valid size for the ranks of a graph")
     return nodes
 
 
 def _padded(ranks: int) -> int:
-    """Return a number of ranks rounded up to whole cache lines."""
+    """Round a number of ranks up to whole cache lines."""
     return -(-ranks // _LINE_RANKS) * _LINE_RANKS

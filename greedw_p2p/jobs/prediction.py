@@ -1,4 +1,4 @@
-"""What a trained model of greedw's own says about new samples."""
+"""Inference with a trained built-in model."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -38,10 +38,10 @@ _NO_KEYS: Final = np.empty(0, np.uint64)
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The most likely class of a sample, its probability, and the right one where it is known.
+    """A sample's most likely class, its probability, and the true label if known.
 
-    Of a picture there is its ``file``, and what was done with it to make it a digit like those that
-    the model knows.
+    For a picture, ``file`` is its path and ``changes`` lists the preprocessing steps that converted
+    it to the model's digit format.
     """
 
     label: str
@@ -53,7 +53,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class _Images:
-    """Digits of shape (n, 784). ``right`` is None without labels; only pictures have ``files``."""
+    """Digits of shape (n, 784). ``right`` is None if unlabeled; only pictures have ``files``."""
 
     pixels: NDArray[np.uint8]
     right: Sequence[str] | None
@@ -62,9 +62,9 @@ class _Images:
 
 
 def predict(spec: JobSpec, state: bytearray, source: str, labels: str) -> Iterator[Answer]:
-    """Yield the answers of the model that a job has trained, whose data are in their place.
+    """Yield the predictions of a job's model. The job's data must be at its original path.
 
-    Arguments are those of ``trained_by`` and ``answers_to``, and so is what they raise.
+    See ``trained_by`` and ``answers_to`` for the arguments and exceptions.
     """
     return answers_to(trained_by(spec, state, None), (source,), labels)
 
@@ -72,15 +72,15 @@ def predict(spec: JobSpec, state: bytearray, source: str, labels: str) -> Iterat
 def answers_to(
     trained: TrainedModel, sources: Iterable[str], labels: str = "", notes: Notes | None = None
 ) -> Iterator[Answer]:
-    """Yield the answer for each sample of some files.
+    """Yield a prediction for each sample in ``sources``.
 
     Args:
         trained: the model.
-        sources: for a model of texts files with one on each line, or tables with a column of them,
-            perhaps with labels, or ``-`` for standard input; for one of digits pictures, folders of
-            pictures, or IDX files of images.
+        sources: for a text model, files with one text per line or tables with a text column,
+            optionally labeled, or ``-`` for standard input. For a digit model, pictures,
+            directories of pictures, or IDX image files.
         labels: an IDX file with the images' labels; empty for none.
-        notes: gets what people should know of how texts were read.
+        notes: collects notes for the user on how the texts were read.
 
     Raises:
         DataSetError: a file cannot be used.
@@ -91,8 +91,8 @@ def answers_to(
         return
     if labels:
         raise DataSetError(
-            "texts have no file of labels",
-            hint="put each label before its text, with a tab between",
+            "a label file cannot be used with texts",
+            hint="put each label before its text, separated by a tab",
         )
     known = _without_texts(trained.legend)
     for source in sources:
@@ -101,10 +101,10 @@ def answers_to(
 
 
 def answers_to_texts(trained: TrainedModel, texts: Sequence[str]) -> Iterator[Answer]:
-    """Yield the answer for each of some texts.
+    """Yield a prediction for each of ``texts``.
 
     Raises:
-        DataSetError: one has no word.
+        DataSetError: a text contains no word.
     """
     numbers = {word: n for n, word in enumerate(trained.legend.words, start=FIRST_WORD)}
     found = [
@@ -120,8 +120,8 @@ def answers_to_texts(trained: TrainedModel, texts: Sequence[str]) -> Iterator[An
 
 
 def _read(trained: TrainedModel, corpus: Corpus, *, has_labels: bool) -> Iterator[Answer]:
-    """Yield the answers for texts, a batch at a time."""
-    assert trained.text is not None, "a model of texts has sizes"
+    """Yield predictions for texts, one batch at a time."""
+    assert trained.text is not None, "a text model has dimensions"
     longest = max(1, int(np.diff(corpus.starts).max()))
     settings = msgspec.structs.replace(trained.text, longest=longest, touched=0)
     model = open_model(TEXT_CNN, settings)
@@ -138,7 +138,7 @@ def _read(trained: TrainedModel, corpus: Corpus, *, has_labels: bool) -> Iterato
 
 
 def _classified(trained: TrainedModel, images: _Images) -> Iterator[Answer]:
-    """Yield the answers for digits, a batch at a time."""
+    """Yield predictions for digits, one batch at a time."""
     model = open_model(trained.kind)
     parameters = _in_place(trained.parameters, model.elements)
     for block in _blocks(len(images.pixels), model.samples_max):
@@ -156,7 +156,7 @@ def _classified(trained: TrainedModel, images: _Images) -> Iterator[Answer]:
 
 
 def _images(source: str, labels: str, classes: Sequence[str]) -> _Images:
-    """Read what somebody calls images: a picture, a folder of them, or an IDX file."""
+    """Read images from a picture, a directory of pictures, or an IDX file."""
     path = _path_of(source)
     if path.is_dir():
         return _pictures_of(path, labels, classes)
@@ -170,7 +170,7 @@ def _images(source: str, labels: str, classes: Sequence[str]) -> _Images:
 
 
 def _pictures_of(folder: Path, labels: str, classes: Sequence[str]) -> _Images:
-    """Read a folder of pictures; or one that has a folder of them for each class, by its name."""
+    """Read a directory of pictures, or one with a subdirectory named after each class."""
     _refuse(labels)
     found = [(path, "") for path in pictures_in(folder)]
     if not found:
@@ -179,12 +179,12 @@ def _pictures_of(folder: Path, labels: str, classes: Sequence[str]) -> _Images:
     pictures: list[Picture] = []
     for path, _ in found:
         picture = read_picture(path)
-        assert picture is not None, "it is named like one"
+        assert picture is not None, "the file has a picture's extension"
         pictures.append(picture)
     if not pictures:
         raise DataSetError(
             f"{path_text(folder)} has no pictures",
-            hint="put PNG or JPEG files there; or into folders 0 to 9, by what is on them",
+            hint="put PNG or JPEG files there, or into subdirectories 0 to 9 by digit",
         )
     return _Images(
         np.stack([picture.pixels.reshape(PIXELS) for picture in pictures]),
@@ -213,13 +213,16 @@ def _idx(path: Path, labels: str) -> _Images:
 def _refuse(labels: str) -> None:
     if labels:
         raise DataSetError(
-            "pictures have no file of labels",
-            hint="put them into folders 0 to 9, by what is on them, and name the folder of these",
+            "a label file cannot be used with pictures",
+            hint=(
+                "put the pictures into subdirectories 0 to 9 by digit, and give the parent "
+                "directory"
+            ),
         )
 
 
 def _without_texts(legend: Legend) -> TextSet:
-    """Return what reading new texts needs of those that a model was trained on."""
+    """Return a text set with only the vocabulary and labels, for reading new texts."""
     none = Corpus(np.empty(0, np.int32), np.zeros(1, np.int64), np.empty(0, np.uint8))
     return TextSet(none, none, legend.words, legend.labels, ContentDigest(bytes(DIGEST_BYTES)))
 
@@ -229,7 +232,7 @@ def _path_of(source: str) -> Path:
 
 
 def _in_place(parameters: Floats, elements: int) -> Floats:
-    """Return parameters where kernels take them; an optimizer's vectors may follow them."""
+    """Copy the parameters into aligned memory, dropping any optimizer state after them."""
     placed = aligned_floats(elements)
     placed[...] = parameters[:elements]
     return placed

@@ -1,6 +1,6 @@
-"""Which kinds of jobs there are, and how each is opened.
+"""The registry of job kinds: layout, data and job construction for each kind.
 
-Importing this costs little: models, kernels and numba are imported when a job needs them.
+This module is cheap to import. Models, kernels and numba are imported when a job needs them.
 """
 
 from dataclasses import replace
@@ -28,35 +28,35 @@ if TYPE_CHECKING:
 
 
 def may_rest(spec: JobSpec) -> bool:
-    """Tell whether members may rest while a job runs that is sooner done without them.
+    """Return whether members may be put on standby if the job is faster without them.
 
-    With local steps the result depends on who takes part: the user wants them all.
+    Local SGD rules this out: its result depends on the participants, so all members take part.
     """
     return _chooses_freely(spec) and not spec.without and spec.local is None
 
 
 def may_train_alone(spec: JobSpec) -> bool:
-    """Tell whether one node may train stretches of a job by itself, where that is sooner.
+    """Return whether the job may run in single-node mode when that is faster.
 
     Raises:
-        JobError: if this version of greedw has no such kind of job, or not with this spec.
+        JobError: this version of greedw does not support the job kind or the spec.
     """
     return _chooses_freely(spec) and spec.local is None and layout_of(spec).holds_states
 
 
 def _chooses_freely(spec: JobSpec) -> bool:
-    """Tell whether greedw chooses who trains, and the user has not said how."""
+    """Return whether the user's options leave the execution mode to greedw."""
     is_free = spec.plan is PlanStyle.AUTO and spec.shares is Shares.ADAPTIVE
     is_bounded = spec.max_share_percent < 100
     return spec.trains_alone and is_free and not is_bounded and not only_measures(spec.kind)
 
 
-@lru_cache(16)  # every round asks for it several times, and every node of a simulation
+@lru_cache(16)  # called several times per round, and by every simulated node
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return the memory that a job needs, without reading its data.
+    """Return a job's memory layout without reading its data.
 
     Raises:
-        JobError: if this version of greedw has no such kind of job, or not with this spec.
+        JobError: this version of greedw does not support the job kind or the spec.
     """
     return replace(_sizes_of(spec), has_room=spec.has_room)
 
@@ -78,25 +78,26 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     """Return the arrays that a job's state consists of.
 
     Raises:
-        JobError: if this version of greedw has no such kind of job.
+        JobError: this version of greedw does not support the job kind.
     """
     return _family_of(spec.kind).state_arrays(spec)
 
 
 def parameter_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
-    """Return the arrays of a training job's state that are its model: they come first."""
+    """Return the model's arrays in a training job's state. They precede the optimizer's."""
     nothing_kept = OptimizerSettings(OptimizerKind.SGD)
     return state_arrays(msgspec.structs.replace(spec, optimizer=nothing_kept))
 
 
 def open_data(kind: str, data_dir: str, use: DataUse | None = None) -> DataSetFacts:
-    """Read the data set that a job of this kind would use; empty ``data_dir``: the embedded one.
+    """Read the data set for a job kind. An empty ``data_dir`` selects the embedded one.
 
-    ``use`` is what else decides the size of a model of texts; None stands for its defaults.
+    ``use`` holds options that affect the result, such as a text model's size. None selects the
+    defaults.
 
     Raises:
-        JobError: if this version of greedw has no such kind of job, or one without data.
-        DataSetError: if the data is missing, truncated or malformed, naming folder or file.
+        JobError: this version of greedw does not support the job kind, or the kind has no data.
+        DataSetError: a file is missing, truncated or malformed. The message names the path.
     """
     return _family_of(kind).open_data(kind, data_dir, use)
 
@@ -105,8 +106,8 @@ def open_job(spec: JobSpec) -> Job:
     """Load a job's data and allocate its scratch memory.
 
     Raises:
-        JobError: if this version of greedw has no such kind of job, or not with this spec.
-        DataSetError: if the data cannot be read, or is not the set that the spec names.
+        JobError: this version of greedw does not support the job kind or the spec.
+        DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
     if spec.local is None:
         job = _family_of(spec.kind).open_job(_computed(spec))
@@ -126,10 +127,10 @@ def open_job(spec: JobSpec) -> Job:
 
 
 def open_model(kind: str, text: TextSettings | None = None) -> "Model[Any]":
-    """Return the model of a kind of job that trains, with scratch memory of its own.
+    """Create the model for a training job kind, with its own scratch memory.
 
     Raises:
-        JobError: if it is one of texts, and its sizes are not given.
+        JobError: the kind is a text model and ``text`` is not given.
     """
     if kind == TEXT_CNN:
         from greedw_p2p.jobs.built_in.text_training import sizes_of  # noqa: PLC0415
@@ -142,13 +143,13 @@ def open_model(kind: str, text: TextSettings | None = None) -> "Model[Any]":
 
 
 def _computed(spec: JobSpec) -> JobSpec:
-    """Return the spec that a job computes by: floats that travel in 8 bits are floats before."""
+    """Return the spec of the inner job. With int8 reduction, that job computes float32."""
     is_packed = spec.reduction == Reduction.INT8
     return msgspec.structs.replace(spec, reduction=Reduction.FLOAT32) if is_packed else spec
 
 
 def _family_of(kind: str) -> Family:
-    # Here, not above: the command line imports this module and must not wait for numba.
+    # Imported lazily: the command line imports this module and must not wait for numba.
     if kind == PROGRAM:
         from greedw_p2p.jobs.programs import program  # noqa: PLC0415
 

@@ -1,4 +1,4 @@
-"""What a job is, as the log carries it: the spec, and how far it has come."""
+"""A job as stored in the replicated log: its spec and its progress."""
 
 from collections.abc import Sequence
 from enum import StrEnum
@@ -17,15 +17,15 @@ from greedw_p2p.reduction.faults import Fault, grouped
 from greedw_p2p.reduction.parts import Evaluation
 
 OUTER: Final = OptimizerSettings(OptimizerKind.SGD)
-"""The step that all take together: it is the mean of their ways, and remembers nothing."""
+"""The outer optimizer of local SGD: a stateless step by the mean parameter delta."""
 
 
 class LocalSettings(Record, frozen=True):
-    """The optimizer of a node's own steps, whose vectors are that node's alone.
+    """The inner optimizer of local SGD, whose state is local to each node.
 
-    ``JobSpec.optimizer`` is that of the step that all take together, and ``JobSpec.grain`` says how
-    many samples an own step takes. Of these, ``together`` go through the model at once. So many
-    ``members`` take steps at the same time, as far as was known.
+    ``JobSpec.optimizer`` is then the outer optimizer, and ``JobSpec.grain`` is the number of
+    samples per local step. ``together`` is the micro-batch size within a local step. ``members`` is
+    the expected number of nodes that take local steps in parallel.
     """
 
     optimizer: OptimizerSettings
@@ -40,17 +40,17 @@ EvaluateEvery = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
 
 
 PASSED_OVER_MAX = 3
-"""Skipped rounds in a row before the job pauses: one may be a sample's fault, several are the
-model's or the program's."""
+"""Consecutive skipped rounds after which the job pauses. A bad sample can cause one; several point
+to the model or the program."""
 
 SKIPS_MAX = 4
-"""Distinct causes of skipped work that a job's state keeps. Every entry repeats them."""
+"""Maximum distinct causes of skipped work in a job's state. Every log entry repeats them."""
 
 
 class JobPhase(StrEnum):
-    """Where a job stands in the log.
+    """A job's lifecycle phase in the log.
 
-    One that is paused has ended as others have, and is to go on with other settings.
+    A paused job has ended like a stopped one, but is meant to be resumed with other settings.
     """
 
     RUNNING = "running"
@@ -61,10 +61,10 @@ class JobPhase(StrEnum):
 
 
 class PlanStyle(StrEnum):
-    """Which plans a job's rounds may use.
+    """The reduction plans that a job's rounds may use.
 
-    ``AUTO`` takes whatever is predicted to be fastest; ``GREEDY`` one greedy tree, ``STRIPED``
-    several; the others are there to compare with, by the names that they have elsewhere.
+    ``AUTO`` picks the plan that is predicted to be fastest. ``GREEDY`` uses one greedy tree and
+    ``STRIPED`` several. The others are baselines for comparison, under their usual names.
     """
 
     AUTO = "auto"
@@ -78,7 +78,7 @@ class PlanStyle(StrEnum):
 
 
 class Shares(StrEnum):
-    """How a round's samples are shared out: by measured speed, or equally, to compare with."""
+    """How a round's samples are divided: by measured throughput, or equally as a baseline."""
 
     ADAPTIVE = "adaptive"
     EQUAL = "equal"
@@ -87,8 +87,8 @@ class Shares(StrEnum):
 class Reduction(StrEnum):
     """How gradients are summed.
 
-    As float32; or so that the order shows in no bit of the result; or as numbers of 8 bits, with a
-    scale for every 60 of them.
+    ``FLOAT32`` adds floats. ``EXACT`` uses fixed point, so the result is independent of the order.
+    ``INT8`` uses int8 block quantization with one scale per 60 values.
     """
 
     FLOAT32 = "float32"
@@ -97,37 +97,36 @@ class Reduction(StrEnum):
 
 
 class JobSpec(Record, frozen=True):
-    """Everything that decides a job's result, except the initial state's bytes.
+    """Everything that determines a job's result, except the bytes of the initial state.
 
-    ``samples`` and ``held_out`` are the sizes of the data set named by ``data_digest``;
-    ``data_dir`` is where each node looks for it, empty for the embedded one. ``learning_rate``,
+    ``samples`` and ``held_out`` are the sizes of the data set identified by ``data_digest``.
+    ``data_dir`` is its path on each node, or empty for the embedded data set. ``learning_rate``,
     ``momentum``, ``optimizer`` and ``schedule`` hold floats, and no plan depends on them.
 
-    A job that goes on from a checkpoint begins with ``first_round``; ``resumed_from`` is the job
-    that computed the rounds before it.
+    A job that resumes from a checkpoint starts at ``first_round``. ``resumed_from`` is the job that
+    computed the earlier rounds.
 
-    ``payload_bytes`` is the size of what each round sums, of a job that has no model to say so.
+    ``payload_bytes`` is the size of the reduced vector, for jobs whose kind does not determine it.
 
-    Accuracy is measured after every ``evaluate_every`` epochs, or ``evaluate_rounds`` rounds if
-    that is not 0, and at the end. The job ends as soon as one that was measured is at least
-    ``target_accuracy``, a share of 1; 0 never ends it.
+    Accuracy is evaluated every ``evaluate_every`` epochs, or every ``evaluate_rounds`` rounds if
+    that is not 0, and at the end. The job ends as soon as an evaluation reaches
+    ``target_accuracy``, a fraction of 1. If nothing is held out, it ends as soon as a round's loss
+    is at most ``target_loss``. A target of 0 is disabled.
 
-    One node computes ``grain`` samples together: what it is given begins at a multiple of that,
-    counted from the first sample of a round or of the held-out ones.
-    Where nothing is held out, the job ends as soon as a round's loss is at most ``target_loss``; 0
-    never ends it. ``damping`` is that of PageRank.
-    ``text`` has the sizes of a model of texts; they follow from the data.
-    ``program`` tells which program a user's own job trains.
-    If ``divides`` is false, nothing of a gradient is sent before all of it is computed.
-    ``stealing`` lets nodes that are done early take samples of one that falls behind in a round.
+    ``grain`` is the micro-batch size. Every share starts at a multiple of it, counted from the
+    first sample of the round or of the held-out set. If ``divides`` is false, no part of a gradient
+    is sent until all of it is computed. ``stealing`` enables work stealing: nodes that finish a
+    round early take samples from a straggler.
 
-    No node computes more than ``max_share_percent`` of a round, as long as enough take part.
-    The nodes ``without`` which a user has started it take no part, whatever becomes of the others;
-    sorted.
-    If ``trains_alone``, one node trains by itself where that is sooner than all together. With a
-    large state that takes much memory, and is done only if every member ``has_room`` for it.
-    With ``local``, each node takes many steps by itself in a round.
-    PageRank counts each edge of an ``undirected`` graph both ways, whatever the file says of it.
+    No node computes more than ``max_share_percent`` of a round, provided that enough nodes take
+    part. ``without`` is the sorted list of nodes that the user excluded; they never take part, even
+    if the others fail. ``trains_alone`` allows single-node mode where it is faster than
+    data-parallel mode. For a large state this needs a lot of memory, so it also requires
+    ``has_room``, which means that every member has enough. ``local`` enables local SGD.
+
+    ``text`` holds the dimensions of a text model, derived from the data. ``program`` identifies the
+    program of a program job. ``damping`` is PageRank's damping factor. With ``undirected``,
+    PageRank counts each edge in both directions, whatever the file declares.
     """
 
     id: JobIdField
@@ -172,12 +171,12 @@ class JobSpec(Record, frozen=True):
 
     @property
     def local_units(self) -> int:
-        """Samples of a round in which nodes take steps by themselves, else 0."""
+        """Samples per round with local SGD, otherwise 0."""
         return 0 if self.local is None else min(self.batch, self.samples)
 
     @property
     def rounds_per_epoch(self) -> int:
-        """Rounds that consume every sample once; the last one may be smaller."""
+        """Rounds in one pass over the samples. The last round may be smaller."""
         return -(-self.samples // self.batch)
 
     @property
@@ -187,16 +186,16 @@ class JobSpec(Record, frozen=True):
 
     @property
     def rounds_between_evaluations(self) -> int:
-        """Rounds from one measurement of the accuracy to the next."""
+        """Rounds from one evaluation to the next."""
         return self.evaluate_rounds or self.rounds_per_epoch * self.evaluate_every
 
     def goes_on_after(self, rounds_done: int) -> bool:
-        """Tell whether after so many rounds the next one follows, before accuracy is measured."""
+        """Return whether another round directly follows ``rounds_done``, with no evaluation."""
         is_measured = self.held_out > 0 and rounds_done % self.rounds_between_evaluations == 0
         return rounds_done < self.rounds and not is_measured
 
     def is_evaluated_after(self, rounds_done: int) -> bool:
-        """Tell whether accuracy is measured after so many rounds."""
+        """Return whether an evaluation is scheduled after ``rounds_done`` rounds."""
         return self.held_out > 0 and not self.goes_on_after(rounds_done)
 
     def samples_between(self, first: int, stop: int) -> int:
@@ -207,12 +206,12 @@ class JobSpec(Record, frozen=True):
         return self.epoch_of(round_number) * self.samples + self.batch_range(round_number)[0]
 
     def batch_range(self, round_number: int) -> tuple[int, int]:
-        """Return [start, stop) of the epoch's permutation that a round consumes, whole."""
+        """Return the range [start, stop) of the epoch's permutation that a round consumes."""
         start = (round_number % self.rounds_per_epoch) * self.batch
         return start, min(start + self.batch, self.samples)
 
     def epoch_of(self, round_number: int) -> int:
-        """Return the pass over the data, from 0, that a round belongs to."""
+        """Return the epoch that a round belongs to, counted from 0."""
         return round_number // self.rounds_per_epoch
 
     def learning_rate_of(self, round_number: int) -> float:
@@ -221,7 +220,7 @@ class JobSpec(Record, frozen=True):
 
 
 class Skip(Record, frozen=True):
-    """A cause of skipped rounds, or else of skipped local steps, and its first round (from 1)."""
+    """A cause of skipped rounds or local steps, and the round (from 1) it first occurred in."""
 
     fault: Fault
     round: Counter
@@ -235,17 +234,17 @@ class Skip(Record, frozen=True):
 
 
 class JobState(Record, frozen=True):
-    """A job after one entry of the log.
+    """A job's progress as of one log entry.
 
-    ``next_round`` counts committed training rounds; ``evaluated`` is the number of rounds after
-    which ``accuracy`` and ``held_out_loss`` were measured. Loss is the mean of the samples that the
-    newest entry has trained on, each before its round's update. Floats here are for people and take
-    part in no plan.
+    ``next_round`` counts committed training rounds. ``evaluated`` is the number of rounds after
+    which ``accuracy`` and ``held_out_loss`` were measured. ``loss`` is the mean over the samples
+    that the latest entry trained on, each measured before its round's update. The floats are not
+    used for planning.
 
-    The last ``passed_over`` rounds were skipped: nothing of them was applied. In the whole job,
-    ``skipped_rounds`` were, and the local steps of ``skipped_samples`` in other rounds; ``skips``
-    are the newest causes. ``held_out_loss`` omits ``held_out_skipped`` samples, which
-    ``held_out_fault`` names.
+    ``passed_over`` counts the latest consecutive skipped rounds, whose results were not applied.
+    ``skipped_rounds`` is the total for the job, and ``skipped_samples`` counts the samples of
+    skipped local steps in the other rounds. ``skips`` holds the latest causes. ``held_out_loss``
+    omits ``held_out_skipped`` samples, which ``held_out_fault`` names.
     """
 
     spec: JobSpec
@@ -268,16 +267,17 @@ class JobState(Record, frozen=True):
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:
         """Return the state in which a job enters the log.
 
-        One that goes on at the end of an epoch measures the accuracy first: ``evaluated`` is 0.
+        ``evaluated`` is 0, so a job that resumes at the end of an epoch starts with an evaluation.
         """
         return cls(spec, JobPhase.RUNNING, spec.first_round, 0, None, None, initial_state, "")
 
     def after_round(
         self, loss: float, rounds: int = 1, evaluations: Sequence[Evaluation] = ()
     ) -> "JobState":
-        """Return the job after one more training round with this mean loss, or after a stretch.
+        """Return the state after a training round or a solo segment with this mean loss.
 
-        Of that there are several ``rounds``, and the ``evaluations`` that were due in it.
+        A segment has several ``rounds``, and includes the ``evaluations`` that were scheduled
+        within it.
         """
         after = msgspec.structs.replace(
             self, next_round=self.next_round + rounds, loss=loss, passed_over=0, reason=""
@@ -295,7 +295,7 @@ class JobState(Record, frozen=True):
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
 
     def without_round(self, faults: Sequence[Fault], failures: Sequence[Fault] = ()) -> "JobState":
-        """Return the job after a skipped round, of which nothing was applied.
+        """Return the state after a skipped round, whose result was not applied.
 
         Args:
             faults: why the round's result is unusable.
@@ -331,7 +331,7 @@ class JobState(Record, frozen=True):
         return grouped((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
 
     def without_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
-        """Return the job with local steps of its next round recorded as skipped."""
+        """Return the state with skipped local steps recorded for the next round."""
         return msgspec.structs.replace(
             self,
             skipped_samples=self.skipped_samples + samples,
@@ -339,7 +339,7 @@ class JobState(Record, frozen=True):
         )
 
     def without_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
-        """Return the job with the samples recorded that its newest evaluation has skipped."""
+        """Return the state with the samples that the latest evaluation skipped recorded."""
         fault = "; ".join(sorted(set(faults) - {""}))[:TEXT_CHARS_MAX] if samples else ""
         return msgspec.structs.replace(self, held_out_skipped=samples, held_out_fault=fault)
 
@@ -353,13 +353,13 @@ class JobState(Record, frozen=True):
 
     @property
     def has_no_round_left(self) -> bool:
-        """Tell whether the job is done without an accuracy to be measured."""
+        """Whether all rounds are done and there are no held-out samples to evaluate."""
         return self.next_round == self.spec.rounds and self.spec.held_out == 0
 
     def after_evaluation(self, accuracy: float, loss: float | None = None) -> "JobState":
-        """Return the job with its held-out accuracy and mean loss measured.
+        """Return the state after an evaluation with this held-out accuracy and mean loss.
 
-        The last one finishes it, and so does one that reaches the target.
+        The job finishes with its last evaluation, or with one that reaches the target.
         """
         after = msgspec.structs.replace(
             self, evaluated=self.next_round, accuracy=accuracy, held_out_loss=loss
@@ -369,12 +369,12 @@ class JobState(Record, frozen=True):
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED)
 
     def ended(self, phase: JobPhase, reason: str) -> "JobState":
-        """Return the job paused, stopped or failed, and why."""
+        """Return the state of the job paused, stopped or failed for ``reason``."""
         return msgspec.structs.replace(self, phase=phase, reason=reason[:TEXT_CHARS_MAX])
 
     @property
     def has_reached_target(self) -> bool:
-        """Tell whether accuracy or loss of the newest round is what the job was to reach."""
+        """Whether the latest round has reached the target accuracy or the target loss."""
         target = self.spec.target_accuracy
         if self.spec.held_out == 0:
             return self.loss is not None and self.loss <= self.spec.target_loss > 0
@@ -383,7 +383,7 @@ class JobState(Record, frozen=True):
 
     @property
     def evaluation_due(self) -> bool:
-        """Tell whether the next entry must measure accuracy: once after the epochs to do it."""
+        """Whether the next entry must be an evaluation. Each scheduled one runs once."""
         return (
             self.phase is JobPhase.RUNNING
             and self.spec.held_out > 0

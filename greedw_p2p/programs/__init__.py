@@ -1,1 +1,1 @@
-"""Programs: models and data that users bring. Only ``pytorch`` imports PyTorch."""
+"""User programs: their models and data. Only the ``pytorch`` package imports PyTorch."""

@@ -1,4 +1,4 @@
-"""Batches of whatever a program's samples are: arrays in tuples, lists and dicts."""
+"""Operations on a program's batches: arrays nested in tuples, lists and dicts."""
 
 import copy
 from collections import UserDict
@@ -11,7 +11,7 @@ from greedw_p2p.programs.given import is_mapping, is_row
 
 
 def stacked(samples: Sequence[Any]) -> Any:  # noqa: ANN401
-    """Return an array of the samples; of tuples or dicts one for each part."""
+    """Stack samples into an array, or into one array per field of a tuple or dict."""
     first = samples[0]
     if is_mapping(first):
         return {key: stacked([sample[key] for sample in samples]) for key in first}
@@ -21,7 +21,7 @@ def stacked(samples: Sequence[Any]) -> Any:  # noqa: ANN401
 
 
 def copied(batch: Any) -> Any:  # noqa: ANN401
-    """Return a batch with its own tensors, lists and dicts."""
+    """Return a copy of a batch that shares no list, dict or non-gradient tensor with it."""
     if hasattr(batch, "clone"):
         return batch.clone() if not getattr(batch, "requires_grad", False) else batch
     if isinstance(batch, dict | UserDict):
@@ -35,8 +35,8 @@ def copied(batch: Any) -> Any:  # noqa: ANN401
 
 
 def moved(batch: Any, device: Any) -> Any:  # noqa: ANN401
-    """Return a batch with its tensors on one of PyTorch's devices."""
-    if hasattr(batch, "to"):  # tensors, and what tokenizers return
+    """Return a batch with its tensors on a PyTorch device."""
+    if hasattr(batch, "to"):  # tensors and tokenizer outputs
         return batch.to(device)
     if is_mapping(batch):
         return {key: moved(value, device) for key, value in batch.items()}

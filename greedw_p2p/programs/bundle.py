@@ -1,10 +1,12 @@
-"""A program on its way to other machines: which files it is, packed, and unpacked with care.
+"""Program bundles: collecting a program's files, packing them, and unpacking them safely.
 
-What travels is source, never an object: whoever has the same files has the same program. They are
-the file that was given, what it imports from its own folder, and any that the user adds.
+Only source files are sent, never pickled objects, so machines with the same files have the same
+program. A bundle holds the main file, the files that it imports from its own directory, and any
+that the user adds.
 
-Packed they are a compressed sequence of msgpack values: the format, the main file's name, then the
-name and the content of each file. The same files have the same bytes, and so the same digest.
+The packed form is a compressed sequence of msgpack values: the format version, the main file's
+name, then the name and content of each file. The same files always give the same bytes, and
+therefore the same digest.
 """
 
 import ast
@@ -30,19 +32,19 @@ from greedw_p2p.programs.imports import files_of, imports_of
 from greedw_p2p.record import DIGEST_BYTES
 
 msgpack: Any = _msgpack
-"""It has no types."""
+"""Typed as ``Any`` because msgpack has no type stubs."""
 
 PACKED_BYTES_MAX: Final = 16 * MIB
-"""A packed program: each member holds it in memory to send it on. Source has some KB; larger files
-are data, which belongs on the machines."""
+"""Maximum size of a packed program, which each member holds in memory to forward it. Source code
+takes a few KB; larger files are data and belong on the machines."""
 
 FILES_BYTES_MAX: Final = 64 * MIB
-"""All files of a program: what a few KB that were made to unpack into gigabytes cannot exceed."""
+"""Maximum total size of a program's files. It guards against decompression bombs."""
 
 FILES_MAX: Final = 2048
 NAME_BYTES_MAX: Final = 1 * KIB
 DEPTH_MAX: Final = 16
-"""Folders above a file."""
+"""Maximum number of components in a file's relative path."""
 
 _FORMAT: Final = 1
 _LEVEL: Final = 9
@@ -51,25 +53,26 @@ _SKIPPED: Final = {"__pycache__"}
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """The files of a program by their names below its folder; ``main`` is the one that is run."""
+    """A program's files, keyed by path relative to its directory. ``main`` is the one run."""
 
     main: str
     files: Mapping[str, bytes]
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all files."""
+        """Total size of the files."""
         return sum(map(len, self.files.values()))
 
 
 def collect(path: Path, extra: Iterable[Path] = ()) -> Bundle:
-    """Read a program: its file, what that imports from its folder, and the ``extra`` files.
+    """Read a program's main file, its imports from the same directory, and ``extra`` files.
 
-    Of an extra folder everything is taken but what is hidden. Symbolic links are followed.
+    An extra directory is included recursively, except for hidden files. Symbolic links are
+    followed.
 
     Raises:
-        ProgramError: a file cannot be read, is none of Python, or is not below the folder; or all
-            together are too large.
+        ProgramError: a file is unreadable, is not valid Python or is outside the program's
+            directory, or the files exceed the size limit.
     """
     path = Path(os.path.abspath(path))
     folder = path.parent
@@ -87,8 +90,11 @@ def collect(path: Path, extra: Iterable[Path] = ()) -> Bundle:
         for file in _below(Path(os.path.abspath(given))):
             if not file.is_relative_to(folder):
                 raise ProgramError(
-                    f"{given} is not in the program's folder {folder}",
-                    hint="put it there, or at the same path on every member and leave it out here",
+                    f"{given} is not in the program's directory {folder}",
+                    hint=(
+                        "move it there, or put it at the same path on every member and do not "
+                        "send it"
+                    ),
                 )
             name = file.relative_to(folder).as_posix()
             files.setdefault(name, _read(file, name))
@@ -97,10 +103,10 @@ def collect(path: Path, extra: Iterable[Path] = ()) -> Bundle:
 
 
 def pack(bundle: Bundle) -> bytes:
-    """Return a program's bytes: the same files always give the same ones.
+    """Serialize a program. The same files always give the same bytes.
 
     Raises:
-        ProgramError: they are too many.
+        ProgramError: the result exceeds ``PACKED_BYTES_MAX``.
     """
     values: list[int | str | bytes] = [_FORMAT, bundle.main]
     for name, content in sorted(bundle.files.items()):
@@ -109,23 +115,24 @@ def pack(bundle: Bundle) -> bytes:
     packed = zlib.compress(b"".join(map(packer.pack, values)), _LEVEL)
     if len(packed) > PACKED_BYTES_MAX:
         raise ProgramError(
-            f"the program has {len(packed) / MIB:.1f} MiB when packed, more than the"
-            f" {PACKED_BYTES_MAX // MIB} MiB that are sent",
+            f"the program is {len(packed) / MIB:.1f} MiB when packed, more than the limit of "
+            f"{PACKED_BYTES_MAX // MIB} MiB",
             hint="put large files at the same path on every member, and read them there",
         )
     return packed
 
 
 def digest_of(packed: bytes) -> ContentDigest:
-    """Return the digest that names a packed program. Nobody can make another one that has it."""
+    """Return the collision-resistant digest that identifies a packed program."""
     return ContentDigest(hashlib.blake2b(packed, digest_size=DIGEST_BYTES).digest())
 
 
 def unpack(packed: bytes) -> Bundle:
-    """Return the program in bytes from a peer or a disk: whatever is not one is refused.
+    """Decode and validate a packed program received from a peer or read from disk.
 
     Raises:
-        MalformedMessageError: it is damaged, too large, or has names that leave its folder.
+        MalformedMessageError: the program is damaged or too large, or a file name escapes its
+            directory.
     """
     if len(packed) > PACKED_BYTES_MAX:
         raise MalformedMessageError(f"a packed program of {len(packed)} bytes is too large")
@@ -134,24 +141,26 @@ def unpack(packed: bytes) -> Bundle:
     except (ValueError, msgpack.UnpackException, zlib.error) as error:
         raise MalformedMessageError(f"not a packed program: {error}") from error
     if bundle.main not in bundle.files:
-        raise MalformedMessageError(f"a program without its file {bundle.main!r}")
+        raise MalformedMessageError(f"the packed program lacks its main file {bundle.main!r}")
     folders = {folder for name in bundle.files for folder in PurePosixPath(name).parents}
     for name in bundle.files:
         _check_name(name)
         if PurePosixPath(name) in folders:
-            raise MalformedMessageError(f"a program with a file and a folder {name!r}")
+            raise MalformedMessageError(
+                f"the packed program has both a file and a directory named {name!r}"
+            )
     return bundle
 
 
 def write(bundle: Bundle, folder: Path) -> Path:
-    """Write a program into a new or empty folder, and return the path of its main file.
+    """Write a program into a new or empty directory and return the path of its main file.
 
     Raises:
-        OSError: the folder has something in it, or cannot be written.
+        OSError: the directory is not empty or cannot be written.
     """
     folder.mkdir(parents=True, exist_ok=True)
     if any(folder.iterdir()):
-        raise FileExistsError(errno.EEXIST, "a program needs an empty folder", str(folder))
+        raise FileExistsError(errno.EEXIST, "a program needs an empty directory", str(folder))
     for name, content in bundle.files.items():
         place = folder / name
         place.parent.mkdir(parents=True, exist_ok=True)
@@ -164,15 +173,15 @@ def write(bundle: Bundle, folder: Path) -> Path:
 
 
 def _imported(file: Path, name: str, source: bytes, folder: Path) -> Iterator[Path]:
-    """Yield the program's own files that one of them imports."""
+    """Yield the files in the program's directory that ``file`` imports."""
     if file.suffix != ".py":
-        raise ProgramError(f"{name} is no Python file", hint="its name must end with .py")
+        raise ProgramError(f"{name} is not a Python file", hint="its name must end with .py")
     try:
         tree = ast.parse(source, str(file))
     except SyntaxError as error:
         raise ProgramError(syntax_text(error, folder)) from error
     except ValueError as error:  # null bytes
-        raise ProgramError(f"{name} is no Python source: {error}") from error
+        raise ProgramError(f"{name} is not Python source: {error}") from error
     for imported in imports_of(tree):
         for found in files_of(imported, file, folder):
             if found == file and imported.level == 0 and imported.parts == (file.stem,):
@@ -182,20 +191,21 @@ def _imported(file: Path, name: str, source: bytes, folder: Path) -> Iterator[Pa
             top = found.relative_to(folder).parts[0].removesuffix(".py")
             if top in sys.stdlib_module_names:
                 raise ProgramError(
-                    f"{name} imports {top}, which is a module of Python's own as well as here",
+                    f"{name} imports {top}, which names both a standard library module and one of "
+                    "the program's",
                     hint=f"give {found.relative_to(folder).as_posix()} another name",
                 )
             yield found
 
 
 def _below(given: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
-    """Yield the files of a folder, following symbolic links; ``above`` are its real parents."""
+    """Yield a directory's files, following symlinks. ``above`` are its resolved parents."""
     if not given.is_dir():
         yield given
         return
     if (real := given.resolve()) in above:
         raise ProgramError(
-            f"{given} is a link to a folder that contains it", hint="remove the link"
+            f"{given} is a link to a directory that contains it", hint="remove the link"
         )
     try:
         inside = sorted(given.iterdir())
@@ -209,9 +219,9 @@ def _below(given: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
 def _read(file: Path, name: str) -> bytes:
     try:
         if not stat.S_ISREG(file.stat().st_mode):
-            raise ProgramError(f"{name} is not a regular file", hint="move it out of the folder")
+            raise ProgramError(f"{name} is not a regular file", hint="move it out of the directory")
         with file.open("rb") as content:
-            return content.read(FILES_BYTES_MAX + 1)  # enough for _check_size to refuse it
+            return content.read(FILES_BYTES_MAX + 1)  # enough for _check_size to reject it
     except OSError as error:
         raise ProgramError(f"{name} cannot be read: {error.strerror}") from error
 
@@ -220,8 +230,8 @@ def _check_size(files: Mapping[str, bytes]) -> None:
     nbytes = sum(map(len, files.values()))
     if nbytes > FILES_BYTES_MAX or len(files) > FILES_MAX:
         raise ProgramError(
-            f"{len(files)} files of {nbytes / MIB:.1f} MiB are too many to be sent: up to"
-            f" {FILES_MAX} of {FILES_BYTES_MAX // MIB} MiB are",
+            f"{len(files)} files of {nbytes / MIB:.1f} MiB are too many to be sent: the limit is "
+            f"{FILES_MAX} files and {FILES_BYTES_MAX // MIB} MiB",
             hint="put data at the same path on every member, and read it there",
         )
 
@@ -230,17 +240,17 @@ def _check_size(files: Mapping[str, bytes]) -> None:
 
 
 def _decompressed(packed: bytes) -> bytes:
-    """Return what was compressed; a longer one than any program is never made."""
+    """Decompress a program, stopping at the maximum size of a valid one."""
     limit = FILES_BYTES_MAX + FILES_MAX * (NAME_BYTES_MAX + 16)
     decompressor = zlib.decompressobj()
     content = decompressor.decompress(packed, limit)
     if decompressor.unconsumed_tail or decompressor.unused_data or not decompressor.eof:
-        raise ValueError("too long, cut short, or followed by something else")
+        raise ValueError("too long, truncated, or followed by extra data")
     return content
 
 
 def _parsed(content: bytes) -> Bundle:
-    """Parse value by value: none may nest, so nothing is ever deep, whatever the bytes say."""
+    """Parse a flat sequence of values. Containers are rejected, so no input can nest."""
     values = msgpack.Unpacker(
         max_buffer_size=len(content) or 1,
         max_str_len=NAME_BYTES_MAX,
@@ -252,22 +262,22 @@ def _parsed(content: bytes) -> Bundle:
     )
     values.feed(content)
     if (version := values.unpack()) != _FORMAT:
-        raise ValueError(f"its format is {version!r}; this greedw knows {_FORMAT}")
-    # Two more than users may send: the list of packages, and the arguments.
+        raise ValueError(f"its format is {version!r}; this greedw supports {_FORMAT}")
+    # Allow two files beyond the user's limit: the package list and the launch settings.
     main, *rest = islice(values, 1 + 2 * (FILES_MAX + 2))
     names, contents = rest[::2], rest[1::2]
     if values.tell() != len(content) or not len(set(names)) == len(names) == len(contents):
-        raise ValueError("it is cut short, or has a file twice, or too many")
+        raise ValueError("it is truncated, or has a duplicate file or too many files")
     if not all(isinstance(name, str) for name in (main, *names)):
-        raise ValueError("a name is no text")
+        raise ValueError("a file name is not a string")
     if not all(isinstance(one, bytes) for one in contents):
-        raise ValueError("a file is no bytes")
+        raise ValueError("a file's content is not bytes")
     return Bundle(main, dict(zip(names, contents, strict=True)))
 
 
 def _check_name(name: str) -> None:
-    """Refuse a name that is none of a file below a folder."""
+    """Reject a name that is not a plain relative path within the limits."""
     parts = name.split("/")
     is_plain = all(part not in {"", ".", ".."} and "\0" not in part for part in parts)
     if not is_plain or len(parts) > DEPTH_MAX or len(os.fsencode(name)) > NAME_BYTES_MAX:
-        raise MalformedMessageError(f"a program with a file {name[:80]!r}")
+        raise MalformedMessageError(f"the packed program has an invalid file name {name[:80]!r}")

@@ -1,4 +1,4 @@
-"""Errors of users' programs, with their own lines and no others, and the hints for them."""
+"""Errors in user programs, with hints and with tracebacks limited to the user's files."""
 
 import re
 import shlex
@@ -13,10 +13,10 @@ from typing import Any, Final
 from greedw_p2p.errors import DataSetError
 
 _LINES_MAX: Final = 6
-"""Innermost places in the user's files that are shown: recursion has hundreds."""
+"""Maximum frames shown from the user's files, innermost last. Recursion can produce hundreds."""
 
 _CHARS_MAX: Final = 1000
-"""Of what an exception says: some list all that they know."""
+"""Maximum length of an exception's message. Some exceptions list every valid value."""
 
 _LISTED_MAX: Final = 3
 
@@ -27,14 +27,15 @@ _UV_FIELDS: Final = frozenset({"name", "extras", "specifier", "directory", "path
 
 
 class ProgramError(DataSetError):
-    """A program is at fault; ``hint`` says what to change in it.
+    """An error in a user program. ``hint`` says what to change.
 
-    It is one of data sets for those who open jobs: each node looks at its own copy, and refuses.
+    It is a ``DataSetError`` because opening a job handles both alike: each node checks its own copy
+    and rejects the job.
     """
 
 
 class LossError(ProgramError):
-    """``loss()`` has failed on the first samples, and may need more of them."""
+    """``loss()`` failed on the trial samples, possibly because it needs a larger batch."""
 
 
 class UnsupportedError(ProgramError):
@@ -43,12 +44,12 @@ class UnsupportedError(ProgramError):
 
 @contextmanager
 def blamed(folder: Path, what: str, hint: str = "") -> Generator[None]:
-    """Turn whatever users' code raises into a ProgramError that shows the places in its files.
+    """Convert an exception from user code into a ProgramError with the user's frames.
 
     Args:
-        folder: where the program's files are.
-        what: what failed, for the beginning of the message.
-        hint: what to do, unless the error is a ProgramError and has its own.
+        folder: the directory of the program's files.
+        what: the operation that failed, used at the start of the message.
+        hint: what to do. A ProgramError passes through with its own hint.
     """
     try:
         yield
@@ -59,7 +60,7 @@ def blamed(folder: Path, what: str, hint: str = "") -> Generator[None]:
         if isinstance(error, SyntaxError) and error.filename:
             said = syntax_text(error, folder)
         if isinstance(error, ModuleNotFoundError) and error.name:
-            package = error.name.partition(".")[0]  # mostly called like its module
+            package = error.name.partition(".")[0]  # usually the same as the distribution name
             hint = f"install it: {install_command([package])}"
         if isinstance(error, SystemExit) and error.code == _USAGE_ERROR:
             hint = "if it parses its command line, give its arguments after --: FILE -- --its args"
@@ -70,8 +71,8 @@ def blamed(folder: Path, what: str, hint: str = "") -> Generator[None]:
 def install_command(requirements: Sequence[str], python: str = sys.executable) -> str:
     """Return the shell command that installs packages for an interpreter.
 
-    Environments that uv has made have no pip. And uv and pipx remove a package when they reinstall
-    a tool, unless it was added with their own command.
+    Environments created by uv have no pip. Also, when uv or pipx reinstalls a tool, it removes
+    packages that were not added with its own command.
     """
     prefix = Path(python).parent.parent
     try:
@@ -94,10 +95,11 @@ def install_command(requirements: Sequence[str], python: str = sys.executable) -
 
 
 def _uv_tool_arguments(prefix: Path, added: Sequence[str]) -> list[str]:
-    """Return the arguments that install a uv tool as before, with more packages.
+    """Return the arguments that reinstall a uv tool with additional packages.
 
-    ``uv tool install`` removes the packages that it is not given again. The result is empty if this
-    is no tool, or if its receipt has anything that is not repeated here, such as an index.
+    ``uv tool install`` removes the packages that it is not given again. The result is empty if
+    ``prefix`` is not a uv tool, or if its receipt has a setting that this function cannot
+    reproduce, such as an index.
     """
     try:
         receipt = tomllib.loads((prefix / "uv-receipt.toml").read_text())["tool"]
@@ -111,7 +113,7 @@ def _uv_tool_arguments(prefix: Path, added: Sequence[str]) -> list[str]:
 
 
 def _uv_requirement(entry: dict[str, Any]) -> str:
-    """Return an entry of a uv receipt as a requirement; empty if it cannot be repeated."""
+    """Convert a uv receipt entry to a requirement; empty if it cannot be reproduced."""
     path = entry.get("directory") or entry.get("path")
     if set(entry) - _UV_FIELDS or (path and not Path(path).exists()):
         return ""
@@ -122,15 +124,15 @@ def _uv_requirement(entry: dict[str, Any]) -> str:
 
 
 def listing(names: Sequence[str]) -> str:
-    """Return the first few names, for a message."""
+    """Format up to ``_LISTED_MAX`` names for a message, and count the rest."""
     more = f" and {len(names) - _LISTED_MAX:,} more" if len(names) > _LISTED_MAX else ""
     return ", ".join(names[:_LISTED_MAX]) + more
 
 
 def lacks_memory(error: BaseException | None) -> bool:
-    """Tell whether an error is, or follows from, a lack of memory, be it that of a GPU."""
+    """Return whether an error or one of its causes is a CPU or GPU out-of-memory error."""
     while error is not None:
-        # PyTorch's are runtime errors, those of GPUs with a name of their own.
+        # PyTorch raises OutOfMemoryError on a GPU, and a plain RuntimeError on the CPU.
         if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
             return True
         if isinstance(error, RuntimeError) and "can't allocate memory" in str(error):
@@ -140,20 +142,20 @@ def lacks_memory(error: BaseException | None) -> bool:
 
 
 def syntax_text(error: SyntaxError, folder: Path) -> str:
-    """Return where a file is none of Python, and why."""
+    """Format a syntax error with its file, line and reason."""
     name = own_name(error.filename or "", folder) or error.filename
     line = f": {error.text.strip()}" if error.text else ""
     return f"{name}, line {error.lineno}: {error.msg}{line}"
 
 
 def own_name(filename: str, folder: Path) -> str | None:
-    """Return the name that a user knows a file of the program by; None for other files."""
+    """Return a program file's path relative to ``folder``, or None for other files."""
     path = Path(filename)
     return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else None
 
 
 def _own_lines(error: BaseException, folder: Path) -> list[str]:
-    """Return the places in the program's files that led to an error, as Python shows them."""
+    """Return an error's traceback frames in the program's files, in Python's format."""
     shown: list[str] = []
     for frame in traceback.extract_tb(error.__traceback__):
         name = own_name(frame.filename, folder)

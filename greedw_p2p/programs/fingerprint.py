@@ -1,8 +1,8 @@
-"""Fingerprints of a program's data: they show whether two machines read the same samples.
+"""Data fingerprints, which check that two machines read the same samples of a program.
 
-Samples are taken from the whole set: all of a small one, and of a large one as many as can be read
-in a fraction of a second. Integers, text and shapes must be equal. Floats and pixels are compared
-by random projections, because another version of a decoder changes them slightly.
+Samples are drawn from across the data set: all of a small set, and as many of a large set as can be
+read within ``_ENOUGH``. Integers, text and shapes must be equal. Floats and pixels are compared by
+random projections, because another version of a decoder changes them slightly.
 """
 
 import dataclasses
@@ -22,29 +22,31 @@ from greedw_p2p.programs.given import is_mapping, is_row
 from greedw_p2p.programs.settings import SKETCH_BYTES_MAX, Fingerprint
 
 ROUNDING: Final = 1e-4
-"""A smaller relative difference comes from rounding on another processor."""
+"""Relative difference up to which the cause is rounding on another processor."""
 
 DECODING: Final = 0.05
-"""A larger one means other data. JPEG decoders differ by about one level of 255, or 1 %."""
+"""Relative difference above which the data differs. JPEG decoders differ by about one level in 255,
+or 1 %."""
 
 _GROUPS: Final = SKETCH_BYTES_MAX // 4 - 1
 """Samples are projected in groups, each to one float. The last float is the data's magnitude."""
 
 _CHUNK: Final = 8
-"""Samples that are read at a time."""
+"""Samples per read."""
 
 _ENOUGH: Final = ((16_384, 0.0), (64, 0.3), (_CHUNK, 5.0))
-"""Reading ends after so many samples and so many seconds."""
+"""Pairs of (samples, seconds). Reading stops once both values of any pair are reached."""
 
 _COLUMNS_MAX: Final = 32
-"""Each element of an array up to this size is scaled separately: it is a column of a table."""
+"""An array up to this size is treated as a table row, and each column is scaled separately."""
 
 _MAGNITUDE_MIN: Final = 1e-4
-"""Smaller columns are not scaled up, since they may hold only rounding errors."""
+"""Columns of smaller magnitude are not scaled up, since they may hold only rounding errors."""
 
 _SPREAD_MIN: Final = 3e-3
 _PIXEL_SPREAD_MIN: Final = 0.1
-"""Relative to the mean. A smaller spread would magnify the errors of rounding and of decoding."""
+"""Minimum standard deviation, relative to the mean. Dividing by a smaller one would magnify
+rounding and decoding errors."""
 
 ReadSamples = Callable[[Sequence[int]], list[Any]]
 
@@ -52,8 +54,8 @@ ReadSamples = Callable[[Sequence[int]], list[Any]]
 def fingerprint_of(read: ReadSamples, size: int) -> Fingerprint:
     """Return the fingerprint of a set of ``size`` samples.
 
-    Samples that differ each time they are read are augmented by a generator that greedw cannot
-    seed. Then the sketch is empty; and if their integers differ too, the count is 0.
+    Samples that differ on each read are augmented by a generator that greedw cannot seed. The
+    sketch is then empty, and if their integers differ too, the count is 0.
     """
     first, again = (_Summary(read, size).up_to(_CHUNK * 2) for _ in range(2))
     if first.checksum != again.checksum:
@@ -69,7 +71,7 @@ def fingerprint_of(read: ReadSamples, size: int) -> Fingerprint:
 
 
 def difference(wanted: Fingerprint, read: ReadSamples, size: int) -> float:
-    """Return how much the samples here differ from a fingerprint, relative to their magnitude.
+    """Return how much the local samples differ from a fingerprint, relative to their scale.
 
     The result is infinite if integers, text or shapes differ.
     """
@@ -83,7 +85,7 @@ def difference(wanted: Fingerprint, read: ReadSamples, size: int) -> float:
 
 
 def _spread(size: int) -> Iterator[int]:
-    """Yield each sample number once, the last one first. Every prefix covers the set evenly."""
+    """Yield each sample index once, the last one first. Every prefix covers the set evenly."""
     stride = max(round(size * (math.sqrt(5) - 1) / 2), 1)
     while math.gcd(stride, size) != 1:
         stride += 1
@@ -98,7 +100,7 @@ class _Summary:
         self._read, self._size, self._numbers = read, size, _spread(size)
         self._checksum = 0
         self._columns: dict[tuple[int, int], _Columns] = {}
-        """By place in the sample and size."""
+        """Keyed by the array's position in the sample and its size."""
 
         self._signs = np.empty(0)
 
@@ -148,7 +150,7 @@ class _Summary:
         self._columns[key].add(group, projected, (values.sum(), values @ values, values.size))
 
     def _sketch(self) -> bytes:
-        """Give all columns the same spread, so that a label counts as much as an image."""
+        """Return the sketch. Columns are standardized, so a label weighs as much as an image."""
         parts = (columns.rows() for columns in self._columns.values())
         rows = np.concatenate([np.zeros((_GROUPS + 1, 0)), *parts], axis=1)
         signs = _signs(np.arange(rows.shape[1], dtype=np.uint64))
@@ -173,7 +175,7 @@ class _Columns:
         self._values += moments[2]
 
     def rows(self) -> NDArray[np.float64]:
-        """Return the projections of the standardised values, and the log of their magnitude."""
+        """Return the projections of the standardized values, and the log of their magnitude."""
         means, squares = self._sums / self._values, self._squares / self._values + _MAGNITUDE_MIN**2
         variances = squares - means**2 * (1 - self._least_spread**2)
         scales = np.sqrt(variances * self._values / _GROUPS)
@@ -188,7 +190,7 @@ def _signs(numbers: NDArray[np.uint64]) -> NDArray[np.float64]:
     return uniform * math.sqrt(3)
 
 
-def _leaves(sample: Any) -> Iterator[str | NDArray[Any]]:  # noqa: ANN401 - whatever samples are
+def _leaves(sample: Any) -> Iterator[str | NDArray[Any]]:  # noqa: ANN401 - samples have any type
     """Yield the text and the arrays of numbers that a sample consists of."""
     if isinstance(sample, str | int):
         yield str(sample)

@@ -1,9 +1,10 @@
-"""Where the arrays of a user's model lie within flat vectors, and in which buckets they travel.
+"""The layout of a program's arrays in flat vectors, and their assignment to buckets.
 
-Behind the elements of each trained array is one more: how many samples had a gradient for it. An
-array that no sample of a round has used then stays as it is, as with PyTorch's optimizers, and is
-not shrunk by weight decay. The last line of a bucket begins with the weight of the samples, which
-is 0 unless the program weighs them. Each bucket has both, so each can be applied by itself.
+Each trained array is followed by a usage count: the number of samples that had a gradient for it.
+An array that no sample of a round used stays unchanged, without weight decay, as with PyTorch's
+optimizers. A bucket's last cache line starts with the total loss weight of the samples, which is 0
+unless the program's loss is weighted. Every bucket has its own counts and weight, so it can be
+applied independently.
 """
 
 import math
@@ -22,16 +23,16 @@ from greedw_p2p.programs.buffers import CHANGE_SUFFIX
 
 BUCKETS_MAX: Final = 16
 BUCKET_ELEMENTS_MIN: Final = 2**16
-"""256 KiB: smaller ones cost more messages than they let overlap."""
+"""Minimum bucket size, 256 KiB. Smaller buckets cost more in messages than they gain in overlap."""
 
 WEIGHT_UNIT: Final = 2.0**-10
-"""Weights travel in these units, and so do the sums that they belong to. A loss over tokens adds up
-thousands for each sample, and exact sums have room for a million."""
+"""Scale factor for loss weights and their gradient sums in the reduced vector. A per-token loss
+adds thousands per sample, and exact sums have a range of about one million."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnSettings:
-    """What the optimizer does otherwise with an array; None: as with the others."""
+    """An array's parameter group settings. None means the job's default."""
 
     learning_rate: float | None = None
     weight_decay: float | None = None
@@ -39,7 +40,7 @@ class OwnSettings:
 
 @dataclass(frozen=True, slots=True)
 class TrainedArray:
-    """An array of a model that is trained."""
+    """A trainable array of a model."""
 
     name: str
     shape: tuple[int, ...]
@@ -48,9 +49,9 @@ class TrainedArray:
 
 @dataclass(frozen=True, slots=True)
 class ArrayPlace:
-    """Where an array lies: elements [start, stop) of the vector, in a bucket.
+    """An array's location: elements [start, stop) of the vector, and its bucket.
 
-    The next array begins at ``end``; of a trained one, element ``stop`` tells whether it was used.
+    The next array starts at ``end``. For a trained array, element ``stop`` is its usage count.
     """
 
     name: str
@@ -59,28 +60,28 @@ class ArrayPlace:
     stop: int
     bucket: int
     settings: OwnSettings | None
-    """None for a buffer: it is not the optimizer's."""
+    """None for a buffer, which the optimizer does not update."""
 
     @property
     def end(self) -> int:
-        """Where the next array begins."""
+        """The start of the next array."""
         return self.start + padded(self.stop - self.start + (self.settings is not None))
 
 
 class Flat:
     """The layout of a model's vector.
 
-    Buffers come first, in a bucket of their own: they are final before backward begins. Then come
-    the trained arrays in the order of backward, which is about the reverse of that in the model.
-    Within a bucket those with the same settings lie together, as they are updated together.
+    Buffers come first, in their own bucket, because they are final before the backward pass starts.
+    The trained arrays follow in backward order, roughly the reverse of their order in the model.
+    Within a bucket, arrays with the same settings are adjacent, so they can be updated together.
     """
 
     def __init__(
         self, places: Sequence[ArrayPlace], buckets: tuple[int, ...], *, has_buffers: bool
     ) -> None:
-        """Take what ``of`` has laid out."""
+        """Store a layout computed by ``of``."""
         self.places: Final = tuple(places)
-        """By array: buffers, then the trained ones, as they were given."""
+        """The location of each array: buffers, then trained arrays, in the order given."""
 
         self.buckets: Final = buckets
         self.elements: Final = sum(buckets)
@@ -89,14 +90,15 @@ class Flat:
             tuple(sorted((p for p in places if p.bucket == bucket), key=lambda place: place.start))
             for bucket in range(len(buckets))
         )
-        """By bucket, as they lie in memory."""
+        """The arrays of each bucket, in memory order."""
 
         self.figures_of: Final = tuple(map(self._figures, range(len(buckets))))
-        """By bucket, the elements that belong to no array but may be other than zero in a sum."""
+        """For each bucket, the indices of its usage counts and of the cache line with its weight.
+        """
 
     @classmethod
     def of(cls, buffers: Shapes, trained: Sequence[TrainedArray]) -> Self:
-        """Lay arrays out, each on cache lines of its own."""
+        """Compute the layout, with each array starting on a new cache line."""
         places: list[ArrayPlace] = []
         buckets: list[int] = []
         for name, shape in buffers:
@@ -124,12 +126,12 @@ class Flat:
 
     @property
     def checksum(self) -> int:
-        """32 bits of the arrays' names, shapes and settings."""
+        """CRC-32 of the arrays' names, shapes and settings."""
         return zlib.crc32(repr([(p.name, p.shape, p.settings) for p in self.places]).encode())
 
     @cached_property
     def written(self) -> tuple[tuple[slice, slice], ...]:
-        """The trained arrays that the program also writes: where the change is, and the array."""
+        """A (change, array) pair of slices for each trained array that the program writes."""
         where = {place.name: slice(place.start, place.stop) for place in self.places}
         names = (name for name in where if name + CHANGE_SUFFIX in where)
         return tuple((where[name + CHANGE_SUFFIX], where[name]) for name in names)
@@ -140,21 +142,21 @@ class Flat:
         return np.array([*trained, *last] if trained else [], np.intp)
 
     def views(self, vector: Floats) -> list[Floats]:
-        """Return the arrays within a vector."""
+        """Return a view of each array within a vector."""
         return [vector[place.start : place.stop].reshape(place.shape) for place in self.places]
 
     def slice_of(self, bucket: int) -> slice:
-        """Return where a bucket lies within the vector."""
+        """Return a bucket's slice of the vector."""
         start = sum(self.buckets[:bucket])
         return slice(start, start + self.buckets[bucket])
 
     def weight_of(self, bucket: int) -> int:
-        """Return the element that has the weight of a bucket of trained arrays."""
+        """Return the index of the loss weight in a bucket of trained arrays."""
         return sum(self.buckets[: bucket + 1]) - ALIGNED_FLOATS
 
 
 def _divided(trained: Sequence[TrainedArray], target: int) -> list[list[TrainedArray]]:
-    """Return the arrays of each bucket, which has ``target`` elements or is the last."""
+    """Split arrays into buckets of at least ``target`` elements; the last may be smaller."""
     found: list[list[TrainedArray]] = []
     size = target
     for array in trained:
@@ -167,14 +169,15 @@ def _divided(trained: Sequence[TrainedArray], target: int) -> list[list[TrainedA
 
 
 class Outgoing:
-    """The sums of a share on their way out: each bucket is told when it is whole, in order.
+    """Writes a share's sums and reports each bucket, in order, as soon as it is complete.
 
-    A trainee adds changes of buffers and weights after each micro-batch. With the last one
-    ``is_last`` is true, and it hands each gradient over once, as soon as that is final.
+    The model backend adds buffer changes and loss weights after each micro-batch. During the last
+    micro-batch ``is_last`` is true, and the backend submits each gradient once, as soon as it is
+    final.
     """
 
     def __init__(self, flat: Flat, vector: Floats, ready: Callable[[int], None]) -> None:
-        """Begin with sums of zero."""
+        """Start with all sums at zero."""
         self.is_last = False
         self._flat, self._vector, self._ready = flat, vector, ready
         self._buffers = sum(place.settings is None for place in flat.places)
@@ -186,7 +189,7 @@ class Outgoing:
         vector[: flat.buffer_elements] = 0
 
     def add_changes(self, changes: Sequence[Floats], samples: int) -> None:
-        """Add what a micro-batch has changed in each buffer. After the last one they are final."""
+        """Add a micro-batch's change to each buffer. After the last one they are final."""
         for place, change in zip(self._flat.places[: self._buffers], changes, strict=True):
             self._vector[place.start : place.stop] += change.reshape(-1) * np.float32(samples)
         if self.is_last and self._buffers:
@@ -194,7 +197,7 @@ class Outgoing:
             self._tell()
 
     def forward_is_done(self, samples: int, weight: float) -> None:
-        """Add the samples of a micro-batch and their weight, 0 without one."""
+        """Add a micro-batch's sample count and loss weight, which is 0 if unweighted."""
         self._samples += samples
         self._weight += weight * WEIGHT_UNIT
         if not self.is_last:
@@ -205,7 +208,7 @@ class Outgoing:
             self._vector[start] = self._weight
 
     def take(self, number: int, write: Callable[[Floats], object] | None) -> None:
-        """Take the final gradient of an array: ``write`` writes it, None where there is none."""
+        """Store an array's final gradient by calling ``write``. None means no gradient."""
         assert self.is_last
         assert not self._taken[number]
         self._taken[number] = True
@@ -220,11 +223,11 @@ class Outgoing:
         self._tell()
 
     def has_taken(self, number: int) -> bool:
-        """Tell whether the gradient of an array is on its way."""
+        """Return whether an array's gradient has been submitted."""
         return self._taken[number]
 
     def give_up(self) -> None:
-        """Tell of all other buckets, without a gradient: the round will not be applied."""
+        """Zero and report all remaining buckets. The round will not be applied."""
         for bucket in range(self._next, len(self._flat.buckets)):
             self._vector[self._flat.slice_of(bucket)] = 0
             self._ready(bucket)

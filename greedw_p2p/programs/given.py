@@ -1,16 +1,16 @@
-"""What values of users' code are, in a way that type checkers follow: they may be anything."""
+"""Type guards for values from user code, which may have any type."""
 
 from collections.abc import Mapping
 from typing import Any, TypeGuard
 
 
 def is_mapping(value: object) -> TypeGuard[Mapping[Any, Any]]:
-    """Tell whether a value is a dict, or something like it."""
+    """Return whether a value is a dict or another mapping."""
     return isinstance(value, Mapping)
 
 
 def is_row(value: object) -> TypeGuard[list[Any] | tuple[Any, ...]]:
-    """Tell whether a value is a list or a tuple."""
+    """Return whether a value is a list or a tuple."""
     return isinstance(value, list | tuple)
 
 
@@ -23,5 +23,5 @@ def attributes_of(value: object) -> dict[str, Any]:
 
 
 def is_pair(value: object) -> TypeGuard[tuple[Any, Any]]:
-    """Tell whether a value is a tuple of two."""
+    """Return whether a value is a tuple of length two."""
     return isinstance(value, tuple) and len(value) == 2  # pyright: ignore[reportUnknownArgumentType]

@@ -1,4 +1,4 @@
-"""What ``param_groups(model)`` of a program says: the form that PyTorch's optimizers take."""
+"""Parsing of a program's ``param_groups(model)``, in the format of PyTorch's optimizers."""
 
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Final
@@ -14,12 +14,12 @@ _KNOWN: Final = ("params", "lr", "weight_decay")
 def own_settings(
     program: Program, model: object, key_of: Callable[[Any], Hashable]
 ) -> dict[Hashable, OwnSettings] | None:
-    """Return the settings of all parameters in a program's groups; None if it has none.
+    """Return the settings of each parameter in a program's groups, or None if it has none.
 
-    ``key_of`` returns what a parameter is found by.
+    ``key_of`` maps a parameter to its key in the result.
 
     Raises:
-        ProgramError: the function failed, or asks for what there is not.
+        ProgramError: ``param_groups()`` failed or returned an unsupported setting.
     """
     if program.param_groups is None:
         return None
@@ -30,12 +30,12 @@ def own_settings(
         for group in groups:
             if not is_mapping(group) or "params" not in group:
                 raise ProgramError(
-                    f"{what} returned a group that is no dict with params",
+                    f"{what} returned a group that is not a dict with params",
                     hint='return [{"params": ..., "weight_decay": 0}, {"params": ...}]',
                 )
             if unknown := [str(name) for name in group if name not in _KNOWN]:
                 raise ProgramError(
-                    f"{what} sets {unknown[0]}, which is the same for all parameters here",
+                    f"{what} sets {unknown[0]}, which cannot be set per group",
                     hint="a group may have lr and weight_decay; the rest are options of the job",
                 )
             params = group["params"]
@@ -49,28 +49,28 @@ def own_settings(
 
 
 def check_listed(program: Program, name: str, *, is_listed: bool) -> None:
-    """Refuse groups without a parameter that is trained: PyTorch would leave it as it is.
+    """Reject a trainable parameter that is in no group, as PyTorch would not update it.
 
     Raises:
-        ProgramError: it is in none.
+        ProgramError: ``is_listed`` is false.
     """
     if not is_listed:
         raise ProgramError(
-            f"param_groups() in {program.name} leaves out {name}, which model() has to be trained",
+            f"param_groups() in {program.name} leaves out {name}, which is trainable in model()",
             hint="list it, or freeze it in model(): requires_grad_(False)",
         )
 
 
 def _is_many(params: object) -> bool:
-    """Tell whether these are several parameters: a tensor or a name can be iterated as well."""
+    """Return whether ``params`` is a collection, not one (iterable) tensor or name."""
     is_one = isinstance(params, str) or hasattr(params, "shape")
     return hasattr(params, "__iter__") and not is_one
 
 
-def _number(value: Any, what: str) -> float | None:  # noqa: ANN401 - whatever the user says
+def _number(value: Any, what: str) -> float | None:  # noqa: ANN401 - user input
     if value is None:
         return None
     number = float(f"{value:.9g}")  # powers may differ in their last bits between machines
     if not 0 <= number < 1e6:
-        raise ProgramError(f"{what} has {value}, which is no rate")
+        raise ProgramError(f"{what} has {value}, which is not a valid rate")
     return number

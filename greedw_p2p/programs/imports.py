@@ -1,4 +1,4 @@
-"""What a source file imports, read from its syntax tree: nothing runs to find out."""
+"""Static analysis of a source file's imports. No code is executed."""
 
 import ast
 from collections.abc import Iterator
@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """A module that a file names: ``level`` dots, its parts, and whether all of it is taken.
+    """An imported module: its leading dots (``level``), name parts, and whether it is ``*``.
 
     The last part of ``from a import b`` may also be a name within the module ``a``.
     """
@@ -19,7 +19,7 @@ class Imported:
 
 
 def imports_of(tree: ast.Module) -> Iterator[Imported]:
-    """Yield the imports of a file, those inside functions and by a literal name included."""
+    """Yield a file's imports, including those in functions and dynamic ones with a literal."""
     for node in ast.walk(tree):
         match node:
             case ast.Import(names=names):
@@ -40,14 +40,14 @@ def imports_of(tree: ast.Module) -> Iterator[Imported]:
 
 
 def files_of(imported: Imported, file: Path, folder: Path) -> Iterator[Path]:
-    """Yield the files below ``folder`` that an import in ``file`` loads, those of packages first.
+    """Yield the files under ``folder`` that an import in ``file`` loads, packages first.
 
-    Folders without an ``__init__.py`` are packages as well. Modules that are installed, or that
-    belong to Python, yield nothing.
+    Directories without an ``__init__.py`` also count as packages. Installed and standard library
+    modules yield nothing.
     """
     place = folder if imported.level == 0 else file.parents[imported.level - 1]
     if not place.is_relative_to(folder):
-        return  # Python refuses such an import as well
+        return  # Python rejects such an import too
     if imported.level and (package := place / "__init__.py").is_file():
         yield package
     for part in imported.parts:
@@ -61,7 +61,7 @@ def files_of(imported: Imported, file: Path, folder: Path) -> Iterator[Path]:
 
 
 def _listed(package: Path) -> Iterator[Path]:
-    """Yield the modules of a package that its ``__all__`` names: ``import *`` loads them."""
+    """Yield the modules in a package's ``__all__``, which ``import *`` loads."""
     for node in ast.walk(ast.parse(package.read_bytes())):
         match node:
             case ast.Assign(

@@ -1,9 +1,9 @@
-"""How a program is started: the same for ``check``, ``train``, ``export`` and ``predict``.
+"""A program's launch environment for ``check``, ``train``, ``export`` and ``predict``.
 
-Its working directory is the folder with a copy of its files. ``sys.argv`` has its file name and
-the arguments that followed ``--``. Its environment is that of the machine's daemon, plus the
-variables of ``--env``. Arguments and variables are packed with the program, so they reach every
-member and last as long as the job's checkpoints.
+The working directory holds a copy of the program's files. ``sys.argv`` has the file name and the
+arguments that followed ``--``. The environment is that of the machine's daemon, plus the variables
+of ``--env``. Arguments and variables are packed with the program, so they reach every member and
+last as long as the job's checkpoints.
 """
 
 import ast
@@ -35,10 +35,10 @@ _OF_THE_MACHINE: Final = re.compile(
 
 
 class Launch(Record, frozen=True):
-    """The arguments and variables of a program. Bytes, because a shell's words need not be UTF-8.
+    """A program's arguments and variables, as bytes because they need not be valid UTF-8.
 
-    ``origin`` is the folder from which the files were copied, on the machine that started the job.
-    ``mentioned`` are the other variables that the source appears to read.
+    ``origin`` is the directory from which the files were copied, on the machine that started the
+    job. ``mentioned`` are the other variables that the source appears to read.
     """
 
     arguments: tuple[bytes, ...] = ()
@@ -50,7 +50,7 @@ class Launch(Record, frozen=True):
     def of(
         cls, bundle: Bundle, origin: Path, arguments: Sequence[str], variables: Iterable[str]
     ) -> Self:
-        """Return how a program is started; ``variables`` are ``NAME`` or ``NAME=VALUE``.
+        """Build the launch settings. Each of ``variables`` is ``NAME`` or ``NAME=VALUE``.
 
         Raises:
             ValueError: a variable is not set in this process, or a job cannot set it.
@@ -61,7 +61,7 @@ class Launch(Record, frozen=True):
 
     @classmethod
     def read(cls, folder: Path) -> Self:
-        """Return how the program in a folder is started. Version 0.2.0 packed no such file.
+        """Read the launch settings in a program's directory. Version 0.2.0 packed none.
 
         Raises:
             ProgramError: the file is damaged.
@@ -74,7 +74,7 @@ class Launch(Record, frozen=True):
             raise ProgramError(f"the program's arguments cannot be read: {error}") from error
 
     def added_to(self, bundle: Bundle) -> Bundle:
-        """Return the program with a file that holds this."""
+        """Return the bundle with these settings added as ``LAUNCH_FILE``."""
         return Bundle(bundle.main, {**bundle.files, LAUNCH_FILE: pack(self)})
 
     def enter(self, path: Path) -> "Argv":
@@ -92,7 +92,7 @@ class Launch(Record, frozen=True):
 
 
 class Argv(list[str]):
-    """``sys.argv`` that records whether any argument was read."""
+    """A ``sys.argv`` that records whether any argument was read."""
 
     is_read = False
 

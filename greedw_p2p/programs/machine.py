@@ -1,4 +1,4 @@
-"""How this machine computes programs. That is its owner's affair, so that no job's spec has it."""
+"""Machine-local settings for running programs. The machine's owner sets them, not a job."""
 
 import math
 import sys
@@ -20,19 +20,19 @@ def _print_warning(text: str) -> None:
 
 @dataclass(slots=True)
 class ProgramHost:
-    """What a process that runs a program is told before it opens one."""
+    """Settings and callbacks that a process configures before it opens a program."""
 
     device: str = "auto"
-    """As PyTorch calls it; ``auto`` is the first GPU that it finds, or else the processor."""
+    """A PyTorch device name. ``auto`` selects the first GPU, or the CPU if there is none."""
 
     make_reader: Callable[[Read], Reader] = PlainReader
 
     room_for: Callable[[Callable[[], object]], float] = _unlimited
-    """Runs some work, and returns how many times the memory that it took is free."""
+    """Runs a callable, and returns the free memory divided by the memory that it used."""
 
     warn: Callable[[str], None] = _print_warning
-    """Reports something that the user should know, and that does not stop the work."""
+    """Reports a non-fatal warning to the user."""
 
 
 HERE: Final = ProgramHost()
-"""Of this process, as a program's folder, its modules and its random numbers are."""
+"""The settings of this process. A program's directory, modules and RNGs are also process-wide."""

@@ -1,7 +1,8 @@
-"""Finds the files that a program looks for and that are not there.
+"""Detection of files that a program looks for but that are missing.
 
 A program runs from a copy of its files. An empty ``glob`` or a false ``os.path.exists`` raises no
-error, so without this the program would silently train on less than it does in its own folder.
+error, so without this check the program could silently train on less data than in its original
+directory.
 """
 
 import inspect
@@ -17,10 +18,10 @@ from typing import Any, Final
 from greedw_p2p.programs.faults import listing
 
 _PATHS_MAX: Final = 100_000
-"""Paths that are recorded. A data set may open millions."""
+"""Maximum recorded paths. A data set may open millions."""
 
 _LEVELS_UP_MAX: Final = 2
-"""A path further above the program's folder is not taken to be relative to it."""
+"""A path more levels above the program's directory is not treated as relative to it."""
 
 _IMPORTERS: Final = ("importlib", "pkg_resources", "pkgutil")
 
@@ -28,13 +29,13 @@ _watching: Final[list["MissingFiles"]] = []
 
 
 class MissingFiles:
-    """The paths that a program has asked for while it was watched."""
+    """Records the paths that a program accesses inside ``watching``."""
 
     def __init__(self, folder: Path, origin: str) -> None:
-        """``folder`` is the copy, and ``origin`` the folder that it was made from, or empty."""
+        """``folder`` holds the copy. ``origin`` is the original directory, or empty."""
         self._folder, self._origin = folder, origin
         self._asked: dict[str, bool] = {}
-        """By path, whether it was listed as a folder."""
+        """For each accessed path, whether it was listed as a directory."""
 
     @contextmanager
     def watching(self) -> Generator[None]:
@@ -64,9 +65,9 @@ class MissingFiles:
             self._asked[name] = is_listed or self._asked.get(name, False)
 
     def is_asking(self) -> bool:
-        """Return whether the present call comes from the program, and not from an import.
+        """Return whether the current call comes from the program and not from an import.
 
-        Imports and package metadata list every folder of ``sys.path``.
+        Imports and package metadata lookups list every directory in ``sys.path``.
         """
         for frame, _ in traceback.walk_stack(inspect.currentframe()):
             if frame.f_code.co_filename.startswith(f"{self._folder}{os.sep}"):
@@ -76,7 +77,7 @@ class MissingFiles:
         return False
 
     def not_sent(self) -> str:
-        """Say what the program's own folder has and the copy lacks; empty if nothing."""
+        """Describe accessed files that the original has and the copy lacks; empty if none."""
         found: dict[str, None] = {}
         for name, is_listed in tuple(self._asked.items()) if self._origin else ():
             relative = os.path.relpath(os.path.join(self._folder, name), self._folder)
@@ -85,16 +86,16 @@ class MissingFiles:
         if not found:
             return ""
         return (
-            f"the program runs from a copy of its files, and looks for {listing(list(found))},"
-            " which the copy lacks. --with sends files of the program's folder; put other data on"
-            " every machine, and read it by its absolute path"
+            f"the program runs from a copy of its files, and looks for {listing(list(found))}, "
+            "which the copy lacks. --with sends files of the program's directory; put other data "
+            "on every machine, and read it by its absolute path"
         )
 
     def absent(self) -> str:
-        """Say which folders the program tried to list that do not exist; empty if none."""
+        """Describe the missing directories that the program tried to list; empty if none."""
         listed = [name for name, is_listed in self._asked.items() if is_listed]
         found = [name for name in listed if not os.path.lexists(self._folder / name)]
-        return f"this machine has no folder {listing(found)}" if found else ""
+        return f"this machine has no directory {listing(found)}" if found else ""
 
     def _left_behind(self, relative: str, *, is_listed: bool) -> list[str]:
         here, there = self._folder / relative, Path(self._origin, relative)

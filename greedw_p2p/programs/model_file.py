@@ -1,7 +1,7 @@
 """A description of a job's model that lets ``export`` work without running the program.
 
-Each member writes it when it opens the job, beside its copy of the program. It says where each
-tensor lies in the state, and holds the constant ones unless they are large.
+Each member writes it next to its copy of the program when it opens the job. It gives the location
+of each tensor in the state, and stores the constant tensors unless they are large.
 """
 
 import math
@@ -18,14 +18,15 @@ from greedw_p2p.programs.buffers import decoded
 from greedw_p2p.record import Record
 
 CONSTANT_BYTES_MAX: Final = 64 * MIB
-"""Of constant buffers, and of frozen parameters. Larger ones are made by ``model()`` again."""
+"""Size limit for stored constant buffers, and for stored frozen parameters. Above it, ``model()``
+must recreate them."""
 
 
 class StoredTensor(Record, frozen=True):
-    """A tensor of the model. ``dtype`` is PyTorch's name for the type of its elements.
+    """A tensor of the model. ``dtype`` is the PyTorch dtype name.
 
-    Its values are at element ``start`` of the state, or in ``content``, or they are the number of
-    rounds. With none of these, only ``model()`` can make them.
+    Its values are at element ``start`` of the state, or in ``content``, or equal to the number of
+    rounds (``counts_rounds``). Otherwise only ``model()`` can recreate them.
     """
 
     name: str
@@ -38,16 +39,16 @@ class StoredTensor(Record, frozen=True):
 
     @property
     def is_stored(self) -> bool:
-        """Whether its values are known without the program."""
+        """Whether the tensor's values are known without the program."""
         return self.start is not None or self.content is not None or self.counts_rounds
 
     def in_row(self, row: Floats) -> Floats:
-        """Return its elements in one vector of the state."""
+        """Return a view of the tensor in one vector of the state."""
         assert self.start is not None
         return row[self.start : self.start + math.prod(self.shape)].reshape(self.shape)
 
     def values(self, row: Floats, rounds: int) -> NDArray[Any]:
-        """Return its values after some rounds, unless it is constant. They are floats."""
+        """Return a non-constant tensor's values after ``rounds`` rounds, as floats."""
         if self.counts_rounds:
             return np.full(self.shape, rounds, np.float64)
         values = decoded(self.in_row(row))
@@ -55,12 +56,12 @@ class StoredTensor(Record, frozen=True):
 
 
 class ModelFile(Record, frozen=True):
-    """The tensors of a model, and ``keys``: the name of the tensor for each key of ``state_dict``.
+    """A model's tensors. ``keys`` maps each ``state_dict`` key to a tensor name.
 
-    If it ``needs_program``, the real ``state_dict`` has more: extra state, entries that hooks
-    compute, or large constants. ``frozen`` is the projection of those constants. ``flags`` are
-    the Python numbers that the first batch has set. ``variables`` has
-    the values that the program found in the daemon's environment.
+    With ``needs_program``, the real ``state_dict`` has more entries: extra state, entries that
+    hooks compute, or large constants. ``frozen`` is a random projection of those constants.
+    ``flags`` are the Python numbers that the first batch set. ``variables`` holds the values that
+    the program read from the daemon's environment.
     """
 
     is_torch: bool

@@ -1,7 +1,7 @@
-"""A model that is a dict of numpy arrays, with gradients that the program computes itself.
+"""The model backend for a dict of numpy arrays, whose program computes its own gradients.
 
-The program gets the job's own memory to read. Writing to it is refused by numpy, in the line that
-does it.
+The program gets read-only views of the job's state, so numpy raises an error at any line that
+writes to them.
 """
 
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -26,22 +26,22 @@ from greedw_p2p.programs.splitting import LossCall, Observation, perturbed, subs
 from greedw_p2p.programs.trainee import NOT_REPEATABLE, Observer, Scored
 
 _STEP: Final = 1e-4
-"""Of the model's largest element, by which it is moved to see how the loss changes."""
+"""Finite-difference step of the gradient check, relative to the model's largest element."""
 
 _TOLERANCE: Final = 0.05
-"""Relative: a loss with corners is not as smooth as its gradient says."""
+"""Relative tolerance of the gradient check. It is loose because a loss may have kinks."""
 
 
 class NumpyTrainee:
-    """Implements :class:`greedw_p2p.programs.trainee.Trainee`."""
+    """The numpy model backend. Implements :class:`greedw_p2p.programs.trainee.Trainee`."""
 
     def __init__(
         self, program: Program, model: Mapping[Any, Any], samples: list[object], seed: int
     ) -> None:
-        """Take what ``model()`` returned, and try it out on some samples.
+        """Validate the result of ``model()`` and run a trial on ``samples``.
 
         Raises:
-            ProgramError: it cannot be trained as it is.
+            ProgramError: the model cannot be trained as it is.
         """
         self.buffers: Final[Shapes] = ()
         self.frozen: Final = 0.0
@@ -59,13 +59,13 @@ class NumpyTrainee:
         self._gradient: Final = program.gradient
         self._names: Final = [str(name) for name in model]
         if self._names != list(model):
-            raise ProgramError(f"model() in {program.name} has arrays whose names are no text")
+            raise ProgramError(f"model() in {program.name} has arrays whose names are not strings")
         self.initial: Final[list[Floats]] = []
         for name, array in model.items():
             values = np.asarray(array)
             if not np.issubdtype(values.dtype, np.floating):
                 raise ProgramError(
-                    f"{name!r} of the model is of {values.dtype}: only floats are trained",
+                    f"{name!r} of the model has dtype {values.dtype}: only floats are trained",
                     hint="keep constants outside of the model",
                 )
             self.initial.append(values.astype(np.float32))
@@ -84,7 +84,7 @@ class NumpyTrainee:
     def use(
         self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
     ) -> None:
-        """Compute on these arrays from now on: the program reads any of them at any time."""
+        """Switch to these arrays. Wait for all, as the program may read any at any time."""
         del rounds
         if needs is not None:
             for number in range(len(arrays)):
@@ -97,11 +97,11 @@ class NumpyTrainee:
         self._sums = [np.zeros_like(array) for array in arrays]
 
     def collate(self, samples: list[object]) -> Batch:
-        """Return an array of the samples; of tuples or dicts one for each part."""
+        """Stack samples into an array, or into one array per field of a tuple or dict."""
         return stacked(samples)
 
     def rehearse(self, batch: Batch, seed: int) -> None:
-        """Compute a loss, to see whether that can be done."""
+        """Compute the loss of a batch as a trial."""
         self._loss(batch, seed)
 
     def gradient(
@@ -118,7 +118,7 @@ class NumpyTrainee:
         return Scored(loss * samples)
 
     def score(self, batch: Batch, samples: int, seed: int) -> Scored:
-        """Score held-out samples."""
+        """Evaluate held-out samples."""
         loss, right = self._loss(batch, seed), 0
         if self._program.correct is not None:
             with self._program.blamed("correct()"):
@@ -142,7 +142,7 @@ class NumpyTrainee:
             self.use(self.initial, 0)
 
     def model_file(self, places: Sequence[ArrayPlace]) -> ModelFile:
-        """Describe the model; ``places`` are those of its arrays in the state."""
+        """Describe the model. ``places`` are the locations of its arrays in the state."""
         return numpy_model_file(places)
 
     def _loss(self, batch: Batch, seed: int) -> float:
@@ -152,7 +152,7 @@ class NumpyTrainee:
 
     def _gradients(self, batch: Batch, seed: int) -> list[Floats]:
         """Return the gradients in the order of the arrays."""
-        self._program.seed(seed)  # for gradient() to draw what loss() drew
+        self._program.seed(seed)  # so that gradient() draws the same numbers as loss()
         what = f"gradient() in {self._program.name}"
         with self._program.blamed("gradient()"):
             found = self._gradient(self._model, batch)
@@ -171,10 +171,10 @@ class NumpyTrainee:
         return [by_name[name] for name in self._names]
 
     def _try_out(self, batch: Batch, samples: int, seed: int) -> None:
-        """Compare the gradient with how the loss changes, along one direction.
+        """Check the gradient against a finite difference along one random direction.
 
-        A mean in the place of a sum is an easy mistake, and would only look like a learning rate
-        that is too small.
+        Returning the mean instead of the sum is an easy mistake, and would only look like a
+        learning rate that is too small.
         """
         first = self._loss(batch, seed)
         gradients = self._gradients(batch, seed)
@@ -198,8 +198,8 @@ class NumpyTrainee:
             )
         if not np.isclose(expected, change, _TOLERANCE, abs(change) * _TOLERANCE):
             self.notes.append(
-                f"gradient() is not that of loss(): in one direction the loss changes by"
-                f" {change:.3g} a step, and the gradient says {expected:.3g}"
+                "gradient() is not that of loss(): in one random direction the slope of the loss "
+                f"is {change:.3g}, but the gradient gives {expected:.3g}"
             )
 
 
@@ -207,7 +207,7 @@ def trained_arrays(program: Program, model: Mapping[Any, Any]) -> list[TrainedAr
     """Return a model's arrays with the settings that ``param_groups()`` gives them.
 
     Raises:
-        ProgramError: it lists other arrays than the model has.
+        ProgramError: the groups list an unknown array or omit one of the model's.
     """
     settings = own_settings(program, model, str)
     if settings is None:
@@ -224,7 +224,7 @@ def trained_arrays(program: Program, model: Mapping[Any, Any]) -> list[TrainedAr
 
 
 def numpy_model_file(places: Sequence[ArrayPlace]) -> ModelFile:
-    """Describe a model whose arrays have these places in the state."""
+    """Describe a numpy model whose arrays have these locations in the state."""
     tensors = tuple(
         StoredTensor(p.name, "float32", p.shape, p.start, is_trained=True) for p in places
     )

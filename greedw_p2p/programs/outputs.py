@@ -1,4 +1,4 @@
-"""What a program says of a batch, taken apart: one entry for each sample."""
+"""Splitting a program's output for a batch into one entry per sample."""
 
 from collections.abc import Sequence
 from typing import Any, cast
@@ -10,15 +10,15 @@ from greedw_p2p.programs.given import is_mapping, is_row
 
 
 def entries_of(found: Any, samples: int, what: str) -> Sequence[Any]:  # noqa: ANN401
-    """Return an array with a row, or a list with an entry, for each sample.
+    """Return an array with one row, or a list with one entry, per sample.
 
     Args:
-        found: what the program returned; of a dict each value has the entries.
-        samples: how many there are.
-        what: what returned it, for the error.
+        found: the program's output. In a dict, each value has one entry per sample.
+        samples: the number of samples in the batch.
+        what: the function that returned the output, for the error message.
 
     Raises:
-        ProgramError: it has another number of entries, or none.
+        ProgramError: the output does not have one entry per sample.
     """
     if is_mapping(found):
         parts = {str(key): entries_of(part, samples, what) for key, part in found.items()}
@@ -39,10 +39,10 @@ def entries_of(found: Any, samples: int, what: str) -> Sequence[Any]:  # noqa: A
 
 
 def plain(value: Any) -> Any:  # noqa: ANN401
-    """Return an entry as numbers, words, lists and dicts: what JSON has.
+    """Convert an entry to JSON types: numbers, strings, lists and dicts.
 
     Raises:
-        ProgramError: it has something else in it.
+        ProgramError: the entry contains another type.
     """
     value = _array(value)
     if isinstance(value, np.ndarray):
@@ -60,8 +60,8 @@ def plain(value: Any) -> Any:  # noqa: ANN401
 
 
 def _array(value: Any) -> Any:  # noqa: ANN401
-    """Return a framework's array as one of numpy, and anything else as it is."""
-    if hasattr(value, "detach"):  # PyTorch's, perhaps on another device
+    """Convert a framework's array to numpy, and return other values unchanged."""
+    if hasattr(value, "detach"):  # a PyTorch tensor, possibly on another device
         value = value.detach().cpu()
         value = value.float() if str(value.dtype) == "torch.bfloat16" else value
     return np.asarray(value) if hasattr(value, "__array__") else value

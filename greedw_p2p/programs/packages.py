@@ -1,4 +1,4 @@
-"""The installed packages that a program imports. What is missing is said, and never installed."""
+"""The third-party packages that a program imports. Missing ones are reported, not installed."""
 
 import ast
 import importlib.util
@@ -17,17 +17,17 @@ from greedw_p2p.programs.imports import imports_of
 from greedw_p2p.record import Record, pack, unpack
 
 LIST: Final = ".packages"
-"""A file of a program that travels. Users' own are never hidden ones."""
+"""Name of the package list within a bundle. It is hidden, so it cannot clash with user files."""
 
 
 PACKAGES_MAX: Final = 1024
-"""Of one program: each is looked for on every member."""
+"""Maximum packages per program. Every member looks up each one."""
 
 
 class Package(Record, frozen=True):
-    """A module that a program imports, and the distribution that it is of; empty if of none.
+    """A module that a program imports, and its distribution name (empty if unknown).
 
-    ``version`` is without what tells builds apart: one for a GPU and one without have the same.
+    ``version`` omits the local build tag, so CPU and GPU builds compare equal.
     """
 
     module: Annotated[str, msgspec.Meta(pattern=r"^[^\W\d]\w*\Z")]
@@ -35,7 +35,7 @@ class Package(Record, frozen=True):
     version: str
 
     def __str__(self) -> str:
-        """Return it as pip takes it."""
+        """Return the package as a pip requirement."""
         return f"{self.distribution}=={self.version}" if self.distribution else self.module
 
 
@@ -44,10 +44,10 @@ class _Listed(Record, frozen=True):
 
 
 def packages_of(bundle: Bundle) -> tuple[Package, ...]:
-    """Return the packages that are installed here and imported by a program's files.
+    """Return the packages that a program imports and that are installed on this machine.
 
-    greedw is left out, as every member has it. What a program only tries to import, and can do
-    without, is not needed where it is missing.
+    greedw is omitted, as every member has it. An optional import that is missing on this machine is
+    not required of the others.
     """
     own = {name.split("/")[0].removesuffix(".py") for name in bundle.files}
     found = {
@@ -67,27 +67,28 @@ def packages_of(bundle: Bundle) -> tuple[Package, ...]:
 
 
 def with_packages(bundle: Bundle) -> Bundle:
-    """Return a program that tells, wherever it comes, what it was started with."""
+    """Return the bundle with a list of the packages and versions it was started with."""
     listed = pack(_Listed(packages_of(bundle)))
     return Bundle(bundle.main, {**bundle.files, LIST: listed})
 
 
 def check_installed(folder: Path) -> str:
-    """Refuse a program, unpacked there, that needs what this interpreter has not.
+    """Check that this interpreter has the packages that the unpacked program needs.
 
     Returns:
-        Which other versions this machine has, to be read after its name; empty if none.
+        A description of the version differences, worded to follow the machine's name; empty if
+            there are none.
 
     Raises:
-        DataSetError: something is missing; it names the line that installs it.
+        DataSetError: a package is missing. The hint gives the command that installs it.
     """
     try:
         listed = (folder / LIST).read_bytes()
         wanted = unpack(listed, _Listed).packages
     except FileNotFoundError:
-        return ""  # it was started without a list
+        return ""  # the program was started without a package list
     except (OSError, MalformedMessageError) as error:
-        raise DataSetError(f"what the program needs cannot be read: {error}") from error
+        raise DataSetError(f"the program's package list cannot be read: {error}") from error
     if lacking := missing(wanted):
         modules = ", ".join(repr(package.module) for package in lacking)
         raise DataSetError(
@@ -104,7 +105,7 @@ def missing(wanted: Iterable[Package]) -> tuple[Package, ...]:
 
 
 def others(wanted: Iterable[Package]) -> tuple[tuple[Package, str], ...]:
-    """Return the packages of which this machine has another version, and that."""
+    """Return the packages whose installed version differs, each with that version."""
     found: list[tuple[Package, str]] = []
     for package in wanted:
         if package.distribution:

@@ -1,14 +1,14 @@
-"""A user's program: a Python file that says what is trained, on what, and what is minimised.
+"""A user program: a Python file that defines a model, its data and its loss.
 
-It defines ``model()``, ``data()``, which returns the samples to train on and those held out, and
-``loss(model, batch)``, the mean over the batch's samples. These are optional:
+It must define ``model()``, ``data()``, which returns the training and the held-out samples, and
+``loss(model, batch)``, the mean over the batch's samples. These functions are optional:
 
-- ``correct(model, batch)``: how many of the samples are right;
+- ``correct(model, batch)``: the number of correctly predicted samples;
 - ``collate(samples)``: a batch from a list of samples;
-- ``param_groups(model)``: what the optimizer does otherwise with some parameters;
-- ``gradient(model, batch)``: for a model of numpy arrays.
+- ``param_groups(model)``: optimizer settings for groups of parameters;
+- ``gradient(model, batch)``: the gradient, for a model of numpy arrays.
 
-Nothing in it names greedw.
+A program does not need to import greedw.
 """
 
 import importlib.util
@@ -36,37 +36,37 @@ from greedw_p2p.programs.seeding import (
 )
 
 Batch = Any
-"""What ``collate`` makes of samples, and ``loss`` takes."""
+"""The output of ``collate`` and the input of ``loss``."""
 
 NEEDED: Final = ("model", "data", "loss")
 _FIRST_DRAW: Final = random.Random(0).random()  # noqa: S311
 _COMPARED: Final = 8
-"""Samples of each set that machines compare, evenly spread."""
+"""Number of evenly spaced samples per split that ``Program.checksum`` covers."""
 
 _NAMED_MAX: Final = 8
-"""Samples that an error names: a micro-batch may have hundreds."""
+"""Maximum samples listed in an error. A micro-batch may have hundreds."""
 
 
 SAMPLES_MAX: Final = 2**40 - 1
-"""Of each set, as a job's spec allows."""
+"""Maximum samples per split, the limit of a job's spec."""
 
 _imported_before: Final[list["Program"]] = []
-"""The newest program of this process. Its modules are dropped before the next import."""
+"""The last program that this process imported. Its modules are unloaded before the next import."""
 
 
 class Program:
-    """A program that was imported, and its data. For a process that runs no other one."""
+    """An imported program and its data. A process can run only one program at a time."""
 
     def __init__(self, path: Path, launch: Launch | None = None, seed: int = 0) -> None:
         """Import the file.
 
         Args:
             path: the main file.
-            launch: its arguments and variables, if they are not those stored beside it.
-            seed: for what it draws while it is imported.
+            launch: the arguments and variables; by default those stored next to the file.
+            seed: the seed for random numbers drawn during the import.
 
         Raises:
-            ProgramError: that failed, or a function is missing.
+            ProgramError: the import failed, or a required function is missing.
         """
         self.name: Final = path.name
         self.folder: Final = path.parent
@@ -95,14 +95,14 @@ class Program:
         self.held_out: Sequence[Any] = ()
 
     def function(self, name: str) -> Callable[..., Any] | None:
-        """Return one of the optional functions."""
+        """Return an optional function of the program, or None if it is not defined."""
         return getattr(self._module, name, None)
 
     def read_data(self) -> None:
         """Call ``data()``. Its seed is fixed, so ``--seed`` does not change what is held out.
 
         Raises:
-            ProgramError: it failed, or its result is of no use.
+            ProgramError: ``data()`` failed or returned an invalid result.
         """
         seed_draws(0)
         with self.watched():
@@ -115,7 +115,7 @@ class Program:
         """Call ``model()``.
 
         Raises:
-            ProgramError: it failed.
+            ProgramError: ``model()`` failed.
         """
         seed_draws(seed)
         with self.watched(), self.blamed("model()"):
@@ -124,7 +124,7 @@ class Program:
         return model
 
     def seed(self, seed: int) -> None:
-        """Seed all generators, before a call of the program's code."""
+        """Seed all random number generators, before a call of the program's code."""
         seed_draws(seed)
         self.generators.seed(seed)
 
@@ -156,7 +156,7 @@ class Program:
         return {name: sys.modules[name] for name in tuple(sys.modules) if self._is_own(name)}
 
     def _is_own(self, name: str) -> bool:
-        """Return whether a module is one of the program's files, and not of a package beside it."""
+        """Return whether a module is one of the program's files and not a neighboring package."""
         module = sys.modules.get(name)
         if name in self._foreign or type(module) is not ModuleType:
             return False
@@ -164,19 +164,20 @@ class Program:
         return str(vars(module).get("__file__")).startswith(start)
 
     def blamed(self, what: str, hint: str = "") -> AbstractContextManager[None]:
-        """Turn whatever a part of the program raises into a ProgramError."""
+        """Return a context that converts the program's exceptions into a ProgramError."""
         return blamed(self.folder, f"{what} in {self.name}", hint)
 
     def samples(
         self, data: Sequence[Any], numbers: Sequence[int], seed: int, epoch: int, of: str
     ) -> list[Any]:
-        """Read samples; what one draws follows from its number and the epoch, not from who reads.
+        """Read samples, seeding each from its index and the epoch so that all nodes agree.
 
-        To seed Python's own generator takes longer than to read a small sample, and few samples
-        draw from it. So they are read without that, and again with it if one has drawn.
+        Seeding Python's ``random`` takes longer than reading a small sample, and few data sets use
+        it. Samples are therefore read without seeding it, and read again with it if one has drawn
+        from it.
 
         Raises:
-            ProgramError: one cannot be read; it is named.
+            ProgramError: a sample cannot be read. The message names it.
         """
         seeds = [seed_of(seed, epoch, number) for number in numbers]
         found: list[Any] = []
@@ -196,14 +197,14 @@ class Program:
                 with blamed(self.folder, f"sample {number} of the {of} data"):
                     found.append(data[number])
         if seeds:
-            seed_draws(seeds[-1])  # for collate(), which may draw
+            seed_draws(seeds[-1])  # collate() may draw random numbers
         return found
 
     @cached_property
     def checksum(self) -> int:
-        """32 bits of the integers and text of a few samples: a part of the data's digest.
+        """CRC-32 of the integers and text of a few samples; part of the data digest.
 
-        It is all that version 0.2.0 stored with a job. ``fingerprint.py`` covers much more.
+        Version 0.2.0 stored only this with a job. ``fingerprint.py`` covers much more.
         """
         said: list[str] = []
         for data, of in ((self.train, "training"), (self.held_out, "held-out")):
@@ -213,11 +214,12 @@ class Program:
                     try:
                         said += _exact_parts(self.samples(data, [number], 0, 0, of)[0])
                     except ProgramError:
-                        said.append("?")  # its round will be passed over
+                        said.append("?")  # its round will be skipped
         return zlib.crc32("\n".join(said).encode(errors="surrogatepass"))
 
     def _imported(self, path: Path) -> ModuleType:
-        # Under its own name, so that its other files and processes can import it as well.
+        # Use the file's own name, so that the program's other files and processes can import it
+        # too.
         name = path.stem
         for earlier in _imported_before:
             for own in earlier._own_modules():  # noqa: SLF001
@@ -232,7 +234,9 @@ class Program:
             )
         spec = importlib.util.spec_from_file_location(name, path)
         if spec is None or spec.loader is None:
-            raise ProgramError(f"{self.name} is no Python file", hint="its name must end with .py")
+            raise ProgramError(
+                f"{self.name} is not a Python file", hint="its name must end with .py"
+            )
         module = importlib.util.module_from_spec(spec)
         sys.modules[name] = module
         with blamed(self.folder, self.name):
@@ -240,12 +244,14 @@ class Program:
         return module
 
     def _parts(self, found: Any) -> tuple[Sequence[Any], Sequence[Any]]:  # noqa: ANN401
-        """Check what ``data()`` has returned."""
+        """Validate the result of ``data()`` and return its two splits."""
         if not is_row(found) or len(found) != 2:
             raise ProgramError(
                 f"data() in {self.name} returned {_kind_of(found)}, not two sets of samples",
-                hint="return what is trained on and what is held out: train, test. Either may be"
-                " a list, and the second one empty",
+                hint=(
+                    "return the training and the held-out samples: train, test. Either may be a "
+                    "list, and the second one empty"
+                ),
             )
         for samples, of in zip(found, ("training", "held-out"), strict=True):
             kinds = {kind.__name__ for kind in type(samples).__mro__}
@@ -253,14 +259,13 @@ class Program:
                 samples, "__len__"
             ):
                 raise ProgramError(
-                    f"the {of} data is {_kind_of(samples)}, which has no samples by number",
+                    f"the {of} data is {_kind_of(samples)}, which does not support access by index",
                     hint="any machine may have to read any sample: return something with len() and"
                     " [i], such as a Dataset or a list",
                 )
             if not hasattr(samples, "__getitem__"):
                 raise ProgramError(
-                    f"the {of} data is {_kind_of(samples)}, from which no sample can be taken by"
-                    " its number",
+                    f"the {of} data is {_kind_of(samples)}, which cannot be indexed",
                     hint="return the data set itself, without a loader: greedw makes the batches",
                 )
             if len(samples) > SAMPLES_MAX:
@@ -275,35 +280,35 @@ class Program:
 
 @lru_cache(maxsize=1)
 def load(path: str) -> Program:
-    """Return the program in a file, with its data; it is imported once."""
+    """Return the program in a file with its data loaded. The last result is cached."""
     program = Program(Path(os.path.abspath(path)))
     program.read_data()
     return program
 
 
 def named(numbers: Sequence[int]) -> str:
-    """Return samples as an error names them."""
+    """Format sample indices for an error message."""
     shown = ", ".join(map(str, numbers[:_NAMED_MAX]))
     more = f" and {len(numbers) - _NAMED_MAX} more" if len(numbers) > _NAMED_MAX else ""
     return f"sample{'s' if len(numbers) > 1 else ''} {shown}{more}"
 
 
 def right_of(program: Program, found: Any, samples: int) -> int:  # noqa: ANN401
-    """Return what ``correct()`` said, a number or one for each sample.
+    """Convert the result of ``correct()``, a count or one flag per sample, to a count.
 
     Raises:
-        ProgramError: that is no number of samples.
+        ProgramError: the result is not an integer from 0 to ``samples``.
     """
     count = float(found.sum() if hasattr(found, "sum") else found)
     if count != int(count) or not 0 <= count <= samples:
         raise ProgramError(
             f"correct() in {program.name} returned {count:g} for {samples} samples",
-            hint="return how many of them are right",
+            hint="return the number of correctly predicted samples",
         )
     return int(count)
 
 
-def _exact_parts(sample: Any) -> list[str]:  # noqa: ANN401 - whatever samples are
+def _exact_parts(sample: Any) -> list[str]:  # noqa: ANN401 - samples have any type
     if is_mapping(sample):
         return [part for key in sample for part in (repr(key), *_exact_parts(sample[key]))]
     if is_row(sample):

@@ -1,4 +1,4 @@
-"""Micro-batches of a program's samples: read when they are due, or ahead of that."""
+"""Readers for a program's micro-batches, on demand or with prefetching."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
@@ -6,11 +6,11 @@ from typing import Final, NamedTuple, Protocol
 from greedw_p2p.programs.program import Batch
 
 HELD_OUT: Final = -1
-"""In the place of an epoch."""
+"""The ``epoch`` of a held-out micro-batch."""
 
 
 class MicroBatch(NamedTuple):
-    """Samples that go through the model together: a run of places in the order of an epoch."""
+    """The samples of one forward pass: a range of positions in an epoch's order."""
 
     epoch: int
     start: int
@@ -21,24 +21,24 @@ Read = Callable[[MicroBatch], Batch]
 
 
 class Reader(Protocol):
-    """Reads micro-batches. Whoever does it, the same numbers are drawn."""
+    """Reads micro-batches. Random draws are the same in whichever process reads them."""
 
     def batches(self, wanted: Sequence[MicroBatch], after: Iterable[MicroBatch]) -> Iterator[Batch]:
-        """Yield what is wanted, in order; ``after`` that, these will probably be.
+        """Yield the ``wanted`` batches in order. ``after`` lists likely ones to prefetch.
 
         Raises:
-            ProgramError: samples cannot be read; from ``next()``, when it is their turn.
+            ProgramError: a sample cannot be read. ``next()`` raises it on reaching that batch.
         """
         ...
 
 
 class PlainReader:
-    """Reads each one when it is due."""
+    """Reads each micro-batch on demand, without prefetching."""
 
     def __init__(self, read: Read) -> None:
         self._read = read
 
     def batches(self, wanted: Sequence[MicroBatch], after: Iterable[MicroBatch]) -> Iterator[Batch]:
-        """Yield what is wanted."""
+        """Yield the ``wanted`` batches."""
         del after
         return map(self._read, wanted)

@@ -19,15 +19,15 @@ import numpy as np
 from greedw_p2p.programs.given import attributes_of, is_mapping, is_row
 
 _ITEMS_MAX: Final = 64
-"""Items of one list or dict that are searched for generators. Longer ones hold samples."""
+"""Maximum items of one list or dict that are searched for generators. Longer ones hold samples."""
 
 _OBJECTS_MAX: Final = 20_000
-"""Objects that one search visits: about 20 ms."""
+"""Maximum objects that one search visits, which takes about 20 ms."""
 
 
 @dataclass(slots=True)
 class _Stream:
-    """The newest seed, and how many generators were created without a seed since then."""
+    """The latest seed, and the number of generators created without a seed since then."""
 
     seed: int = 0
     created: int = 0
@@ -37,7 +37,7 @@ _STREAM: Final = _Stream()
 
 
 def seed_of(*where: int) -> int:
-    """Return a seed that follows from numbers: the same on every machine, 63 bits."""
+    """Hash integers into a 63-bit seed that is the same on every machine."""
     text = ":".join(map(str, where)).encode()
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1
 
@@ -51,7 +51,7 @@ def seed_draws(seed: int) -> None:
 def seed_libraries(seed: int) -> None:
     """Seed the global generators of numpy and PyTorch."""
     _STREAM.seed, _STREAM.created = seed, 0
-    np.random.seed(seed & 0xFFFFFFFF)  # noqa: NPY002 - the one that augmentations draw from
+    np.random.seed(seed & 0xFFFFFFFF)  # noqa: NPY002 - augmentations use the global generator
     _seed_torch()
 
 
@@ -80,7 +80,7 @@ def _seed_torch() -> None:
 
 
 class _TorchImport:
-    """Seeds PyTorch as soon as it is imported. Programs without it need not load it."""
+    """An import hook that seeds PyTorch on import, so that other programs need not load it."""
 
     def __init__(self) -> None:
         self._is_searching = False
@@ -88,7 +88,7 @@ class _TorchImport:
     def find_spec(
         self, fullname: str, path: object = None, target: object = None
     ) -> importlib.machinery.ModuleSpec | None:
-        """Return the usual spec of PyTorch, with a loader that seeds it afterwards."""
+        """Return PyTorch's normal module spec, with a loader that seeds it after import."""
         del path, target
         if fullname != "torch" or self._is_searching:
             return None
@@ -104,7 +104,7 @@ class _TorchImport:
             def execute_and_seed(module: ModuleType) -> None:
                 del loader.exec_module  # the loader of an archive serves other modules too
                 execute(module)
-                module.manual_seed(_STREAM.seed)  # includes GPUs that are initialised later
+                module.manual_seed(_STREAM.seed)  # includes GPUs that are initialized later
 
             loader.exec_module = execute_and_seed
         return spec
@@ -113,8 +113,9 @@ class _TorchImport:
 class OwnGenerators:
     """The generator objects that a program keeps in globals, data sets, transforms or its model.
 
-    Every machine and every loader process has a copy of each. Left alone, all copies would repeat
-    the same draws. So they are seeded anew for each micro-batch, from its place in the training.
+    Every machine and every loader process has a copy of each. Without reseeding, all copies would
+    repeat the same draws. They are therefore reseeded for each micro-batch, from its position in
+    the training run.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""What a job's spec says about the program that it trains. This imports no arrays."""
+"""The program settings in a job's spec. This module imports no array library."""
 
 from enum import StrEnum
 from typing import Annotated, Final
@@ -9,14 +9,14 @@ from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter
 from greedw_p2p.record import Record
 
 MODELS_FOLDER: Final = "models"
-"""Beside the folder of a program's files, with a ``ModelFile`` for each job."""
+"""Directory next to that of a program's files, with one ``ModelFile`` per job."""
 
 SKETCH_BYTES_MAX: Final = 64
 """Every log entry carries the spec, so the fingerprint of the data must be small."""
 
 
 class Precision(StrEnum):
-    """In which numbers a loss is computed; parameters and sums are always float32."""
+    """The dtype in which the loss is computed. Parameters and sums are always float32."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
@@ -24,19 +24,19 @@ class Precision(StrEnum):
 
 
 class LossKind(StrEnum):
-    """How the value of ``loss()`` for a batch follows from its values for parts of the batch."""
+    """How the ``loss()`` of a batch combines the losses of the batch's parts."""
 
     MEAN = "mean"
     SUM = "sum"
     WEIGHTED = "weighted"
-    """It returns ``(sum, weight)``."""
+    """The loss returns ``(sum, weight)``."""
 
 
 class Fingerprint(Record, frozen=True):
     """A summary of the first ``count`` samples of a set, in the order of ``fingerprint.py``.
 
     ``checksum`` covers integers, text and shapes. ``sketch`` has random projections of floats and
-    pixels, as float32; it is empty if these differ each time that they are read.
+    pixels, as float32; it is empty if those values differ on each read.
     """
 
     count: Counter = 0
@@ -45,11 +45,11 @@ class Fingerprint(Record, frozen=True):
 
 
 class Findings(Record, frozen=True):
-    """The result of examining a program on the machine that starts its job.
+    """The result of inspecting a program on the machine that starts its job.
 
-    ``is_splittable``: micro-batches give the gradient of the whole batch. ``first_batch`` is the
-    number of samples that the model sees first, if it initialises itself from them or its loss
-    needs more than two; else 0.
+    ``is_splittable`` is true if micro-batches give the gradient of the whole batch. ``first_batch``
+    is the size of the model's trial batch if the model initializes itself from that batch or its
+    loss needs more than two samples, and otherwise 0.
     """
 
     loss: LossKind = LossKind.MEAN
@@ -60,7 +60,7 @@ class Findings(Record, frozen=True):
 
 
 class ProgramSettings(Record, frozen=True):
-    """A packed program by its digest and size, and how its loss is computed.
+    """A packed program's digest and size, and the settings for computing its loss.
 
     A job without ``findings`` was started by version 0.2.0, and keeps that version's state layout
     and sample order. ``group_rate_factor`` multiplies the learning rates that ``param_groups()``
@@ -75,7 +75,7 @@ class ProgramSettings(Record, frozen=True):
 
 
 class ProgramUse(Record, frozen=True, tag="program"):
-    """The options of a job that decide how its program is examined.
+    """The job options that affect how a program is inspected.
 
     ``batch`` is the number of samples of one optimizer step. ``micro_batch`` is None unless the
     user has set it. ``options`` names the other given options that a program can make ineffective.

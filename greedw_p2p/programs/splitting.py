@@ -1,10 +1,10 @@
-"""Finds out whether micro-batches give the same training step as the whole batch.
+"""Tests whether micro-batches give the same training step as the whole batch.
 
-A group of samples and its two halves go through the loss, with dropout and other random draws held
-fixed. For a mean over samples, loss and gradient of the group are the mean of those of the halves.
-For a sum they are the sum. Anything else, such as in-batch negatives, class weights or a mean over
-unpadded tokens, makes the batch unsplittable. So does a write to the model's state that is not the
-mean of the halves' writes.
+The loss is computed for a group of samples and for its two halves, with dropout and other random
+draws held fixed. For a mean over samples, the group's loss and gradient are the mean of those of
+the halves. For a sum they are the sum. Anything else, such as in-batch negatives, class weights or
+a mean over unpadded tokens, makes the batch unsplittable. So does a write to the model's state that
+is not the mean of the halves' writes.
 
 Groups start small and double up to the batch size, as time and memory allow.
 """
@@ -29,10 +29,10 @@ _GROUPS_MIN: Final = 2
 _GROUPS_MAX: Final = 32
 _SAMPLES_ENOUGH: Final = 512
 _BUDGET_S: Final = 2.0
-"""No further group is started after this time."""
+"""Time after which no further group is started, once the minimum has been tested."""
 
 _NOISE_TIMES: Final = 5
-"""Where draws cannot be held fixed, a deviation counts if it is this many times their effect."""
+"""If draws cannot be fixed, a deviation counts only above this multiple of their noise."""
 
 _NOISY: Final = "loss() has state or random numbers that greedw cannot hold fixed"
 
@@ -40,13 +40,14 @@ _OBSERVED_ELEMENTS: Final = 2**16
 _PERTURBATION: Final = 0.05
 
 _PAIRS: Final = 8
-"""Pairs of samples on which a weight is examined."""
+"""Number of sample pairs on which a possible weight is tested."""
 
 _STEPS: Final = (0, 720_719, 720_720, 10, 0, 100, 1000)
-"""Values of step counters, by group: a term may start late. 720,720 is a multiple of 1 to 16."""
+"""Step counter offsets, by group, because a loss term may start late. 720,720 is a multiple of 1 to
+16."""
 
 _ROOM_TIMES: Final = 3
-"""The size is doubled only if this many times the last group's memory is free."""
+"""The group size is doubled only if this multiple of the last group's memory use is free."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,13 +73,17 @@ class Observation:
 
     @property
     def is_finite(self) -> bool:
-        """Whether loss and gradient are numbers."""
+        """Whether the loss and the gradient are finite."""
         return math.isfinite(self.loss) and bool(np.isfinite(self.gradient).all())
 
 
 @dataclass(frozen=True, slots=True)
 class Splitting:
-    """The result. ``obstacle`` says why batches cannot be split, ``doubt`` why that is not sure."""
+    """The test's result.
+
+    ``obstacle`` is the reason why batches cannot be split, and ``doubt`` the reason why the result
+    is uncertain. Each is empty if there is none.
+    """
 
     kind: LossKind = LossKind.MEAN
     obstacle: str = ""
@@ -91,7 +96,7 @@ class Splitting:
 
 
 class _Second(Enum):
-    """What a second value is that adds up over the samples, beside a summed loss."""
+    """The meaning of an additive second value that a summed loss returns."""
 
     WEIGHT = auto()
     WEIGHT_BY_MODEL = auto()
@@ -100,11 +105,11 @@ class _Second(Enum):
 
 @dataclass(frozen=True, slots=True)
 class LossCall:
-    """How a call of the loss is made.
+    """The settings for one call of the loss.
 
-    ``part`` places its samples within those of the last call without one, whose random draws it
-    repeats. ``steps`` is added to the model's step counters. ``is_negated`` flips the signs of the
-    parameters, and ``is_initial`` leaves out their perturbation.
+    ``part`` locates the call's samples within those of the last call that had no ``part``, whose
+    random draws it replays. ``steps`` is added to the model's step counters. ``is_negated`` flips
+    the signs of the parameters, and ``is_initial`` omits their perturbation.
     """
 
     seed: int
@@ -115,27 +120,27 @@ class LossCall:
 
 
 Observe = Callable[[range, LossCall], Observation]
-"""Takes places in the first epoch's order. Raises ProgramError."""
+"""Observes the loss on a range of positions in the first epoch's order. May raise ProgramError."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """What is kept of a group and its halves: deviations, each relative to the tolerance."""
+    """The comparison of a group with its halves. Deviations are relative to the tolerance."""
 
     deviation: dict[LossKind, tuple[float, float]]
-    """Of the loss and of the gradient, if the loss were a mean or a sum."""
+    """The loss and gradient deviations, assuming that the loss is a mean or a sum."""
 
     noise: tuple[float, float]
-    """Of the loss and of the gradient, between two seeds."""
+    """The loss and gradient deviations between two seeds."""
 
     second: tuple[float, float] | None
     """The second value of the group, and the sum of those of the halves."""
 
     written: str
-    """A tensor whose change is not the mean of the halves' changes."""
+    """The name of a tensor whose change is not the mean of the halves' changes; empty if none."""
 
     whole: Observation
-    """Without its arrays."""
+    """The observation of the whole group, without its arrays."""
 
     places: range
     halves_loss: float
@@ -147,7 +152,7 @@ def subset(gradient: Floats) -> Floats:
 
 
 def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
-    """Return parameters with a little noise. Zeros would hide terms of the gradient."""
+    """Return the parameters with noise added. Zeros would hide terms of the gradient."""
     draws, found = np.random.default_rng(0), list[Floats]()
     for array in parameters:
         size = _PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
@@ -158,13 +163,13 @@ def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
 
 
 def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> Splitting | None:
-    """Compare groups of samples with their halves; None if the loss fails on all of them.
+    """Compare groups of samples with their halves. Return None if the loss fails on all.
 
     Args:
         observe: computes the loss.
-        samples: size of the training set.
-        batch: samples of one step.
-        name: the program's file, for errors.
+        samples: the size of the training set.
+        batch: the number of samples in one step.
+        name: the program's file name, for error messages.
 
     Raises:
         ProgramError: the loss returns two values whose meaning is ambiguous.
@@ -187,7 +192,7 @@ def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> 
     second = _second_value(observe, groups, samples) if is_count and is_sum else None
     is_weighted = second in {_Second.WEIGHT, _Second.WEIGHT_BY_MODEL}
     obstacle = ""
-    # Class weights are recognised directly, because the samples may lack a rare class.
+    # Class weights are recognized directly, because the samples may lack a rare class.
     if kind is LossKind.MEAN and any(group.whole.has_class_weights for group in groups):
         obstacle = "a mean with class weights is divided by the weights of the whole batch"
     elif kind is None:
@@ -205,10 +210,10 @@ def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> 
 
 
 def _grows(groups: Sequence[_Group], name: str) -> bool:
-    """Return whether a loss that is neither a sum nor a mean grows with the batch as a sum does.
+    """Return whether a loss that is neither a sum nor a mean grows with the batch like a sum.
 
     Raises:
-        ProgramError: that is not clear.
+        ProgramError: the result is ambiguous.
     """
     size = max(len(group.places) for group in groups)
     largest = [group for group in groups if len(group.places) == size]
@@ -224,9 +229,9 @@ def _grows(groups: Sequence[_Group], name: str) -> bool:
 
 
 def _second_value(observe: Observe, groups: Sequence[_Group], samples: int) -> _Second:
-    """Distinguish a weight from a number of correct answers, or from another term of the loss.
+    """Distinguish a weight from a count of correct predictions or another loss term.
 
-    Those depend on the model. So may a weight, but where it is 0, so is the sum.
+    The latter two depend on the model. A weight may too, but if a weight is 0, so is the sum.
     """
     if any(group.whole.second_has_gradient for group in groups):
         return _Second.METRIC
@@ -306,7 +311,10 @@ def _compared(observe: Observe, places: range, call: LossCall) -> _Group | None:
 def _deviation(
     whole: Observation, one: Observation, other: Observation, factor: float
 ) -> tuple[float, float]:
-    """Return how far loss and gradient are from a multiple of the halves' sum, in tolerances."""
+    """Return the loss and gradient errors against ``factor`` times the halves' sum.
+
+    Both are in multiples of the tolerance.
+    """
     if not (one.is_finite and other.is_finite):
         return math.inf, math.inf  # a mean over no tokens, for example
 

@@ -1,4 +1,4 @@
-"""What a job needs of a framework: a model that computes gradients on the job's vectors."""
+"""The model backend interface: a model that computes gradients on a job's flat vectors."""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -14,7 +14,8 @@ from greedw_p2p.programs.settings import LossKind
 from greedw_p2p.programs.splitting import LossCall, Observation
 
 FROZEN_TOLERANCE: Final = 1e-4
-"""Weights of another revision differ by more, those of another kind of processor by far less."""
+"""Tolerance for ``Trainee.frozen``. Weights of another revision differ by more, and those from
+another kind of processor by far less."""
 
 NOT_REPEATABLE: Final = (
     "the same samples gave another loss when they were computed again. State that loss() keeps"
@@ -25,7 +26,7 @@ NOT_REPEATABLE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Scored:
-    """Sums over some samples. ``weight`` is 0 unless the loss returns ``(sum, weight)``."""
+    """Sums over a set of samples. ``weight`` is 0 unless the loss returns ``(sum, weight)``."""
 
     loss_sum: float
     correct: int = 0
@@ -33,42 +34,42 @@ class Scored:
 
 
 Observer = Callable[[Batch, int, LossCall], Observation]
-"""Computes the loss and the gradient of a batch of so many samples, without training."""
+"""Computes the loss and gradient of a batch, given its sample count, without training."""
 
 
 class Trainee(Protocol):
-    """A program's model. Arrays have numbers: ``buffers`` first, then ``trained``.
+    """A program's model in its framework. Arrays are indexed ``buffers`` first, then ``trained``.
 
-    What the program does wrong is raised as a ProgramError, and does not harm the next call.
+    An error in the program is raised as a ProgramError and does not affect the next call.
     """
 
     @property
     def buffers(self) -> Shapes:
-        """What the program may write itself, such as running statistics."""
+        """The arrays that the program may write itself, such as running statistics."""
         ...
 
     @property
     def trained(self) -> Sequence[TrainedArray]:
-        """What is trained, in about the order in which backward produces the gradients."""
+        """The trained arrays, roughly in the order in which backward produces their gradients."""
         ...
 
     @property
     def frozen(self) -> float:
-        """A projection of the tensors that are not in the state; 0 without any.
+        """A projection of the tensors that are not in the state, or 0 if there are none.
 
-        It is about the same where they differ in their last bits, as random ones do between kinds
-        of processors.
+        It is insensitive to differences in the last bits, such as random initialization produces on
+        different kinds of processors.
         """
         ...
 
     @property
     def initial(self) -> Sequence[Floats]:
-        """What the arrays began with."""
+        """The initial values of the arrays."""
         ...
 
     @property
     def initialises(self) -> bool:
-        """Whether the model has kept something from the samples that it was tried on."""
+        """Whether the model initialized itself from its trial samples."""
         ...
 
     @property
@@ -78,12 +79,12 @@ class Trainee(Protocol):
 
     @property
     def notes(self) -> Sequence[str]:
-        """What the program's author may want to know."""
+        """Notes for the program's author."""
         ...
 
     @property
     def declared_kind(self) -> LossKind:
-        """What the loss is by its form: a pair is ``(sum, weight)``, and one value a mean."""
+        """The loss kind by return type: a pair is ``(sum, weight)``, and one value a mean."""
         ...
 
     def set_loss_kind(self, kind: LossKind) -> None:
@@ -93,21 +94,21 @@ class Trainee(Protocol):
     def use(
         self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
     ) -> None:
-        """Compute on these arrays from now on, which are never written.
+        """Switch to these state arrays. The backend never writes to them.
 
         Args:
-            arrays: in the order of their numbers.
-            rounds: that were applied so far.
-            needs: called with an array's number before it is read; None: all are there.
+            arrays: the arrays, in index order.
+            rounds: the number of rounds applied so far.
+            needs: called with an array's index before it is read; None if all are available.
         """
         ...
 
     def collate(self, samples: list[object]) -> Batch:
-        """Return a batch as the framework makes one, for programs that say nothing of it."""
+        """Collate samples with the framework's default, for programs without ``collate()``."""
         ...
 
     def rehearse(self, batch: Batch, seed: int) -> None:
-        """Compute the loss of a batch as for a gradient, to see whether that can be done."""
+        """Compute the training loss of a batch as a trial, to check that it works."""
         ...
 
     def gradient(
@@ -117,13 +118,13 @@ class Trainee(Protocol):
         ...
 
     def score(self, batch: Batch, samples: int, seed: int) -> Scored:
-        """Score held-out samples."""
+        """Evaluate held-out samples."""
         ...
 
     def observing(self) -> AbstractContextManager[Observer]:
-        """Return a context for examining the loss. The initial state is in use after it."""
+        """Return a context for inspecting the loss. On exit, the initial state is in use."""
         ...
 
     def model_file(self, places: Sequence[ArrayPlace]) -> ModelFile:
-        """Describe the model; ``places`` are those of its arrays in the state."""
+        """Describe the model. ``places`` are the locations of its arrays in the state."""
         ...

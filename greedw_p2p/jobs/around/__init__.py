@@ -1,1 +1,1 @@
-"""Ways to run any training: exact sums, sums in 8 bits, local steps."""
+"""Wrappers for any training job: exact sums, int8 quantization and local SGD."""

@@ -1,13 +1,13 @@
-"""Training whose result does not depend on who computed what: any job, summed in fixed point.
+"""Fixed-point reduction, which makes training independent of how work is distributed.
 
-Each round is cut into micro-batches of ``JobSpec.grain`` samples, at places that the round alone
-decides. The gradient of one is computed in float32, the same wherever, and rounded to whole
-multiples of 2^-b. Those are added as int64, and so come to the same in any order: on one node or
-eight, along any tree, whoever dies.
+Each round is split into micro-batches of ``JobSpec.grain`` samples, at boundaries that depend only
+on the round. A micro-batch's gradient is computed in float32, identically on every node, and
+rounded to multiples of 2^-b. These are added as int64, so the sum is the same in any order: for any
+number of nodes, any reduction tree and any node failure.
 
-b follows from the batch (``fraction_bits``) and is the same for all buckets. It leaves room for
-``RANGE`` in each element of a micro-batch and for all micro-batches of a round, so that no sum can
-overflow. What is beyond the range ends the worker with an error.
+b is derived from the batch size (``fraction_bits``) and is the same for all buckets. It leaves room
+for a magnitude of ``RANGE`` in each element of every micro-batch of a round, so no sum can
+overflow. A value outside that range stops the worker with an error.
 """
 
 import math
@@ -29,24 +29,24 @@ from greedw_p2p.reduction.parts import Tally
 
 RANGE_BITS: Final = 20
 RANGE: Final = 2**RANGE_BITS
-"""Largest magnitude of an element of the sum over a micro-batch: far beyond that of any training
-that still learns, clipped or not."""
+"""Maximum magnitude of an element of a micro-batch's gradient sum. It is far above the values of
+any training run that has not diverged, with or without clipping."""
 
 SUM_BITS: Final = 62
-"""No sum of a round is beyond two to this power."""
+"""The magnitude of a round's sum is at most 2 ** ``SUM_BITS``."""
 
 LOSS_UNIT: Final = 2.0**-20
-"""Losses of micro-batches are rounded to multiples of it."""
+"""Micro-batch losses are rounded to multiples of this value."""
 
 LOSS_SUM_MAX: Final = 2.0**53 * LOSS_UNIT
-"""Up to here float64 adds such multiples exactly."""
+"""Largest sum of ``LOSS_UNIT`` multiples that float64 adds exactly."""
 
 _BYTES: Final = 12
-"""Of a float, and of its sum."""
+"""Bytes accessed per element: one float32 and its int64 sum."""
 
 
 def exact_layout(layout: JobLayout) -> JobLayout:
-    """Return the layout of the same job when an int64 is summed in the place of each float32."""
+    """Return the job's layout with an int64 in place of each float32 of the gradient."""
     buckets = tuple(2 * elements for elements in layout.gradient.buckets)
     gradient = BucketLayout(buckets, ElementKind.INT64, layout.gradient.order)
     return replace(layout, gradient=gradient)
@@ -59,18 +59,18 @@ def fraction_bits(spec: JobSpec) -> int:
 
 
 class ExactJob:
-    """Implements :class:`greedw_p2p.jobs.job.Job` around another one, whose sums are float32.
+    """Wraps a float32 job with fixed-point sums. Implements :class:`greedw_p2p.jobs.job.Job`.
 
-    Shares must begin at a micro-batch, as plans with this grain have it.
+    Each share must start at a micro-batch boundary, which the planner ensures.
     """
 
     def __init__(self, spec: JobSpec, job: Job) -> None:
-        """Take a job of the same spec, which must compute the same bits for the same samples."""
+        """Wrap a job with the same spec. It must give identical bits for the same samples."""
         self._spec = spec
         self._job = job
         self._layout = exact_layout(job.layout)
         self._floats = aligned_floats(job.layout.gradient.elements)
-        """The gradient of a micro-batch, or the mean that is applied."""
+        """Scratch vector for one micro-batch's gradient, or for the mean that is applied."""
 
         self._team = HERE.team
         self._unit = 2.0 ** fraction_bits(spec)
@@ -78,7 +78,7 @@ class ExactJob:
 
     @property
     def layout(self) -> JobLayout:
-        """The sizes of sums and state."""
+        """The sizes of the reduced vector and the state."""
         return self._layout
 
     def warm(self) -> None:
@@ -87,7 +87,7 @@ class ExactJob:
         fixed_point.warm()
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write the state before the first round."""
+        """Write the initial state."""
         self._job.initial_state(state)
 
     def compute(
@@ -100,10 +100,10 @@ class ExactJob:
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Write the sum over whole micro-batches from position ``start`` on, as int64.
+        """Write the int64 gradient sum over whole micro-batches, starting at ``start``.
 
         Raises:
-            JobError: a gradient is out of range, though the loss is a number.
+            JobError: a gradient is out of range although the loss is finite.
         """
         if count == 0:
             gradient[...] = 0
@@ -119,7 +119,7 @@ class ExactJob:
             part = self._job.compute(
                 state, round_number, first, size, gradient=self._floats, ready=take
             )
-            # With a loss that is no number the round fails as a whole, and everybody hears why.
+            # A non-finite loss fails the whole round, and the reason is reported to all members.
             if beyond and math.isfinite(part.loss_sum):
                 raise JobError(
                     f"in round {round_number + 1} the gradient of bucket {beyond[0]} is not finite,"
@@ -132,10 +132,10 @@ class ExactJob:
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
-        """Write the state after a round with this sum: its mean is rounded to float32 once.
+        """Convert the sum to a float32 mean with a single rounding, and apply it.
 
         Raises:
-            JobError: the sum is none that workers can have made.
+            JobError: the sum is outside the range that correct workers can produce.
         """
         start, stop = self._spec.batch_range(round_number)
         divisor = np.float64((stop - start) * self._unit)
@@ -155,14 +155,14 @@ class ExactJob:
         self._job.apply(state, round_number, self._floats, new_state)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score held-out samples, in micro-batches as well."""
+        """Evaluate held-out samples, also in micro-batches."""
         assert start % self._spec.grain == 0
         batches = self._micro_batches(start, count)
         partials = [self._job.evaluate(state, first, size) for first, size in batches]
         return self._total(partials, self._spec.held_out)
 
     def _micro_batches(self, start: int, count: int) -> list[tuple[int, int]]:
-        """Return the first sample and the size of each; the last one may be smaller."""
+        """Return the start and size of each micro-batch. The last one may be smaller."""
         stop, grain = start + count, self._spec.grain
         return [(first, min(grain, stop - first)) for first in range(start, stop, grain)]
 
@@ -170,11 +170,11 @@ class ExactJob:
         self,
         gradient: Gradient,
         beyond: list[int],
-        adds: bool,  # noqa: FBT001 - the bucket comes last, by place
+        adds: bool,  # noqa: FBT001 - positional, as the bucket is passed last
         ready: Callable[[int], None] | None,
         bucket: int,
     ) -> None:
-        """Add a bucket of a micro-batch to the sum, while it is in the cache."""
+        """Add one bucket of a micro-batch to the sum while the bucket is still in the cache."""
         layout = self._job.layout.gradient
         start = layout.offset_of(bucket)
         stop = start + layout.buckets[bucket]
@@ -194,10 +194,10 @@ class ExactJob:
             ready(bucket)
 
     def _total(self, partials: list[Tally], samples: int) -> Tally:
-        """Add up figures, with losses that add up to the same in any order.
+        """Add up tallies, rounding the losses so that their sum is independent of order.
 
-        ``samples`` are those of all nodes together. A loss beyond its part of what can be added
-        exactly counts as infinite.
+        ``samples`` is the total over all nodes. A loss counts as infinite if it exceeds one
+        micro-batch's part of ``LOSS_SUM_MAX``.
         """
         limit = LOSS_SUM_MAX / max(_grains(self._spec, samples), 1)
         losses = (part.loss_sum for part in partials)
@@ -216,5 +216,5 @@ def _grains(spec: JobSpec, samples: int) -> int:
 
 
 def _rounded(loss: float, limit: float) -> float:
-    """Return a loss as a multiple of ``LOSS_UNIT``; NaN stays NaN."""
+    """Round a loss to a multiple of ``LOSS_UNIT``. NaN stays NaN."""
     return round(loss / LOSS_UNIT) * LOSS_UNIT if abs(loss) <= limit else loss * math.inf

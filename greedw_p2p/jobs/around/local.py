@@ -1,24 +1,29 @@
-"""Local steps: any training whose nodes take many steps each before anything is sent.
+"""Local SGD for any training job: nodes take many optimizer steps between all-reduces.
 
-Each node begins a round at the agreed parameters and *walks*: a step of the job's optimizer for
-every ``JobSpec.grain`` samples of its share. What is summed is the way back, times the samples, as
-if it were a gradient. What is applied is its mean: all go on from the middle of where they are.
+Each node starts a round at the agreed parameters and takes one optimizer step per ``JobSpec.grain``
+samples of its share. These steps form its *trajectory*. In place of gradients, nodes all-reduce
+their parameter deltas (agreed minus local parameters), weighted by sample count. Every node
+subtracts the weighted mean, which averages the nodes' parameters.
 
 Rules:
 
-1. A share is one walk, in however many computations it comes: blocks, samples taken over from a
-   slow node or a dead one. Each writes what makes the sum that of the whole walk. A worker that has
-   lost its walk begins another one at the agreed parameters, which is as right.
-2. The optimizer's vectors are the node's own: they are neither sent nor agreed on, and who has lost
-   them begins with none, and counts its own steps.
-3. A step that is not finite is skipped, since its NaN would stay in those vectors. The tally counts
+1. A share is one trajectory, even if it is computed in several calls (blocks, or samples taken over
+   from a slow or failed node). Each call writes the increment that makes the sum equal the weighted
+   delta of the whole trajectory. A worker that lost its trajectory starts a new one at the agreed
+   parameters, which is equally valid.
+2. Optimizer state is local: it is neither sent nor agreed on. A node that lost it restarts from
+   zeros and counts its own steps.
+3. A non-finite step is skipped, because its NaN would stay in the optimizer state. The tally counts
    its samples as skipped.
-4. With Adam, steps are longer by the square root of the number of nodes. It divides a gradient by
-   how much that scatters, and that is so much more than with a plain round's batch of all: the mean
-   way would be shorter by as much. The other optimizers go as far as in plain rounds.
-5. Nothing prolongs the mean way. Statistics, such as those of batch normalisation, fit where it has
-   led; and with a momentum of its own, as published for hundreds of rounds, the loss is higher.
-6. The learning rate follows the samples: rounds are few, and would make stairs of it.
+4. With Adam, steps are scaled by the square root of the number of nodes. Adam divides a gradient by
+   its standard deviation, which is larger by that factor than for the global batch of a
+   data-parallel round, so the mean delta would otherwise be too short by the same factor. The other
+   optimizers move as far as in data-parallel rounds without scaling.
+5. There is no outer optimizer that extrapolates the mean delta. Statistics such as those of batch
+   normalization match the averaged parameters, and outer momentum (published for runs of hundreds
+   of rounds) gave a higher loss.
+6. The learning rate schedule advances with the samples, not with the rounds. Rounds are few and
+   would turn the schedule into a coarse staircase.
 """
 
 import math
@@ -46,17 +51,18 @@ if TYPE_CHECKING:
     from greedw_p2p.jobs.job import Family
 
 _kept: Final[dict[JobSpec, Job]] = {}
-"""A job whose steps were timed, for ``open_local`` of the same process: to load it takes long."""
+"""The job that was loaded to time its steps. ``open_local`` reuses it, as loading is slow."""
 
 
 def lone_spec(spec: JobSpec) -> JobSpec:
-    """Return the job that a node would have alone: each of its rounds is a step.
+    """Return the spec of the inner single-node job, in which each round is one local step.
 
-    It does not depend on how many steps a round has. Its learning rate stays as it is, and longer
-    steps are to pull parameters towards 0 no more than those do.
+    The result does not depend on the number of local steps per round. Its learning rate is
+    constant. AdamW's weight decay is divided by the step scale, so that scaled steps decay the
+    parameters no more than unscaled ones.
     """
     local = spec.local
-    assert local is not None, "its nodes take no steps of their own"
+    assert local is not None, "the job does not use local SGD"
     optimizer = local.optimizer
     if optimizer.kind is OptimizerKind.ADAMW:
         decay = optimizer.weight_decay / _length_of(local)
@@ -75,53 +81,54 @@ def lone_spec(spec: JobSpec) -> JobSpec:
 
 
 def _length_of(local: LocalSettings) -> float:
-    """Return how many times as long a step is as that of a lone node."""
+    """Return the factor by which a local step is scaled relative to a single-node step."""
     return math.sqrt(local.members) if local.optimizer.kind in ADAPTIVE else 1.0
 
 
 def open_local(spec: JobSpec, family: "Family") -> "LocalJob":
-    """Load a job's data, and make what walks.
+    """Load a job's data and wrap the job for local SGD.
 
     Raises:
-        JobError: nodes cannot take steps of their own with this kind of job, or with exact sums.
-        DataSetError: if the data cannot be read, or is not the set that the spec names.
+        JobError: the job kind does not support local SGD, or the job uses exact sums.
+        DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
     if spec.kind == TEXT_CNN or spec.reduction is Reduction.EXACT:
         what = spec.kind if spec.kind == TEXT_CNN else "exact sums"
-        raise JobError(f"there are no local steps with {what}")
+        raise JobError(f"local steps are not supported with {what}")
     alone = lone_spec(spec)
     kept = _kept.pop(alone, None)
     return LocalJob(spec, family.open_job(alone) if kept is None else kept)
 
 
 def keep_for_opening(spec: JobSpec, job: Job) -> None:
-    """Keep what a job with local steps has loaded, until one is opened that only walks further."""
+    """Cache a local SGD job's inner job, for a later job that differs only in step count."""
     if isinstance(job, LocalJob):
         _kept[lone_spec(spec)] = job.alone
 
 
 def forget_kept() -> None:
-    """Drop what was loaded to time a step, where the job has plain rounds after all."""
+    """Discard the job cached by ``keep_for_opening``, if local SGD is not used after all."""
     _kept.clear()
 
 
 @dataclass(slots=True)
 class _Walk:
-    """How far a node is with its share of about ``samples``."""
+    """Progress through a share: ``done`` of an estimated ``samples``."""
 
     samples: int = 0
     done: int = 0
 
 
 class LocalJob:
-    """Implements :class:`greedw_p2p.jobs.job.WalkingJob` around the job of ``lone_spec``.
+    """Local SGD wrapper. Implements :class:`greedw_p2p.jobs.job.WalkingJob`.
 
-    The state is the parameters alone.
+    The inner job is the one that ``lone_spec`` describes. The replicated state holds only the
+    parameters.
     """
 
     def __init__(self, spec: JobSpec, job: Job) -> None:
-        """Take the job that a node would have alone, with data and model."""
-        assert spec.local is not None, "its nodes take no steps of their own"
+        """Wrap the inner single-node job, whose data and model are already loaded."""
+        assert spec.local is not None, "the job does not use local SGD"
         self._spec, self._length = spec, _length_of(spec.local)
         self.alone: Final = job
         self._lone_rounds = lone_spec(spec).rounds
@@ -131,21 +138,21 @@ class LocalJob:
         self._here, self._next = (aligned_floats(rows, self._elements) for _ in range(2))
         self._mean = aligned_floats(self._elements)
         self._buffers = job.buffer_elements if isinstance(job, ProgramJob) else 0
-        # Take the memory now: what samples need is measured later.
+        # Touch the pages now, so that the later measurement of per-sample memory excludes them.
         self._here[...] = self._next[...] = self._mean[...] = 0
         self._layout = JobLayout(BucketLayout(buckets), ELEMENT_BYTES * self._elements)
         self._walk = _Walk()
         self._steps = 0
-        """Those that the optimizer's vectors remember."""
+        """Number of steps accumulated in the optimizer state."""
 
         self._is_timed = True
-        """Samples were computed only to see how long they take."""
+        """Whether samples have been computed only for timing so far."""
 
         self._step_done: Callable[[], None] = _go_on
 
     @property
     def layout(self) -> JobLayout:
-        """The sizes of sums and state."""
+        """The sizes of the reduced vector and the state."""
         return self._layout
 
     def warm(self) -> None:
@@ -154,12 +161,12 @@ class LocalJob:
         finite.warm()
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write the state before the first round."""
+        """Write the initial state."""
         self.alone.initial_state(_bytes_of(self._next))
         state.view(np.float32)[...] = self._next[0]
 
     def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
-        """Begin the next walk at the agreed parameters."""
+        """Start a new trajectory at the agreed parameters."""
         self._walk, self._step_done = _Walk(samples), step_done
         if self._is_timed or not finite.is_finite(self._here[1:].reshape(-1)):
             self._here[1:], self._steps, self._is_timed = 0, 0, False
@@ -174,7 +181,7 @@ class LocalJob:
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Walk on over ``count`` samples, and write what that adds to the sum."""
+        """Extend the trajectory by ``count`` samples and write the increment to the sum."""
         agreed, walk = state.view(np.float32), self._walk
         if not walk.done:
             self._here[0] = agreed
@@ -196,23 +203,23 @@ class LocalJob:
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
-        """Write the state after a round with this mean of all ways back."""
+        """Subtract the mean parameter delta ``result`` from the state."""
         np.subtract(state.view(np.float32), result, out=new_state.view(np.float32))
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score held-out samples with the agreed parameters."""
+        """Evaluate held-out samples with the agreed parameters."""
         self._next[0] = state.view(np.float32)
         return self.alone.evaluate(_bytes_of(self._next), start, count)
 
     def _take_step(self, round_number: int, first: int, size: int) -> Tally:
-        """Take a step with the mean gradient of some samples, or skip it if it is not finite."""
+        """Take one step with the mean gradient of ``size`` samples; skip it if non-finite."""
         spec, mean = self._spec, self._mean
         per_epoch = -(-spec.samples // spec.grain)
         step = spec.epoch_of(round_number) * per_epoch + first // spec.grain
         here, there = _bytes_of(self._here), _bytes_of(self._next)
         tally = self.alone.compute(here, step, first, size, gradient=mean, ready=is_there)
         mean /= np.float32(size)
-        # The optimizer's number of the step is that of its own memory.
+        # The optimizer's step number is the number of steps in its local state.
         self.alone.apply(here, min(self._steps, self._lone_rounds - 1), mean, there)
         if not math.isfinite(tally.loss_sum) or not finite.is_finite(self._next[0]):
             return Tally(size, 0.0, 0, skipped=size, fault=tally.fault)
@@ -222,7 +229,7 @@ class LocalJob:
         return tally
 
     def _stretch(self, factor: float) -> None:
-        """Take a step with so many times the learning rate: its length is in proportion to that."""
+        """Scale the last step by ``factor``, which is equivalent to scaling the learning rate."""
         if factor == 1:
             return
         here, there = self._here[0, self._buffers :], self._next[0, self._buffers :]
@@ -231,7 +238,7 @@ class LocalJob:
         there += here
 
     def _rate_factor(self, round_number: int) -> float:
-        """Return what the schedule says after the part of the own share that is done."""
+        """Return the schedule's learning rate factor at the current position in the share."""
         spec, walk = self._spec, self._walk
         schedule, steps = spec.schedule, max(-(-walk.samples // spec.grain), 1)
         by_steps = msgspec.structs.replace(
@@ -248,4 +255,4 @@ def _bytes_of(rows: Floats) -> StateBytes:
 
 
 def _go_on() -> None:
-    """Take note of a step that nobody waits for."""
+    """Do nothing. This is the default ``step_done`` callback."""

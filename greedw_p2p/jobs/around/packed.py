@@ -1,9 +1,9 @@
-"""Any job whose sums travel as numbers of 8 bits in the place of float32 (``kernels.lines``).
+"""Int8 block quantization of the reduced vector, for any float32 job.
 
-Each node rounds its own sum, every node on the way rounds what it has added, and the root the mean:
-that is what everybody applies, keeps and compares. So digests, replicas and catching up are what
-they are with floats. Only gradients are quantized: the counts, weights and buffers of a program
-travel as float32.
+The kernels are in ``lines.py``. Each node quantizes its partial sum, each intermediate node
+requantizes after adding, and the root quantizes the mean. Every node applies, stores and compares
+that same quantized mean, so digests, replicas and catch-up work as they do with floats. Only
+gradients are quantized: a program's counts, weights and buffers are sent as float32.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,20 +31,20 @@ from greedw_p2p.reduction.layout import BucketLayout, ElementKind
 from greedw_p2p.reduction.parts import Tally
 
 Elements = NDArray[np.intp]
-"""Numbers of elements within a bucket, ascending."""
+"""Indices of elements within a bucket, in ascending order."""
 
 
 def packed_layout(layout: JobLayout, figures: Sequence[Elements] = ()) -> JobLayout:
-    """Return the layout of the same job when lines are summed in the place of floats.
+    """Return the job's layout with quantization blocks in place of floats.
 
-    ``figures`` has for each bucket the elements that travel as they are.
+    ``figures`` lists, for each bucket, the elements that are sent unquantized.
 
     Raises:
-        JobError: the job sums no floats.
+        JobError: the job does not sum floats.
     """
     gradient = layout.gradient
     if gradient.kind is not ElementKind.FLOAT32:
-        raise JobError("this job sums whole numbers, and would be wrong with any of them rounded")
+        raise JobError("this job sums integers, and quantizing them would give a wrong result")
     counts = [len(own) for own in figures] or [0] * len(gradient.buckets)
     buckets = tuple(
         ALIGNED_FLOATS * (lines.lines_of(elements) + lines.exact_lines_of(count))
@@ -54,10 +54,10 @@ def packed_layout(layout: JobLayout, figures: Sequence[Elements] = ()) -> JobLay
 
 
 def packed(job: Job) -> "PackedJob":
-    """Return a job with sums that travel in 8 bits; it may begin rounds early if ``job`` may.
+    """Wrap a job with int8 quantization, keeping speculative rounds or local SGD.
 
     Raises:
-        JobError: it sums no floats.
+        JobError: the job does not sum floats.
     """
     figures: Sequence[Elements] = ()
     if isinstance(inner := job.alone if isinstance(job, LocalJob) else job, ProgramJob):
@@ -70,22 +70,22 @@ def packed(job: Job) -> "PackedJob":
 
 
 class PackedJob:
-    """Implements :class:`greedw_p2p.jobs.job.Job` around another one, whose sums are float32."""
+    """Wraps a float32 job with int8 sums. Implements :class:`greedw_p2p.jobs.job.Job`."""
 
     def __init__(self, job: Job, figures: Sequence[Elements]) -> None:
-        """Take a job, and for each bucket what travels as it is; without any: nothing does."""
+        """Wrap a job. ``figures`` lists each bucket's unquantized elements and may be empty."""
         self._job = job
         self._layout = packed_layout(job.layout, figures)
         self._figures = figures or [np.empty(0, np.intp)] * len(self._layout.gradient.buckets)
         self._sums: Final = aligned_floats(job.layout.gradient.elements)
-        """What the job computes."""
+        """The float32 partial sum that the inner job writes."""
 
         self._mean = self._sums
-        """What it applies."""
+        """The dequantized mean that the inner job applies."""
 
     @property
     def layout(self) -> JobLayout:
-        """The sizes of sums and state."""
+        """The sizes of the reduced vector and the state."""
         return self._layout
 
     def warm(self) -> None:
@@ -94,7 +94,7 @@ class PackedJob:
         lines.warm()
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write the state before the first round."""
+        """Write the initial state."""
         self._job.initial_state(state)
 
     def compute(
@@ -107,7 +107,7 @@ class PackedJob:
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Write the sum of the gradients as lines, each bucket when it is final."""
+        """Write the gradient sum, quantizing each bucket as soon as it is final."""
         return self._job.compute(
             state,
             round_number,
@@ -120,27 +120,27 @@ class PackedJob:
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
-        """Write the state after a round with this mean."""
+        """Dequantize the mean and apply it."""
         for bucket in range(len(self._figures)):
             self._unpack(result, bucket)
         self._job.apply(state, round_number, self._mean, new_state)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score held-out samples."""
+        """Evaluate held-out samples."""
         return self._job.evaluate(state, start, count)
 
     def _pack(self, gradient: Gradient, ready: Callable[[int], None], bucket: int) -> None:
-        """Write the lines of a bucket that is final, and tell."""
+        """Quantize a final bucket and call ``ready``."""
         values = self._sums[self._job.layout.gradient.slice_of(bucket)]
         figures = self._figures[bucket]
         rounded, exact = self._places(gradient, bucket)
         lines.pack_exact(values[figures], exact)
-        values[figures] = 0  # beside a count of samples a gradient would be rounded to nothing
+        values[figures] = 0  # a count in the same block would round gradients to zero
         lines.pack(values, rounded)
         ready(bucket)
 
     def _unpack(self, result: Gradient, bucket: int) -> None:
-        """Write the floats that a bucket of a result stands for."""
+        """Dequantize one bucket of a result into ``_mean``."""
         values = self._mean[self._job.layout.gradient.slice_of(bucket)]
         figures = self._figures[bucket]
         rounded, exact = self._places(result, bucket)
@@ -148,17 +148,17 @@ class PackedJob:
         values[figures] = lines.unpack_exact(exact, len(figures))
 
     def _places(self, vector: Gradient, bucket: int) -> tuple[Floats, Floats]:
-        """Return the lines of a bucket: those that are rounded, and those that are not."""
+        """Return the quantized part and the float32 part of a bucket."""
         whole = vector[self._layout.gradient.slice_of(bucket)]
         count = ALIGNED_FLOATS * lines.lines_of(self._job.layout.gradient.buckets[bucket])
         return whole[:count], whole[count:]
 
 
 class EarlyPackedJob(PackedJob):
-    """Implements :class:`greedw_p2p.jobs.job.EarlyJob` around another one."""
+    """Quantizing wrapper that implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
 
     def __init__(self, job: EarlyJob, figures: Sequence[Elements]) -> None:
-        """Take a job; its next sums may be written while a result still comes in."""
+        """Use separate vectors, as the next sum may be written while a result still arrives."""
         super().__init__(job, figures)
         self._early_job = job
         self._mean = aligned_floats(len(self._sums))
@@ -171,7 +171,7 @@ class EarlyPackedJob(PackedJob):
         new_state: StateBytes,
         bucket: int,
     ) -> None:
-        """Write what one bucket of a result makes of the state."""
+        """Dequantize and apply one bucket of a result."""
         self._unpack(result, bucket)
         self._early_job.apply_bucket(state, round_number, self._mean, new_state, bucket)
 
@@ -186,7 +186,7 @@ class EarlyPackedJob(PackedJob):
         ready: Callable[[int], None],
         needs: Callable[[int], None] | None = None,
     ) -> Tally:
-        """Do the same on a state that may still be coming in."""
+        """Write the quantized gradient sum, on a state whose buckets may still be arriving."""
         if needs is None:
             return super().compute(
                 state, round_number, start, count, gradient=gradient, ready=ready
@@ -203,9 +203,9 @@ class EarlyPackedJob(PackedJob):
 
 
 class WalkingPackedJob(PackedJob):
-    """Implements :class:`greedw_p2p.jobs.job.WalkingJob` around another one."""
+    """Quantizing wrapper that implements :class:`greedw_p2p.jobs.job.WalkingJob`."""
 
     def __init__(self, job: WalkingJob, figures: Sequence[Elements]) -> None:
-        """Take a job, which is told itself when a share begins."""
+        """Wrap a job and forward ``begin_share`` to it."""
         super().__init__(job, figures)
         self.begin_share: Final = job.begin_share

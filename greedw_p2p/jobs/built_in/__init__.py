@@ -1,1 +1,1 @@
-"""Training and asking the models that come with greedw."""
+"""Training and inference for the models that ship with greedw."""

@@ -1,4 +1,4 @@
-"""Jobs that train a model of images on the digits: a :class:`greedw_p2p.jobs.job.Family`."""
+"""Jobs that train a digit classifier. A :class:`greedw_p2p.jobs.job.Family`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -44,7 +44,7 @@ class _Architecture:
     shapes: Shapes
     make: Callable[[], Model[Floats]]
     make_early: Callable[[], Model[Floats]]
-    """Makes one whose buckets are ready in ``early_order``: of use where rounds begin early."""
+    """Factory for speculative rounds: the model's buckets become final in ``early_order``."""
 
     early_order: tuple[int, ...] = ()
 
@@ -64,32 +64,32 @@ _ARCHITECTURES: Final = {
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return the memory of the model's gradient, its parameters, and the optimizer's vectors."""
+    """Return the memory layout of the gradient, the parameters and the optimizer state."""
     architecture = _ARCHITECTURES[spec.kind]
     order = architecture.early_order if _begins_early(spec) else ()
     return training_layout(architecture.buckets, architecture.shapes, spec.optimizer, order)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
-    """Return the model's arrays, and the optimizer's."""
+    """Return the arrays of the model and of the optimizer state."""
     return training_arrays(_ARCHITECTURES[spec.kind].shapes, spec.optimizer)
 
 
 def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
-    """Read the digits.
+    """Read the digit data set.
 
     Raises:
-        DataSetError: if they are missing, truncated or malformed, naming folder or file.
+        DataSetError: a file is missing, truncated or malformed. The message names the path.
     """
     del kind, use
     return _facts_of(load_digits(data_dir))
 
 
 def open_job(spec: JobSpec) -> Job:
-    """Load the digits and make the model.
+    """Load the digit data set and create the model.
 
     Raises:
-        DataSetError: if the digits cannot be read, or are not those that the spec names.
+        DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
     digits = load_digits(spec.data_dir)
     check_data(spec, _facts_of(digits))
@@ -109,14 +109,14 @@ def open_job(spec: JobSpec) -> Job:
 
 
 def open_model(kind: str) -> Model[Floats]:
-    """Return the model of a kind of job, with scratch memory of its own."""
+    """Create the model for a job kind, with its own scratch memory."""
     return _ARCHITECTURES[kind].make()
 
 
 def _begins_early(spec: JobSpec) -> bool:
-    """Tell whether a round can begin on a part of the result before it.
+    """Return whether a round can start before the previous result has fully arrived.
 
-    Clipping takes the norm of the whole gradient; exact sums are applied as a whole as well.
+    Clipping needs the norm of the whole gradient, and exact sums are also applied as a whole.
     """
     return spec.reduction is Reduction.FLOAT32 and spec.optimizer.clip_norm == 0
 
@@ -132,19 +132,19 @@ class LabelledImages(Protocol):
 
     @property
     def images(self) -> Bytes:
-        """Grey values from 0 to 255."""
+        """Grayscale values from 0 to 255."""
         ...
 
     @property
     def labels(self) -> Bytes:
-        """Classes, from 0."""
+        """Class indices, starting at 0."""
         ...
 
 
 class ImageSamples:
-    """Implements :class:`greedw_p2p.jobs.built_in.training.Samples`.
+    """Image batches. Implements :class:`greedw_p2p.jobs.built_in.training.Samples`.
 
-    Pixels are from 0 to 1, in shape (n, pixels).
+    Batches have shape (n, pixels), with values from 0 to 1.
     """
 
     def __init__(self, train: LabelledImages, held_out: LabelledImages, samples_max: int) -> None:
@@ -154,7 +154,7 @@ class ImageSamples:
         self._labels = np.empty(samples_max, dtype=np.uint8)
 
     def of_round(self, round_number: int, block: Order) -> tuple[Floats, Labels]:
-        """Return samples to train on: the same in every round."""
+        """Return training samples. They do not depend on the round."""
         del round_number
         return self._gathered(self._train, block)
 
@@ -168,11 +168,11 @@ class ImageSamples:
         return inputs, labels
 
 
-# The parameters have the gradient's layout, and the optimizer moves each element by itself. So the
-# state after a round can be written bucket by bucket, and the forward pass of the next one begins
-# with the layers that are there.
+# The parameters have the same layout as the gradient, and the optimizer updates each element
+# independently. The new state can therefore be written bucket by bucket, and the next round's
+# forward pass can start with the layers that are already updated.
 class EarlyTrainingJob(TrainingJob[BatchT]):
-    """Implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
+    """A training job that implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
 
     def __init__(
         self,
@@ -183,7 +183,7 @@ class EarlyTrainingJob(TrainingJob[BatchT]):
         optimizer: Optimizer,
         orders: EpochOrders,
     ) -> None:
-        """Take a model whose gradient is laid out as its parameters are."""
+        """Check that the gradient has the parameters' layout and can be applied in parts."""
         assert optimizer.goes_by_parts
         assert model.elements == layout.gradient.elements
         super().__init__(spec, layout, model, samples, optimizer, orders)
@@ -197,7 +197,7 @@ class EarlyTrainingJob(TrainingJob[BatchT]):
         new_state: StateBytes,
         bucket: int,
     ) -> None:
-        """Write the parameters of one bucket after a round, and the optimizer's own of them."""
+        """Update the parameters and the optimizer state of one bucket."""
         self._optimizer.apply_part(
             self._rows_of(state),
             result,

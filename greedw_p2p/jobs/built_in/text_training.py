@@ -1,4 +1,4 @@
-"""Jobs that train TextCNN on labelled texts: a :class:`greedw_p2p.jobs.job.Family`."""
+"""Jobs that train TextCNN on labeled texts. A :class:`greedw_p2p.jobs.job.Family`."""
 
 from dataclasses import replace
 
@@ -18,22 +18,22 @@ from greedw_p2p.optim.optimizer import Optimizer
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return the memory of the gradient, which has few rows of the embedding, and of the state."""
+    """Return the layout of the state and the gradient, which has only the touched rows."""
     sizes = sizes_of(spec.text)
     layout = training_layout(buckets_of(sizes), shapes_of(sizes), spec.optimizer)
     return replace(layout, applies_in_place=True)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
-    """Return the model's arrays, and the optimizer's."""
+    """Return the arrays of the model and of the optimizer state."""
     return training_arrays(shapes_of(sizes_of(spec.text)), spec.optimizer)
 
 
 def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
-    """Read the texts, and find what sizes a model of them has.
+    """Read the texts and derive the model's dimensions from them.
 
     Raises:
-        DataSetError: if they are missing, truncated or malformed, naming file and line.
+        DataSetError: a file is missing, truncated or malformed. The message names file and line.
     """
     texts, defaults = load_texts(data_dir), DEFAULTS[kind]
     if not isinstance(use, TextUse):
@@ -46,11 +46,11 @@ def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
 
 
 def open_job(spec: JobSpec) -> Job:
-    """Load the texts and make the model.
+    """Load the texts and create the model.
 
     Raises:
-        JobError: if the spec's sizes are not those of its texts.
-        DataSetError: if the texts cannot be read, or are not those that the spec names.
+        JobError: the spec's model dimensions do not match the texts.
+        DataSetError: the texts cannot be read, or are not the data set that the spec names.
     """
     texts, sizes = load_texts(spec.data_dir), sizes_of(spec.text)
     check_data(spec, _facts_of(texts))
@@ -58,7 +58,7 @@ def open_job(spec: JobSpec) -> Job:
     keep_legend(texts.digest, texts.classes, labels, texts.vocabulary)
     found = (texts.tokens, len(texts.classes), texts.longest)
     if found != (sizes.vocabulary, sizes.classes, sizes.longest):
-        raise JobError(f"the job's sizes {sizes} are not those of its texts")
+        raise JobError(f"the job's model dimensions {sizes} do not match its texts")
 
     def begin(embedding: Floats) -> None:
         if sizes.embeddings:
@@ -77,13 +77,13 @@ def open_job(spec: JobSpec) -> Job:
 
 
 def sizes_of(text: TextSettings | None) -> TextSettings:
-    """Return the sizes that a spec names.
+    """Return a spec's text model dimensions.
 
     Raises:
-        JobError: it names none.
+        JobError: the spec has none.
     """
     if text is None:
-        raise JobError("a job on texts needs their sizes")
+        raise JobError("a text job needs model dimensions")
     return text
 
 

@@ -1,9 +1,10 @@
-"""Labelled texts, and the update of a model that sees only a few words in each round.
+"""Text batches and sparse embedding updates for TextCNN.
 
-The embedding has a row for each word, of which a round touches a few hundred. Only those are
-reduced: row k of the gradient belongs to the k-th token, by number, of all that the ROUND's texts
-have, whoever computes them. So sums line up on every node without a word about it. The others stay
-as they are, and so does what the optimizer remembers of them, as with PyTorch's sparse gradients.
+The embedding has one row per word, and a round touches a few hundred rows. Only these are reduced:
+row k of the gradient belongs to the k-th smallest token ID in the texts of the whole round,
+regardless of which node computes them. Partial sums therefore line up on all nodes without
+communication. Untouched rows and their optimizer state stay unchanged, as with PyTorch's sparse
+gradients.
 """
 
 from collections.abc import Callable
@@ -28,19 +29,19 @@ from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.optimizer import Optimizer, Step
 
 VISITS_MAX: Final = 200_000_000
-"""Words that are looked at to count what rounds touch: a few seconds. Longer jobs take a bound."""
+"""Maximum tokens scanned to count touched rows (a few seconds). Longer jobs use an upper bound."""
 
 EPOCH_VISITS: Final = 50_000
-"""What an epoch costs besides, its order above all."""
+"""Fixed cost of scanning an epoch, in token visits. Most of it is computing the permutation."""
 
 _NO_KEYS: Final[Keys] = np.empty(0, np.uint64)
 _NO_ROWS: Final[Numbers] = np.empty(0, np.int32)
 
 
 def most_touched(corpus: Corpus, seed: int, batch: int, epochs: int) -> int:
-    """Return how many different words the rounds of a job have at most.
+    """Return the maximum number of distinct words in any round of a job.
 
-    That is exact unless it would take too long; then it may be more than any round has.
+    If counting would exceed ``VISITS_MAX``, return an upper bound instead.
     """
     if epochs * (len(corpus.tokens) + EPOCH_VISITS) > VISITS_MAX:
         longest = int(np.diff(corpus.starts).max())
@@ -54,10 +55,10 @@ def most_touched(corpus: Corpus, seed: int, batch: int, epochs: int) -> int:
 
 
 class TouchedRows:
-    """Which rows of the embedding each round touches; those of the round asked last are kept."""
+    """Finds the embedding rows that a round touches, and caches them for the latest round."""
 
     def __init__(self, spec: JobSpec, settings: TextSettings, corpus: Corpus) -> None:
-        """Prepare for a job whose rounds touch up to ``settings.touched`` rows, or train none."""
+        """Allow up to ``settings.touched`` rows per round. With 0, the embedding is frozen."""
         self.orders: Final = EpochOrders(spec.seed, spec.samples)
         self._spec = spec
         self._corpus = corpus
@@ -67,20 +68,20 @@ class TouchedRows:
         self._row_of = np.full(settings.vocabulary, NOWHERE, np.int32)
 
     def tokens(self, round_number: int) -> Order:
-        """Return the tokens whose rows a round touches, ascending.
+        """Return the tokens whose rows a round touches, in ascending order.
 
         Raises:
-            JobError: there are more than the job's spec says.
+            JobError: the round has more distinct tokens than the spec allows.
         """
         if round_number != self._round and self._touched_max:
             self._find(round_number)
         return self._tokens
 
     def find_rows(self, round_number: int, tokens: Numbers, rows: Numbers) -> None:
-        """Write the rows of a round's gradient that belong to some of its tokens."""
+        """Write the gradient row of each of ``tokens`` in this round into ``rows``."""
         self.tokens(round_number)
         missing = find_rows(self._row_of, tokens, rows)
-        assert not (missing and self._touched_max), "such a word would lose its gradient in silence"
+        assert not (missing and self._touched_max), "a word without a row would lose its gradient"
 
     def _find(self, round_number: int) -> None:
         start, stop = self._spec.batch_range(round_number)
@@ -104,7 +105,7 @@ class TouchedRows:
 
 
 class TextSamples:
-    """Implements :class:`greedw_p2p.jobs.built_in.training.Samples` for TextCNN."""
+    """TextCNN batches. Implements :class:`greedw_p2p.jobs.built_in.training.Samples`."""
 
     def __init__(self, texts: TextSet, touched: TouchedRows, seed: int, samples_max: int) -> None:
         self._texts = texts
@@ -117,7 +118,7 @@ class TextSamples:
         self._firsts, self._stops = np.empty((2, samples_max), np.int32)
 
     def of_round(self, round_number: int, block: Order) -> tuple[Texts, Labels]:
-        """Return texts to train on, with their rows of the gradient and their dropout."""
+        """Return training texts with their gradient rows and dropout keys."""
         tokens, spans = self._packed(self._texts.train, block)
         rows = self._rows[: len(tokens)]
         self._touched.find_rows(round_number, tokens, rows)
@@ -132,7 +133,7 @@ class TextSamples:
         )
 
     def _labels_of(self, corpus: Corpus, block: Order) -> Labels:
-        # The usual mode, "raise", would make a copy first.
+        # The default mode, "raise", would make a copy first.
         return np.take(corpus.labels, block, out=self._labels[: len(block)], mode="clip")
 
     def _packed(self, corpus: Corpus, block: Order) -> tuple[Numbers, Spans]:
@@ -144,12 +145,12 @@ class TextSamples:
 
 
 class TouchedUpdate:
-    """Implements :class:`greedw_p2p.jobs.built_in.training.Update` for a model with an embedding.
+    """Sparse embedding update. Implements :class:`greedw_p2p.jobs.built_in.training.Update`.
 
-    The optimizer works on a small state, made of all other parameters and the touched rows. The
-    rest is copied whole, though the memory of the new state mostly holds it already: that may as
-    well be a state that was fetched halfway, and a wrong row would part the replicas. Only a
-    state that is written in place needs no copy.
+    The optimizer runs on a compact state that holds the touched rows and all non-embedding
+    parameters. The untouched rows are copied in full, although the new state's memory usually holds
+    them already: that memory could also hold a partly fetched state, and one wrong row would make
+    the replicas diverge. Only an in-place update skips the copy.
     """
 
     def __init__(
@@ -159,7 +160,7 @@ class TouchedUpdate:
         settings: TextSettings,
         touched: Callable[[int], Order],
     ) -> None:
-        """Prepare it; ``touched`` returns the tokens of a round, whose rows a gradient has."""
+        """Allocate the compact state. ``touched`` returns the tokens of a round's gradient."""
         self.rows: Final = optimizer.rows
         self._optimizer = optimizer
         self._model = model
@@ -171,11 +172,11 @@ class TouchedUpdate:
         self._state, self._new_state = aligned_floats(2, optimizer.rows, elements)
 
     def apply(self, state: Floats, gradient: Floats, new_state: Floats, step: Step) -> None:
-        """Write the state after one step with a mean gradient, whose round is the step before."""
+        """Write the state after one step. ``gradient`` is the mean of round ``step.number - 1``."""
         tokens, others = self._touched(step.number - 1), self._others
         words, touched = self._embedding(state), self._embedding(self._state)
         new_words, new_touched = self._embedding(new_state), self._embedding(self._new_state)
-        # What is copied may be the most of the memory that a round touches.
+        # This copy can be most of a round's memory traffic.
         runs = cut_elements(self._team, state.shape[1] - others, 2 * state.itemsize * self.rows)
         copied = () if np.may_share_memory(state, new_state) else runs
 
@@ -185,7 +186,7 @@ class TouchedUpdate:
                 new_state[row, others:][runs[part]] = state[row, others:][runs[part]]
                 return
             self._state[row, :others] = state[row, :others]
-            # An index in brackets would make a copy first, and so would the usual mode, "raise".
+            # Fancy indexing would make a copy first, and so would the default mode, "raise".
             np.take(words[row], tokens, axis=0, out=touched[row, : len(tokens)], mode="clip")
 
         def write(_who: int, row: int) -> None:
@@ -198,7 +199,7 @@ class TouchedUpdate:
         self._model.constrain(new_state[0])
 
     def _embedding(self, state: Floats) -> Floats:
-        """Return the rows of a state's embeddings, shape (vectors, words, dimension)."""
+        """Return a view of a state's embeddings, with shape (vectors, words, dimension)."""
         words = (state.shape[1] - self._others) // self._dimension
         part = state[:, self._others : self._others + words * self._dimension]
         return part.reshape(len(state), words, self._dimension)

@@ -1,4 +1,4 @@
-"""A trained model of greedw's own that can be asked: from a checkpoint, or from an export."""
+"""Loading a trained built-in model for inference, from a checkpoint or an export."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,16 +20,16 @@ from greedw_p2p.models.text_cnn import shapes_of
 from greedw_p2p.models.text_settings import TextSettings
 
 DIGITS: Final = Legend(tuple(map(str, range(CLASSES))))
-"""Of every model of images: greedw knows no others."""
+"""The labels of every built-in image model."""
 
 _IMAGES: Final[Mapping[str, Shapes]] = {MNIST_2NN: mnist_2nn.SHAPES, MNIST_CNN: mnist_cnn.SHAPES}
 
 
 @dataclass(frozen=True, slots=True)
 class TrainedModel:
-    """A model: its flat vector of parameters, and what its numbers stand for.
+    """A trained model: its flat parameter vector, class labels and vocabulary.
 
-    ``text`` has the sizes of a model of texts.
+    ``text`` holds the dimensions of a text model.
     """
 
     kind: str
@@ -44,15 +44,15 @@ def trained_by(
     """Return the model that a job has trained.
 
     Args:
-        spec: the job.
-        state: its state, as a checkpoint holds it. The parameters come first.
-        legend: that of the checkpoint; None where an older greedw wrote it. Then the words are
-            taken from the job's data.
-        data: where these are, if not in their place.
+        spec: the job's spec.
+        state: the job's state as stored in a checkpoint. The parameters come first.
+        legend: the checkpoint's labels and vocabulary. None for a checkpoint from an older greedw,
+            in which case the vocabulary is read from the job's data.
+        data: the path of the job's data, if it has moved.
 
     Raises:
-        JobError: the job trained no model of greedw's own.
-        DataSetError: the job's data are needed, and not there.
+        JobError: the job did not train a built-in model.
+        DataSetError: the job's data is needed but missing.
     """
     if spec.kind not in training_kinds():
         raise JobError(f"a job of kind {spec.kind} trains no model")
@@ -65,28 +65,28 @@ def trained_by(
 def trained_from(
     kind: str, arrays: Mapping[str, NDArray[Any]], legend: Legend | None
 ) -> TrainedModel:
-    """Return the model that arrays make up, by their names.
+    """Build a model from named arrays.
 
     Raises:
-        DataSetError: some are missing, or have other shapes; or the words of a model are not known.
+        DataSetError: an array is missing or has the wrong shape, or the vocabulary is unknown.
     """
     text = None
     if kind == TEXT_CNN:
         text = _sizes_in(arrays)
         if legend is None or text.vocabulary != 2 + len(legend.words):
             raise DataSetError(
-                "the model's words are not known: an older greedw has exported it",
-                hint="export it again, or name the texts that it was trained on: --data FILE",
+                "the model's vocabulary is unknown: it was exported by an older greedw",
+                hint="export it again, or give the texts that it was trained on: --data FILE",
             )
     shapes = _IMAGES.get(kind) if text is None else shapes_of(text)
     if shapes is None:
-        raise DataSetError(f"it holds no model of greedw's own, but {', '.join(arrays)}")
+        raise DataSetError(f"it is not a built-in greedw model; its arrays are {', '.join(arrays)}")
     layout = Layout(shapes)
     parameters = np.zeros(layout.elements, np.float32)
     for name, view in layout.named_views(parameters).items():
         if name not in arrays or arrays[name].shape != view.shape:
             raise DataSetError(
-                f"it holds no {kind}: the array {name} is missing or has other sizes"
+                f"it is not a {kind} model: the array {name} is missing or has the wrong shape"
             )
         view[...] = arrays[name]
     return TrainedModel(
@@ -95,10 +95,10 @@ def trained_from(
 
 
 def legend_of_texts(spec: JobSpec, data: str = "") -> Legend:
-    """Return the classes and words of a job's texts, which must be there.
+    """Read the class labels and the vocabulary from a job's texts.
 
     Raises:
-        DataSetError: they are not, or are others.
+        DataSetError: the texts are missing or differ from the job's.
     """
     try:
         known = load_texts(data or spec.data_dir)
@@ -107,31 +107,31 @@ def legend_of_texts(spec: JobSpec, data: str = "") -> Legend:
     if known.digest != spec.data_digest or spec.text is None:
         place = data or spec.data_dir or "this version of greedw"
         raise DataSetError(
-            f"the texts in {place} are not those of the job {spec.id}: the model's words are not "
-            "known",
+            f"the texts in {place} are not those of the job {spec.id}: the model's vocabulary is "
+            "unknown",
             hint=_OLDER,
         )
     return Legend(known.classes, known.vocabulary)
 
 
 def legend_in_texts(data: str) -> Legend:
-    """Return the classes and words of texts that somebody names.
+    """Read the class labels and the vocabulary from the texts at a path given by the user.
 
     Raises:
-        DataSetError: they cannot be read.
+        DataSetError: the texts cannot be read.
     """
     known = load_texts(data)
     return Legend(known.classes, known.vocabulary)
 
 
 _OLDER: Final = (
-    "this checkpoint has no words of its own: put the job's data back to its place, or name them: "
-    "--data PATH"
+    "this checkpoint has no vocabulary: restore the job's data to its original path, or give its "
+    "path: --data PATH"
 )
 
 
 def _unknown(spec: JobSpec) -> str:
-    return f"the words of the model of {spec.id} are not known without its data"
+    return f"the vocabulary of the model of {spec.id} is unknown without the job's data"
 
 
 def _sizes_in(arrays: Mapping[str, NDArray[Any]]) -> TextSettings:
@@ -139,4 +139,4 @@ def _sizes_in(arrays: Mapping[str, NDArray[Any]]) -> TextSettings:
         (vocabulary, dimension), (_, classes) = arrays["embedding"].shape, arrays["w"].shape
         return TextSettings(vocabulary, dimension, classes, longest=1, touched=0)
     except (KeyError, ValueError) as error:
-        raise DataSetError(f"it holds no {TEXT_CNN}: {error}") from error
+        raise DataSetError(f"it is not a {TEXT_CNN} model: {error}") from error

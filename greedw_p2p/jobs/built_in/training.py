@@ -1,4 +1,4 @@
-"""The training job: mini-batch gradients of a model over labelled samples, summed by round."""
+"""The training job for built-in models: mini-batch gradients, summed once per round."""
 
 import math
 from collections.abc import Callable
@@ -20,38 +20,38 @@ from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
 from greedw_p2p.reduction.parts import Tally
 
 BLOCK_SAMPLES: Final = 512
-"""Most samples that go through any model at once. It bounds the scratch memory whatever the batch
-is; a larger share is summed block by block, which costs one addition per parameter and block."""
+"""Maximum samples per forward pass. It bounds the scratch memory for any batch size. A larger share
+is summed block by block, at one addition per parameter and block."""
 
 
 BatchT = TypeVar("BatchT")
-"""What the job's model takes for a batch's samples."""
+"""The type of a batch of inputs to the job's model."""
 
 BatchT_co = TypeVar("BatchT_co", covariant=True)
 
 
 class Samples(Protocol[BatchT_co]):
-    """A data set, as its model takes it; what is returned is overwritten by the next call."""
+    """A data set in its model's input format. Each call overwrites the previous batch."""
 
     def of_round(self, round_number: int, block: Order) -> tuple[BatchT_co, Labels]:
-        """Return some of the samples that a round consumes, to compute a gradient."""
+        """Return the inputs and labels of the training samples ``block`` in a round."""
         ...
 
     def held_out(self, block: Order) -> tuple[BatchT_co, Labels]:
-        """Return some of the held-out samples, to be scored."""
+        """Return the inputs and labels of the held-out samples ``block``."""
         ...
 
 
 class Update(Protocol):
-    """From a state and a mean gradient to the next state."""
+    """An update rule that maps a state and a mean gradient to the next state."""
 
     @property
     def rows(self) -> int:
-        """Vectors that a state holds, the parameters first."""
+        """Number of vectors in a state. The first holds the parameters."""
         ...
 
     def apply(self, state: Floats, gradient: Floats, new_state: Floats, step: Step) -> None:
-        """Write the state after a round; both have shape (rows, parameters)."""
+        """Write the state after a round. Both states have shape (rows, parameters)."""
         ...
 
 
@@ -61,9 +61,9 @@ def training_layout(
     optimizer: OptimizerSettings,
     order: tuple[int, ...] = (),
 ) -> JobLayout:
-    """Return the memory that a model needs: its gradient's buckets, parameters and optimizer's.
+    """Return the memory layout of a model's gradient, parameters and optimizer state.
 
-    ``order`` is that in which the buckets become final, if it is not that of memory.
+    ``order`` is the order in which the buckets become final, if it differs from memory order.
     """
     parameters = sum(padded(math.prod(shape)) for _, shape in shapes)
     state_bytes = (1 + len(optimizer.slots)) * parameters * ELEMENT_BYTES
@@ -71,10 +71,9 @@ def training_layout(
 
 
 def training_arrays(shapes: Shapes, optimizer: OptimizerSettings) -> tuple[StateArray, ...]:
-    """Return the arrays of a training state, from the names and shapes of the model's.
+    """Return the arrays of a training state, given the model's array names and shapes.
 
-    The model's own names are its parameters; ``velocity.`` and the like stand before those of the
-    optimizer's arrays.
+    Parameters keep the model's names. Optimizer arrays get a prefix such as ``velocity.``.
     """
     arrays: list[StateArray] = []
     offset = 0
@@ -86,9 +85,9 @@ def training_arrays(shapes: Shapes, optimizer: OptimizerSettings) -> tuple[State
 
 
 class TrainingJob(Generic[BatchT]):
-    """A model, its optimizer and its data, as :class:`greedw_p2p.jobs.job.Job`.
+    """A model with its optimizer and data. Implements :class:`greedw_p2p.jobs.job.Job`.
 
-    The state is the parameters followed by the optimizer's own vectors, in float32.
+    The state is the parameters followed by the optimizer state, in float32.
     """
 
     def __init__(
@@ -100,7 +99,7 @@ class TrainingJob(Generic[BatchT]):
         update: Update,
         orders: EpochOrders,
     ) -> None:
-        """Take the data as it is, in blocks as large as the model accepts."""
+        """Use the loaded data, in blocks no larger than the model accepts."""
         self._spec = spec
         self._layout = layout
         self._model = model
@@ -112,7 +111,7 @@ class TrainingJob(Generic[BatchT]):
 
     @property
     def layout(self) -> JobLayout:
-        """The sizes of gradient and state."""
+        """The sizes of the gradient and the state."""
         return self._layout
 
     def warm(self) -> None:
@@ -124,7 +123,7 @@ class TrainingJob(Generic[BatchT]):
         self.evaluate(new_state, 0, min(1, self._spec.held_out))
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write the model's initial parameters, and zeros for the optimizer."""
+        """Write the model's initial parameters and zero the optimizer state."""
         rows = self._rows_of(state)
         self._model.initial_parameters(self._spec.seed, rows[0])
         rows[1:] = 0
@@ -173,7 +172,7 @@ class TrainingJob(Generic[BatchT]):
         self._update.apply(self._rows_of(state), result, self._rows_of(new_state), step)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score held-out samples [start, start + count)."""
+        """Evaluate held-out samples [start, start + count)."""
         assert 0 <= start <= start + count <= self._spec.held_out
         parameters = self._rows_of(state)[0]
         scores = [
@@ -183,18 +182,18 @@ class TrainingJob(Generic[BatchT]):
         return _partial(count, scores)
 
     def _blocks(self, order: Order) -> list[tuple[int, Order]]:
-        """Cut into runs that the model accepts, each with its first position."""
+        """Split ``order`` into blocks that the model accepts, each with its start position."""
         return [
             (first, order[first : first + self._block])
             for first in range(0, len(order), self._block)
         ]
 
     def _step_of(self, round_number: int) -> Step:
-        """Return the step after a round: of a job that goes on, those before it count as well."""
+        """Return a round's optimizer step. In a resumed job, the earlier rounds count too."""
         return Step(round_number + 1, self._spec.learning_rate_of(round_number))
 
     def _rows_of(self, state: StateBytes) -> Floats:
-        """Return a state's bytes as parameters and optimizer's vectors, each a row."""
+        """View a state as rows: the parameters, then each optimizer vector."""
         assert state.shape == (self._layout.state_bytes,)
         return state.view(np.float32).reshape(self._update.rows, -1)
 
@@ -209,4 +208,4 @@ def _partial(samples: int, scores: list[Score]) -> Tally:
 
 
 def _nobody_waits(bucket: int) -> None:
-    """Take the news of a bucket that is not final yet, or that nobody sends."""
+    """Ignore a bucket that is not final yet or will not be sent."""

@@ -1,1 +1,1 @@
-"""Training and asking models that users bring."""
+"""Training and inference for user programs."""

@@ -1,4 +1,4 @@
-"""Makes a program's model, examines it where a job starts, and compares it on other machines."""
+"""Building a program's model, inspecting it at job start, and checking it on each machine."""
 
 import gc
 import math
@@ -33,19 +33,19 @@ from greedw_p2p.programs.trainee import FROZEN_TOLERANCE, Trainee
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
 TRIED: Final = 2
-"""Samples that a model is tried out on: as few as normalisation takes, for large ones need much
-memory for each."""
+"""Samples in a model's trial run. This is the minimum for batch normalization; large models need a
+lot of memory per sample."""
 
 _HELD_OUT_MANY: Final = 10_000_000
-"""More than are meant to be scored, as with all windows of a file of tokens."""
+"""Held-out sample count that is probably unintended, such as all windows of a token file."""
 
 DIGEST: Final = struct.Struct("<IId")
-"""The parts of a program's data digest: checksums of arrays and samples, and ``Trainee.frozen``."""
+"""Layout of a program's data digest: array checksum, sample checksum and ``Trainee.frozen``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """All that decides which model a program makes. ``first_batch`` is that of ``Findings``."""
+    """The inputs that determine a program's model. For ``first_batch`` see ``Findings``."""
 
     path: str
     seed: int = PROGRAM_DEFAULTS.seed
@@ -55,7 +55,7 @@ class Recipe:
 
     @classmethod
     def of(cls, spec: JobSpec) -> "Recipe":
-        """Return that of a job, whose ``data_dir`` is the path of the program's file."""
+        """Return a job's recipe. The spec's ``data_dir`` is the path of the program file."""
         settings = spec.program or ProgramSettings()
         found = settings.findings or Findings()
         is_old = settings.findings is None
@@ -63,19 +63,19 @@ class Recipe:
 
 
 _examined: Final[dict[Recipe, tuple[Program, Trainee]]] = {}
-"""The model that was examined, for the job of the same process: loading a large one takes long."""
+"""The inspected model, cached for the job in the same process. Large models load slowly."""
 
 
 def made(recipe: Recipe) -> tuple[Program, Trainee]:
-    """Return a program with a new model that was tried out.
+    """Return a program and a new model that has passed a trial run.
 
     Raises:
-        ProgramError: it is at fault, or something that it needs is missing here.
+        ProgramError: the program has an error, or something it needs is missing on this machine.
     """
     if recipe in _examined:
         return _examined.pop(recipe)
     _examined.clear()
-    gc.collect()  # a module and its hooks refer to each other, and two may not fit into the memory
+    gc.collect()  # a module and its hooks form a cycle, and two models may not fit in memory
     program = load(recipe.path)
     model = program.model(recipe.seed)
     with program.watched():
@@ -86,7 +86,7 @@ def made(recipe: Recipe) -> tuple[Program, Trainee]:
 
 
 def first_samples(program: Program, recipe: Recipe) -> list[Any]:
-    """Return the samples that a model sees first."""
+    """Return the samples of the model's trial run."""
     numbers: Sequence[int] = range(min(TRIED, len(program.train)))
     if recipe.first_batch:
         numbers = _orders(recipe.seed, len(program.train)).at(0, range(recipe.first_batch))
@@ -94,7 +94,7 @@ def first_samples(program: Program, recipe: Recipe) -> list[Any]:
 
 
 def _trainee(program: Program, model: Any, recipe: Recipe) -> Trainee:  # noqa: ANN401
-    # Imported when needed: a program brings its own framework, and greedw none.
+    # Imported lazily: the framework is a dependency of the program, not of greedw.
     if is_mapping(model):
         from greedw_p2p.programs.numpy_trainee import NumpyTrainee  # noqa: PLC0415
 
@@ -122,16 +122,16 @@ def _orders(seed: int, samples: int) -> EpochOrders:
     return EpochOrders.of_program(seed, samples)
 
 
-# -- where the job starts -------------------------------------------------------------------------
+# -- on the machine that starts the job ----------------------------------------------------------
 
 
 def examine(path: str, use: ProgramUse | None) -> DataSetFacts:
-    """Examine a program for a new job; without ``use``, only make its model as 0.2.0 did.
+    """Inspect a program for a new job. Without ``use``, only build the model as 0.2.0 did.
 
-    The lines of ``about`` are notes for the user.
+    The lines of the result's ``about`` are notes for the user.
 
     Raises:
-        ProgramError: it cannot be trained with these options.
+        ProgramError: the program cannot be trained with these options.
     """
     if use is None:
         recipe = Recipe(path, is_from_0_2=True)
@@ -146,8 +146,8 @@ def examine(path: str, use: ProgramUse | None) -> DataSetFacts:
         recipe = replace(recipe, first_batch=int(min(batch, max(room, TRIED, recipe.first_batch))))
         if recipe.first_batch < batch:
             notes.append(
-                f"the model initialises itself from its first {recipe.first_batch} samples: a"
-                f" batch of {batch} may not fit into the memory"
+                f"the model initializes itself from its first {recipe.first_batch} samples: a "
+                f"batch of {batch} may not fit in memory"
             )
         del trainee
         program, trainee = made(recipe)
@@ -170,10 +170,10 @@ def examine(path: str, use: ProgramUse | None) -> DataSetFacts:
 
 
 def _workable(recipe: Recipe, use: ProgramUse) -> Recipe:
-    """Try a model on two samples; if its loss fails on so few, on a whole micro-batch.
+    """Run a trial on two samples. If the loss fails, retry on a whole micro-batch.
 
     Raises:
-        ProgramError: it fails on both.
+        ProgramError: both trials fail.
     """
     try:
         _examined[recipe] = made(recipe)
@@ -181,7 +181,7 @@ def _workable(recipe: Recipe, use: ProgramUse) -> Recipe:
         samples = min(use.batch, use.micro_batch or MICRO_BATCH, len(load(recipe.path).train))
         if samples <= TRIED:
             raise
-        first = LossError(str(error), hint=error.hint)  # without the frames that hold the model
+        first = LossError(str(error), hint=error.hint)  # drops the traceback, which holds the model
     else:
         return recipe
     recipe = replace(recipe, first_batch=samples)
@@ -193,7 +193,7 @@ def _workable(recipe: Recipe, use: ProgramUse) -> Recipe:
 
 
 def facts_of(program: Program, trainee: Trainee) -> DataSetFacts:
-    """Return the digest and the sizes that all machines must have."""
+    """Return the digest and the sizes that must match on all machines."""
     flat = Flat.of(trainee.buffers, trainee.trained)
     return DataSetFacts(
         ContentDigest(DIGEST.pack(flat.checksum, program.checksum, trainee.frozen)),
@@ -230,7 +230,7 @@ def _check_options(program: Program, use: ProgramUse) -> None:
     if use.precision is not Precision.FLOAT32 and program.gradient is not None:
         raise ProgramError(
             f"--precision is PyTorch's autocast, and {program.name} computes its own gradient",
-            hint="leave it out",
+            hint="omit --precision",
         )
     if "target-accuracy" in use.options and not (program.correct and len(program.held_out)):
         raise ProgramError(
@@ -240,7 +240,7 @@ def _check_options(program: Program, use: ProgramUse) -> None:
 
 
 def _batch_notes(splitting: Splitting, use: ProgramUse, batch: int) -> Iterator[str]:
-    """Yield how micro-batches differ from the batch of a plain loop."""
+    """Yield notes on how micro-batches differ from the batch of a plain training loop."""
     if splitting.ignores_values:
         yield (
             "loss() returns more than the loss, and not (sum, weight): only its first value is"
@@ -248,8 +248,8 @@ def _batch_notes(splitting: Splitting, use: ProgramUse, batch: int) -> Iterator[
         )
     if splitting.is_weighted_by_model:
         yield (
-            "loss() returns a pair that is taken for (sum, weight), although its second value"
-            " depends on the model. If that is a metric, return the loss alone"
+            "loss() returns a pair that is treated as (sum, weight), although its second value "
+            "depends on the model. If that is a metric, return the loss alone"
         )
     if splitting.kind is LossKind.SUM:
         yield (
@@ -260,8 +260,8 @@ def _batch_notes(splitting: Splitting, use: ProgramUse, batch: int) -> Iterator[
     whole = f"--micro-batch {batch} gives a plain loop's result, but one machine computes each step"
     if splitting.obstacle and micro_batch < batch:
         yield (
-            f"{splitting.obstacle}, so micro-batches of {micro_batch} train something else than"
-            f" batches of {batch}. Leave out --micro-batch to keep batches whole"
+            f"{splitting.obstacle}, so micro-batches of {micro_batch} train differently from "
+            f"batches of {batch}. Omit --micro-batch to keep batches whole"
         )
     elif splitting.obstacle and "local-steps" not in use.options:
         yield (
@@ -278,13 +278,13 @@ def _batch_notes(splitting: Splitting, use: ProgramUse, batch: int) -> Iterator[
         )
     if splitting.has_batch_norm and micro_batch < batch:
         yield (
-            f"batch normalisation sees {micro_batch} samples at a time (--micro-batch), not"
-            f" {batch}. {whole}"
+            f"batch normalization sees {micro_batch} samples at a time (--micro-batch), not "
+            f"{batch}. {whole}"
         )
 
 
 def _option_notes(program: Program, trainee: Trainee, use: ProgramUse) -> Iterator[str]:
-    """Yield the options that have no effect with this program, or an unexpected one."""
+    """Yield notes on options that have no effect, or an unexpected one, on this program."""
     settings = [array.settings for array in trainee.trained]
     for option, own in (
         ("lr", [one.learning_rate for one in settings]),
@@ -320,13 +320,13 @@ def _start_notes(program: Program) -> Iterator[str]:
 
 
 def opened(spec: JobSpec) -> tuple[Program, Trainee]:
-    """Return a job's program and model, compared with those where the job was started.
+    """Return a job's program and model, checked against the machine that started the job.
 
-    Smaller differences go to ``HERE.warn``.
+    Minor differences are reported through ``HERE.warn``.
 
     Raises:
-        ProgramError: it is at fault, or something that it needs is missing here.
-        DataSetError: its data or its model differ, and so would what this machine computes.
+        ProgramError: the program has an error, or something it needs is missing on this machine.
+        DataSetError: the data or the model differs, so this machine would compute other results.
     """
     recipe = Recipe.of(spec)
     was_examined = recipe in _examined
@@ -339,13 +339,14 @@ def opened(spec: JobSpec) -> tuple[Program, Trainee]:
     there_arrays, _, there_frozen = DIGEST.unpack(spec.data_digest)
     if (arrays, found.payload_bytes) != (there_arrays, spec.payload_bytes):
         raise DataSetError(
-            f"model() in {program.name} has other arrays here than where the job was started",
+            f"model() in {program.name} has different arrays on this machine than on the one that "
+            "started the job",
             hint="install the same versions of the packages that it uses",
         )
     if not math.isclose(frozen, there_frozen, abs_tol=FROZEN_TOLERANCE, rel_tol=0):
         raise DataSetError(
-            f"the frozen parameters of {program.name} are others here than where the job was"
-            " started",
+            f"the frozen parameters of {program.name} on this machine differ from those on the "
+            "one that started the job",
             hint="load them, and constant buffers, from the same file or revision on every machine",
         )
     if not was_examined and (inherited := program.launch.inherited(os.environ)):
@@ -354,16 +355,16 @@ def opened(spec: JobSpec) -> tuple[Program, Trainee]:
 
 
 def check_data(spec: JobSpec, program: Program, *, reads_samples: bool = True) -> None:
-    """Compare a program's data with that of a job.
+    """Check that a program's data matches the job's.
 
     Raises:
-        DataSetError: it differs.
+        DataSetError: the data differs.
     """
     here, there = (len(program.train), len(program.held_out)), (spec.samples, spec.held_out)
     if here != there:
         raise DataSetError(
-            f"data() in {program.name} has {here[0]:,} samples and {here[1]:,} held out here, where"
-            f" the job was started {there[0]:,} and {there[1]:,}",
+            f"data() in {program.name} has {here[0]:,} training and {here[1]:,} held-out samples "
+            f"on this machine, but {there[0]:,} and {there[1]:,} on the one that started the job",
             hint=program.files.absent() or "put the same data on every machine, at the same path",
         )
     findings = (spec.program or ProgramSettings()).findings
@@ -373,13 +374,15 @@ def check_data(spec: JobSpec, program: Program, *, reads_samples: bool = True) -
         apart = max(fingerprint.difference(wanted, *reader) for wanted, reader in pairs)
     if apart > fingerprint.DECODING:
         raise DataSetError(
-            f"data() in {program.name} has other samples here than where the job was started, or in"
-            " another order",
-            hint="use the same files; seed random splits; and sort what comes in no order, such as"
-            " the files of a folder or a set of words",
+            f"data() in {program.name} has different samples, or a different order, on this "
+            "machine than on the one that started the job",
+            hint=(
+                "use the same files, seed random splits, and sort unordered collections such as "
+                "the files of a directory or a set of words"
+            ),
         )
     if apart > fingerprint.ROUNDING:
         HERE.warn(
-            f"has slightly other samples in data() than the job started with: their floats differ"
-            f" by {100 * apart:.2g} %, as with another decoder or a few changed samples"
+            "has slightly different samples in data() than the job started with: their floats "
+            f"differ by {100 * apart:.2g} %, as with another decoder or a few changed samples"
         )

@@ -1,10 +1,10 @@
-"""Jobs that train a user's program: a :class:`greedw_p2p.jobs.job.Family`.
+"""Jobs that train a user program. A :class:`greedw_p2p.jobs.job.Family`.
 
-A round is cut into micro-batches of ``JobSpec.grain`` samples, at places that the round alone
-decides. Each goes through the model at once, with random numbers that follow from its place. So
-batch normalisation and dropout do the same whoever computes a micro-batch.
+A round is split into micro-batches of ``JobSpec.grain`` samples, at boundaries that depend only on
+the round. Each micro-batch is one forward pass, with a random seed derived from its position. Batch
+normalization and dropout therefore behave the same on whichever node computes it.
 
-A spec's ``data_dir`` is here the path of the program's file on this machine.
+For these jobs, the spec's ``data_dir`` is the path of the program file on this machine.
 """
 
 import math
@@ -42,13 +42,13 @@ from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Tally
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
-    """Return the sizes, as the log knows them: buckets are known to those who have the program."""
+    """Return a single-bucket layout from the spec. The real buckets require the program."""
     elements = spec.payload_bytes // ELEMENT_BYTES
     return JobLayout(BucketLayout((elements,)), _rows(spec) * spec.payload_bytes)
 
 
 def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
-    """Return the flat vectors. The job's ``ModelFile`` has the names and shapes within them."""
+    """Return the flat vectors. The job's ``ModelFile`` names the arrays within them."""
     elements = spec.payload_bytes // ELEMENT_BYTES
     names = ("parameters", *spec.optimizer.slots)
     return tuple(
@@ -57,43 +57,43 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
 
 
 def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
-    """Import the program, and make its data and its model.
+    """Import the program and create its data and model.
 
     Raises:
-        ProgramError: it is at fault, or something that it needs is missing here.
+        ProgramError: the program has an error, or something it needs is missing on this machine.
     """
     del kind
     return examine(data_dir, use if isinstance(use, ProgramUse) else None)
 
 
 def open_job(spec: JobSpec) -> "ProgramJob":
-    """Import the program, and make its data and its model.
+    """Import the program and create its data and model.
 
     Raises:
-        ProgramError: it is at fault, or something that it needs is missing here.
-        DataSetError: its data or its model are others than where the job was started.
+        ProgramError: the program has an error, or something it needs is missing on this machine.
+        DataSetError: the data or the model differs from that of the machine that started the job.
     """
     program, trainee = opened(spec)
     keep_model_file(spec, program, trainee)
-    # Clipping, and a write to a trained parameter, make one bucket depend on others.
+    # Clipping, or a write to a trained parameter, makes one bucket depend on others.
     is_written = bool(Flat.of(trainee.buffers, trainee.trained).written)
     is_early = spec.reduction == Reduction.FLOAT32 and not (spec.optimizer.clip_norm or is_written)
     return (EarlyProgramJob if is_early else ProgramJob)(spec, program, trainee)
 
 
 class ProgramJob:
-    """Implements :class:`greedw_p2p.jobs.job.Job`.
+    """Trains a user program. Implements :class:`greedw_p2p.jobs.job.Job`.
 
-    The state has the model's vector, as ``Flat`` lays it out, then the optimizer's, which are as
-    long. What is reduced has the same layout: for a buffer it is the change that a micro-batch
-    made, times its samples.
+    The state is the model's vector, laid out by ``Flat``, followed by optimizer vectors of the same
+    length. The reduced vector has the same layout. For a buffer, it holds each micro-batch's change
+    to the buffer, weighted by sample count.
 
-    A round in which a sample cannot be computed is one that is not finite: it is skipped, and
-    its tally says why.
+    If a sample cannot be computed, the round is treated as non-finite: it is skipped, and its tally
+    gives the reason.
     """
 
     def __init__(self, spec: JobSpec, program: Program, trainee: Trainee) -> None:
-        """Take a program's model that was tried out."""
+        """Use a model that has passed its trial run."""
         self._spec, self._program, self._trainee = spec, program, trainee
         self._flat = Flat.of(trainee.buffers, trainee.trained)
         self._update = ProgramUpdate(spec, self._flat)
@@ -106,31 +106,32 @@ class ProgramJob:
         )
         self._faulty_round, self._faults_in_row = -1, 0
         self._has_fitted = False
-        """Whether a whole micro-batch was ever computed."""
+        """Whether a full micro-batch has ever been computed, which shows that one fits in memory.
+        """
 
     @property
     def buffer_elements(self) -> int:
-        """The vector begins with so many elements that the optimizer does not update."""
+        """Number of leading elements of the vector that the optimizer does not update."""
         return self._flat.buffer_elements
 
     @property
     def not_gradients(self) -> tuple[NDArray[np.intp], ...]:
-        """By bucket, the elements of a sum that are counts, weights or changes of buffers."""
+        """For each bucket, the indices that hold counts, weights or buffer changes."""
         flat = self._flat
         found = [own - flat.slice_of(bucket).start for bucket, own in enumerate(flat.figures_of)]
         return (np.arange(flat.buffer_elements), *found[1:]) if flat.buffer_elements else (*found,)
 
     @property
     def parameters(self) -> int:
-        """How many numbers are trained."""
+        """Number of trainable parameters."""
         trained = (place for place in self._flat.places if place.settings is not None)
         return sum(place.stop - place.start for place in trained)
 
     def warm(self) -> None:
-        """Compile the kernels, and try what has not been tried: samples that are held out or few.
+        """Compile the kernels, and run trials on short micro-batches and held-out samples.
 
         Raises:
-            ProgramError: the program fails on them.
+            ProgramError: the program fails on one of these batches.
         """
         self._update.warm()
         spec = self._spec
@@ -144,19 +145,21 @@ class ProgramJob:
             self._trainee.score(self._read(MicroBatch(HELD_OUT, 0, few)), few, 0)
 
     def _rehearse(self, part: MicroBatch) -> None:
-        """Try the few samples that a round ends with."""
+        """Run a trial on the short micro-batch at the end of a round."""
         try:
             self._trainee.rehearse(self._read(part), self._seed(0, part.start))
         except ProgramError as error:
             raise ProgramError(
-                f"a round ends with {part.stop - part.start} of its samples together, and that"
-                f" fails: {error}",
-                hint="choose --batch or --micro-batch so that more are left: normalisation, for"
-                " one, needs at least two",
+                f"a round ends with a micro-batch of size {part.stop - part.start}, which fails: "
+                f"{error}",
+                hint=(
+                    "choose --batch or --micro-batch so that the last micro-batch is larger: "
+                    "batch normalization, for example, needs at least two samples"
+                ),
             ) from error
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write what the program's model began with."""
+        """Write the model's initial values and zero the optimizer state."""
         rows = self._rows_of(state)
         rows[...] = 0
         for view, values in zip(self._flat.views(rows[0]), self._trainee.initial, strict=True):
@@ -200,7 +203,7 @@ class ProgramJob:
             return Tally(len(places), math.nan, 0, fault=_summary(fault))
 
     def _sum(self, round_number: int, places: range, out: Outgoing, calls: "_Calls") -> Tally:
-        """Send micro-batches through the model, and return the sum of their losses."""
+        """Run the micro-batches through the model and return the sum of their losses."""
         loss_sum, weight, parts = 0.0, 0.0, self._share.cut(round_number, places)
         self._share.note(round_number, places)
         batches = self._reader.batches(parts, self._share.following())
@@ -223,14 +226,14 @@ class ProgramJob:
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
-        """Take one step with the mean gradient; buffers change by the mean of their changes."""
+        """Take one step with the mean gradient, and add the mean change to each buffer."""
         self._update.apply(self._rows_of(state), result, self._rows_of(new_state), round_number)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score held-out samples. Those whose loss is not finite are left out of it, and named.
+        """Evaluate held-out samples. Those with a non-finite loss are excluded and reported.
 
         Raises:
-            ProgramError: the program fails on some of them.
+            ProgramError: the program fails on a held-out sample.
         """
         self._trainee.use(self._flat.views(self._rows_of(state)[0]), 0)
         total, stop = Tally(0, 0.0, 0), start + count
@@ -256,13 +259,13 @@ class ProgramJob:
         return total.plus(Tally(0, 0.0, 0, 0.0, len(skipped), fault))
 
     def _finite_part(self, numbers: Sequence[int], skipped: list[int]) -> Scored:
-        """Score the samples whose loss is finite, and add the others to ``skipped``."""
+        """Evaluate the samples whose loss is finite, and add the others to ``skipped``."""
 
         def score(some: Sequence[int]) -> Scored:
             seed = self._seed(-1, numbers[0])
             return self._trainee.score(self._batch_of(some, HELD_OUT), len(some), seed)
 
-        # Each goes twice, since some models fail on a batch of one.
+        # Each sample is duplicated, because some models fail on a batch of one.
         sound = [number for number in numbers if math.isfinite(score([number] * 2).loss_sum)]
         scored = score(sound) if sound else Scored(math.nan)
         if not math.isfinite(scored.loss_sum):
@@ -274,7 +277,7 @@ class ProgramJob:
         return self._batch_of(self._numbers(part), part.epoch)
 
     def _batch_of(self, numbers: Sequence[int], epoch: int) -> Batch:
-        """Read samples and make a batch of them."""
+        """Read samples and collate them into a batch."""
         program, is_held_out = self._program, epoch == HELD_OUT
         data, of = (program.held_out, "held-out") if is_held_out else (program.train, "training")
         samples = program.samples(data, numbers, self._spec.seed, max(epoch, 0), of)
@@ -287,23 +290,23 @@ class ProgramJob:
         return places if part.epoch == HELD_OUT else self._orders.at(part.epoch, places)
 
     def _seed(self, round_number: int, place: int) -> int:
-        """Return what a micro-batch draws from, whoever computes it."""
+        """Return a micro-batch's random seed, which is the same on every node."""
         return seed_of(self._spec.seed, round_number, place)
 
     def _blame(self, round_number: int, fault: ProgramError) -> None:
-        """Count a round that is skipped.
+        """Count a skipped round.
 
         Raises:
-            ProgramError: it is the last of as many rounds in a row as a job pauses after. Then this
-                machine leaves the job and says why; a job that all leave has failed with that.
-                Or there is no memory for any round: that shows before the first one.
-                Or the program does something that no later round can do either.
+            ProgramError: ``PASSED_OVER_MAX`` consecutive rounds failed, the first full micro-batch
+                did not fit in memory, or the program does something unsupported. This machine then
+                leaves the job and reports the error. If all machines leave, the job fails with that
+                error.
         """
         if isinstance(fault, UnsupportedError):
             raise ProgramError(f"round {round_number + 1}: {fault}. {fault.hint}") from fault
         if not self._has_fitted and lacks_memory(fault):
-            what = f"{self._spec.grain} samples at a time do not fit into the memory"
-            hint = "a smaller number may: --micro-batch"
+            what = f"{self._spec.grain} samples at a time do not fit in memory"
+            hint = "try a smaller --micro-batch"
             raise ProgramError(f"{what}: {fault}", hint=hint) from fault
         last, self._faulty_round = self._faulty_round, round_number
         if round_number != last:
@@ -312,12 +315,12 @@ class ProgramJob:
             raise ProgramError(f"round {round_number + 1}: {fault}", hint=fault.hint) from fault
 
     def _rows_of(self, state: StateBytes) -> Floats:
-        """Return a state's bytes as the model's vector and the optimizer's, each a row."""
+        """View a state as rows: the model's vector, then each optimizer vector."""
         return state.view(np.float32).reshape(_rows(self._spec), -1)
 
 
 class EarlyProgramJob(ProgramJob):
-    """Implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
+    """A program job that implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
 
     def apply_bucket(
         self,
@@ -342,15 +345,16 @@ class EarlyProgramJob(ProgramJob):
         ready: Callable[[int], None],
         needs: Callable[[int], None] | None = None,
     ) -> Tally:
-        """Do the same on a state that may still be coming in."""
+        """Write the gradient sum, on a state whose buckets may still be arriving."""
         places = range(start, start + count)
         return self._compute(state, round_number, places, gradient, ready, needs)
 
 
 class _Calls:
-    """Calls into the worker out of users' code.
+    """Worker callbacks that are invoked from inside user code.
 
-    What they raise ends the computation, even where that code catches all that it can.
+    An exception from a callback is recorded, so that it aborts the computation even if the user
+    code catches it.
     """
 
     def __init__(self, ready: Callable[[int], None], needs: Callable[[int], None] | None) -> None:
@@ -358,18 +362,18 @@ class _Calls:
         self._raised: BaseException | None = None
 
     def ready(self, bucket: int) -> None:
-        """Tell of a bucket."""
+        """Report that a bucket is final."""
         self._call(self._ready, bucket)
 
     def needs_of(self, flat: Flat) -> Callable[[int], None] | None:
-        """Return what waits for an array, by its number; None if all are there."""
+        """Return a callback that waits for an array by index, or None if all are available."""
         needs = self._needs
         if needs is None:
             return None
         return lambda number: self._call(needs, flat.places[number].bucket)
 
     def check(self) -> None:
-        """Raise again what was raised."""
+        """Re-raise the recorded exception, if any."""
         if self._raised is not None:
             raise self._raised
 
@@ -387,7 +391,7 @@ def _rows(spec: JobSpec) -> int:
 
 
 def _summary(error: ProgramError) -> str:
-    """Return an error's first line and its innermost place in the program, short enough to send."""
+    """Return an error's first line and innermost frame, truncated to ``FAULT_CHARS_MAX``."""
     text = str(error).encode(errors="replace").decode()
     line, (_, mark, last) = text.partition("\n")[0], text.rpartition('\n  File "')
     fitting = (one for one in (last, last.partition("\n")[0]) if len(one) < FAULT_CHARS_MAX // 2)
@@ -395,27 +399,28 @@ def _summary(error: ProgramError) -> str:
     return line[: FAULT_CHARS_MAX - len(place)] + place
 
 
-# A worker does not know its next share before the round begins. Shares rarely move, so it reads
-# ahead in the same part of the next round.
+# A worker does not know its next share until the round starts. Shares rarely move, so it prefetches
+# the same range of the next round.
 class ProgramShare:
-    """This machine's share of each round, as far as it was computed."""
+    """Tracks the part of each round that this machine has computed, to guide prefetching."""
 
     def __init__(self, spec: JobSpec) -> None:
-        """Begin before the first round."""
+        """Start with no round recorded."""
         self._spec = spec
         self._round = -1
         self._now = self._before = range(0)
-        """Its places in the newest round and in the one before, counted from the round's first."""
+        """The share's positions in the latest and the previous round, relative to the round's
+        start."""
 
     def cut(self, round_number: int, places: range) -> list[MicroBatch]:
-        """Return the micro-batches of some places of a round."""
+        """Split a range of positions in a round into micro-batches."""
         epoch, grain = self._spec.epoch_of(round_number), self._spec.grain
         return [
             MicroBatch(epoch, first, min(first + grain, places.stop)) for first in places[::grain]
         ]
 
     def note(self, round_number: int, places: range) -> None:
-        """Take note that these places of a round are being computed."""
+        """Record that these positions of a round are being computed."""
         begin = self._spec.batch_range(round_number)[0]
         start, stop = places.start - begin, places.stop - begin
         if round_number != self._round:
@@ -424,7 +429,7 @@ class ProgramShare:
             self._now = range(min(self._now.start, start), max(self._now.stop, stop))
 
     def following(self) -> Iterator[MicroBatch]:
-        """Yield what is left of the share, if it is as large as the last one, and the next."""
+        """Yield the micro-batches to prefetch: the expected rest of this share, then the next."""
         share = self._now
         if self._before.start == share.start and self._before.stop > share.stop:
             share = self._before

@@ -1,10 +1,10 @@
-"""What a program that was trained says of samples.
+"""Inference with a trained program.
 
-Two more functions of it are optional, and only needed here:
+A program may define two optional functions that only inference uses:
 
-- ``predict(model, batch)``: what is wanted of a batch, with one entry for each sample. Without it,
-  what the model itself returns;
-- ``read(path)``: the samples in a file, as ``data()`` has them, if perhaps without labels.
+- ``predict(model, batch)``: the output for a batch, with one entry per sample. By default, the
+  model's own output is used.
+- ``read(path)``: the samples in a file, in the format of ``data()``, possibly without labels.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -23,22 +23,22 @@ from greedw_p2p.programs.machine import HERE
 from greedw_p2p.programs.outputs import entries_of
 from greedw_p2p.programs.program import Batch, Program, named
 
-_LATER: Final = "a changed program can be named: greedw predict --program FILE"
+_LATER: Final = "to use a modified program, run greedw predict --program FILE"
 
 
 @dataclass(frozen=True, slots=True)
 class _Trained:
-    """A program's model with the numbers that it was trained to, as its framework has it."""
+    """A program's model, as its framework's own object, with the trained values loaded."""
 
     model: Any
     collate: Callable[[list[Any]], Batch]
     still: Callable[[], AbstractContextManager[object]]
-    """In it nothing is kept for gradients."""
+    """Returns a context in which gradients are not tracked."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Question:
-    """What a model and a batch are given to, what an error calls it, and what to do then."""
+    """The function to call with a model and a batch, with its name and hint for errors."""
 
     function: Callable[[Any, Batch], Any]
     what: str
@@ -46,16 +46,17 @@ class _Question:
 
 
 def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterator[Sequence[Any]]:
-    """Yield what the program says, for some samples at a time: an entry for each.
+    """Yield the program's predictions batch by batch, with one entry per sample.
 
     Args:
-        job: what was trained.
-        files: absolute paths, which ``read()`` gets; without any, the held-out samples are taken.
-        path: a changed file of the program, which runs in its place.
+        job: the trained program.
+        files: absolute paths that are passed to ``read()``. If empty, the held-out samples are
+            used.
+        path: a modified program file to run in place of the original.
 
     Raises:
-        ProgramError: the program fails on them, or lacks a function.
-        DataSetError: its model is another one than the job's.
+        ProgramError: the program fails on the samples or lacks a required function.
+        DataSetError: the program's model differs from the job's.
     """
     spec, program = job.spec, job.program(path)
     if job.data_error is not None and not files:
@@ -83,18 +84,19 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
 
 
 def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[Any], str]]:
-    """Yield sets of samples, each with what an error calls it."""
+    """Yield sets of samples, each with its name for error messages."""
     if not files:
         if not len(program.held_out):
             raise ProgramError(
-                f"data() in {program.name} holds no samples out", hint="name files of new ones"
+                f"data() in {program.name} holds no samples out", hint="give files with new samples"
             )
         yield program.held_out, "held-out"
         return
     read = program.function("read")
     if read is None:
         raise ProgramError(
-            f"{program.name} defines no function read(), which would make samples of a file",
+            f"{program.name} defines no function read(), which is needed to read samples from a "
+            "file",
             hint=f"define read(path): it returns a list of samples, as data() does; {_LATER}",
         )
     for file in files:
@@ -106,7 +108,7 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
         ):
             raise ProgramError(
                 f"read() in {program.name} returned {type(samples).__name__}, not samples",
-                hint="return a list of them, also if it is one: [sample]",
+                hint="return a list of samples, even for a single one: [sample]",
             )
         yield samples, name
 
@@ -120,12 +122,12 @@ def _question(program: Program, model: Any) -> _Question:  # noqa: ANN401
             f"{program.name} defines no function predict()",
             hint=f"define predict(model, batch): an array with an entry for each sample; {_LATER}",
         )
-    hint = f"define predict(model, batch), if the model is to be asked otherwise; {_LATER}"
+    hint = f"define predict(model, batch) if the model must be called differently; {_LATER}"
     return _Question(_outputs, "model(inputs)", hint)
 
 
 def _outputs(model: Any, batch: Batch) -> Any:  # noqa: ANN401
-    """Call a model with its inputs: they come first where a batch has labels as well."""
+    """Call a model on a batch's inputs, which are its first item if it also has labels."""
     return model(batch[0] if is_row(batch) else batch)
 
 

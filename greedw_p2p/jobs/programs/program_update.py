@@ -1,4 +1,4 @@
-"""From a state of a user's model to the next: parameters by the optimizer, buffers by addition."""
+"""The state update of a program: an optimizer step for parameters, addition for buffers."""
 
 from itertools import groupby
 from typing import Final
@@ -16,24 +16,30 @@ from greedw_p2p.programs.flat import ArrayPlace, Flat, OwnSettings
 
 
 class ProgramUpdate:
-    """The steps of one job. States have shape (rows, elements): the model, then the optimizer's."""
+    """The update rule of one job.
+
+    States have shape (rows, elements): the model's vector, then the optimizer vectors.
+    """
 
     def __init__(self, spec: JobSpec, flat: Flat) -> None:
-        """Make an optimizer for each kind of settings that the program asks for."""
+        """Create one optimizer for each distinct set of parameter group settings."""
         self._spec, self._flat = spec, flat
         kinds = {place.settings for place in flat.places if place.settings is not None}
         self._optimizers: Final = {kind: _optimizer(spec, kind) for kind in kinds}
         self.rows: Final = 1 + len(spec.optimizer.slots)
-        """Vectors that a state holds."""
+        """Number of vectors in a state."""
 
         is_counted = spec.program is not None and spec.program.findings is not None
         self._counts_steps: Final = is_counted and spec.optimizer.kind in ADAPTIVE
-        """Adam corrects its moments by the steps of each array, which may be fewer than the rounds.
+        """Whether steps are counted per array. Adam's bias correction uses each array's own step
+        count, which may be lower than the number of rounds.
 
-        The count follows the array's first moment. Jobs of version 0.2.0 have none."""
+        The count is stored right after the array's first moment. Jobs of version 0.2.0 have none.
+        """
 
         self._prepared = aligned_floats(flat.elements)
-        """The gradient where it is not applied as it came; until then it takes no memory."""
+        """Scratch vector for a weighted or clipped gradient. It uses no memory until first written.
+        """
 
     def warm(self) -> None:
         """Compile the kernels, or load them from the cache."""
@@ -43,9 +49,9 @@ class ProgramUpdate:
         _optimizer(self._spec, OwnSettings()).apply(states[0], gradient, states[1], Step(1, 1.0))
 
     def apply(self, state: Floats, result: Gradient, new_state: Floats, round_number: int) -> None:
-        """Write the state after a round with this mean."""
+        """Write the state after a round whose mean is ``result``."""
         buckets = range(len(self._flat.buckets))
-        if self._flat.written:  # the step starts from what the program has written
+        if self._flat.written:  # the step starts from the values that the program wrote
             state = state.copy()
             for change, array in self._flat.written:
                 state[0, array] += result[change]
@@ -59,7 +65,7 @@ class ProgramUpdate:
     def apply_bucket(
         self, state: Floats, result: Gradient, new_state: Floats, round_number: int, bucket: int
     ) -> None:
-        """Write one bucket of it; of no use where the gradient is clipped as a whole."""
+        """Write one bucket of the new state. Not valid with gradient clipping."""
         gradient = self._weighed(result, bucket)
         self._write(state, result, gradient, new_state, round_number, bucket)
 
@@ -72,7 +78,7 @@ class ProgramUpdate:
         round_number: int,
         bucket: int,
     ) -> None:
-        """Write one bucket with a gradient that is made of ``result``."""
+        """Write one bucket of the new state. ``gradient`` is derived from ``result``."""
         places, whole = self._flat.of_bucket[bucket], self._flat.slice_of(bucket)
         if places[0].settings is None:
             new_state[:, whole] = state[:, whole]
@@ -89,7 +95,7 @@ class ProgramUpdate:
             if is_used and settings is not None:
                 step = Step(steps + 1, _rate(self._spec, settings, round_number))
                 self._optimizers[settings].apply_part(state, gradient, new_state, step, where)
-            else:  # nobody had a gradient for these
+            else:  # no sample had a gradient for these arrays
                 new_state[:, where] = state[:, where]
         new_state[:, self._flat.figures_of[bucket]] = 0
         if self._counts_steps:
@@ -97,7 +103,7 @@ class ProgramUpdate:
             new_state[1, counters] = state[1, counters] + (result[counters] != 0)
 
     def _weighed(self, result: Gradient, bucket: int) -> Gradient:
-        """Return a vector that has a bucket's mean gradient: by weight, if there is one."""
+        """Return a vector with a bucket's mean gradient, divided by the loss weight if any."""
         weight = np.float32(0)
         if self._flat.of_bucket[bucket][0].settings is not None:
             weight = result[self._flat.weight_of(bucket)]
@@ -108,7 +114,7 @@ class ProgramUpdate:
         return self._prepared
 
     def _clipped(self, result: Gradient) -> Gradient:
-        """Return the mean gradient, scaled down if it is too long. Only what is trained counts."""
+        """Return the mean gradient, clipped by the norm over the trained parameters only."""
         prepared = self._prepared
         for bucket, places in enumerate(self._flat.of_bucket):
             where = self._flat.slice_of(bucket)
@@ -131,7 +137,7 @@ def _optimizer(spec: JobSpec, own: OwnSettings) -> Optimizer:
 
 
 def _rate(spec: JobSpec, own: OwnSettings, round_number: int) -> float:
-    """Return an array's learning rate in a round. The schedule multiplies its own rate as well."""
+    """Return an array's learning rate in a round. The schedule also scales group rates."""
     rate = spec.learning_rate_of(round_number)
     if own.learning_rate is not None:
         factor = 1.0 if spec.program is None else spec.program.group_rate_factor

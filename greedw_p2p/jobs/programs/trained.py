@@ -1,4 +1,4 @@
-"""The model that a job has trained, for ``export`` and ``predict``. Neither needs the data."""
+"""A program's trained model, for ``export`` and ``predict``. Neither needs the data."""
 
 import gc
 import os
@@ -31,14 +31,14 @@ _CHECKSUM_BYTES: Final = 4
 
 
 def model_file_of(program: Program, trainee: Trainee) -> ModelFile:
-    """Return the description of a model that was tried out."""
+    """Return the model file for a model that has passed its trial run."""
     places = Flat.of(trainee.buffers, trainee.trained).places
     variables = {n: os.fsencode(os.environ[n]) for n in program.launch.inherited(os.environ)}
     return msgspec.structs.replace(trainee.model_file(places), variables=variables)
 
 
 def keep_model_file(spec: JobSpec, program: Program, trainee: Trainee) -> None:
-    """Write a job's model file, if its program lies in a state directory."""
+    """Write a job's model file if its program is stored in a state directory."""
     path = _path_of(spec)
     if path is None or _read(path) is not None:
         return
@@ -68,7 +68,7 @@ def _read(path: Path | None) -> ModelFile | None:
 
 
 def described_without_data(program: Program, model: Any, checksum: int) -> ModelFile | None:  # noqa: ANN401
-    """Return the model file of a job of version 0.2.0, if its arrays have this checksum."""
+    """Return the model file of a version 0.2.0 job, or None if ``checksum`` differs."""
     if not is_mapping(model):
         from greedw_p2p.programs.pytorch.saving import described_as_0_2  # noqa: PLC0415
 
@@ -78,7 +78,7 @@ def described_without_data(program: Program, model: Any, checksum: int) -> Model
 
 
 class TrainedProgram:
-    """A job's model after some rounds."""
+    """A program job's model after ``rounds`` rounds."""
 
     def __init__(
         self,
@@ -87,18 +87,20 @@ class TrainedProgram:
         rounds: int,
         prepare: Callable[[], None] = lambda: None,
     ) -> None:
-        """Read the job's model file. Without one, run the program to make it.
+        """Read the job's model file. If there is none, run the program to rebuild it.
 
-        ``prepare`` is called before the program runs; it checks that it may, and unpacks it.
+        ``prepare`` is called before the program runs. It checks the program permission and unpacks
+        the program.
 
         Raises:
-            DataSetError: there is none, and the program does not make the job's model any more.
+            DataSetError: there is no model file, and the program does not reproduce the job's
+                model.
         """
         self.spec: Final = spec
         self.rows: Final = state.view(np.float32).reshape(1 + len(spec.optimizer.slots), -1)
         self.rounds: Final = rounds
         self.data_error: DataSetError | None = None
-        """Why ``data()`` failed, after ``program`` was called."""
+        """The error that ``data()`` raised during the call of ``program``, if any."""
 
         self._prepare = prepare
         self._variables: dict[str, bytes] = {}
@@ -106,7 +108,7 @@ class TrainedProgram:
         self._variables = self.file.variables
 
     def _described_again(self) -> ModelFile:
-        """Make the model file of a job that this machine has not opened, or that 0.2.0 has."""
+        """Rebuild the model file of a job never opened on this machine, or opened by 0.2.0."""
         self._prepare()
         recipe, checksum = Recipe.of(self.spec), DIGEST.unpack(self.spec.data_digest)[0]
         try:
@@ -122,21 +124,21 @@ class TrainedProgram:
             load.cache_clear()
         if Flat.of(trainee.buffers, trainee.trained).checksum != checksum:
             raise DataSetError(
-                f"model() in {program.name} has other arrays than when the job was started",
+                f"model() in {program.name} has different arrays than when the job was started",
                 hint="restore the data and the packages that it was trained with",
             )
         return model_file_of(program, trainee)
 
     def program(self, path: str = "", seed: int = 0) -> Program:
-        """Import the job's program, or a changed one, with the job's arguments and variables.
+        """Import the job's program, or a modified one, with the job's arguments and variables.
 
         ``data()`` is called because ``model()`` may depend on it, but it is allowed to fail.
 
         Raises:
-            ProgramError: it cannot be imported.
+            ProgramError: the program cannot be imported.
         """
         self._prepare()
-        gc.collect()  # an earlier model refers to itself, and two may not fit into the memory
+        gc.collect()  # an earlier model has reference cycles, and two may not fit in memory
         launch = Launch.read(Path(self.spec.data_dir).parent)
         for name in launch.mentioned:
             os.environ.pop(name, None)
@@ -152,28 +154,28 @@ class TrainedProgram:
         """Return the program's model with the trained values, in evaluation mode.
 
         Raises:
-            DataSetError: ``model()`` failed, or made another model than the job's.
+            DataSetError: ``model()`` failed, or its model differs from the job's.
         """
         model = program.model(self.spec.seed)
         if not self.file.is_torch:
             arrays = self._stored()
             shapes = {k: np.shape(v) for k, v in model.items()} if is_mapping(model) else {}
             if shapes != {name: array.shape for name, array in arrays.items()}:
-                raise DataSetError(f"model() in {program.name} has other arrays than the job's")
+                raise DataSetError(f"model() in {program.name} has different arrays than the job's")
             return arrays
         from greedw_p2p.programs.pytorch.saving import restore  # noqa: PLC0415
         from greedw_p2p.programs.pytorch.tensors import torch  # noqa: PLC0415
 
         recipe, model = Recipe.of(self.spec), model.to(device)
         if recipe.first_batch and len(program.train) >= recipe.first_batch:
-            with suppress(DataSetError), program.blamed("loss()"):  # sets its flags, as in training
+            with suppress(DataSetError), program.blamed("loss()"):  # sets the flags, as in training
                 collate = program.collate or torch.utils.data.default_collate
                 program.loss(model, moved(collate(first_samples(program, recipe)), device))
         restore(program, model, self.file, self.rows[0], self.rounds)
         return model.to(device).eval()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what ``load_state_dict`` takes: tensors, or the arrays of a numpy model."""
+        """Return tensors for ``load_state_dict``, or the arrays of a numpy model."""
         if not self.file.needs_program:
             return self._stored()
         try:
@@ -202,7 +204,11 @@ class TrainedProgram:
         return {k: tensor_of(stored, self.rows[0], self.rounds) for k, stored in wanted.items()}
 
     def _state_dict_by_program(self) -> dict[str, Any]:
-        """Leave out the large frozen parameters that ``model()`` loads: they need no seed."""
+        """Run the program to get the full ``state_dict``.
+
+        Large frozen parameters that ``model()`` loads, and that therefore do not depend on the
+        seed, are omitted.
+        """
         from greedw_p2p.programs.pytorch.saving import loaded_alike, signatures  # noqa: PLC0415
 
         missing = {t.name for t in self.file.tensors if not t.is_stored}

@@ -1,9 +1,10 @@
-"""Copies trained parameters out of a job's state, each as late as possible.
+"""Lazy copying of trained parameters from a job's state into the model.
 
-In a round that is begun early the state is still arriving. Each module asks for its parameters
-before it is called. Some are read without that: ``nn.MultiheadAttention`` never calls its
-``out_proj``. Those are found when the model is tried out, and asked for first. One that slips
-through shows in the graph of the loss; then it is asked for, and the micro-batch is repeated.
+In a speculative round the state is still arriving, so each module fetches its parameters in a
+forward pre-hook. Some parameters are read without that hook running: ``nn.MultiheadAttention``
+never calls its ``out_proj``. The trial run finds those, and they are fetched before the loss is
+called. A parameter that the trial missed shows up in the loss's autograd graph. It is then fetched,
+and the micro-batch is repeated.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,12 +19,12 @@ from greedw_p2p.programs.pytorch.tensors import Module, Slot, Tensor, flattened,
 
 
 class ParameterFetcher:
-    """Parameters are copied, not shared: a program's writes must not reach the state."""
+    """Fetches parameters by copying, so that a program's writes cannot reach the state."""
 
     def __init__(
         self, model: Module, slots: Sequence[Slot], fetched: Callable[[Slot], None]
     ) -> None:
-        """``fetched`` is called after a parameter was written."""
+        """Install the hooks. ``fetched`` is called after each parameter is copied."""
         self._slots, self._fetched = slots, fetched
         self._numbers = {id(slot.tensor): number for number, slot in enumerate(slots)}
         self._arrays: Sequence[Floats] = ()
@@ -41,24 +42,24 @@ class ParameterFetcher:
                 module.register_forward_pre_hook(partial(self._enter, own))
 
     def use(self, arrays: Sequence[Floats], needs: Callable[[int], None] | None) -> None:
-        """Compute on these arrays; ``needs(number)`` waits for one. None: all are there."""
+        """Switch to these arrays. ``needs(number)`` waits for one; None if all are available."""
         self._arrays, self._needs, self._stale = arrays, needs, set(range(len(arrays)))
         if needs is None:
             for number in range(len(arrays)):
                 self._fetch(number)
 
     def before_loss(self) -> None:
-        """Fetch the parameters that no module asks for in time."""
+        """Fetch the parameters that no module hook fetches in time."""
         for number in self._first if self._stale else ():
             self._fetch(number)
 
     def fetch_all_first(self) -> bool:
-        """Fetch all parameters before the loss from now on; return whether that is a change."""
+        """Always fetch all parameters before the loss. Return whether this changes anything."""
         before, self._first = len(self._first), list(range(len(self._slots)))
         return before < len(self._slots)
 
     def was_too_late(self, loss: Tensor) -> bool:
-        """Return whether a loss has used a parameter that was not fetched, and remember it."""
+        """Return whether a loss used a stale parameter, and fetch such ones early in future."""
         if not self._stale:
             return False
         used = (self._numbers.get(id(leaf)) for leaf in leaves_of(loss))
@@ -81,7 +82,7 @@ class ParameterFetcher:
         try:
             with intercepting(watch):
                 loss = forward()
-        except ProgramError:  # torch.func allows no hook to write a parameter
+        except ProgramError:  # torch.func does not allow a hook to write a parameter
             self.fetch_all_first()
             return
         self.was_too_late(loss)

@@ -20,7 +20,7 @@ def save(named: Mapping[str, Any], file: BinaryIO) -> None:
 
 
 def safetensors_of(tensors: dict[str, Tensor]) -> bytes:
-    """Return a safetensors file of what ``tensors_of`` has returned."""
+    """Serialize the result of ``tensors_of`` in the safetensors format."""
     return bytes(safetensors.save(tensors))
 
 
@@ -35,7 +35,7 @@ def tensors_of(named: Mapping[str, Any]) -> dict[str, Tensor]:
 
 
 def arrays_of(named: Mapping[str, Any]) -> dict[str, NDArray[Any]]:
-    """Return the entries that numpy can hold. Floats that it lacks become float32."""
+    """Return the entries that numpy can hold. Unsupported float types become float32."""
     known = {torch.float16, torch.float32, torch.float64}
     return {
         name: (t.float() if t.is_floating_point() and t.dtype not in known else t).numpy()
@@ -50,6 +50,6 @@ def _dense(named: Mapping[str, Any]) -> dict[str, Tensor]:
 
 
 def _converted(value: Any) -> Any:  # noqa: ANN401
-    """Return an array of the optimizer's state as a tensor, and other values as they are."""
+    """Convert an optimizer state array to a tensor, and return other values unchanged."""
     is_state = type(value).__name__ == "ndarray" and value.dtype == np.float32
     return torch.tensor(value) if is_state else value

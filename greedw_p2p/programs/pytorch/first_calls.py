@@ -1,8 +1,8 @@
-"""Finds out what a program's ``loss()`` writes, by calling it a few times on one batch.
+"""Detection of the state that ``loss()`` writes, by calling it repeatedly on one batch.
 
-A write that is not repeated by the second call initialises the model, as in ActNorm or an observer
-of quantization. Its result becomes part of the initial state, provided that the loss then repeats
-the first call exactly. All other writes are undone, because round 1 makes them again.
+A write that the second call does not repeat is a data-dependent initialization, as in ActNorm or a
+quantization observer. Its result becomes part of the initial state, provided that the loss then
+reproduces the first call exactly. All other writes are undone, because round 1 makes them again.
 """
 
 import math
@@ -27,42 +27,44 @@ from greedw_p2p.programs.pytorch.tensors import (
 from greedw_p2p.programs.pytorch.variables import variables_of
 
 _COPIED_ELEMENTS: Final = 2**24
-"""Frozen parameters are copied beforehand up to this size, or twice that of the trained ones."""
+"""Frozen parameters are backed up if they have at most this many elements, or at most twice as many
+as the trained ones."""
 
 _LIST_ITEM: Final = re.compile(r"\[\d+\]")
 _OVERWRITES: Final = {"copy_", "fill_", "zero_", "normal_", "uniform_", "__set__"}
 _CONVERSIONS: Final = {"item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__"}
 
 Call = Callable[[Callable[[], None]], float]
-"""Computes the loss, calls its argument, runs the backward pass, and returns the loss."""
+"""Computes the loss, calls the given callback, runs the backward pass, and returns the loss."""
 
 
 @dataclass(slots=True)
 class Writes:
-    """What was found. The tensors have their initial values afterwards."""
+    """The writes that ``first_calls`` detected. It leaves the tensors at their initial values."""
 
     slots: list[Slot]
     written: set[Slot] = field(default_factory=set[Slot])
-    """Written by the loss, if only with the same values."""
+    """Tensors that the loss writes, even if their values do not change."""
 
     changed: set[Slot] = field(default_factory=set[Slot])
-    """Those whose values the first call has changed."""
+    """Tensors whose values the first call changed."""
 
     in_backward: bool = False
     initialises: bool = False
-    """Whether the model keeps something from its first batch."""
+    """Whether the model initializes itself from its first batch."""
 
     set_once: dict[str, Any] = field(default_factory=dict[str, Any])
-    """By name, the variables that the first call has set and the second has left alone."""
+    """Variables that the first call set and the second left unchanged, by name."""
 
     unsaturated: dict[Slot, Tensor] = field(default_factory=dict[Slot, Tensor])
     """Original values of tensors that the first batch saturates, such as a running maximum."""
 
     steps: set[Slot] = field(default_factory=set[Slot])
-    """Tensors that count the calls."""
+    """Step counters: scalar tensors that each call increments by 1."""
 
     not_kept: list[str] = field(default_factory=list[str])
-    """State that changes with each call and cannot be sent, such as Python numbers."""
+    """Names of state that changes with each call but cannot be replicated, such as Python numbers.
+    """
 
     is_repeatable: bool = True
 
@@ -70,14 +72,14 @@ class Writes:
 def first_calls(
     program: Program, model: Module, collect: Callable[[], list[Slot]], call: Call, samples: int
 ) -> Writes:
-    """Call the loss two to four times.
+    """Call the loss two to four times and classify the tensors that it writes.
 
     Args:
         program: the program.
-        model: its model, which has not been called yet.
-        collect: returns the program's tensors. A call may create or resize some.
+        model: the program's model, which has not been called yet.
+        collect: returns the program's tensors. A call of the loss may create or resize some.
         call: computes the loss of the same batch each time.
-        samples: of that batch.
+        samples: the size of that batch.
     """
     before = [slot for slot in collect() if slot.is_dense]
     original, values = _originals(before), [_values(program, model)]
@@ -107,7 +109,8 @@ def first_calls(
         name: value
         for name, value in values[1].items()
         if value is not values[0].get(name) and value is values[2].get(name)
-        if name in values[0] or not _LIST_ITEM.search(name)  # not a log that grows
+        if name in values[0]
+        or not _LIST_ITEM.search(name)  # ignore items appended to a growing list
     } | {s.name: s.now for s in changed - touched if s.role is Role.ATTRIBUTE}
     writes.initialises = bool(writes.set_once) or any(
         slot.role is not Role.ATTRIBUTE or slot in written for slot in new
@@ -123,7 +126,7 @@ def first_calls(
                 slot.set(source[slot])
 
     def mismatches(kept: set[Slot]) -> set[Slot] | None:
-        """Return the tensors that a repetition of the first call misses; None if it is exact."""
+        """Replay the first call and return the tensors that differ; None if all matches."""
         put(kept)
         loss = call(lambda: None)
         missed = {s for s in written & set(first) if not _are_close(first[s], s.now.detach())}
@@ -142,7 +145,7 @@ def first_calls(
 
 
 def _originals(slots: list[Slot]) -> dict[Slot, Tensor]:
-    """Copy the tensors, but not a large frozen model."""
+    """Back up the tensors, except the parameters of a large frozen model."""
     frozen = {s for s in slots if s.role is Role.PARAMETER and not s.tensor.requires_grad}
     trained = sum(slot.tensor.numel() for slot in slots if slot.tensor.requires_grad)
     is_large = sum(s.tensor.numel() for s in frozen) > max(_COPIED_ELEMENTS, 2 * trained)
@@ -151,7 +154,7 @@ def _originals(slots: list[Slot]) -> dict[Slot, Tensor]:
 
 @dataclass(frozen=True, slots=True)
 class _Observed:
-    """One call: the tensors that it wrote, and those that it read before it overwrote them."""
+    """The tensors that one call wrote, and those that it read before overwriting them."""
 
     loss: float
     touched: set[Slot]
@@ -167,7 +170,7 @@ def _observed(slots: list[Slot], call: Call) -> _Observed:
     def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         result, name = function(*args, **kwargs), getattr(function, "__name__", "")
         if name == "__get__" and function.__self__.__name__ == "data":
-            # ``tensor.data`` has its own version counter, which counts the writes through it.
+            # ``tensor.data`` has its own version counter, which counts the writes made through it.
             if known := by_tensor.get(id(args[0])) or by_tensor.get(id(args[0]._base)):  # noqa: SLF001
                 aliases.append((known[0], result))
                 by_tensor[id(result)] = known[0], result
@@ -183,7 +186,9 @@ def _observed(slots: list[Slot], call: Call) -> _Observed:
     def count() -> list[object]:
         versions = [alias._version for _, alias in aliases if alias._version]  # noqa: SLF001
         buffers = (s.now for s in slots if s.role is Role.BUFFER and s.has_its_shape)
-        sums = [repr(buffer.sum().item()) for buffer in buffers]  # batch_norm counts no write
+        sums = [
+            repr(buffer.sum().item()) for buffer in buffers
+        ]  # batch_norm does not bump versions
         return [*(slot.mark() for slot in slots), *versions, *sums]
 
     marks, after_forward = [slot.mark() for slot in slots], list[object]()
@@ -196,7 +201,7 @@ def _observed(slots: list[Slot], call: Call) -> _Observed:
 
 
 def _merged(before: list[Slot], after: list[Slot]) -> tuple[list[Slot], set[Slot]]:
-    """Return the tensors after the first call, and those of them that it created or resized."""
+    """Return the tensors after the first call, and the subset that it created or resized."""
     known = {slot.name: slot for slot in before}
     slots, new = list[Slot](), set[Slot]()
     for slot in after:
@@ -211,7 +216,7 @@ def _merged(before: list[Slot], after: list[Slot]) -> tuple[list[Slot], set[Slot
 
 
 def _values(program: Program, model: Module) -> dict[str, object]:
-    """Return the numbers and arrays in the variables that the program has defined itself."""
+    """Return the numbers and arrays in the variables that the program itself defines."""
     kinds = int, float, np.ndarray, torch.Tensor
     own = (variable for variable in variables_of(program, model) if variable.is_own)
     return {v.name: v.value for v in own if issubclass(type(v.value), kinds)}  # pyright: ignore[reportUnknownArgumentType]

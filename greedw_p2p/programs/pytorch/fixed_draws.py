@@ -1,8 +1,9 @@
-"""Makes a model's output for a sample independent of its place in the batch, for ``splitting.py``.
+"""Makes a sample's output independent of its position in the batch, for ``splitting.py``.
 
-Dropout is off, and batch normalisation uses its running statistics. What PyTorch's random functions
-draw for a group of samples is recorded, and each half gets its part of that. The model's own
-``training`` flags stay as they are, because losses have branches that only run in training.
+Dropout is disabled, and batch normalization uses its running statistics. The draws of PyTorch's
+random functions are recorded for a group of samples, and each half of the group replays its part.
+The model's own ``training`` flags stay unchanged, because losses have branches that run only in
+training.
 """
 
 from collections.abc import Generator
@@ -21,7 +22,7 @@ _RANDOM_FUNCTIONS: Final = {
 
 @dataclass(slots=True)
 class Recording:
-    """The draws for a group of samples. ``is_usable`` ends when a part does not draw alike."""
+    """The random draws for a group of samples. ``is_usable`` is cleared if a replay differs."""
 
     samples: int = 0
     draws: list[tuple[object, Tensor]] = field(default_factory=list[tuple[object, Tensor]])
@@ -29,10 +30,10 @@ class Recording:
 
 
 class FixedDraws:
-    """One call of the loss. Also records what it uses."""
+    """Fixes the random draws of one loss call, and records which features the call uses."""
 
     def __init__(self, model: Module, recording: Recording, part: range | None) -> None:
-        """Replay the draws for a ``part`` of the recorded samples; None: record them."""
+        """Replay the draws for ``part`` of the recorded samples, or record them if None."""
         self._model, self._recording, self._part = model, recording, part
         self._drawn = 0
         self.has_batch_norm = False
@@ -41,7 +42,7 @@ class FixedDraws:
 
     @contextmanager
     def active(self) -> Generator[None]:
-        """Hold the draws fixed."""
+        """Return a context in which the draws are fixed."""
         # Scripted modules and fused kernels make no calls that could be intercepted.
         layers = [part for part in self._model.modules() if part.training and self._is_off(part)]
         with ExitStack() as stack:
@@ -82,7 +83,7 @@ class FixedDraws:
         if not isinstance(result, torch.Tensor):
             return result
         self.has_half_precision |= result.dtype in {torch.float16, torch.bfloat16}
-        if name == "randperm":  # a permutation of a group has no parts
+        if name == "randperm":  # a group's permutation cannot be split between its halves
             result.copy_(torch.arange(len(result)))
         elif name in _RANDOM_FUNCTIONS:
             bounds = [value for value in args if type(value) is int] if "int" in name else []
@@ -98,7 +99,7 @@ class FixedDraws:
         known, values = next(iter(recording.draws[self._drawn - 1 :]), (None, result))
         sizes = list(zip(values.shape, result.shape, strict=False))
         batch = [d for d, pair in enumerate(sizes) if pair == (recording.samples, len(part))]
-        # Beside the samples, a part may have less padding.
+        # Apart from the batch dimension, a part may also be smaller because it has less padding.
         is_part = len(batch) == 1 and values.ndim == result.ndim and all(a >= b for a, b in sizes)
         if known != call or not (is_part or values.shape == result.shape):
             recording.is_usable = False
@@ -110,9 +111,10 @@ class FixedDraws:
             result.copy_(values[tuple(slice(size) for size in result.shape)])
 
     def _backward(self, loss: Tensor) -> None:
-        """Keep the draws fixed where activation checkpointing repeats the forward pass.
+        """Run the backward pass with fixed draws, for activation checkpointing's recomputation.
 
-        The public functions turn interception off until they return.
+        This calls the autograd engine directly, because the public functions disable interception
+        until they return.
         """
         engine = torch.autograd.Variable._execution_engine  # noqa: SLF001
         arguments = (loss,), (torch.ones_like(loss),), False, False, ()
@@ -121,7 +123,7 @@ class FixedDraws:
 
 
 def is_compiled(model: Module) -> bool:
-    """Return whether a model, or a part of it, runs as something other than its Python code."""
+    """Return whether a model or any submodule uses ``torch.compile`` or TorchScript."""
     return any(
         type(part).__name__ == "OptimizedModule" or isinstance(part, torch.jit.ScriptModule)
         for part in model.modules()
@@ -129,7 +131,7 @@ def is_compiled(model: Module) -> bool:
 
 
 def uncompiled() -> AbstractContextManager[object]:
-    """Return a context in which ``torch.compile`` is off: it would compile for each batch size."""
+    """Return a context that disables ``torch.compile``, which would recompile per batch size."""
     is_used = "_dynamo" in vars(torch) and hasattr(torch.compiler, "set_stance")
     context: AbstractContextManager[object] = (
         torch.compiler.set_stance("force_eager") if is_used else nullcontext()

@@ -1,11 +1,13 @@
-"""The sums of a share's gradients, kept outside ``.grad``.
+"""Gradient accumulation over a share's micro-batches, outside ``.grad``.
 
-A program's loss may call ``zero_grad()`` or ``backward()`` itself. Each micro-batch therefore finds
-``.grad`` empty, as after the ``zero_grad()`` of a plain loop, and its gradients are moved here.
+A program's loss may call ``zero_grad()`` or ``backward()`` itself. Each micro-batch therefore
+starts with an empty ``.grad``, as after the ``zero_grad()`` of a plain loop, and its gradients are
+then moved into the sums.
 
-With float16 the loss is multiplied by a large power of two before the backward pass, or the
-smallest gradients would be lost. If one overflows, the micro-batch is computed again with half the
-scale, so no round is skipped. Each machine has its own scale, because it sends unscaled sums.
+Float16 uses dynamic loss scaling: the loss is multiplied by a large power of two before the
+backward pass, so that small gradients do not underflow. If a gradient overflows, the micro-batch is
+recomputed with half the scale, so no round is skipped. Each machine has its own scale, because it
+sends unscaled sums.
 """
 
 import math
@@ -19,7 +21,7 @@ from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 _FIRST_SCALE: Final = 2.0**14
 _SCALE_MAX: Final = 2.0**24
 _GROWS_AFTER: Final = 1000
-"""Micro-batches in a row without an overflow, after which twice the scale is tried."""
+"""Consecutive micro-batches without an overflow after which the loss scale is doubled."""
 
 
 class GradientSums:
@@ -29,13 +31,13 @@ class GradientSums:
         self._parameters = parameters
         self._sums: list[Tensor | None] = [None] * len(parameters)
         self._factors = [1.0] * len(parameters)
-        """Each sum still lacks this factor, which is applied while it is copied out."""
+        """Each sum's pending scale factor, which is applied when the sum is copied out."""
 
         self._scale = _FIRST_SCALE
         self._in_row = 0
 
     def clear(self) -> None:
-        """Begin a new share."""
+        """Reset the sums for a new share."""
         self._sums = [None] * len(self._parameters)
         self.discard()
 
@@ -71,12 +73,12 @@ class GradientSums:
 
         Args:
             loss: the sum over a micro-batch.
-            backward: computes the gradients of what it is given.
-            again: computes the loss once more.
+            backward: runs the backward pass on its argument.
+            again: recomputes the loss.
         """
         while True:
             backward(loss * self._scale)
-            # A loss that is not finite has no gradient at any scale: its round is skipped.
+            # A non-finite loss has no finite gradient at any scale, so its round is skipped.
             if self._are_finite() or self._scale <= 1 or not math.isfinite(float(loss.detach())):
                 break
             self._scale, self._in_row = self._scale / 2, 0
@@ -93,7 +95,7 @@ class GradientSums:
         return None if total is None else partial(_write, total, self._factors[number])
 
     def _are_finite(self) -> bool:
-        # One sum for all, so that a GPU is waited for once and not for each parameter.
+        # Check a single total, so that the GPU is synchronized once and not per parameter.
         found = [p.grad for p in self._parameters if p.grad is not None]
         sums = [(part.coalesce().values() if part.is_sparse else part).sum() for part in found]
         return math.isfinite(float(sum(sums)))

@@ -13,7 +13,7 @@ from greedw_p2p.programs.settings import LossKind, Precision
 
 
 class LossFunction:
-    """The loss of one model."""
+    """A program's loss function, bound to one model."""
 
     def __init__(self, program: Program, model: Module, device: Any, precision: Precision) -> None:  # noqa: ANN401
         self._program: Final = program
@@ -26,17 +26,17 @@ class LossFunction:
 
         self.second_has_gradient = False
         self.values = 0
-        """How many values the loss returns; 0 before its first call."""
+        """Number of values that the loss returns; 0 before its first call."""
 
     def __call__(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
-        """Return the loss, and the second value if it returns a pair of numbers.
+        """Return the loss, and the second value if ``loss()`` returns a pair of numbers.
 
         Raises:
-            ProgramError: it failed, or returned something else.
+            ProgramError: ``loss()`` failed or returned an invalid result.
         """
         name = self._program.name
         self._program.seed(seed)
-        # A copy, because the loss may change its batch, and may be called on it again.
+        # Pass a copy, because the loss may modify its batch and may be called on it again.
         with self._program.blamed("loss()"), self._autocast():
             found = self._program.loss(self._model, copied(batch))
         values: list[Any] = list(found) if is_row(found) and found else [found]
@@ -65,7 +65,7 @@ class LossFunction:
         return loss, second
 
     def for_training(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
-        """Return the same, and check that it has a gradient. A plain 0 needs none."""
+        """Call the loss and check that it has a gradient. A constant 0 needs none."""
         loss, second = self(batch, seed)
         if not loss.requires_grad and float(loss):
             self.check_gradient(loss)
@@ -86,7 +86,7 @@ class LossFunction:
                 loss.backward()
 
     def correct(self, batch: Batch, samples: int) -> int:
-        """Return how many samples are right; 0 if the program does not say."""
+        """Return the number of correct predictions, or 0 if ``correct()`` is not defined."""
         if self._program.correct is None:
             return 0
         with self._program.blamed("correct()"), self._autocast():
@@ -108,7 +108,7 @@ def _number(value: Any) -> float | None:  # noqa: ANN401
 
 
 def leaves_of(loss: Tensor) -> list[Tensor]:
-    """Return the tensors that a loss has a gradient for."""
+    """Return the leaf tensors of a loss's autograd graph."""
     found: list[Tensor] = []
     waiting, seen = [loss.grad_fn], {None, loss.grad_fn}
     while waiting and waiting[-1] is not None:

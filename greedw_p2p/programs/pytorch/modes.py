@@ -1,8 +1,9 @@
 """The training and evaluation modes of a model's submodules.
 
-A submodule that ``model()`` leaves in evaluation mode stays in it while the model trains. Two cases
-are switched to training mode, because ``from_pretrained`` returns models in evaluation mode: a
-model that is in it entirely, and a pretrained part that has trainable parameters.
+A submodule that ``model()`` leaves in evaluation mode stays in that mode while the model trains.
+Because ``from_pretrained`` returns models in evaluation mode, there are two exceptions that are
+switched to training mode: a model that is entirely in evaluation mode, and a pretrained submodule
+with trainable parameters.
 """
 
 from collections.abc import Generator, Iterable
@@ -13,7 +14,7 @@ from greedw_p2p.programs.pytorch.tensors import Module
 
 
 class Modes:
-    """Puts a model into the modes in which it trains, and back into them after an evaluation."""
+    """Sets each submodule's mode for training, and restores it after an evaluation."""
 
     def __init__(self, model: Module, *, keeps_evaluation: bool = True) -> None:
         """Read the modes that ``model()`` has set. Version 0.2.0 kept none of them."""
@@ -33,7 +34,7 @@ class Modes:
 
     @property
     def notes(self) -> list[str]:
-        """What the program's author should know."""
+        """Notes on the modes for the program's author."""
         notes: list[str] = []
         if self._switched:
             notes.append(
@@ -49,11 +50,11 @@ class Modes:
         return notes
 
     def record(self) -> None:
-        """Adopt the present modes: ``loss()`` may set its own."""
+        """Adopt the current modes, since ``loss()`` may set its own."""
         self._flags = [(part, part.training) for part in self._model.modules()]
 
     def restore(self) -> None:
-        """Set the modes of training. ``train()`` is called, because models override it."""
+        """Set the modes for training. This calls ``train()``, because models override it."""
         self._model.train()
         for part in self._kept_parts:
             part.eval()
@@ -63,7 +64,7 @@ class Modes:
 
     @contextmanager
     def evaluating(self) -> Generator[None]:
-        """Put the whole model into evaluation mode for a while."""
+        """Put the whole model into evaluation mode for the duration of the context."""
         self._model.eval()
         try:
             yield
@@ -77,7 +78,7 @@ def _is_pretrained(part: Module) -> bool:
 
 
 def _outermost(model: Module, parts: Iterable[Module]) -> list[str]:
-    """Return the names of those parts that are not inside another one of them."""
+    """Return the names of the ``parts`` that are not nested in another of them."""
     wanted, names = set(parts), list[str]()
     for name, part in model.named_modules():
         if part in wanted and not (names and name.startswith(f"{names[-1]}." if names[-1] else "")):

@@ -1,4 +1,4 @@
-"""From a PyTorch model to its ``ModelFile``, and from that and a job's state back to tensors."""
+"""Building a PyTorch model's ``ModelFile``, and restoring tensors from it and a job's state."""
 
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -24,7 +24,9 @@ from greedw_p2p.programs.pytorch.variables import variables_of
 from greedw_p2p.programs.pytorch.written import BATCH_COUNTER, is_statistic
 from greedw_p2p.programs.trainee import FROZEN_TOLERANCE
 
-_CHANGED: Final = "it has changed since the job started, or so has something that model() reads"
+_CHANGED: Final = (
+    "the program has changed since the job started, or something that model() reads has changed"
+)
 
 
 def described(
@@ -34,7 +36,7 @@ def described(
     round_counters: Collection[Slot],
     set_once: Mapping[str, object],
 ) -> ModelFile:
-    """Return the description of a model; ``places`` are those of its tensors in the state."""
+    """Build a model's ``ModelFile``. ``places`` locates its tensors in the state."""
     keys, is_plain = _keys(model, slots)
     kept = [
         s
@@ -66,9 +68,10 @@ def described(
 
 
 def described_as_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
-    """Describe a model as version 0.2.0 has laid it out, without calling it on any samples.
+    """Describe a model in the layout of version 0.2.0, without calling it on any samples.
 
-    Only a call shows which buffers change. So the usual answers are tried against the checksum.
+    Only a call would show which buffers change, so the usual sets of buffers are tried against the
+    checksum.
     """
     slots, settings = slots_of(program, model), listed_parameters(program, model)[1] or {}
     own = [slot for slot in slots if slot.is_in_model]
@@ -87,10 +90,10 @@ def described_as_0_2(program: Program, model: Module, checksum: int) -> ModelFil
 
 
 def _keys(model: Module, slots: Sequence[Slot]) -> tuple[dict[str, str], bool]:
-    """Return the tensor for each key of ``state_dict``, and whether these are all its keys."""
+    """Map ``state_dict`` keys to tensor names, and return whether all keys were mapped."""
     names = {id(s.now): s.name for s in reversed(slots) if s.role is not Role.ATTRIBUTE}
     entries: dict[str, object] = {}
-    with suppress(Exception):  # the program's own code, which export calls again
+    with suppress(Exception):  # user code; export calls it again
         entries = model.state_dict(keep_vars=True)
     keys = {key: names[id(v)] for key, v in entries.items() if id(v) in names}
     if entries and len(keys) == len(entries):
@@ -112,7 +115,7 @@ def _bytes_of(tensor: Tensor) -> bytes:
 
 
 def tensor_of(stored: StoredTensor, row: Floats, rounds: int) -> Tensor:
-    """Return a tensor's values after some rounds, in its own type."""
+    """Return a tensor's values after ``rounds`` rounds, in its own dtype."""
     dtype = getattr(torch, stored.dtype)
     if stored.content is None:
         return torch.from_numpy(stored.values(row, rounds)).to(dtype)
@@ -122,10 +125,10 @@ def tensor_of(stored: StoredTensor, row: Floats, rounds: int) -> Tensor:
 
 
 def restore(program: Program, model: Module, file: ModelFile, row: Floats, rounds: int) -> None:
-    """Give a new model, and the program's other modules, the values that a job has trained.
+    """Load a job's trained values into a new model and the program's other modules.
 
     Raises:
-        DataSetError: it is another model than the job's.
+        DataSetError: the model differs from the job's.
     """
     variables = {variable.name: variable for variable in variables_of(program, model)}
     owners = {name: variable.value for name, variable in variables.items()} | dict(
@@ -153,7 +156,7 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
             and stored.is_stored
             and _may_create(stored, owner, key)
         ):
-            values = tensor_of(stored, row, rounds)  # the first batch has created it
+            values = tensor_of(stored, row, rounds)  # the first batch created this tensor
             setattr(owner, key, torch.nn.Parameter(values) if stored.is_trained else values)
     slots = slots_of(program, model, listed_parameters(program, model)[0])
     by_name = {slot.name: slot for slot in slots}
@@ -173,29 +176,30 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
             raise _other_arrays(program, slot.name)
     if not math.isclose(_frozen(slots, file.tensors), file.frozen, abs_tol=FROZEN_TOLERANCE):
         raise DataSetError(
-            f"the frozen parameters of {program.name} are not those that were trained with",
+            f"the frozen parameters of {program.name} are not those that the job was trained with",
             hint="load them from the same file or the same revision",
         )
 
 
 def _may_create(stored: StoredTensor, owner: object, key: str) -> bool:
-    """Return whether a missing tensor is one that a call creates, and not one of another model."""
+    """Return whether a missing tensor could have been created by a call of this model."""
     return not stored.is_trained or hasattr(owner, key)
 
 
 def _other_arrays(program: Program, name: str) -> DataSetError:
     return DataSetError(
-        f"model() in {program.name} has other arrays than the job's, such as {name}", hint=_CHANGED
+        f"model() in {program.name} has different arrays than the job's, such as {name}",
+        hint=_CHANGED,
     )
 
 
 def signatures(model: Module, keys: Collection[str]) -> dict[str, float]:
-    """Return a projection of each parameter among these keys of ``state_dict``."""
+    """Return a projection of each parameter among ``keys`` of the ``state_dict``."""
     entries = model.state_dict(keep_vars=True)
     parameters = (key for key in keys if isinstance(entries.get(key), torch.nn.Parameter))
     return {key: projection([entries[key]]) for key in parameters}
 
 
 def loaded_alike(model: Module, others: Mapping[str, float]) -> set[str]:
-    """Return the keys of the parameters that have these ``signatures``."""
+    """Return the keys of the parameters whose ``signatures`` equal those in ``others``."""
     return {key for key, found in signatures(model, others).items() if found == others[key]}

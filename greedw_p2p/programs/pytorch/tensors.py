@@ -1,4 +1,4 @@
-"""The tensors of a program by name: those of its model, of other modules, and global ones."""
+"""A program's tensors by name: those of its model, of other modules, and in globals."""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -17,8 +17,8 @@ Tensor = Any
 Module = Any
 
 _ATTRIBUTE_ELEMENTS_MAX: Final = 2**22
-"""Larger tensors that are neither parameters nor persistent buffers are data or caches, unless
-they have the shape of a parameter."""
+"""A larger tensor that is neither a parameter nor a persistent buffer is treated as data or a
+cache, unless it has the shape of a parameter."""
 
 
 class Role(Enum):
@@ -32,7 +32,7 @@ class Role(Enum):
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """A tensor and the attribute that holds it. The program may replace it, or its ``data``."""
+    """A tensor and the attribute that holds it. The program may replace it or its ``data``."""
 
     name: str
     role: Role
@@ -47,30 +47,30 @@ class Slot:
 
     @property
     def now(self) -> Tensor:
-        """The tensor that the attribute holds now."""
+        """The tensor that the attribute currently holds."""
         return self.tensor if self.owner is None else getattr(self.owner, self.key, None)
 
     @property
     def is_dense(self) -> bool:
-        """Whether it is an ordinary array in memory."""
+        """Whether the tensor is a plain strided array in memory."""
         tensor = self.tensor
         is_plain = type(self.storage) is torch.Tensor and tensor.layout == torch.strided
         return bool(is_plain and not tensor.is_quantized and not tensor.is_meta)
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the attribute holds the first tensor, with its first memory and no graph."""
+        """Whether the attribute holds the original tensor and storage, with no graph attached."""
         tensor = self.tensor
         return self.now is tensor and tensor.grad_fn is None and tensor.is_set_to(self.storage)
 
     @property
     def has_its_shape(self) -> bool:
-        """Whether the attribute still holds a tensor of the first shape."""
+        """Whether the attribute still holds a tensor of the original shape."""
         now = self.now
         return isinstance(now, torch.Tensor) and bool(now.shape == self.storage.shape)
 
     def mark(self) -> tuple[int, int, int]:
-        """Return numbers that change with each write, except one through ``data``."""
+        """Return a version stamp that changes with each write, except one through ``data``."""
         now = self.now
         if now is not self.tensor:
             return id(now), -1, 0
@@ -78,15 +78,15 @@ class Slot:
         return id(now), version, now.data_ptr() if self.is_dense else 0
 
     def set(self, values: Tensor) -> None:
-        """Put the first tensor back, with these values."""
+        """Restore the original tensor and copy ``values`` into it."""
         tensor = self.tensor
         if self.now is not tensor:
             setattr(self.owner, self.key, tensor)
-        if tensor.grad_fn is not None:  # updated in place from something that has a gradient
+        if tensor.grad_fn is not None:  # updated in place from a tensor that requires grad
             tensor.detach_()
         if not tensor.is_set_to(self.storage):
             tensor.data = self.storage
-        self.storage.copy_(values)  # counts no write: slices of one tensor share the counter
+        self.storage.copy_(values)  # bumps no version, which a tensor's slices share
 
 
 def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[Slot]:
@@ -142,7 +142,7 @@ def _module_slots(root: Module, prefix: str) -> Iterator[Slot]:
 
 
 def floats_of(tensor: Tensor) -> Floats:
-    """Return a copy of a tensor."""
+    """Return a float32 numpy copy of a tensor."""
     copy: Floats = tensor.detach().to("cpu", torch.float32, copy=True).numpy()
     return copy
 
@@ -155,7 +155,7 @@ def are_same(one: Tensor, other: Tensor) -> bool:
 
 
 def projection(tensors: Iterable[Tensor]) -> float:
-    """Return the sum of tensors' elements with alternating signs, in units of their norm."""
+    """Return the alternating sum of the tensors' elements, divided by their norm."""
     total, squares = 0.0, 0.0
     for tensor in tensors:
         plain = tensor.detach().reshape(-1)
@@ -167,7 +167,7 @@ def projection(tensors: Iterable[Tensor]) -> float:
 
 
 def flattened(value: object) -> Iterator[object]:
-    """Yield what a call's arguments consist of."""
+    """Yield the leaves of a call's nested arguments."""
     if is_mapping(value):
         value = list(value.values())
     if is_row(value):
@@ -177,7 +177,7 @@ def flattened(value: object) -> Iterator[object]:
 
 
 def device_of(wanted: str) -> Any:  # noqa: ANN401
-    """Return a device by its name; ``auto`` is the first GPU, or else the processor.
+    """Return a device by name. ``auto`` selects the first GPU, or the CPU if there is none.
 
     Raises:
         DataSetError: this machine has no such device.
@@ -196,7 +196,7 @@ def device_of(wanted: str) -> Any:  # noqa: ANN401
 
 
 def intercepting(handler: Any) -> Any:  # noqa: ANN401
-    """Return a context in which ``handler(function, args, kwargs)`` makes each call of PyTorch."""
+    """Return a context that routes PyTorch calls to ``handler(function, args, kwargs)``."""
 
     def call(
         _mode: object,

@@ -1,11 +1,11 @@
-"""A PyTorch module on a job's vectors.
+"""The model backend for a PyTorch module, which computes on a job's flat vectors.
 
 Rules:
 
 1. Every micro-batch starts from the job's state, so its effect does not depend on the machine.
 2. Gradients are summed over the micro-batches of a share. During the last one, each is sent as soon
    as it is final.
-3. What the program writes itself is sent as a change (``written.py``).
+3. The program's own writes to tensors are sent as changes (``written.py``).
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -36,7 +36,7 @@ from greedw_p2p.programs.trainee import Observer, Scored
 
 
 class TorchTrainee:
-    """Implements :class:`greedw_p2p.programs.trainee.Trainee`."""
+    """The PyTorch model backend. Implements :class:`greedw_p2p.programs.trainee.Trainee`."""
 
     def __init__(
         self,
@@ -48,11 +48,11 @@ class TorchTrainee:
         precision: Precision,
         is_from_0_2: bool,
     ) -> None:
-        """Take what ``model()`` returned, and try it out on some samples.
+        """Validate the result of ``model()`` and run a trial on ``samples``.
 
         Raises:
-            ProgramError: it cannot be trained as it is.
-            DataSetError: this machine has no such device.
+            ProgramError: the model cannot be trained as it is.
+            DataSetError: this machine does not have the configured device.
         """
         tried = self._tried = TriedModel(program, module, samples, seed, precision, is_from_0_2)
         self._loss: Final = tried.loss
@@ -68,7 +68,7 @@ class TorchTrainee:
         ]
         numbers = {slot: len(tried.carried) + n for n, slot in enumerate(tried.trained)}
         self._sources: Final = [numbers.get(slot, n) for n, slot in enumerate(tried.carried)]
-        """By carried tensor, the array of the state that has its values."""
+        """For each replicated tensor, the index of the state array that holds its values."""
 
         self._not_statistics: Final = [
             n for n, s in enumerate(tried.carried) if not is_statistic(s)
@@ -90,7 +90,8 @@ class TorchTrainee:
         self._added = [0] * len(self._parameters)
         self._repeated: set[int] = set()
         self._taking: tuple[float, Outgoing | None] | None = None
-        """During greedw's own backward pass: the factor of the gradients, and where they go."""
+        """The gradients' scale factor and destination, set only during greedw's own backward pass.
+        """
 
         self._scores_with_gradients = False
         for number, parameter in enumerate(self._parameters):
@@ -99,9 +100,9 @@ class TorchTrainee:
         del tried.batch
 
     def _learn(self, batch: Batch, seed: int) -> None:
-        """Find the parameters that are read early, and the gradients that come in parts."""
+        """Find parameters that are read early, and gradients that are accumulated in parts."""
         counts_steps = not all(map(is_statistic, self._tried.writes.steps))
-        # A model that counts its steps may read any parameter at a later one.
+        # A model that counts its steps may read any parameter at a later step.
         if counts_steps or not set(self._tried.carried).isdisjoint(self._tried.trained):
             self._fetcher.fetch_all_first()
         self.use(self.initial, 0)
@@ -120,7 +121,7 @@ class TorchTrainee:
     def use(
         self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
     ) -> None:
-        """Compute on these arrays from now on."""
+        """Switch to these state arrays."""
         self._state, self._rounds, self._needs = arrays, rounds, needs
         self._sums.clear()
         first = len(self._carried)
@@ -129,11 +130,11 @@ class TorchTrainee:
     # -- training ----------------------------------------------------------------------------------
 
     def collate(self, samples: list[object]) -> Batch:
-        """Return a batch as a DataLoader makes one."""
+        """Collate samples as a DataLoader does by default."""
         return torch.utils.data.default_collate(samples)
 
     def rehearse(self, batch: Batch, seed: int) -> None:
-        """Compute a loss, to see whether that can be done."""
+        """Compute the loss of a batch as a trial."""
         self._forward(moved(batch, self._tried.device), seed)
 
     def gradient(
@@ -148,13 +149,13 @@ class TorchTrainee:
             loss, second = self._forward(batch, seed)
             changes = self._changes()
         scored = self._scored(loss, second, samples)
-        # The root divides by the round's samples.
+        # The root of the all-reduce divides by the round's sample count.
         factors = {LossKind.MEAN: samples, LossKind.SUM: round_samples}
-        # Hooks are to see the gradient of sum / weight, as in a plain loop.
+        # Gradient hooks must see the gradient of sum / weight, as in a plain loop.
         divisor = scored.weight or 1.0
         factor = factors.get(self._loss.kind, WEIGHT_UNIT * divisor)
         loss = loss / divisor if scored.weight else loss
-        self._sums.add_all(factor)  # what a backward pass inside the loss has left
+        self._sums.add_all(factor)  # gradients from a backward pass inside the loss
         out.forward_is_done(samples, scored.weight)
         if out.is_last:
             self._guard.check()
@@ -177,7 +178,7 @@ class TorchTrainee:
         return self._loss.for_training(batch, seed)
 
     def _reset(self) -> None:
-        """Give the tensors that the program may write the state's values."""
+        """Reset the tensors that the program may write to the state's values."""
         self._fetcher.before_loss()
         for carried, source in zip(self._carried, self._sources, strict=True):
             if self._needs is not None:
@@ -193,7 +194,8 @@ class TorchTrainee:
     def _may_have_read_stale(self, changes: Sequence[Floats]) -> bool:
         """Return whether a write may have copied a parameter that had not arrived.
 
-        No graph shows such a read. After the first one, all parameters are fetched beforehand.
+        The autograd graph does not show such a read. After the first occurrence, all parameters are
+        fetched before the loss.
         """
         is_written = any(changes[number].any() for number in self._not_statistics)
         return is_written and self._fetcher.fetch_all_first() and self._needs is not None
@@ -212,7 +214,7 @@ class TorchTrainee:
             self._taking = None
 
     def _accumulated(self, number: int, _parameter: Tensor) -> None:
-        """Add a gradient to its sum, and send that if it is final. One in parts waits."""
+        """Add a gradient to its sum, and send the sum if final. Multi-part gradients wait."""
         if self._taking is None:
             return
         factor, out = self._taking
@@ -234,7 +236,7 @@ class TorchTrainee:
     # -- evaluation --------------------------------------------------------------------------------
 
     def score(self, batch: Batch, samples: int, seed: int) -> Scored:
-        """Score held-out samples. What the program writes meanwhile is not kept."""
+        """Evaluate held-out samples. The program's writes during evaluation are discarded."""
         batch = moved(batch, self._tried.device)
         try:
             return self._score(batch, samples, seed)
@@ -252,7 +254,7 @@ class TorchTrainee:
             scored = self._scored(*self._loss(batch, seed), samples)
             return Scored(scored.loss_sum, self._loss.correct(batch, samples), scored.weight)
 
-    # -- examination and export --------------------------------------------------------------------
+    # -- inspection and export ---------------------------------------------------------------------
 
     @contextmanager
     def observing(self) -> Generator[Observer]:
@@ -313,7 +315,7 @@ class TorchTrainee:
             for carried, values in zip(self._carried, before, strict=True)
             if carried.slot.has_its_shape and not is_statistic(carried.slot)
         }
-        # GPUs multiply float32 with the 10 bits of TF32.
+        # GPUs may multiply float32 as TF32, which has a 10-bit mantissa.
         tolerance = 3e-2 if draws.has_half_precision else 1e-3 if loss.is_cpu else 1e-2
         uses = draws.has_batch_norm, draws.has_class_weights, self._loss.values > 1
         return Observation(
@@ -327,7 +329,7 @@ class TorchTrainee:
         )
 
     def model_file(self, places: Sequence[ArrayPlace]) -> ModelFile:
-        """Describe the model; ``places`` are those of its arrays in the state."""
+        """Describe the model. ``places`` are the locations of its arrays in the state."""
         tried = self._tried
         arrays = dict(zip((*tried.carried, *tried.trained), places, strict=True))
         return described(

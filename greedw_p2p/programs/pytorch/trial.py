@@ -1,4 +1,4 @@
-"""Tries a PyTorch model on its first samples, and sorts its tensors: trained, written, constant."""
+"""The trial run of a PyTorch model, which classifies tensors as trained, written or constant."""
 
 from collections.abc import Callable
 from functools import partial
@@ -36,10 +36,10 @@ from greedw_p2p.programs.trainee import NOT_REPEATABLE
 def listed_parameters(
     program: Program, model: Module
 ) -> tuple[list[Tensor], dict[object, OwnSettings] | None]:
-    """Return the tensors in ``param_groups()``, and their settings by id; None without groups.
+    """Return the tensors in ``param_groups()``, and their settings by id (None if no groups).
 
     Raises:
-        ProgramError: the function failed, or lists something else.
+        ProgramError: ``param_groups()`` failed or lists something that is not a parameter.
     """
     tensors: list[Tensor] = []
 
@@ -58,7 +58,7 @@ def listed_parameters(
 
 
 class TriedModel:
-    """A model on its device, with the values that training starts from."""
+    """A model after its trial run, on its device and with its initial values."""
 
     def __init__(
         self,
@@ -69,11 +69,11 @@ class TriedModel:
         precision: Precision,
         is_from_0_2: bool,  # noqa: FBT001
     ) -> None:
-        """Call the loss on some samples. A job of version 0.2.0 keeps that version's arrays.
+        """Call the loss on ``samples``. A version 0.2.0 job keeps that version's arrays.
 
         Raises:
             ProgramError: the model cannot be trained as it is.
-            DataSetError: this machine has no such device.
+            DataSetError: this machine does not have the configured device.
         """
         self._program, self._seed = program, seed
         self.device: Final = device_of(HERE.device)
@@ -85,7 +85,7 @@ class TriedModel:
             self.batch = moved(collate(samples), self.device)
         is_own_lazy = self._materialise()
         listed, self._settings = listed_parameters(program, self.model)
-        for tensor in listed:  # those of the loss are not in the model
+        for tensor in listed:  # the loss's own parameters are not in the model
             tensor.data = tensor.data.to(self.device)
         self._is_from_0_2, self._used = is_from_0_2, dict[int, Tensor]()
         self._slots_now = partial(slots_of, program, self.model, listed)
@@ -116,7 +116,7 @@ class TriedModel:
         self.notes: Final = self._notes()
 
     def _materialise(self) -> bool:
-        """Let lazy modules find their sizes; return whether the program defines one itself."""
+        """Materialize lazy modules, and return whether the program defines one itself."""
         is_lazy = torch.nn.parameter.is_lazy
         lazy = [m for m in self.model.modules() if any(map(is_lazy, m.parameters(recurse=False)))]
         is_own = any(self._program.is_own(type(part)) for part in lazy)  # pyright: ignore[reportUnknownArgumentType]
@@ -129,7 +129,7 @@ class TriedModel:
         try:
             loss, _ = self.loss(self.batch, self._seed)
         except ProgramError as error:
-            if error.__cause__ is None:  # greedw has refused what it returned
+            if error.__cause__ is None:  # greedw rejected the loss's return value
                 raise
             raise LossError(str(error), hint=error.hint) from error
         self.loss.check_gradient(loss)
@@ -156,14 +156,14 @@ class TriedModel:
         if not found:
             raise ProgramError(
                 f"model() in {self._program.name} has no parameter to be trained",
-                hint="one that requires_grad is",
+                hint="at least one parameter must have requires_grad",
             )
         by_memory: dict[int, str] = {}
         for slot in found:
             if not slot.tensor.is_floating_point():
                 kind = str(slot.tensor.dtype).removeprefix("torch.")
                 raise ProgramError(
-                    f"the parameter {slot.name} is of {kind}: only floats are trained",
+                    f"the parameter {slot.name} has dtype {kind}: only floats are trained",
                     hint="keep its real and its imaginary part as floats: torch.view_as_complex()",
                 )
             other = by_memory.setdefault(slot.tensor.data_ptr(), slot.name)
@@ -182,7 +182,7 @@ class TriedModel:
         return TrainedArray(slot.name, shape, self._settings[id(slot.tensor)])
 
     def _guarded(self) -> list[Slot]:
-        """Return the tensors that must not be written. Views of the state change with it."""
+        """Return the tensors that must not be written, excluding views of tensors that change."""
         changing = {*self.carried, *self.round_counters}
         memory = {s.storage.untyped_storage().data_ptr() for s in (*changing, *self.trained)}
         trained = set(self.trained)
@@ -196,7 +196,7 @@ class TriedModel:
         ]
 
     def _compared(self) -> list[Slot]:
-        """Return the tensors that each machine makes itself, and that must be the same on all."""
+        """Return the tensors that each machine creates itself, and that must match on all."""
         if self._is_from_0_2:
             parameters = (s for s in self.slots if s.role is Role.PARAMETER and s.is_in_model)
             return [slot for slot in parameters if not slot.tensor.requires_grad]

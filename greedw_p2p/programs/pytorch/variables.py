@@ -1,4 +1,4 @@
-"""Finds a program's variables: attributes of its model, its globals, and what these contain.
+"""Finds a program's variables: attributes of its model, its globals, and their contents.
 
 Programs keep state in many places: helper objects for moving averages, dicts, class attributes.
 """
@@ -15,11 +15,11 @@ from greedw_p2p.programs.given import attributes_of, is_mapping
 from greedw_p2p.programs.program import Program
 
 torch: Any = _torch
-"""Without types: it need not be installed where greedw is checked."""
+"""Typed as ``Any`` because PyTorch need not be installed where greedw is type-checked."""
 
 _DEPTH_MAX: Final = 4
 _ITEMS_MAX: Final = 1024
-"""A longer list or dict holds data."""
+"""A longer list or dict is treated as data and is not searched."""
 
 _CONTAINERS_MAX: Final = 10_000
 _MODULE_INTERNALS: Final = frozenset(attributes_of(torch.nn.Module()))
@@ -27,7 +27,7 @@ _MODULE_INTERNALS: Final = frozenset(attributes_of(torch.nn.Module()))
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Variable:
-    """An attribute ``key`` of ``owner``. ``is_own``: no library has defined the owner."""
+    """The attribute ``key`` of ``owner``. ``is_own``: the owner is not defined by a library."""
 
     name: str
     owner: Any
@@ -38,7 +38,7 @@ class Variable:
 
 
 class _Item:
-    """An item of a list or dict, as the attribute ``value``."""
+    """An item of a list or dict, exposed as the attribute ``value``."""
 
     def __init__(self, container: Any, key: object) -> None:  # noqa: ANN401
         self._container, self._key = container, key

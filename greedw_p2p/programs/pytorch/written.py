@@ -1,8 +1,8 @@
-"""The tensors that a program writes itself, and a guard for those that it must not write.
+"""Replication of the tensors that a program writes, and a guard for all other tensors.
 
 Buffers, frozen parameters and trained parameters that ``loss()`` writes are part of the job's
-state. Small buffers are part of it even if the first calls did not write them, since a later call
-may. Everything else is taken to be constant, and checked in each round.
+state. Small buffers are included even if the trial run did not write them, since a later call may.
+Everything else is assumed to be constant, and is checked in each round.
 """
 
 import sys
@@ -20,23 +20,24 @@ from greedw_p2p.programs.pytorch.tensors import Role, Slot, Tensor, are_same, fl
 
 BATCH_COUNTER: Final = "num_batches_tracked"
 _STATISTICS: Final = {"running_mean", "running_var"}
-"""Of batch normalisation, which a batch may bypass."""
+"""Batch normalization statistics. They are always replicated, as the trial may bypass a layer."""
 
 _SPARE_ELEMENTS: Final = 2**14
-"""Elements of unwritten buffers that are sent in every round.
+"""Budget, in elements, for unwritten buffers that are sent in every round.
 
-A model that counts its steps may update a target network only every so often. So it also sends its
-frozen parameters, unless they are more than this and more than the trained ones."""
+A model that counts its steps may update a target network only periodically. Its frozen parameters
+are therefore sent too, unless they exceed both this budget and the size of the trained ones.
+"""
 
 _WHOLE_MAX: Final = 2**24
-"""Up to here float32 holds every integer."""
+"""float32 represents every integer up to this value."""
 
 _SAMPLED_ELEMENTS: Final = 1024
-"""Of each guarded tensor, for writes that no version counter shows."""
+"""Elements sampled per guarded tensor, to detect writes that bypass the version counter."""
 
 
 def is_statistic(slot: Slot) -> bool:
-    """Return whether a tensor belongs to batch normalisation."""
+    """Return whether a tensor is a batch normalization buffer."""
     return slot.role is Role.BUFFER and (slot.key in _STATISTICS or slot.key == BATCH_COUNTER)
 
 
@@ -44,7 +45,7 @@ def carried_slots(writes: Writes, trained: Sequence[Slot]) -> list[Slot]:
     """Return the tensors whose changes are sent in each round.
 
     Raises:
-        ProgramError: the loss writes one whose changes cannot be added up.
+        ProgramError: the loss writes a tensor whose changes cannot be summed.
     """
     for slot in (slot for slot in writes.slots if slot in writes.written):
         if not slot.has_its_shape:
@@ -58,7 +59,7 @@ def carried_slots(writes: Writes, trained: Sequence[Slot]) -> list[Slot]:
     has_counter = any(s.tensor.numel() == 1 and not is_statistic(s) for s in writes.written)
     has_counter |= bool(writes.not_kept)
     spare = max(_SPARE_ELEMENTS, has_counter * sum(slot.tensor.numel() for slot in trained))
-    # A view of a trained parameter follows it, and must not be set from the state.
+    # A view of a trained parameter changes with it, and must not be set from the state.
     memory = {_memory_of(slot) for slot in trained}
     others = [
         slot
@@ -104,10 +105,10 @@ def _resized(slot: Slot) -> UnsupportedError:
 
 
 class CarriedTensor:
-    """A tensor that starts each micro-batch with the state's values, and sends its change."""
+    """A tensor that is reset to the state before each micro-batch, and whose change is sent."""
 
     def __init__(self, slot: Slot, *, is_expected: bool) -> None:
-        """``is_expected``: the first calls have written it."""
+        """``is_expected`` is true if the trial run wrote the tensor."""
         self.slot: Final = slot
         self.initial: Final = buffers.encoded(floats_of(slot.now))
         self._has_huge = buffers.has_huge(self.initial)
@@ -119,7 +120,8 @@ class CarriedTensor:
         self._view: NDArray[Any] | None = (
             slot.storage.numpy() if is_simple and not self._has_huge else None
         )
-        """numpy handles small arrays several times as fast, and a model may have hundreds."""
+        """A numpy view, which is several times faster for small arrays. A model may have hundreds.
+        """
 
     def set(self, stored: Floats) -> None:
         """Write the state's values into the tensor."""
@@ -130,10 +132,10 @@ class CarriedTensor:
         self.slot.set(values if self._is_float else values.round())
 
     def change(self, stored: Floats) -> Floats:
-        """Return what is sent for the writes since ``set``.
+        """Return the update to send for the writes since ``set``.
 
         Raises:
-            UnsupportedError: the tensor has another shape.
+            UnsupportedError: the tensor's shape has changed.
         """
         if self._view is not None and self.slot.is_in_place:
             values = self._view.astype(np.float32, copy=False)
@@ -143,7 +145,7 @@ class CarriedTensor:
             raise _resized(self.slot)
         if self._has_huge:
             change = buffers.change_of_huge(stored, values)
-        elif self._is_half:  # what ``set`` has rounded away is no change
+        elif self._is_half:  # the rounding in ``set`` is not a change
             rounded = floats_of(torch.from_numpy(stored).to(self.slot.tensor.dtype))
             change = np.where(values != rounded, values - stored, np.float32(0))
         else:
@@ -165,7 +167,7 @@ class CarriedTensor:
 
 
 class WriteGuard:
-    """Notices writes to tensors that are not carried. Each machine would keep its own values."""
+    """Detects writes to tensors that are not replicated, which would make machines diverge."""
 
     def __init__(self, slots: Iterable[Slot]) -> None:
         self._samples = {slot: _sample_of(slot) for slot in slots}
@@ -173,20 +175,20 @@ class WriteGuard:
         self.accept_all()
 
     def accept(self, slot: Slot) -> None:
-        """Take a tensor's present values as right."""
+        """Record a tensor's current values as the reference."""
         if (sample := self._samples.get(slot)) is not None:
             self._known[slot] = slot.mark(), slot.tensor.requires_grad, sample.clone()
 
     def accept_all(self) -> None:
-        """Take all present values as right."""
+        """Record the current values of all tensors as the reference."""
         for slot in self._samples:
             self.accept(slot)
 
     def check(self) -> None:
-        """Check that nothing was written since it was accepted.
+        """Check that no tensor was written since its reference was recorded.
 
         Raises:
-            UnsupportedError: something was.
+            UnsupportedError: a tensor was written or unfrozen.
         """
         for slot, (mark, was_trained, sample) in self._known.items():
             if slot.mark() != mark or not are_same(sample, self._samples[slot]):
@@ -204,7 +206,7 @@ class WriteGuard:
 
 
 def _sample_of(slot: Slot) -> Tensor:
-    """Return a view of some elements of a tensor, from all parts of it."""
+    """Return a view of evenly spaced elements of a tensor."""
     if not slot.is_dense:
         return torch.empty(0)
     data = slot.storage.view(-1) if slot.storage.is_contiguous() else slot.storage
