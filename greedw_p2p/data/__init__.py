@@ -1,6 +1,6 @@
-"""Data sets: readers of the field's file formats, and a small embedded set.
+"""Data sets: readers for standard file formats, and a small embedded data set.
 
-- ``graphs``: Graphs: files of edges, and the names of their nodes.
-- ``language``: Labelled texts, their words, and vectors of words.
-- ``images``: Images of digits, and pictures to be recognised.
+- ``graphs``: edge list files and the names of graph nodes.
+- ``language``: labeled texts, tokenization and word vectors.
+- ``images``: digit images, and image files to classify.
 """

@@ -1,8 +1,8 @@
-"""Lines of a text file, with what is wrong said by file and line.
+"""Line reader for text files, with errors that name the file and line.
 
-What is no UTF-8 is read as Windows-1252, line by line, since tables are often put together from
-several: but only where the rest of the text looks like that. Nothing is guessed beyond this, as all
-nodes must read the same.
+A line that is not valid UTF-8 is decoded as Windows-1252, provided that the text is plausible in
+that encoding. The choice is made per line because tables are often concatenated from several files.
+No other encoding is guessed, because all nodes must read the same text.
 """
 
 import io
@@ -21,25 +21,26 @@ from greedw_p2p.limits import MIB
 _PIECE_BYTES: Final = MIB
 
 _FOREIGN_PART: Final = 5
-"""Where one letter of so many is none of ASCII, or one line of so many odd, it is another one."""
+"""A file is not Windows-1252 if one in this many letters is non-ASCII, or if one in this many
+non-UTF-8 lines matches ``_NOT_WINDOWS``."""
 
 _ASCII_LETTERS: Final = ascii_letters.encode()
 _ASCII: Final = bytes(range(128))
 
 _NOT_WINDOWS: Final = re.compile(
-    # What stands behind or between small letters here is a letter of DOS, of a Mac, or of Windows
-    # in Eastern Europe; in Windows-1252 it would be a capital, an opening quote or a sign.
+    # After or between lowercase letters, these bytes are letters in DOS, Mac or Eastern European
+    # Windows code pages. In Windows-1252 they would be capitals, opening quotes or symbols.
     rb"[\x81\x8d\x8f\x90\x9d]|[a-z][\x82\x84\x88\x8a-\x8c\x8e\x9f\xa1\xbf]"
     rb"|[a-z][\x80\x83\x86\x87\x89\x91\x93-\x95\x98\x99\x9b\xa2-\xa9\xab\xac\xae\xaf][a-z]"
 )
-"""What hardly any line in Windows-1252 has; among many there may be a few."""
+"""Byte sequences that are rare in Windows-1252; a large file may still have a few."""
 
 
 def texts_of(file: Traversable, notes: Notes) -> Iterator[str]:
-    """Yield the text of a file, whole lines at a time, each with its end.
+    """Yield the text of a file in pieces of whole lines, each ending in a newline.
 
     Raises:
-        DataSetError: naming file and line, if it cannot be read, is truncated or no text.
+        DataSetError: the file is unreadable, truncated or not text; the message names the line.
     """
     decoding = _Decoding(file)
     for piece in pieces_of(file, notes, piece_bytes=_PIECE_BYTES):
@@ -51,10 +52,10 @@ def texts_of(file: Traversable, notes: Notes) -> Iterator[str]:
 
 
 def text_in(content: bytes, file: Path, notes: Notes) -> str:
-    """Return the text of a small file that was read already.
+    """Decode the content of a small file that has already been read.
 
     Raises:
-        DataSetError: naming file and line, if it is truncated or no text.
+        DataSetError: the content is truncated or not text; the message names the file and line.
     """
     decoding = _Decoding(file)
     text = "".join(map(decoding.text_of, pieces_in(file, io.BytesIO(content).read, notes)))
@@ -63,10 +64,10 @@ def text_in(content: bytes, file: Path, notes: Notes) -> str:
 
 
 def lines_of(file: Traversable, notes: Notes) -> Iterator[tuple[int, str]]:
-    """Yield each line with its number, from 1, without its end.
+    """Yield each line's number, starting at 1, and the line without its newline.
 
     Raises:
-        DataSetError: naming file and line, if it cannot be read, is truncated or no text.
+        DataSetError: the file is unreadable, truncated or not text; the message names the line.
     """
     number = 0
     for text in texts_of(file, notes):
@@ -76,14 +77,15 @@ def lines_of(file: Traversable, notes: Notes) -> Iterator[tuple[int, str]]:
 
 
 def malformed(file: Traversable, line: int, what: str, hint: str = "") -> DataSetError:
-    """Return the error that says what is wrong with a line."""
+    """Return the error for a malformed line."""
     return DataSetError(
-        f"{path_text(file)}, line {line:,}: {what}", hint=hint or "correct or fetch the file"
+        f"{path_text(file)}, line {line:,}: {what}",
+        hint=hint or "correct the file, or fetch it again",
     )
 
 
 class _Decoding:
-    """A file on its way from bytes to characters."""
+    """Incremental decoder of one file, with statistics for rejecting unknown encodings."""
 
     def __init__(self, file: Traversable) -> None:
         self._file = file
@@ -95,7 +97,7 @@ class _Decoding:
         self._foreign = 0
 
     def text_of(self, piece: bytes) -> str:
-        """Return the text of some whole lines."""
+        """Decode a piece that consists of whole lines."""
         before = self._lines
         self._lines += lines_in(piece)
         try:
@@ -109,12 +111,12 @@ class _Decoding:
         return text
 
     def notes(self) -> Notes:
-        """Return what was read in another encoding."""
+        """Return a note about the lines that were decoded as Windows-1252, if any."""
         if not self._count:
             return []
         if self._count == 1:
-            return [f"line {self._first:,} is no UTF-8, and was read as Windows-1252"]
-        which = f"{self._count:,} lines are no UTF-8, and were read as Windows-1252"
+            return [f"line {self._first:,} is not UTF-8 and was read as Windows-1252"]
+        which = f"{self._count:,} lines are not UTF-8 and were read as Windows-1252"
         return [f"{which}; the first is line {self._first:,}"]
 
     def _line(self, number: int, line: bytes) -> str:
@@ -136,7 +138,9 @@ class _Decoding:
 
     def _unknown(self, line: int) -> DataSetError:
         return DataSetError(
-            f"{path_text(self._file)}, line {line:,} is no text in UTF-8, nor in Windows-1252",
-            hint="save the file as UTF-8; or say what it is in, as in: iconv -f CP1251 -t UTF-8"
-            " FILE > NEW_FILE",
+            f"{path_text(self._file)}, line {line:,} is neither UTF-8 nor Windows-1252 text",
+            hint=(
+                "save the file as UTF-8, or convert it from its encoding, for example: iconv -f "
+                "CP1251 -t UTF-8 FILE > NEW_FILE"
+            ),
         )

@@ -1,7 +1,7 @@
-"""Paths as text, which members can tell each other and people can read.
+"""Text encoding of paths, for messages between members and for display.
 
-Linux has bytes for names of files, and messages have text. A path that is UTF-8 is its own text;
-any other one is a ``file://`` URL, which no absolute path begins like.
+Linux file names are bytes, but messages hold text. A path that is valid UTF-8 is its own text. Any
+other path becomes a ``file://`` URL, which cannot be confused with an absolute path.
 """
 
 import os
@@ -17,16 +17,16 @@ _HERE: Final = Path()
 
 
 def path_text(path: str | Traversable) -> str:
-    """Return the text of a path; what is a text already stays as it is.
+    """Return the text form of a path; a path that is already in text form is unchanged.
 
     Raises:
-        DataSetError: no file can have such a name, or nobody knows where it begins.
+        DataSetError: the name is invalid, or it is relative to a deleted working directory.
     """
     try:
         name = os.fsencode(str(path))
     except UnicodeEncodeError as error:
         raise DataSetError(
-            f"no file or data folder can be called {str(path)!r}: {error}"
+            f"{str(path)!r} is not a valid file or directory name: {error}"
         ) from error
     try:
         return name.decode()
@@ -35,24 +35,24 @@ def path_text(path: str | Traversable) -> str:
 
 
 def path_of(text: str) -> Path:
-    """Return the path that a text stands for, in the encoding of this host's names.
+    """Convert the text form back to a path in this host's file name encoding.
 
     Raises:
-        DataSetError: no file can have such a name.
+        DataSetError: the name is invalid.
     """
     name = unquote_to_bytes(text[len(_URL) - 1 :]) if text.startswith(_URL) else text.encode()
     if b"\0" in name:
         raise DataSetError(
-            f"no file or data folder can be called {text!r}: it has a null character"
+            f"{text!r} is not a valid file or directory name: it contains a null character"
         )
     return Path(os.fsdecode(name))
 
 
 def absolute_text(given: str, beside: Path = _HERE) -> str:
-    """Return the text of the absolute path that a person means; a relative one is in a folder.
+    """Return the text form of a user's path made absolute, relative to ``beside``.
 
     Raises:
-        DataSetError: no file can have such a name, or the folder was removed.
+        DataSetError: the name is invalid, or the working directory was deleted.
     """
     return path_text(_absolute(beside / path_of(path_text(given))))
 
@@ -62,6 +62,6 @@ def _absolute(path: Path) -> Path:
         return path.absolute()
     except FileNotFoundError as error:
         raise DataSetError(
-            f"{str(path)!r} begins in a folder that was removed",
-            hint="cd to another one, or give the whole path",
+            f"{str(path)!r} is relative to a working directory that was deleted",
+            hint="cd to another directory, or give an absolute path",
         ) from error

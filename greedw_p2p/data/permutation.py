@@ -1,7 +1,7 @@
 """The order in which an epoch visits the samples.
 
-Integers only, and no library's generator: the order must be the same on every node, whatever
-version of numpy it has, and stay the same for ever.
+This module uses only integer arithmetic and no library's random generator. The order must be the
+same on every node, regardless of the numpy version, and must never change.
 """
 
 from typing import Final, Self
@@ -16,14 +16,15 @@ _SECOND_FACTOR: Final = 0x94D049BB133111EB
 _FEISTEL_ROUNDS: Final = 6
 
 SORTED_SAMPLES_MAX: Final = 2**22
-"""Programs with more samples use ``permuted``. Sorting this many takes 100 MB and half a second."""
+"""Programs with more samples use ``permuted``. Sorting this many takes 100 MB and 0.5 s."""
 
 
 def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
-    """Return the samples' numbers in the order of one epoch, a permutation of range(samples).
+    """Return the sample indices in one epoch's order, a permutation of range(samples).
 
-    Every position gets a key from a SplitMix64 stream that seed and epoch select, and the samples
-    are sorted by key. The generator is a bijection of its counter, so no two keys are equal.
+    Each position gets a key from a SplitMix64 stream selected by the seed and the epoch, and the
+    samples are sorted by key. The generator is a bijection of its counter, so all keys are
+    distinct.
 
     Source: G. L. Steele, D. Lea, C. H. Flood, OOPSLA 2014, doi 10.1145/2660193.2660195.
     """
@@ -32,10 +33,11 @@ def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
 
 
 def permuted(seed: int, epoch: int, samples: int, places: range) -> NDArray[np.int64]:
-    """Return the samples at some places of an epoch, in memory that does not grow with the set.
+    """Return the samples at ``places`` of an epoch, in memory independent of ``samples``.
 
-    The order is not that of ``epoch_permutation``. A Feistel network permutes the numbers below the
-    next power of four. Results beyond the set go through it again until they are inside.
+    The order differs from that of ``epoch_permutation``. A Feistel network permutes the integers
+    below the next power of four. It is applied again to out-of-range results until they are in
+    range.
 
     Source: J. Black, P. Rogaway, CT-RSA 2002, doi 10.1007/3-540-45760-7_9 (cycle walking).
     """
@@ -54,7 +56,7 @@ def permuted(seed: int, epoch: int, samples: int, places: range) -> NDArray[np.i
 
 
 def hashed(counters: NDArray[np.uint64], stream: int) -> NDArray[np.uint64]:
-    """Return the outputs of a SplitMix64 stream at these counters."""
+    """Return the outputs of a SplitMix64 stream at ``counters``."""
     keys: NDArray[np.uint64] = counters * np.uint64(_GAMMA) + np.uint64(stream)
     keys = (keys ^ (keys >> np.uint64(30))) * np.uint64(_FIRST_FACTOR)
     keys = (keys ^ (keys >> np.uint64(27))) * np.uint64(_SECOND_FACTOR)
@@ -63,7 +65,7 @@ def hashed(counters: NDArray[np.uint64], stream: int) -> NDArray[np.uint64]:
 
 
 class EpochOrders:
-    """The orders of a job's epochs; that of the epoch asked last is kept."""
+    """The sample orders of a job's epochs; the most recently requested one is cached."""
 
     def __init__(self, seed: int, samples: int, *, is_sorted: bool = True) -> None:
         self._seed, self._samples, self._is_sorted = seed, samples, is_sorted
@@ -76,7 +78,7 @@ class EpochOrders:
         return cls(seed, samples, is_sorted=samples <= SORTED_SAMPLES_MAX)
 
     def at(self, epoch: int, places: range) -> list[int]:
-        """Return the samples at some places of an epoch."""
+        """Return the samples at the given positions of an epoch."""
         if self._is_sorted:
             return list(self.of(epoch)[places.start : places.stop].tolist())
         return list(permuted(self._seed, epoch, self._samples, places).tolist())

@@ -1,7 +1,8 @@
-"""From the bytes of a file to its text, for every reader: UTF-8, with LF at the ends of lines.
+"""Decompression and decoding of data files into UTF-8 text, shared by all readers.
 
-How a file is stored is told from its first bytes and never from its name, so all nodes read it
-alike: plain or compressed, with a byte order mark, in UTF-16, or with the line ends of old Macs.
+The storage format is detected from the first bytes, never from the file name, so all nodes read a
+file the same way. A file may be plain or compressed, have a byte order mark, be in UTF-16, or use
+classic Mac (CR) line endings.
 """
 
 import bz2
@@ -20,23 +21,24 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import KIB, MIB
 
 Notes = list[str]
-"""What people should know of a file that was read: readers add to it, in words."""
+"""Human-readable messages about how a file was read; readers append to the list."""
 
 PIECE_BYTES: Final = 4 * MIB
 LINE_BYTES_MAX: Final = MIB
-"""A longer line is none of a text file: one without line ends would take all memory."""
+"""Maximum line length. Without a limit, a file with no line endings could exhaust the memory."""
 
 _HEAD_BYTES: Final = 64 * KIB
-"""So much tells how a text is stored: its encoding, and how its lines end."""
+"""Number of leading bytes used to detect the encoding and the line endings."""
 
 _LAYERS_MAX: Final = 3
-"""Some servers compress what is compressed; a file that never ends in text does so on purpose."""
+"""Maximum number of nested compression layers. Some servers compress a file twice; unbounded
+nesting is malicious."""
 
 _Read = Callable[[int], bytes]
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # which begins as UTF-16 does
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is a prefix
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -44,20 +46,20 @@ _MARKS: Final = (
 
 
 class _Begun:
-    """A stream whose beginning can be looked at before it is read; a pipe does not go back."""
+    """A stream with lookahead, which also works on pipes that cannot seek."""
 
     def __init__(self, read: _Read) -> None:
         self._read = read
         self._head = b""
 
     def peek(self, size: int) -> bytes:
-        """Return the next bytes, fewer only at the end."""
+        """Return the next ``size`` bytes without consuming them; fewer only at end of stream."""
         while len(self._head) < size and (piece := self._read(size - len(self._head))):
             self._head += piece
         return self._head[:size]
 
     def read(self, size: int) -> bytes:
-        """Return some of the next bytes, none at the end."""
+        """Read up to ``size`` bytes; the result is empty only at end of stream."""
         if not self._head:
             return self._read(size)
         piece, self._head = self._head[:size], self._head[size:]
@@ -79,14 +81,15 @@ def pieces_of(
     piece_bytes: int = PIECE_BYTES,
     line_bytes_max: int = LINE_BYTES_MAX,
 ) -> Iterator[bytes]:
-    r"""Yield the text of a file in UTF-8, whole lines at a time; only the last may lack its end.
+    r"""Yield a file's text as UTF-8, in pieces of whole lines; the last may lack a newline.
 
-    Lines end with ``\n`` or ``\r\n``. A file that is neither UTF-8 nor marked as anything else
-    comes as it is: ``lines.py`` reads Windows-1252, and whoever wants numbers needs no encoding.
+    Lines end with ``\n`` or ``\r\n``. A file that is neither UTF-8 nor detected as another encoding
+    is passed through unchanged: ``lines.py`` handles Windows-1252, and readers of numbers do not
+    depend on the encoding.
 
     Raises:
-        DataSetError: naming the file, and its last sound line where there is one, if it cannot be
-            read, is truncated, or is no text but something that has a name.
+        DataSetError: the file is unreadable, truncated, or of a known non-text type. The message
+            names the file and, if there is one, its last intact line.
     """
     try:
         with file.open("rb") as raw:
@@ -108,11 +111,11 @@ def pieces_in(
     piece_bytes: int = PIECE_BYTES,
     line_bytes_max: int = LINE_BYTES_MAX,
 ) -> Iterator[bytes]:
-    """Yield what ``pieces_of`` does of a file that is open already.
+    """Like ``pieces_of``, for a file that is already open.
 
     Raises:
-        OSError: it cannot be read.
-        DataSetError: naming the file and its last sound line, if it is truncated or no text.
+        OSError: the file cannot be read.
+        DataSetError: the file is truncated or not text; the message names its last intact line.
     """
     lines, rest, packed = 0, b"", "compressed"
     try:
@@ -124,8 +127,8 @@ def pieces_in(
             if len(rest) > line_bytes_max:
                 line = lines + lines_in(whole) + 1
                 raise DataSetError(
-                    f"{path_text(file)}, line {line:,} does not end: this is no text",
-                    hint="give a text file with a line for each item",
+                    f"{path_text(file)}, line {line:,} is too long: this is not a text file",
+                    hint="pass a text file with one line per item",
                 )
             if whole:
                 yield whole
@@ -135,18 +138,18 @@ def pieces_in(
     except (EOFError, zlib.error, lzma.LZMAError) as error:
         raise _broken(file, packed, lines, error) from error
     except OSError as error:
-        if packed and error.errno is None:  # as gzip and bz2 say what is wrong with the content
+        if packed and error.errno is None:  # how gzip and bz2 report corrupt data
             raise _broken(file, packed, lines, error) from error
         raise
 
 
 def lines_in(text: bytes) -> int:
-    """Return the lines that end in a text."""
+    """Return the number of newlines in ``text``."""
     return text.count(b"\n")
 
 
 def _unpacked(read: _Read) -> tuple[_Begun, str]:
-    """Return the content, and with what it was compressed; empty if it was not."""
+    """Return the decompressed stream and the compression's name, empty if there is none."""
     stream, name = _Begun(read), ""
     for _ in range(_LAYERS_MAX):
         head = stream.peek(16)
@@ -154,17 +157,17 @@ def _unpacked(read: _Read) -> tuple[_Begun, str]:
         if found is None:
             break
         _, name, unpack = found
-        # read1, because read would throw away what stands before the place where a stream breaks.
+        # Use read1, because read would discard the data that precedes a corrupt part of the stream.
         stream = _Begun(unpack(cast("IO[bytes]", stream)).read1)
     return stream, name
 
 
 def _decoded(file: Traversable, stream: _Begun, piece_bytes: int, notes: Notes) -> Iterator[bytes]:
-    r"""Yield the content in UTF-8, without a mark, and with ``\n`` where lines ended with CR."""
+    r"""Yield the content as UTF-8, without a byte order mark and with CR endings as ``\n``."""
     head = stream.peek(_HEAD_BYTES)
     mark, encoding = next((one for one in _MARKS if head.startswith(one[0])), (b"", ""))
     if not mark and (encoding := _unmarked(head)):
-        notes.append(f"read as {encoding[:6].upper()}, which it does not say by a mark")
+        notes.append(f"read as {encoding[:6].upper()}, although it has no byte order mark")
     stream.read(len(mark))
     head, pieces = head[len(mark) :], _full(stream.read, piece_bytes)
     if encoding.startswith(("utf-16", "utf-32")):
@@ -177,7 +180,10 @@ def _decoded(file: Traversable, stream: _Begun, piece_bytes: int, notes: Notes) 
 
 
 def _unmarked(head: bytes) -> str:
-    """Return which UTF-16 a file is in that has no mark: then every other byte is mostly 0."""
+    """Detect UTF-16 without a byte order mark, in which every other byte is mostly 0.
+
+    Return the encoding's name, or an empty string for other content.
+    """
     zeros = [head[first::2].count(0) for first in (0, 1)]
     if 4 * max(zeros) < len(head) or max(zeros) < 8 * min(zeros) + 1:
         return ""
@@ -195,14 +201,14 @@ def _recoded(file: Traversable, pieces: Iterator[bytes], encoding: str) -> Itera
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
         raise DataSetError(
-            f"{path_text(file)} is truncated or damaged: it is no {encoding[:6].upper()} after line"
-            f" {lines:,} ({error.reason})",
+            f"{path_text(file)} is truncated or damaged: it is not valid {encoding[:6].upper()} "
+            f"after line {lines:,} ({error.reason})",
             hint="save it again, as UTF-8",
         ) from error
 
 
 def _full(read: _Read, size: int) -> Iterator[bytes]:
-    """Yield pieces of one size, and what is left, also before the place where a stream breaks."""
+    """Yield pieces of ``size`` bytes and then the remainder, even if the stream is corrupt."""
     parts: list[bytes] = []
     missing = size
     try:
@@ -220,7 +226,7 @@ def _full(read: _Read, size: int) -> Iterator[bytes]:
 
 def _broken(file: Traversable, packed: str, lines: int, error: Exception) -> DataSetError:
     return DataSetError(
-        f"{path_text(file)} is truncated or damaged: its {packed} stream breaks off after line"
-        f" {lines:,} ({error})",
+        f"{path_text(file)} is truncated or damaged: its {packed} stream fails after line "
+        f"{lines:,} ({error})",
         hint="fetch the file again",
     )

@@ -1,8 +1,8 @@
-"""From the text of a file to rows of fields, whichever separator and quotes it was saved with.
+"""Parser for delimited text files, which detects the separator and the quoting.
 
-Both are decided on the whole file: the texts in a table have commas, semicolons and quotes of their
-own. Quotes belong to the format only if every field that has one is wholly in quotes; then a field
-may also have separators and line breaks.
+Both are detected from the whole file, because the texts in a table contain commas, semicolons and
+quotes themselves. Quotes count as CSV quoting only if every field with a quote is entirely quoted;
+a quoted field may then contain separators and line breaks.
 """
 
 import codecs
@@ -20,42 +20,42 @@ from greedw_p2p.data.stored_text import LINE_BYTES_MAX, Notes, lines_in
 
 TAB: Final = "\t"
 ONE_COLUMN: Final = "\x1f"
-"""The separator of a file that has none: no text has this character."""
+"""Placeholder separator for a single-column file; this character does not occur in texts."""
 
 _OTHERS: Final = ",;|"
 _TOLD: Final = re.compile(rb"\"?sep=([\t,;|])\"?\n", re.IGNORECASE)
 _SPOKEN: Final = re.compile(rb'(?<!")"[,;|] |[,;|] "(?!")')
 _ESCAPED: Final = re.compile(rb'\\([\\"])')
-"""How MySQL, Spark and others write a quote in a field; a spreadsheet doubles it."""
+"""Backslash escapes, as written by MySQL, Spark and others. Spreadsheets double a quote instead."""
 
 _MOST: Final = 0.5
-"""A separator must make columns of more than this part of the lines."""
+"""A separator must split more than this fraction of the lines into columns."""
 
 _MARK: Final = codecs.BOM_UTF8
 _ACCENTS: Final = (b"\xcc", b"\xcd")
-"""What accents begin with that are characters of their own, as macOS writes them."""
+"""First UTF-8 bytes of combining accents, which macOS writes as separate characters."""
 
 _ACCENTED: Final = re.compile("[^\u0300-\u036f][\u0300-\u036f]+")
 
 Row = tuple[int, list[str]]
-"""The number of a row's first line, from 1, and its fields."""
+"""The number of a row's first line, starting at 1, and the row's fields."""
 
 
 class Table:
-    """A file that was read whole, as UTF-8, since that takes the least memory."""
+    """A delimited file, held in memory as UTF-8 because that is the most compact form."""
 
     def __init__(self, file: Traversable, notes: Notes) -> None:
-        """Read it, and find separator and quotes.
+        """Read the file, and detect its separator and quoting.
 
         Raises:
-            DataSetError: naming file and line, if it cannot be read, is truncated or no text.
+            DataSetError: the file is unreadable, truncated or not text; the message names the line.
         """
         self.file = file
         self._pieces = [_plain(text.encode()) for text in texts_of(file, notes)]
         self.lines = sum(map(lines_in, self._pieces))
         self._has_quotes = any(b'"' in piece for piece in self._pieces)
         told = _TOLD.match(self._pieces[0]) if self._pieces else None
-        if told:  # in a line of its own, which Excel reads and hides
+        if told:  # a "sep=" line, which Excel reads and hides
             self._pieces[0] = b"\n" + self._pieces[0][told.end() :]
         self.read_as(told[1].decode() if told else self._found())
         if self._has_quotes and not self.is_quoted:
@@ -63,30 +63,30 @@ class Table:
 
     @property
     def is_quoted_closely(self) -> bool:
-        """Tell whether fields are in quotes as programs write them; people put blanks between."""
+        """Whether fields are quoted as in generated CSV; prose has spaces next to the quotes."""
         return self.is_quoted and not any(map(_SPOKEN.search, self._pieces))
 
     def read_as(self, separator: str) -> None:
-        """Take another separator than the one that was found."""
+        """Override the detected separator."""
         self.separator = separator
         self.is_quoted = self._has_format_of(separator)
 
     def _try_escapes(self, told: str | None) -> None:
-        """Read a quote after a backslash as a doubled one, if all quotes have a format then."""
+        """Treat backslash-escaped quotes as doubled quotes, if that makes the quoting valid."""
         if not any(b'\\"' in piece for piece in self._pieces):
             return
         written, separator = self._pieces, self.separator
         self._pieces = [
             _ESCAPED.sub(lambda found: found[1].replace(b'"', b'""'), piece) for piece in written
         ]
-        if any(map(self._has_format_of, TAB + _OTHERS + ONE_COLUMN)):  # quick where none has
+        if any(map(self._has_format_of, TAB + _OTHERS + ONE_COLUMN)):  # fast if none matches
             self.read_as(told or self._found())
         if not self.is_quoted:
             self._pieces = written
             self.read_as(separator)
 
     def rows(self) -> Iterator[Row]:
-        """Yield the rows that have any content.
+        """Yield the rows that are not blank.
 
         Raises:
             DataSetError: a field is too long.
@@ -106,7 +106,7 @@ class Table:
         return (piece.decode() for piece in self._pieces)
 
     def _found(self) -> str:
-        """Return the separator that makes columns of most lines; a tab comes first."""
+        """Return the separator that splits the most lines into columns, preferring a tab."""
         if self._part_with(TAB, has_one=True) >= _MOST:
             return TAB
         parts = {separator: self._part_with(separator) for separator in TAB + _OTHERS}
@@ -114,7 +114,10 @@ class Table:
         return best if parts[best] > _MOST else ONE_COLUMN
 
     def _part_with(self, separator: str, *, has_one: bool = False) -> float:
-        """Return the part of the rows that have one number of columns, or any above 1."""
+        """Return the fraction of rows with the most common column count above 1.
+
+        With ``has_one``, return the fraction of rows that contain the separator at all.
+        """
         widths: Counter[int]
         if self._has_quotes and not has_one and self._has_format_of(separator):
             rows = csv.reader(self._lines(), delimiter=separator, skipinitialspace=True)
@@ -128,7 +131,7 @@ class Table:
         return (sum(split) if has_one else max(split, default=0)) / max(1, widths.total())
 
     def _has_format_of(self, separator: str) -> bool:
-        """Tell whether each field with a quote is wholly in quotes, with those in it doubled."""
+        """Return whether each field with a quote is entirely quoted, with inner quotes doubled."""
         if not self._has_quotes:
             return False
         between = re.escape(separator)
@@ -147,7 +150,9 @@ class Table:
 
     def _lines(self) -> Iterator[str]:
         for text in self._texts():
-            yield from io.StringIO(text, newline="\n")  # others would also cut at other characters
+            yield from io.StringIO(
+                text, newline="\n"
+            )  # splitlines() would split at other characters too
 
     def _quoted_rows(self) -> Iterator[Row]:
         csv.field_size_limit(LINE_BYTES_MAX)
@@ -163,9 +168,9 @@ class Table:
 
 
 def _plain(piece: bytes) -> bytes:
-    """Leave out marks of files that were put together, and write each letter as one character.
+    """Remove the byte order marks of concatenated files, and compose accented letters (NFC).
 
-    Letters with these accents are the same in every table of Unicode, so all nodes agree.
+    These compositions are the same in every Unicode version, so all nodes get the same text.
     """
     if _MARK in piece:
         piece = piece.removeprefix(_MARK).replace(b"\n" + _MARK, b"\n")

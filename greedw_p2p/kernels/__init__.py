@@ -1,1 +1,1 @@
-"""Kernels: inner loops compiled by numba, each beside a plain numpy twin that specifies it."""
+"""Inner loops compiled by numba, each specified by a numpy reference implementation."""

@@ -1,4 +1,4 @@
-"""The update of Adam and AdamW, one pass over the elements [start, stop) of memory."""
+"""Adam and AdamW updates, computed in one pass over the elements [start, stop)."""
 
 from typing import Final, NamedTuple
 
@@ -10,11 +10,12 @@ from greedw_p2p.kernels.descent import decayed
 
 
 class AdamFactors(NamedTuple):
-    """The numbers of one step, in float32.
+    """Scalar coefficients of one optimizer step, in float32.
 
-    The gradient g that counts is ``scale`` times the given one, and ``decay`` times the parameters
-    unless that is zero. An average keeps ``kept`` of itself and takes ``taken`` of what is new.
-    ``shrinking`` is what AdamW leaves of the parameters, 1 for Adam.
+    The effective gradient g is ``scale`` times the input gradient, plus ``decay`` times the
+    parameters if ``decay`` is not zero. Each moment is an exponential moving average, with weight
+    beta for the old value and 1 - beta for the new one. ``shrinking`` multiplies the parameters for
+    AdamW's decoupled weight decay; it is 1 for Adam.
     """
 
     scale: np.float32
@@ -25,10 +26,10 @@ class AdamFactors(NamedTuple):
     second_kept: np.float32
     second_taken: np.float32
     rate: np.float32
-    """The learning rate, corrected for the first moment that began with zeros."""
+    """Learning rate, including the bias correction of the first moment."""
 
     root_correction: np.float32
-    """Square root of the correction of the second moment."""
+    """Square root of the bias correction of the second moment."""
 
     epsilon: np.float32
 
@@ -41,10 +42,12 @@ def adam_reference(
     start: int,
     stop: int,
 ) -> None:
-    """Write the moments m' and v', and p' = shrinking * p - rate * m' / (root + epsilon).
+    """Write the new moments m' and v' and the new parameters p' to ``new_state``.
 
-    ``root`` is sqrt(v') / root_correction. Both states have shape (3, n), rows p, m and v, and must
-    not overlap; ``gradient`` has (n,). All in float32, each operation rounded by itself.
+    p' = ``shrinking`` * p - rate * m' / (sqrt(v') / root_correction + epsilon).
+
+    Both states have shape (3, n), with rows p, m and v, and must not overlap; ``gradient`` has
+    shape (n,). All arithmetic is float32, and each operation is rounded separately.
     """
     parameters, first, second = state[:, start:stop]
     slope = decayed(parameters, gradient[start:stop], factors.scale, factors.decay)
@@ -65,7 +68,7 @@ def _adam(
     start: int,
     stop: int,
 ) -> None:
-    given = gradient[start:stop]  # slices, for the reason that ``descent`` gives
+    given = gradient[start:stop]  # slices allow vectorization; see ``descent.py``
     parameters, new_parameters = state[0, start:stop], new_state[0, start:stop]
     firsts, new_firsts = state[1, start:stop], new_state[1, start:stop]
     seconds, new_seconds = state[2, start:stop], new_state[2, start:stop]
@@ -83,4 +86,4 @@ def _adam(
 
 
 adam: Final = compiled(_adam)
-"""Compiled twin of :func:`adam_reference`; the same bits on every host."""
+"""Compiled version of :func:`adam_reference`; bit-identical on every host."""

@@ -1,4 +1,4 @@
-"""Shapes of arrays, and memory that starts on a cache line."""
+"""Array types and allocation aligned to cache lines."""
 
 import math
 from typing import Final
@@ -11,14 +11,14 @@ Floats = NDArray[np.float32]
 
 ALIGNMENT_BYTES: Final = 64
 ALIGNED_FLOATS: Final = ALIGNMENT_BYTES // 4
-"""Arrays within a flat vector start at multiples of this many floats: one cache line, and the
-width of the widest vector instruction."""
+"""Alignment of arrays within a flat vector, in floats: one cache line, which is also the width of
+the widest SIMD instruction."""
 
 
 def aligned_floats(*shape: int) -> Floats:
-    """Return a contiguous array of zeros that starts at a multiple of 64 bytes.
+    """Return a contiguous array of zeros that is aligned to 64 bytes.
 
-    Of a large one, only the pages that are written take memory.
+    A large array uses physical memory only for the pages that are written.
     """
     nbytes = 4 * math.prod(shape)
     memory = np.zeros(nbytes + ALIGNMENT_BYTES, dtype=np.uint8)

@@ -1,8 +1,8 @@
-"""Machine code kept in files, so that later processes need not compile: a help, and never a need.
+"""Best-effort disk cache of compiled kernels, which saves later processes from compiling.
 
-numba writes and reads the content, but its own cache does not choose the files. There, a damaged
-one, a full disk or a folder that was taken away ends the process that meets it, and two processes
-that write at a time can leave the code for one set of types under the name of another.
+numba serializes and deserializes the machine code, but this module manages the files. With numba's
+own cache, a corrupt file, a full disk or a deleted directory crashes the process, and two
+concurrent writers can store the code for one signature under the name of another.
 """
 
 import fcntl
@@ -23,30 +23,31 @@ from numba.core.runtime.nrt import rtsys
 
 from greedw_p2p.kernels.places import SUFFIX, open_trusted, places, writable_place, write
 
-# Four daemons that start together, as in a demo, would otherwise each compile everything.
+# Without the lock, daemons that start together (four in a demo) would each compile everything.
 PATIENCE_S: Final = 120.0
-"""How long a process waits for others altogether: one of them may have been stopped."""
+"""Total time that a process waits for the compile lock, because the holder may be suspended."""
 
 _LOOK_S: Final = 0.02
 
 
 class Turns:
-    """This process's turns to compile: rules.
+    """Reentrant inter-process lock that lets one process compile at a time.
 
-    - Whoever holds the lock of the folder that code is kept in compiles. The kernel frees it when
-      its holder ends.
-    - A function's compilation may begin that of another one, so that turns nest.
-    - Where nothing can be kept, or the file system knows no locks, nobody waits.
+    - The lock is an ``flock`` on the cache directory. The operating system releases it when the
+      holder exits.
+    - Compiling one function may trigger the compilation of another, so acquisitions nest.
+    - If no cache directory is writable, or the file system does not support locks, no process
+      waits.
     """
 
     def __init__(self) -> None:
-        """Begin without one."""
+        """Start with the lock not held."""
         self._depth = 0
         self._lock: int | None = None
         self._patience_s = PATIENCE_S
 
     def take(self) -> None:
-        """Wait until no other process compiles, or patience runs out."""
+        """Acquire the lock, or continue without it once the wait budget is exhausted."""
         self._depth += 1
         place = writable_place() if self._depth == 1 else None
         if place is None:
@@ -60,7 +61,7 @@ class Turns:
             return
 
     def give(self) -> None:
-        """End what ``take`` began."""
+        """Undo one call of ``take``; the outermost call releases the lock."""
         self._depth -= 1
         if self._depth == 0 and self._lock is not None:
             os.close(self._lock)
@@ -68,7 +69,7 @@ class Turns:
 
 
 def _is_locked(descriptor: int) -> bool:
-    """Try to take the lock."""
+    """Try to acquire the lock without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -89,35 +90,42 @@ _turns: Final = Turns()
 logger = logging.getLogger(__name__)
 
 notices: Final[list[Callable[[bool], None]]] = []
-"""Called for each version of a function, with whether it was found compiled; otherwise that is done
-now, by this process or by another one that began before."""
+"""Callbacks invoked for each kernel specialization with whether the cache had it. After a miss,
+this process compiles the kernel or waits for another process that is already compiling."""
 
 
 class KernelCache:
-    """The compiled versions of one function, as numba's dispatcher asks for them: rules.
+    """Cache of one function's specializations, with the interface of numba's dispatcher.
 
-    - One file holds one version, and is replaced as a whole. Who writes last wins, with equal code.
-    - A file ends with a digest of its content and of all that the code depends on. One that was
-      cut short, altered, or made from other sources or by other versions is a miss.
-    - No error on reading or writing ever reaches the caller.
+    - Each file holds one specialization and is replaced atomically. The last writer wins; all
+      writers produce the same code.
+    - A file ends with a digest of its content and of everything that the code depends on. A file
+      that is truncated, modified, or built from other sources or toolchain versions is a cache
+      miss.
+    - Read and write errors never reach the caller.
     """
 
     def __init__(self, function: Callable[..., object]) -> None:
-        """Keep what is made of this function."""
-        assert function.__closure__ is None, "what it closes over may change, and is in no file"
+        """Create the cache for ``function``, which must not be a closure."""
+        assert function.__closure__ is None, (
+            "cannot cache a closure: captured values may change and are in no source file"
+        )
         source = Path(function.__code__.co_filename)
         self._name = f"{source.stem}.{function.__qualname__}".replace("<locals>", "local")
         self._origin = b"".join((_toolchain(), _digest_of(source), function.__code__.co_code))
 
     @property
     def cache_path(self) -> str:
-        """The first folder to look in: numba shows it in its statistics."""
+        """The first directory that is searched; numba shows it in its statistics."""
         return str(places()[0])
 
     def load_overload(self, signature: object, target: Any) -> Any:  # noqa: ANN401 - numba has no types
-        """Return the version for these types, or None if there is none yet that can be used."""
-        # Machine code needs the runtime alone. All that numba compiles with takes 0.2 s to import,
-        # and it sees to that itself before it compiles.
+        """Return the cached specialization for ``signature``, or None on a cache miss.
+
+        After a miss this process holds the compile lock until ``save_overload`` is called.
+        """
+        # Loading machine code needs only numba's runtime. The compiler modules take 0.2 s to
+        # import, and numba imports them itself before it compiles.
         _runtime.initialize(target)
         key = _key(signature, target)
         found = self._found(key, target)
@@ -131,15 +139,15 @@ class KernelCache:
         return found
 
     def save_overload(self, signature: object, result: Any) -> None:  # noqa: ANN401
-        """Keep a version in the first folder that takes it."""
+        """Store a specialization in the first writable directory and release the lock."""
         try:
-            if not result.library.has_dynamic_globals:  # addresses of this process
+            if not result.library.has_dynamic_globals:  # addresses valid only in this process
                 self._keep(_key(signature, result.target_context), result)
         finally:
             _turns.give()
 
     def flush(self) -> None:
-        """Forget nothing: sources that have changed have another digest."""
+        """Do nothing: changed sources have a different digest, so stale files are misses."""
 
     def _keep(self, key: bytes, result: Any) -> None:  # noqa: ANN401
         body = cast("bytes", _serialize.dumps(result._reduce()))  # noqa: SLF001 - as numba's cache does
@@ -162,7 +170,7 @@ class KernelCache:
                         return _rebuilt(file, target)
             except OSError:
                 continue
-            except Exception as error:  # noqa: BLE001 - whatever it is, compiling anew helps
+            except Exception as error:  # noqa: BLE001 - after any error, recompiling helps
                 logger.warning("a compiled kernel cannot be loaded: %s: %r", self._name, error)
         return None
 
@@ -174,7 +182,7 @@ class KernelCache:
 
 
 def _rebuilt(file: BinaryIO, target: Any) -> Any:  # noqa: ANN401
-    """Have numba read what it has written, from the open file: none can take its place now."""
+    """Deserialize a kernel from the open descriptor, so the path cannot be swapped."""
     reader = _caching.IndexDataCacheFile("/proc/self/fd", "", None)
     reduced = reader._load_data(str(file.fileno()))  # noqa: SLF001 - as in numba's own cache
     return _compiler.CompileResult._rebuild(target, *reduced)  # noqa: SLF001
@@ -182,18 +190,20 @@ def _rebuilt(file: BinaryIO, target: Any) -> Any:  # noqa: ANN401
 
 @cache
 def _warn_once(troubles: str) -> None:
-    logger.warning("compiled kernels cannot be kept, each start compiles them anew: %s", troubles)
+    logger.warning(
+        "compiled kernels cannot be cached, so every start compiles them again: %s", troubles
+    )
 
 
 def _key(signature: object, target: Any) -> bytes:  # noqa: ANN401
-    """Return what tells the versions of one function apart: its types, and the processor."""
+    """Return the cache key of a specialization: its argument types and the target CPU."""
     types, _ = _sigutils.normalize_signature(signature)
     return repr((types, target.codegen().magic_tuple())).encode()
 
 
 @cache
 def _toolchain() -> bytes:
-    """Return the digest of what compiles, and of all kernels: one may contain code of another."""
+    """Hash the toolchain versions and all kernel sources; kernels can inline each other."""
     versions = (numba.__version__, llvmlite.__version__, sys.implementation.cache_tag, sys.abiflags)
     sources = sorted(Path(__file__).parent.glob("*.py"))
     return hashlib.sha256(repr((versions, *map(_digest_of, sources))).encode()).digest()

@@ -1,4 +1,4 @@
-"""How every kernel is compiled: one set of numba flags."""
+"""Kernel compilation with a single set of numba flags."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,14 +12,14 @@ from greedw_p2p.kernels.places import writable_place
 FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
 
 _dispatchers: Final[list[Any]] = []
-"""What numba made of each function, only to tell what it did."""
+"""The numba dispatcher of each kernel, kept only for cache statistics."""
 
 
 @dataclass(frozen=True, slots=True)
 class KernelCount:
-    """Kernels of this process: compiled here, or loaded from the cache in ``folder``.
+    """Number of kernels that this process compiled, or loaded from the cache in ``folder``.
 
-    ``folder`` is empty where there is no cache.
+    ``folder`` is empty if no cache directory is writable.
     """
 
     compiled: int
@@ -28,7 +28,7 @@ class KernelCount:
 
 
 def tally() -> KernelCount:
-    """Count what was compiled so far; a function counts once for each set of argument types."""
+    """Count the kernels compiled or loaded so far, once for each signature."""
     stats = [dispatcher.stats for dispatcher in _dispatchers]
     kept_in = writable_place()
     return KernelCount(
@@ -39,24 +39,26 @@ def tally() -> KernelCount:
 
 
 def compiled(function: FunctionT) -> FunctionT:
-    """Return the compiled twin of a plain function: same arguments, same result.
+    """Return a compiled version of ``function`` with the same arguments and result.
 
-    It compiles at its first call, and later processes load the machine code from the cache.
+    The function is compiled on its first call; later processes load the machine code from the
+    cache.
     """
-    # No fastmath flag is set: LLVM may then neither reorder sums nor fuse a product and a sum, nor
-    # multiply by a reciprocal, so that hosts with different instruction sets compute the same bits.
+    # fastmath is off, so LLVM may not reorder sums, fuse a multiplication with an addition, or
+    # multiply by a reciprocal. Hosts with different instruction sets therefore get bit-identical
+    # results.
     decorate = numba.njit(nogil=True, fastmath=False, error_model="numpy")
     dispatcher = cast("Callable[[FunctionT], Any]", decorate)(function)
-    dispatcher._cache = KernelCache(function)  # noqa: SLF001 - where numba puts its own
+    dispatcher._cache = KernelCache(function)  # noqa: SLF001 - replaces numba's own cache
     _dispatchers.append(dispatcher)
     return cast("FunctionT", dispatcher)
 
 
 def compiled_for(signature: str, function: FunctionT) -> FunctionT:
-    """Return the compiled twin for arguments of these types alone; it compiles at once.
+    """Compile ``function`` immediately, for ``signature`` only.
 
-    That suits a function that takes arrays of any strides, of which numba would otherwise compile
-    another version for each set of contiguous ones.
+    Use this for a function that takes arrays of arbitrary strides. Otherwise numba compiles another
+    specialization for each combination of contiguous arguments.
     """
     dispatcher = cast("Any", compiled(function))
     dispatcher.compile(signature)

@@ -1,14 +1,14 @@
-"""Sums of products, the work of every layer: one compiled loop for matrices and convolutions.
+"""Tensor contraction: one compiled loop for matrix products and convolutions.
 
 ``out[b, p, q, :] = sum over r, s of windows[b, p, q, r, s] * weights[r, s, :]``
 
-A convolution is a view of its padded input in which the windows overlap, a transposed matrix one
-with its strides exchanged: nothing is copied into another order first. The loop goes over tiles: up
-to 14 positions q times 32 channels, whose sums stay in registers while it walks over (r, s). Each
-step loads the weights of the 32 channels once, and multiplies them with one float per position.
+A convolution uses a view of its padded input with overlapping windows, and a transposed matrix is a
+view with swapped strides, so no operand is repacked. The loop processes tiles of up to 14 positions
+q by 32 channels, whose accumulators stay in registers during the loop over (r, s). Each step loads
+the weights of the 32 channels once and multiplies them by one float per position.
 
 Source: K. Goto, R. van de Geijn, "Anatomy of High-Performance Matrix Multiplication", ACM TOMS 34
-(2008): the tile in registers, the panel of weights in the first cache.
+(2008), for the register tile and the panel of weights in the L1 cache.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,27 +23,29 @@ from greedw_p2p.kernels.compiled import compiled, compiled_for
 from greedw_p2p.kernels.vectors import LANES, Builder, Value, number, shifted
 
 TILE_POSITIONS: Final = 14 if LANES == 16 else 6
-"""AVX-512 has 32 registers: 14 x 2 sums, 2 vectors of weights, 1 or 2 factors. AVX2 has 16."""
+"""Positions per tile. The 32 registers of AVX-512 hold 14 x 2 accumulators, 2 weight vectors and 1
+or 2 broadcast factors. AVX2 has 16 registers."""
 
 TILE_VECTORS: Final = 2
 TILE_CHANNELS: Final = TILE_VECTORS * LANES
 
 PANEL_STEPS: Final = 160
-"""Steps (r, s) that all positions take before the next: at most 20 KB of weights, which stay in the
-first cache. A row of a 5x5 window over 32 channels is one panel."""
+"""Number of steps (r, s) per panel. All positions are processed for one panel before the next, so
+its weights (at most 20 KB) stay in the L1 cache. One row of a 5x5 window over 32 channels is one
+panel."""
 
 _SIGNATURE: Final = "void(float32[:,:,:,:,:], float32[:,:,:], float32[:,:,:,:], boolean)"
-"""With strides of any kind, so that it is compiled once for all of them."""
+"""Signature with arbitrary strides, so that one specialization serves all layouts."""
 
-_FLOAT32: Final = np.dtype(np.float32)  # comparing with the type itself takes 10 times as long
+_FLOAT32: Final = np.dtype(np.float32)  # comparing with np.float32 is 10 times slower
 
 _POSITIONS_OF_A_POINTER: Final = 3
-"""A processor adds an index times 1 or 2 to a pointer for nothing; one pointer for each position
-would not leave registers enough for addresses."""
+"""Positions that share one base pointer. Adding an index scaled by 1 or 2 is free in the CPU's
+addressing modes, and one pointer per position would use too many address registers."""
 
 
 def contract_reference(windows: Floats, weights: Floats, out: Floats, *, adds: bool) -> None:
-    """Do what :func:`contract` does, with numpy alone."""
+    """Compute :func:`contract` with numpy only."""
     sums = np.tensordot(windows, weights, axes=2)
     if adds:
         sums += out
@@ -51,12 +53,12 @@ def contract_reference(windows: Floats, weights: Floats, out: Floats, *, adds: b
 
 
 class _Tile:
-    """Writes the code of a tile of one size: so many positions, and one or more vectors."""
+    """Code generator for one tile size: a number of positions by one or more SIMD vectors."""
 
     def __init__(
         self, builder: Builder, arguments: Sequence[Value], positions: int, lanes: Value | None
     ) -> None:
-        """``lanes``: how many channels there are, if that is at most one vector."""
+        """Set up a tile; ``lanes`` is the channel count if it fits one vector, else None."""
         self._builder = builder
         (
             self._window, self._position_bytes, self._window_row_bytes, self._window_step_bytes,
@@ -70,7 +72,7 @@ class _Tile:
         self._pointers = -(-positions // _POSITIONS_OF_A_POINTER)
 
     def write(self) -> None:
-        """Write all of it: load or zero the sums, add to them, store them."""
+        """Emit the tile: load or zero the accumulators, add the products, and store them."""
         builder = self._builder
         out = vectors.pointer(builder, self._out)
         cells = [
@@ -78,7 +80,8 @@ class _Tile:
             for position in range(self._positions)
             for vector in range(self._vectors)
         ]
-        # Not a choice after loading: what is written for the first time may be far from any cache.
+        # Branch instead of loading and then selecting: output that is written for the first time
+        # may not be in any cache.
         first_sums = vectors.load_if(builder, self._adds, cells, self._mask)
         window = vectors.pointer(builder, self._window)
         pointers = [
@@ -93,7 +96,10 @@ class _Tile:
             vectors.store(builder, total, cell, self._mask)
 
     def _add_row(self, values: Sequence[Value]) -> Sequence[Value]:
-        """Add the products of one r; values are the weights' pointer, the windows', the sums."""
+        """Emit the products of one r.
+
+        ``values`` holds the weight pointer, the window pointers and the accumulators.
+        """
         after = vectors.repeat(self._builder, self._steps, values, self._add_step)
         pointers = values[: 1 + self._pointers]
         return [
@@ -102,7 +108,7 @@ class _Tile:
         ]
 
     def _add_step(self, values: Sequence[Value]) -> Sequence[Value]:
-        """Add the products of one (r, s)."""
+        """Emit the products of one (r, s)."""
         builder = self._builder
         weights, *pointers = values[: 1 + self._pointers]
         pointers = [vectors.opaque(builder, place) for place in pointers]
@@ -127,7 +133,7 @@ class _Tile:
     def _moved(
         self, pointers: Sequence[Value], weights_bytes: Value, window_bytes: Value
     ) -> list[Value]:
-        """Return the weights' pointer and those of the windows, each moved on."""
+        """Return the weight pointer and the window pointers, advanced by the given strides."""
         weights, *windows = pointers
         return [
             shifted(self._builder, weights, weights_bytes),
@@ -139,7 +145,7 @@ class _Tile:
 
 
 def _write_tiles(builder: Builder, arguments: Sequence[Value]) -> None:
-    """Write the tiles of all sizes, and the choice between them."""
+    """Emit a tile of every size, and the dispatch between them."""
     positions, channels, *rest = arguments
 
     def write(count: int, lanes: Value | None) -> None:
@@ -211,7 +217,7 @@ def _contract_plainly(windows: Floats, weights: Floats, out: Floats, adds: bool)
 
 
 contract_by_place: Final = compiled(_contract) if LANES else _contract_plainly
-"""What :func:`contract` does, for other compiled functions: nothing is checked."""
+"""Unchecked version of :func:`contract`, for calls from other compiled functions."""
 
 
 @cache
@@ -220,18 +226,18 @@ def _compiled_contract() -> Callable[[Floats, Floats, Floats, bool], None]:
 
 
 def contract(windows: Floats, weights: Floats, out: Floats, *, adds: bool = False) -> None:
-    """Write the sums of products over the last two axes of ``windows``, or add them.
+    """Contract the last two axes of ``windows`` with ``weights`` into ``out``.
 
-    Each element of ``out`` is one chain of fused operations in the order of (r, s), whatever the
-    tiles: so its bits are equal on all processors that have such operations. The others take the
-    plain version, whose bits are those of their BLAS.
+    Each element of ``out`` is one chain of fused multiply-adds in (r, s) order, regardless of the
+    tiling. The result is therefore bit-identical on all CPUs with FMA. Other CPUs use the numpy
+    reference, whose rounding depends on their BLAS.
 
     Args:
-        windows: shape (b, p, q, r, s), any strides; elements may overlap. It must be writeable,
-            though it is not written: the loops are compiled for no other arrays.
+        windows: shape (b, p, q, r, s), any strides; elements may overlap. It is not modified, but
+            must be writeable because the kernel is compiled only for writeable arrays.
         weights: shape (r, s, channels), channels contiguous.
-        out: shape (b, p, q, channels), channels contiguous; must overlap neither of the others.
-        adds: whether the chains begin with what ``out`` holds.
+        out: shape (b, p, q, channels), channels contiguous; must not overlap the other arrays.
+        adds: whether to accumulate into ``out`` instead of overwriting it.
     """
     assert windows.shape[3:] == weights.shape[:2]
     assert windows.shape[:3] + weights.shape[2:] == out.shape
@@ -239,9 +245,9 @@ def contract(windows: Floats, weights: Floats, out: Floats, *, adds: bool = Fals
 
 
 def multiply(left: Floats, right: Floats, out: Floats, *, adds: bool = False) -> None:
-    """Write the product of two matrices, or add it: (n, k) times (k, m) to (n, m).
+    """Write or add the matrix product of shapes (n, k) and (k, m) to ``out``, (n, m).
 
-    ``left`` may have any strides, so a transposed view costs nothing. The rows of ``right`` and
+    ``left`` may have any strides, so a transposed view needs no copy. The rows of ``right`` and
     ``out`` must be contiguous.
     """
     (rows, steps), (steps_of_right, columns) = left.shape, right.shape
@@ -251,7 +257,7 @@ def multiply(left: Floats, right: Floats, out: Floats, *, adds: bool = False) ->
 
 
 def _contract_checked(windows: Floats, weights: Floats, out: Floats, adds: bool) -> None:  # noqa: FBT001
-    """Check all but the shapes, and take the version that suits the processor."""
+    """Check types and strides (not shapes), then run the version that suits the CPU."""
     assert windows.dtype == weights.dtype == out.dtype == _FLOAT32
     assert weights.strides[2] == out.strides[3] == out.itemsize
     assert windows.size > 0
@@ -262,7 +268,7 @@ def _contract_checked(windows: Floats, weights: Floats, out: Floats, adds: bool)
 
 
 _ANY_MATRIX: Final = "float64(float32[:,:])"
-"""With strides of any kind: threads take columns of a matrix, or all of it."""
+"""Signature with arbitrary strides: a thread passes a column range or the whole matrix."""
 
 
 def _fetch(values: Floats) -> float:
@@ -279,11 +285,11 @@ def _compiled_fetch() -> Callable[[Floats], float]:
 
 
 def fetch(values: Floats) -> None:
-    """Read a matrix from its beginning to its end, one float of each cache line.
+    """Prefetch a matrix by reading one float of each cache line, in order.
 
-    A tile's loop reads or writes a few lines of each row, then goes through the rows again for the
-    next ones. Processors foresee only steady streams, so from far memory that took up to half as
-    long again as reading all of it first. It pays for a megabyte at most, which the second cache
-    holds. Of what is in a cache already it costs next to nothing.
+    The tile loop accesses a few cache lines of each row, then passes over the rows again for the
+    next lines. Hardware prefetchers predict only sequential streams, so on uncached data that
+    pattern was measured to take up to 50% longer than prefetching first. Prefetching is worthwhile
+    up to 1 MB, which fits in the L2 cache, and costs almost nothing for cached data.
     """
     _compiled_fetch()(values)

@@ -1,11 +1,11 @@
-"""Backward of a convolution behind 2x2 max-pooling, only where the pooling took a maximum.
+"""Sparse backward pass of a convolution that is followed by 2x2 max-pooling.
 
-Weights are stored (channels out, kernel rows, kernel columns * channels in), so that a row of a
-window and the weights that belong to it are one run of floats each. Images have a border as wide as
-half of the kernel, and channels last.
+Only the positions that pooling selected as maxima contribute. Weights are stored as (output
+channels, kernel rows, kernel columns * input channels), so that a row of a window and its weights
+are each contiguous. Images are channels-last and padded by half the kernel size.
 
-Products of the places that pooling passed over are left out, also those with zero: a weight that is
-not a number does not spread through them. It shows in the loss in any case.
+Positions that pooling did not select are skipped rather than multiplied by zero, so a NaN weight
+does not propagate through them. It still shows in the loss.
 """
 
 from dataclasses import dataclass
@@ -22,9 +22,10 @@ from greedw_p2p.kernels.vectors import LANES
 
 @dataclass(frozen=True, slots=True)
 class Lists:
-    """Scratch memory for lists of places or channels: offsets and gradients, and their numbers.
+    """Scratch memory for sparse lists of positions or channels.
 
-    ``offsets`` and ``factors`` have shape (lists, most members of one), ``counts`` (lists,).
+    Each list element is a byte offset and a factor, such as a gradient. ``offsets`` and ``factors``
+    have shape (lists, maximum length); ``counts`` holds the lengths, shape (lists,).
     """
 
     offsets: Offsets
@@ -33,7 +34,7 @@ class Lists:
 
     @classmethod
     def of(cls, lists: int, members: int) -> Self:
-        """Allocate it."""
+        """Allocate ``lists`` lists of up to ``members`` elements each."""
         return cls(
             np.zeros((lists, members), np.int32),
             aligned_floats(lists, members),
@@ -44,7 +45,7 @@ class Lists:
 def weight_gradient_reference(
     images: Floats, gradient: Floats, winners: Winners, weights_gradient: Floats
 ) -> None:
-    """Do what :func:`add_weight_gradient` does, with numpy alone."""
+    """Compute :func:`add_weight_gradient` with numpy only."""
     spread = _spread(gradient, winners)
     _, height, width, _ = spread.shape
     channels, rows, _ = weights_gradient.shape
@@ -58,7 +59,7 @@ def weight_gradient_reference(
 def image_gradient_reference(
     weights: Floats, gradient: Floats, winners: Winners, images_gradient: Floats
 ) -> None:
-    """Do what :func:`write_image_gradient` does, with numpy alone."""
+    """Compute :func:`write_image_gradient` with numpy only."""
     spread = _spread(gradient, winners)
     _, height, width, _ = spread.shape
     channels, rows, _ = weights.shape
@@ -95,7 +96,8 @@ def _add_weight_gradient(
             places = np.uint64(0)
             for y in range(height):
                 for x in range(width):
-                    # Without a branch, which would be guessed wrong: nobody's is written over.
+                    # Branchless, to avoid mispredictions: the next element overwrites an inactive
+                    # one.
                     winner = np.int64(winners[image, y, x, channel])
                     line, column = 2 * y + (winner >> 1), 2 * x + (winner & 1)
                     offsets[places] = line * line_bytes + column * pixel_bytes
@@ -127,12 +129,12 @@ def add_weight_gradient(
     """Add the gradient of a convolution's weights, summed over images.
 
     Args:
-        images: its input with border, shape (n, 2 * height + rows - 1, 2 * width + rows - 1, in).
-        gradient: that of the pooled output, shape (n, height, width, out).
-        winners: what :func:`greedw_p2p.kernels.pooling.pool` wrote, of the same shape.
+        images: padded input, shape (n, 2 * height + rows - 1, 2 * width + rows - 1, in).
+        gradient: gradient of the pooled output, shape (n, height, width, out).
+        winners: argmax indices from :func:`greedw_p2p.kernels.pooling.pool`, same shape.
         weights_gradient: shape (out, rows, rows * in).
-        lists: scratch memory for a list of height * width members.
-        channels: of the output, whose weights alone are added to; None for all.
+        lists: scratch memory for one list of height * width elements.
+        channels: the output channels whose gradient is accumulated; None for all.
     """
     _check(images, gradient, winners, weights_gradient)
     height, width, out = gradient.shape[1:]
@@ -178,7 +180,7 @@ def _write_image_gradient(
                     offsets[own, listed] = channel * rows * run * 4
                     factors[own, listed] = gradient[image, y, x, channel]
                     counts[own] = listed + (winner != NOBODY)
-        # Row by row of the kernel: a fifth of the weights stays in the first cache.
+        # Process one kernel row at a time, so its weights (a fifth for 5x5) stay in the L1 cache.
         for row in range(rows):
             for y in range(height):
                 for x in range(width):
@@ -203,10 +205,10 @@ _compiled_image_gradient: Final = compiled(_write_image_gradient)
 def write_image_gradient(
     weights: Floats, gradient: Floats, winners: Winners, images_gradient: Floats, lists: Lists
 ) -> None:
-    """Write the gradient of a convolution's input; in the border, what must be thrown away.
+    """Write the gradient of a convolution's input; values in the padding must be ignored.
 
-    Shapes as for :func:`add_weight_gradient`; ``lists`` has one for each of the 4 * height * width
-    places, of up to ``out`` members.
+    Shapes are as for :func:`add_weight_gradient`. ``lists`` needs one list of up to ``out``
+    elements for each of the 4 * height * width positions.
     """
     _check(images_gradient, gradient, winners, weights)
     _, height, width, channels = gradient.shape
@@ -227,7 +229,7 @@ def write_image_gradient(
 
 
 def _check(images: Floats, gradient: Floats, winners: Winners, weights: Floats) -> None:
-    """Assert what compiled loops rely on."""
+    """Assert the shapes, types and contiguity that the compiled loops rely on."""
     count, height, width, channels = gradient.shape
     rows, run = weights.shape[1:]
     assert images.shape == (count, 2 * height + rows - 1, 2 * width + rows - 1, run // rows)

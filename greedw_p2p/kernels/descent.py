@@ -1,12 +1,12 @@
-"""The updates of SGD, without and with momentum, each one pass over memory.
+"""SGD updates, with and without momentum, each in one pass over memory.
 
-All is computed in float32, each operation rounded by itself. The gradient that counts is ``scale``
-times the given one; ``decay`` times the parameters is added to it, but only where decay is not
-zero: to add zeros would turn -0 into 0, and parameters that are infinite into NaN.
+All arithmetic is float32, and each operation is rounded separately. The effective gradient is
+``scale`` times the input gradient plus ``decay`` times the parameters. The decay term is skipped if
+``decay`` is zero, because it would turn -0 into 0 and infinite parameters into NaN.
 
-Each writes the elements [start, stop) alone: a part of a gradient may be there before the others.
-Loops go over slices, from 0: numba wraps an index around that might be negative, and then LLVM
-makes no vectors of the loop, which takes up to five times as long.
+Each kernel writes only the elements [start, stop), because parts of a gradient can arrive before
+others. Loops run over slices, starting at index 0: numba adds wraparound code for an index that
+might be negative, which prevents vectorization by LLVM and makes a loop up to five times slower.
 """
 
 from typing import Final
@@ -53,7 +53,7 @@ def _sgd(
 
 
 sgd: Final = compiled(_sgd)
-"""Compiled twin of :func:`sgd_reference`; the same bits on every host."""
+"""Compiled version of :func:`sgd_reference`; bit-identical on every host."""
 
 
 def sgd_momentum_reference(
@@ -70,8 +70,8 @@ def sgd_momentum_reference(
 ) -> None:
     """Write v' = momentum * v + g and p' = p - rate * v' to ``new_state``.
 
-    With ``nesterov``, p' = p - rate * (g + momentum * v'). Both states have shape (2, n), rows p
-    and v, and must not overlap; ``gradient`` has (n,).
+    With ``nesterov``, p' = p - rate * (g + momentum * v'). Both states have shape (2, n), with rows
+    p and v, and must not overlap; ``gradient`` has shape (n,).
     """
     parameters, velocity = state[:, start:stop]
     slope = decayed(parameters, gradient[start:stop], scale, decay)
@@ -107,10 +107,10 @@ def _sgd_momentum(
 
 
 sgd_momentum: Final = compiled(_sgd_momentum)
-"""Compiled twin of :func:`sgd_momentum_reference`; the same bits on every host."""
+"""Compiled version of :func:`sgd_momentum_reference`; bit-identical on every host."""
 
 
 def decayed(parameters: Floats, gradient: Floats, scale: np.float32, decay: np.float32) -> Floats:
-    """Return the gradient that counts; the specification of what each kernel begins with."""
+    """Return the scaled gradient with weight decay; specifies each kernel's first step."""
     slope = scale * gradient
     return slope + decay * parameters if decay != 0 else slope

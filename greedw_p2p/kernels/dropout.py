@@ -1,10 +1,11 @@
-"""Dropout of half of the units, by a generator that needs no state.
+"""Dropout with probability 0.5, driven by a stateless random number generator.
 
-What is dropped follows from a key for each sample and from the unit's number, never from who
-computes it or in which order. Integers only: the same on every host, for ever.
+The mask depends only on a per-sample key and the unit index, not on the node that computes it or
+the order of computation. The generator uses only integers, so the mask is the same on every host
+and must stay the same across versions.
 
-Sources: N. Srivastava et al., JMLR 15 (2014), in the form that scales while it trains; the keys are
-mixed by SplitMix64 (G. L. Steele, D. Lea, C. H. Flood, OOPSLA 2014).
+Sources: N. Srivastava et al., JMLR 15 (2014), in the inverted form, which scales during training.
+Keys are mixed with SplitMix64 (G. L. Steele, D. Lea, C. H. Flood, OOPSLA 2014).
 """
 
 from typing import Final
@@ -32,15 +33,15 @@ def mixed(words: Keys) -> Keys:
 
 
 def sample_keys(seed: int, round_number: int, samples: NDArray[np.int64]) -> Keys:
-    """Return the key of each sample, shape (n,), in a round of a job with this seed."""
+    """Return the dropout key of each sample, shape (n,), for a job's seed and round."""
     stream = mixed(mixed(np.array([seed], np.uint64)) ^ np.uint64(round_number))
     return mixed(stream ^ samples.astype(np.uint64))
 
 
 def drop_half_reference(values: Floats, keys: Keys) -> None:
-    """Double the units that stay, and make the others zero; ``values`` has shape (n, units).
+    """Double the kept units and zero the dropped ones; ``values`` has shape (n, units).
 
-    Unit 64 * w + b of a sample stays where bit b of the w-th output of its stream is set.
+    Unit 64 * w + b of a sample is kept if bit b of the w-th output of the sample's stream is set.
     """
     samples, units = values.shape
     steps: Keys = np.arange(-(-units // _WORD_BITS), dtype=np.uint64) * _GAMMA
@@ -67,4 +68,4 @@ def _drop_half(values: Floats, keys: Keys) -> None:
 
 
 drop_half: Final = compiled(_drop_half)
-"""Compiled twin of :func:`drop_half_reference`; the same bits."""
+"""Compiled version of :func:`drop_half_reference`; bit-identical."""

@@ -1,4 +1,4 @@
-"""Rows of a table by their numbers, and the sums that go back to them."""
+"""Embedding lookup (gather of table rows) and its gradient (scatter-add)."""
 
 from typing import Final
 
@@ -9,14 +9,14 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
 
 Numbers = NDArray[np.int32]
-"""Numbers of tokens, rows or places. Kernels do not check that what they name is there."""
+"""Indices of tokens, rows or positions. Kernels do not check their bounds."""
 
 NOWHERE: Final = -1
-"""In the place of a row's number: nothing is added."""
+"""Sentinel row index for which nothing is added."""
 
 
 def take_rows_reference(table: Floats, numbers: Numbers, out: Floats) -> None:
-    """Write table[numbers], shapes (rows, dimension), (n,) and (n, dimension)."""
+    """Write table[indices] to ``out``; shapes (rows, dimension), (n,), (n, dimension)."""
     out[...] = table[numbers]
 
 
@@ -28,11 +28,11 @@ def _take_rows(table: Floats, numbers: Numbers, out: Floats) -> None:
 
 
 take_rows: Final = compiled(_take_rows)
-"""Compiled twin of :func:`take_rows_reference`; the same bits."""
+"""Compiled version of :func:`take_rows_reference`; bit-identical."""
 
 
 def add_to_rows_reference(values: Floats, numbers: Numbers, table: Floats) -> None:
-    """Add values[i] to table[numbers[i]] in the order of i, but for those that go nowhere."""
+    """Add values[i] to table[indices[i]] in order of i, skipping ``NOWHERE`` indices."""
     for row, number in zip(values, numbers, strict=True):
         if number != NOWHERE:
             table[number] += row
@@ -47,4 +47,4 @@ def _add_to_rows(values: Floats, numbers: Numbers, table: Floats) -> None:
 
 
 add_to_rows: Final = compiled(_add_to_rows)
-"""Compiled twin of :func:`add_to_rows_reference`; the same bits."""
+"""Compiled version of :func:`add_to_rows_reference`; bit-identical."""

@@ -1,4 +1,4 @@
-"""Whether all elements of a vector are numbers, in one pass at the speed of memory."""
+"""Check that a vector is finite, in one pass at memory bandwidth."""
 
 from typing import Final
 
@@ -8,16 +8,16 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
 
 _EXPONENT: Final = np.int32(0x7F800000)
-"""All bits of it are set in infinities and NaN, and in no other float32."""
+"""Exponent mask of a float32. All of its bits are set only in infinities and NaN."""
 
 
 def is_finite_reference(vector: Floats) -> bool:
-    """Do what :func:`is_finite` does with numpy alone."""
+    """Compute :func:`is_finite` with numpy only."""
     return bool(np.isfinite(vector).all())
 
 
 def _is_finite(vector: Floats) -> bool:
-    # A loop over whole numbers that never ends early is one that compilers turn into vectors.
+    # An integer loop without an early exit can be vectorized.
     bits = vector.view(np.int32)
     found = 0
     for i in range(bits.shape[0]):
@@ -26,9 +26,9 @@ def _is_finite(vector: Floats) -> bool:
 
 
 is_finite: Final = compiled(_is_finite)
-"""Tell whether a contiguous vector, shape (n,), holds neither an infinity nor NaN."""
+"""Return whether a contiguous vector, shape (n,), contains no infinity and no NaN."""
 
 
 def warm() -> None:
-    """Compile it, or load it from the cache."""
+    """Compile the kernel, or load it from the cache."""
     is_finite(np.zeros(1, np.float32))

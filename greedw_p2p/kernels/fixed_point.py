@@ -1,4 +1,4 @@
-"""Floats as whole multiples of a power of two, so that their sum does not depend on its order."""
+"""Fixed-point accumulation of floats, which makes a sum independent of its order."""
 
 from typing import Final
 
@@ -19,12 +19,13 @@ def add_fixed_reference(
     limit: np.float32,
     adds: bool,  # noqa: FBT001 - numba takes no keywords
 ) -> bool:
-    """Add ``values * scale``, rounded to whole numbers, halves to even; without ``adds`` write it.
+    """Add ``values * scale`` to ``total``, rounded to integers with ties to even.
 
-    ``scale`` is a power of two, so the product is exact.
+    If ``adds`` is false, ``total`` is overwritten. ``scale`` is a power of two, so the product is
+    exact.
 
     Returns:
-        Whether all were within ``limit``; what is not, or is NaN, counts as 0.
+        Whether all scaled values were within ``limit``. NaN and values beyond it count as 0.
     """
     with np.errstate(over="ignore"):
         scaled = values * scale
@@ -58,7 +59,7 @@ def _add_fixed(
 
 
 add_fixed: Final = compiled(_add_fixed)
-"""Compiled twin of :func:`add_fixed_reference`."""
+"""Compiled version of :func:`add_fixed_reference`."""
 
 
 def divide_fixed_reference(
@@ -67,7 +68,7 @@ def divide_fixed_reference(
     """Write ``total / divisor``, divided in float64 and then rounded to float32.
 
     Returns:
-        Whether no total was beyond ``limit``.
+        Whether all totals were within ``limit``.
     """
     result[:] = total.astype(np.float64) / divisor
     return bool(((-limit <= total) & (total <= limit)).all())
@@ -82,11 +83,11 @@ def _divide_fixed(total: Integers, divisor: np.float64, limit: np.int64, result:
 
 
 divide_fixed: Final = compiled(_divide_fixed)
-"""Compiled twin of :func:`divide_fixed_reference`."""
+"""Compiled version of :func:`divide_fixed_reference`."""
 
 
 def warm() -> None:
-    """Compile both, or load them from the cache."""
+    """Compile both kernels, or load them from the cache."""
     values, total = aligned_floats(1), np.zeros(1, np.int64)
     values[0] = 1
     add_fixed(total, values, np.float32(1), np.float32(1), False)  # noqa: FBT003 - as above

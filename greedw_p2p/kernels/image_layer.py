@@ -1,6 +1,7 @@
-"""A convolution with its pooling for a few images, forward and backward, in one call each.
+"""Fused convolution and pooling for a few images, with one call per forward or backward pass.
 
-Several threads do this at the same time, and each call needs the interpreter, which one thread has.
+Several threads run these kernels concurrently. Each call from Python needs the GIL, so fusing the
+steps reduces contention.
 """
 
 from typing import Final
@@ -62,15 +63,15 @@ _compiled_write_gradients: Final = compiled(_write_gradients) if LANES else _wri
 def convolve(
     windows: Floats, weights: Floats, bias: Floats, values: Floats, pooled: Floats, winners: Winners
 ) -> None:
-    """Write what a convolution, ReLU and 2x2 max-pooling make of images.
+    """Apply a convolution, ReLU and 2x2 max-pooling to images.
 
     Args:
-        windows: see :func:`greedw_p2p.kernels.contraction.contract`, as ``weights``.
-        weights: contiguous.
-        bias: see :func:`greedw_p2p.kernels.pooling.pool_reference`, as the others.
-        values: scratch memory for what is pooled.
-        pooled: overwritten.
-        winners: overwritten.
+        windows: see :func:`greedw_p2p.kernels.contraction.contract`.
+        weights: as for that function, and contiguous.
+        bias: see :func:`greedw_p2p.kernels.pooling.pool_reference`, also for the shapes below.
+        values: scratch memory for the convolution's output before pooling.
+        pooled: overwritten with the output.
+        winners: overwritten with the argmax indices.
     """
     assert windows.shape[3:] == weights.shape[:2]
     assert windows.shape[:3] + weights.shape[2:] == values.shape
@@ -87,7 +88,7 @@ def convolve_pooled(
     winners: Winners,
     lists: Lists,
 ) -> None:
-    """Do the same with what such a layer has made, border included: much of it is zero."""
+    """Like :func:`convolve`, for the padded and largely zero output of a previous layer."""
     (count, height, width, out), (rows, run, _) = values.shape, weights.shape
     assert images.shape == (count, height + rows - 1, width + rows - 1, run // rows)
     assert (count, count, out) == (len(pooled), len(winners), weights.shape[2])
@@ -105,12 +106,12 @@ def write_gradients(
     weights_gradients: Floats,
     bias_gradients: Floats,
 ) -> None:
-    """Write the gradients of weights and bias for each image by itself.
+    """Write the weight and bias gradients of each image separately.
 
     Args:
-        windows: the images as each weight sees them, shape (n, rows, rows, height, width).
-        gradient: that of what was pooled, as ``pooled`` above.
-        winners: who won there.
+        windows: the input patch that each weight multiplies, shape (n, rows, rows, height, width).
+        gradient: gradient of the pooled output, shaped like ``pooled`` in :func:`convolve`.
+        winners: argmax indices from the forward pass.
         values: scratch memory for the gradient before pooling, shape (n, height, width, out).
         weights_gradients: shape (n, rows, rows, out).
         bias_gradients: shape (n, out).

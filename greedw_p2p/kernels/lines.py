@@ -1,14 +1,14 @@
-"""Floats as whole numbers of 8 bits that share a scale: what travels in their place on slow links.
+"""Int8 block quantization of float vectors, used on slow links.
 
-A line has 64 bytes: a float32, the scale, and 60 numbers from -127 to 127, to be multiplied by it.
-Whoever cuts a vector, for stripes or chunks, cuts between cache lines, and so between these. Sums
-are computed in float32, and rounded once for each line that is written.
+A quantization block has 64 bytes: a float32 scale and 60 integers from -127 to 127 that are
+multiplied by the scale. Stripe and chunk boundaries are aligned to cache lines, so they never split
+a block. Sums are computed in float32 and rounded once for each output block.
 
-A line whose scale is below zero, ``EXACT``, has 15 floats as they are: counts, say, beside which
-gradients would be rounded to nothing.
+A block with a negative scale (``EXACT``) holds 15 unquantized floats. It is used for values such as
+counts, which would make the gradients in the same block round to zero.
 
-What is not finite, or beyond 2^127, has no place among such numbers. It makes the whole line NaN,
-and so every sum that this goes into.
+A value that is not finite, or has a magnitude of 2^127 or more, cannot be quantized. It makes its
+whole block NaN, and therefore every sum that includes the block.
 """
 
 from collections.abc import Sequence
@@ -21,10 +21,10 @@ from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats
 from greedw_p2p.kernels.compiled import compiled
 
 NUMBERS: Final = 60
-"""In a line, behind its scale."""
+"""Number of int8 values that follow the scale in a block."""
 
 EXACT_FLOATS: Final = ALIGNED_FLOATS - 1
-"""In a line of floats, behind the mark."""
+"""Number of floats that follow the ``EXACT`` marker in an unquantized block."""
 
 EXACT: Final = np.float32(-1)
 
@@ -33,38 +33,40 @@ _LINE_BYTES: Final = _SCALE_BYTES + NUMBERS
 _MOST: Final = np.float32(127)
 
 SCALE_MIN: Final = np.float32(2.0**-126)
-"""A smaller scale would lack digits, and some processors take it for 0. Such a line is zero."""
+"""Smallest scale. A smaller one would be subnormal, which loses precision and is flushed to 0 by
+some CPUs. A block with a smaller scale is stored as zeros."""
 
 _SIGN: Final = np.int32(0x7FFFFFFF)
-"""All bits of a float32 but its sign: as whole numbers, the rest grows with the magnitude."""
+"""Mask that clears the sign of a float32. The remaining bits, as an integer, grow with the
+magnitude."""
 
 _TOO_LARGE: Final = np.int32(0x7F000000)
-"""The bits of 2^127: 127 times the scale of a greater one may be infinite. Those of infinity and
-NaN are above."""
+"""Bit pattern of 2^127. For larger values, 127 times the scale can overflow. The patterns of
+infinity and NaN are greater."""
 
 _ONE: Final = np.float32(1)
 
 Bytes = NDArray[np.int8]
-"""The same memory as the floats beside it."""
+"""An int8 view of the float32 array that is passed with it."""
 
 assert _LINE_BYTES == 4 * ALIGNED_FLOATS
 
 
 def lines_of(floats: int) -> int:
-    """Return how many lines so many floats take."""
+    """Return the number of quantization blocks needed for ``floats`` values."""
     return -(-floats // NUMBERS)
 
 
 def exact_lines_of(floats: int) -> int:
-    """Return how many lines so many floats take as they are."""
+    """Return the number of unquantized blocks needed for ``floats`` values."""
     return -(-floats // EXACT_FLOATS)
 
 
-# -- one line ------------------------------------------------------------------------------------
+# -- one block -----------------------------------------------------------------------------------
 
 
 def round_reference(values: Floats, packed: Floats, divisor: np.float32) -> None:
-    """Write lines of ``values``, shape (lines, 60), divided by ``divisor``, with numpy alone."""
+    """Quantize ``values / divisor``, shape (blocks, 60), with numpy only."""
     with np.errstate(all="ignore"):
         most = np.abs(values).max(axis=1)
         scales = most / _MOST / divisor
@@ -82,7 +84,7 @@ def _round(
 ) -> np.float32:
     for i in range(_SCALE_BYTES):
         values[i] = np.float32(0)
-    # Whole numbers, whose greatest is found many at a time; of floats, one could be NaN.
+    # An integer maximum can be vectorized; a float maximum would have to handle NaN.
     most = np.int32(0)
     for i in range(_LINE_BYTES):
         most = max(most, bits[i] & _SIGN)
@@ -91,7 +93,7 @@ def _round(
     factor = _MOST / values[0]
     if most >= _TOO_LARGE:
         for i in range(_LINE_BYTES):
-            values[i] = np.float32(0)  # what becomes of NaN as a whole number is not defined
+            values[i] = np.float32(0)  # converting NaN to an integer is undefined
         scale, factor = np.float32(np.nan), np.float32(0)
     elif scale < SCALE_MIN:
         scale, factor = np.float32(0), np.float32(0)
@@ -101,10 +103,10 @@ def _round(
 
 
 _round_line: Final = compiled(_round)
-"""Writes the numbers of a line and returns its scale, which belongs where the first four are.
+"""Quantize one block and return its scale, which the caller stores in the first four bytes.
 
-``values`` and ``bits`` are the same memory, with as many elements as a line has bytes. To go over
-64, of which the first four are none, takes half as long as over 60.
+``values`` and ``bits`` are views of the same memory, with one element per byte of the block. A loop
+over 64 elements, the first four being padding, takes half as long as a loop over 60.
 """
 
 
@@ -112,7 +114,7 @@ _round_line: Final = compiled(_round)
 
 
 def pack_reference(values: Floats, packed: Floats) -> None:
-    """Do what ``pack`` does with numpy alone."""
+    """Compute ``pack`` with numpy only."""
     padded = np.zeros((lines_of(len(values)), NUMBERS), np.float32)
     padded.reshape(-1)[: len(values)] = values
     round_reference(padded, packed, _ONE)
@@ -137,13 +139,13 @@ _compiled_pack: Final = compiled(_pack)
 
 
 def pack(values: Floats, packed: Floats) -> None:
-    """Write floats as lines: ``lines_of`` them."""
+    """Quantize ``values`` into ``packed``, whose number of blocks is given by ``lines_of``."""
     assert packed.size == ALIGNED_FLOATS * lines_of(values.size)
     _compiled_pack(values, packed, packed.view(np.int8))
 
 
 def unpack_reference(packed: Floats, values: Floats) -> None:
-    """Do what ``unpack`` does with numpy alone."""
+    """Compute ``unpack`` with numpy only."""
     rows = packed.reshape(-1, ALIGNED_FLOATS)
     numbers = rows.view(np.int8)[:, _SCALE_BYTES:].astype(np.float32)
     values[:] = (numbers * rows[:, :1]).reshape(-1)[: len(values)]
@@ -163,13 +165,13 @@ _compiled_unpack: Final = compiled(_unpack)
 
 
 def unpack(packed: Floats, values: Floats) -> None:
-    """Write the floats that lines stand for."""
+    """Dequantize the blocks of ``packed`` into ``values``."""
     assert packed.size == ALIGNED_FLOATS * lines_of(values.size)
     _compiled_unpack(packed, packed.view(np.int8), values)
 
 
 def pack_exact(values: Floats, packed: Floats) -> None:
-    """Write floats as they are: ``exact_lines_of`` them."""
+    """Store ``values`` in unquantized blocks, whose number is given by ``exact_lines_of``."""
     rows = packed.reshape(-1, ALIGNED_FLOATS)
     padded = np.zeros((len(rows), EXACT_FLOATS), np.float32)
     padded.reshape(-1)[: len(values)] = values
@@ -177,12 +179,12 @@ def pack_exact(values: Floats, packed: Floats) -> None:
 
 
 def unpack_exact(packed: Floats, count: int) -> Floats:
-    """Return the floats that were packed as they are."""
+    """Return the first ``count`` floats of unquantized blocks."""
     return packed.reshape(-1, ALIGNED_FLOATS)[:, 1:].reshape(-1)[:count]
 
 
 def is_finite(packed: Floats) -> bool:
-    """Tell whether everything that was packed is."""
+    """Return whether all values in the blocks are finite."""
     rows = packed.reshape(-1, ALIGNED_FLOATS)
     scales = rows[:, 0]
     return bool(np.isfinite(scales).all() and np.isfinite(rows[scales < 0]).all())
@@ -194,7 +196,7 @@ def is_finite(packed: Floats) -> bool:
 def sum_line_slots_reference(
     total: Floats, own: Floats, parts: Floats, slot: int, start: int, stop: int, divisor: np.float32
 ) -> None:
-    """Do what ``sum_line_slots`` does with numpy alone."""
+    """Compute ``sum_line_slots`` with numpy only."""
     shape = -1, ALIGNED_FLOATS
     mine = own[start:stop].reshape(shape)
     theirs = [part[slot, : stop - start].reshape(shape) for part in parts]
@@ -257,15 +259,15 @@ _compiled_sum: Final = compiled(_sum_lines)
 def sum_line_slots(
     total: Floats, own: Floats, parts: Floats, slot: int, start: int, stop: int, divisor: np.float32
 ) -> None:
-    """Do what ``summation.sum_slots`` does where the same memory holds lines.
+    """Compute ``summation.sum_slots`` on buffers that hold quantization blocks.
 
-    All positions are still those of float32 elements, and where lines begin.
+    Offsets are still in float32 elements and must be aligned to blocks.
     """
     assert 0 <= start <= stop <= min(total.size, own.size)
     assert 0 <= slot < parts.shape[1]
     assert stop - start <= parts.shape[2] or not parts.shape[0]
     assert start % ALIGNED_FLOATS == stop % ALIGNED_FLOATS == 0
-    # All slots go in, as they lie: numba would compile another version for a slice of them, in the
+    # Pass the whole array of slots. For a slice, numba would compile another specialization in the
     # middle of a round.
     _compiled_sum(
         total,
@@ -282,7 +284,7 @@ def sum_line_slots(
 
 
 def sum_line_parts(total: Floats, own: Floats, parts: Sequence[Floats]) -> None:
-    """Do what ``summation.sum_parts`` does where the vectors hold lines; each is rounded once."""
+    """Compute ``summation.sum_parts`` on quantized vectors, rounding each block once."""
     assert all(part.shape == total.shape for part in parts)
     assert own.shape == total.shape
     slots = np.stack(parts)[:, np.newaxis] if parts else np.empty((0, 1, 0), np.float32)
@@ -290,13 +292,13 @@ def sum_line_parts(total: Floats, own: Floats, parts: Sequence[Floats]) -> None:
 
 
 def warm_sums() -> None:
-    """Compile what adds, or load it from the cache, so that no first chunk waits for it."""
+    """Compile or load the summation kernel, so that the first chunk does not wait for it."""
     total, part = np.zeros(ALIGNED_FLOATS, np.float32), np.zeros(ALIGNED_FLOATS, np.float32)
     sum_line_parts(total, total, [part])
 
 
 def warm() -> None:
-    """Compile everything, or load it from the cache."""
+    """Compile all kernels of this module, or load them from the cache."""
     warm_sums()
     packed, values = np.zeros(ALIGNED_FLOATS, np.float32), np.ones(NUMBERS, np.float32)
     pack(values, packed)

@@ -1,4 +1,4 @@
-"""The Euclidean norm of a vector, added in one order everywhere."""
+"""Euclidean norms, with the same summation order on every host."""
 
 import math
 from typing import Final
@@ -9,14 +9,16 @@ from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats
 from greedw_p2p.kernels.compiled import compiled
 
 LANES: Final = ALIGNED_FLOATS
-"""Sums that run side by side, element i in sum i % LANES: one sum alone would wait for each of its
-additions. The number is fixed, so that the width of vectors does not show in the result."""
+"""Number of independent accumulators; element i goes to accumulator i % LANES. A single accumulator
+would be limited by the latency of each addition. The number is fixed, so the result does not depend
+on the SIMD width."""
 
 
 def square_sum_reference(vector: Floats) -> float:
-    """Return the sum of squares, in float64, of a vector of whole lanes.
+    """Return the float64 sum of squares of a vector with a multiple of ``LANES`` elements.
 
-    Squares of float32 are exact in float64; the lanes are added from left to right at the end.
+    Squares of float32 values are exact in float64. The accumulators are added from left to right at
+    the end.
     """
     lanes = np.zeros(LANES)
     for row in vector.astype(np.float64).reshape(-1, LANES):
@@ -37,18 +39,18 @@ def _square_sum(vector: Floats) -> float:
 
 
 square_sum: Final = compiled(_square_sum)
-"""Compiled twin of :func:`square_sum_reference`; the same bits on every host."""
+"""Compiled version of :func:`square_sum_reference`; bit-identical on every host."""
 
 
 def norm(vector: Floats) -> float:
-    """Return the Euclidean norm of a vector of whole cache lines; NaN if it holds one."""
+    """Return the Euclidean norm of a vector of whole cache lines; NaN if it contains NaN."""
     assert vector.ndim == 1
     assert len(vector) % LANES == 0
     return math.sqrt(square_sum(vector))
 
 
 def limit_columns_reference(matrix: Floats, norm_max: float) -> None:
-    """Scale each column whose norm is above ``norm_max`` down to it; squares are added in order."""
+    """Clip the norm of each column to ``norm_max``, summing the squares in row order."""
     squares = np.zeros(matrix.shape[1])
     for row in matrix.astype(np.float64):
         squares += row * row
@@ -71,4 +73,4 @@ def _limit_columns(matrix: Floats, norm_max: float) -> None:
 
 
 limit_columns: Final = compiled(_limit_columns)
-"""Compiled twin of :func:`limit_columns_reference`; the same bits on every host."""
+"""Compiled version of :func:`limit_columns_reference`; bit-identical on every host."""

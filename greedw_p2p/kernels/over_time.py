@@ -1,9 +1,9 @@
-"""Max-pooling over time: of each filter the one place of a text where it answers most.
+"""Max-pooling over time: each filter's largest response within a text.
 
-Texts stand one after the other in one matrix, a row for each word, and each is a span of rows. A
-filter of width k sees k rows at once, which are one run of floats. So is what belongs to it in the
-weights, stored (filters, k * dimension): backward adds a few such runs, wherever the maxima were
-(:mod:`greedw_p2p.kernels.sparse_rows`).
+Texts are concatenated in one matrix with a row per word, so each text is a span of rows. A filter
+of width k covers k rows, which are contiguous in memory. Its weights, stored as (filters, k *
+dimension), are contiguous too. The backward pass therefore adds a few contiguous ranges, at the
+positions of the maxima (:mod:`greedw_p2p.kernels.sparse_rows`).
 
 Source: R. Collobert et al., JMLR 12 (2011).
 """
@@ -23,7 +23,7 @@ from greedw_p2p.kernels.vectors import LANES
 
 @dataclass(frozen=True, slots=True)
 class Spans:
-    """Where texts stand: text i in the rows [firsts[i], stops[i]). They may share their ends."""
+    """Row ranges of texts: text i is [firsts[i], stops[i]). Ranges may overlap at the ends."""
 
     firsts: Numbers
     stops: Numbers
@@ -41,23 +41,23 @@ def pool_over_time_reference(
     pooled: Floats,
     places: Numbers,
 ) -> None:
-    """Write relu(the maximum over a text + bias) of each filter, and the row where it was.
+    """Write relu(maximum over a text + bias) for each filter, and the row of the maximum.
 
-    The first of equal values wins, and a NaN wins against any number. Where ReLU made a zero, the
-    place is ``NOWHERE``.
+    Ties go to the first value, and NaN counts as larger than any number. Where ReLU outputs zero,
+    the position is ``NOWHERE``.
 
     Args:
-        values: what the filters gave for the rows from ``first_row`` on, shape (rows, filters).
-        first_row: see there.
-        spans: first rows of the texts, and those after their last, shape (n,) each.
-        width: rows that a filter sees: the last places of a text are before its end by this.
+        values: filter responses for the rows from ``first_row`` on, shape (rows, filters).
+        first_row: the row to which ``values[0]`` belongs.
+        spans: start rows and exclusive end rows of the texts, shape (n,) each.
+        width: filter width in rows; the last position of a text is its end minus ``width``.
         bias: shape (filters,).
         pooled: shape (n, filters).
         places: shape (n, filters).
     """
     for text, (first, stop) in enumerate(zip(*spans, strict=True)):
         own = values[first - first_row : stop - width + 1 - first_row]
-        winners = own.argmax(axis=0)  # the first NaN where there is one
+        winners = own.argmax(axis=0)  # the first NaN, if there is one
         best = own[winners, np.arange(own.shape[1])] + bias
         pooled[text] = np.where(best <= 0, np.float32(0), best)
         places[text] = np.where(best <= 0, NOWHERE, first + winners)
@@ -85,7 +85,7 @@ def _pool_over_time(
         for position in range(first + 1, stops[text] - width + 1):
             row = values[position - first_row]
             for column in range(filters):
-                # "not <=" instead of ">": a NaN wins, and keeps what it won.
+                # "not <=" instead of ">", so that the first NaN becomes and stays the maximum.
                 value, old = row[column], best[column]
                 wins = old == old and not value <= old  # noqa: PLR0124
                 best[column] = value if wins else old
@@ -97,13 +97,13 @@ def _pool_over_time(
 
 
 pool_over_time: Final = compiled(_pool_over_time)
-"""Compiled twin of :func:`pool_over_time_reference`; the same bits."""
+"""Compiled version of :func:`pool_over_time_reference`; bit-identical."""
 
 
 def filter_gradient_reference(
     rows: Floats, gradient: Floats, places: Numbers, filters_gradient: Floats, bias_gradient: Floats
 ) -> None:
-    """Do what :func:`add_filter_gradient` does, with numpy alone."""
+    """Compute :func:`add_filter_gradient` with numpy only."""
     filters, run = filters_gradient.shape
     flat = rows.reshape(-1)
     for text in range(len(gradient)):
@@ -131,7 +131,7 @@ def _add_filter_gradient(
     for column in range(first, stop):
         living = 0
         for text in range(gradient.shape[0]):
-            # Dropout leaves zeros, which are half of all.
+            # Skip zeros: dropout zeroes half of the gradient.
             if places[text, column] != NOWHERE and gradient[text, column] != 0:
                 offsets[living] = places[text, column] * row_bytes
                 factors[living] = gradient[text, column]
@@ -160,16 +160,16 @@ def add_filter_gradient(
     lists: Lists,
     filters: slice | None = None,
 ) -> None:
-    """Add the gradient of filters and their bias, summed over texts.
+    """Add the gradients of the filters and their bias, summed over texts.
 
     Args:
-        rows: the words' vectors, shape (rows, dimension).
-        gradient: that of the pooled output, shape (n, filters).
-        places: what :func:`pool_over_time` wrote, of the same shape.
+        rows: word embeddings, shape (rows, dimension).
+        gradient: gradient of the pooled output, shape (n, filters).
+        places: positions of the maxima from :func:`pool_over_time`, same shape.
         filters_gradient: shape (filters, width * dimension).
         bias_gradient: shape (filters,).
-        lists: scratch memory for a list of n members.
-        filters: those whose gradient is added to; None for all.
+        lists: scratch memory for one list of n elements.
+        filters: the filters whose gradient is accumulated; None for all.
     """
     first, stop = (0, len(bias_gradient)) if filters is None else (filters.start, filters.stop)
     assert 0 <= first <= stop <= len(bias_gradient)
@@ -192,7 +192,7 @@ def add_filter_gradient(
 def row_gradient_reference(
     filters: Floats, gradient: Floats, places: Numbers, rows_gradient: Floats
 ) -> None:
-    """Do what :func:`add_row_gradient` does, with numpy alone."""
+    """Compute :func:`add_row_gradient` with numpy only."""
     run = filters.shape[1]
     flat = rows_gradient.reshape(-1)
     for text in range(len(gradient)):
@@ -250,10 +250,10 @@ def add_row_gradient(
     rows_gradient: Floats,
     lists: Lists,
 ) -> None:
-    """Add the gradient of the words' vectors, shape (rows, dimension).
+    """Add the gradient of the word embeddings, shape (rows, dimension).
 
-    The others as for :func:`add_filter_gradient`; ``lists`` has one for each row of the longest
-    text, of as many members as there are filters.
+    The other arguments are as for :func:`add_filter_gradient`. ``lists`` needs one list for each
+    row of the longest text, with one element per filter.
     """
     assert places.shape == gradient.shape
     assert gradient.shape == (len(spans), len(filters))

@@ -1,10 +1,10 @@
-"""One round of PageRank in whole numbers, so that no order of additions shows in the result.
+"""One PageRank iteration in fixed point, so the result is independent of summation order.
 
-A rank is a part of ``WHOLE``, and all ranks together are ``WHOLE``, always. A node hands its rank
-to those that its edges lead to; what an edge carries is rounded down. So the sums of any edges, in
-any order and however they are split, stay within ``WHOLE`` and are exact. ``apply_reference`` then
-takes the damped sums, and shares out evenly what is missing to ``WHOLE``: the jumps to any node,
-the ranks of nodes that have no edge out, and what rounding has lost.
+Ranks are in units of 1 / ``WHOLE`` and always sum to ``WHOLE``. A graph node distributes its rank
+over its outgoing edges, and each edge's contribution is rounded down. Sums over any edges, in any
+order and partitioning, are therefore exact and at most ``WHOLE``. ``apply_reference`` damps the
+sums and distributes the remainder of ``WHOLE`` evenly. The remainder consists of the teleportation
+mass, the ranks of dangling nodes and the rounding losses.
 
 Source: L. Page, S. Brin, R. Motwani, T. Winograd, The PageRank Citation Ranking, Stanford 1999.
 """
@@ -21,32 +21,32 @@ Numbers = NDArray[np.int64]
 """Shape (n,), int64, contiguous."""
 
 Sources = NDArray[np.uint32]
-"""Shape (edges,), contiguous: where each edge comes from. Unsigned, for an index that may be
-negative takes a comparison, and twice the time."""
+"""Source node of each edge; shape (edges,), contiguous. Unsigned, because an index that may be
+negative needs a comparison, which doubles the run time."""
 
 HALF_BITS: Final = 30
 HALF_MASK: Final = (1 << HALF_BITS) - 1
 WHOLE_BITS: Final = 2 * HALF_BITS
 WHOLE: Final = 1 << WHOLE_BITS
-"""All ranks together. An edge without a weight loses less than two of these parts in a round: a
-thousand million edges less than 2e-9 of all."""
+"""Fixed-point representation of 1, the sum of all ranks. An unweighted edge loses less than two
+units per round to rounding, so 1e9 edges lose less than 2e-9 of the total."""
 
 
 def part_reference(amount: int, fraction: int) -> int:
-    """Return ``amount * fraction / WHOLE``, rounded down; both are from 0 to ``WHOLE``."""
+    """Return ``amount * fraction / WHOLE``, rounded down; both are in [0, ``WHOLE``]."""
     return amount * fraction // WHOLE
 
 
 def fractions_reference(sources: Sources, weights: NDArray[np.float64], nodes: int) -> Numbers:
-    """Return what part of its source's rank each edge carries, in parts of ``WHOLE``.
+    """Return the fixed-point fraction of its source's rank that each edge carries.
 
-    The parts of one source are never more than ``WHOLE`` together: what the rounding of floats
-    would add is taken from its last edges.
+    The fractions of one source never sum to more than ``WHOLE``: any excess from floating-point
+    rounding is subtracted from the source's last edges.
 
     Args:
-        sources: where each edge comes from.
-        weights: above 0 and finite, and so are the sums of each source.
-        nodes: how many there are.
+        sources: source node of each edge.
+        weights: positive and finite, with a finite sum for each source.
+        nodes: number of graph nodes.
     """
     totals = np.zeros(nodes)
     np.add.at(totals, sources, weights)
@@ -62,13 +62,13 @@ def fractions_reference(sources: Sources, weights: NDArray[np.float64], nodes: i
 def collect_reference(
     carried: Numbers, bounds: Numbers, sources: Sources, edges: tuple[int, int], sums: Numbers
 ) -> None:
-    """Write what some of the edges bring to each target.
+    """Write each target's sum of contributions from a range of edges.
 
     Args:
-        carried: what each edge of a source carries, by source.
-        bounds: shape (targets + 1,): target t's edges are [bounds[t], bounds[t + 1]).
-        sources: where each edge comes from.
-        edges: the edges [first, stop) that count; of the others nothing is added.
+        carried: contribution per outgoing edge, indexed by source.
+        bounds: shape (targets + 1,); the edges of target t are [bounds[t], bounds[t + 1]).
+        sources: source node of each edge.
+        edges: the range [first, stop) of edges to sum; other edges are ignored.
         sums: shape (targets,), overwritten.
     """
     first, stop = edges
@@ -85,7 +85,7 @@ def collect_weighted_reference(
     edges: tuple[int, int],
     sums: Numbers,
 ) -> None:
-    """Do the same where each edge carries a fraction of its own, in parts of ``WHOLE``."""
+    """Like :func:`collect_reference`, with a fixed-point fraction for each edge."""
     first, stop = edges
     for target in range(len(sums)):
         low, high = max(int(bounds[target]), first), min(int(bounds[target + 1]), stop)
@@ -96,16 +96,16 @@ def collect_weighted_reference(
 
 
 def apply_reference(ranks: Numbers, sums: Numbers, damping: int, new_ranks: Numbers) -> int:
-    """Write the ranks after a round; return half of the L1 change, in parts of ``WHOLE``.
+    """Write the ranks after one round, and return half of the L1 change in fixed point.
 
-    As all ranks are ``WHOLE`` before and after, what some gain is what others lose: half of the
-    change. The whole of it is at most 2 * ``WHOLE``.
+    The ranks sum to ``WHOLE`` before and after the round, so the gains equal the losses and each is
+    half of the change. The full change is at most 2 * ``WHOLE``.
 
     Args:
-        ranks: those before the round.
-        sums: what all edges have brought to each node.
-        damping: the part of a rank that follows the edges, in parts of ``WHOLE``.
-        new_ranks: overwritten; must not overlap the others.
+        ranks: ranks before the round.
+        sums: each node's sum of contributions from all edges.
+        damping: damping factor, in fixed point.
+        new_ranks: overwritten; must not overlap the other arrays.
     """
     damped = [part_reference(int(one), damping) for one in sums]
     each, over = divmod(WHOLE - sum(damped), len(damped))
@@ -115,9 +115,9 @@ def apply_reference(ranks: Numbers, sums: Numbers, damping: int, new_ranks: Numb
 
 
 def _part(amount: int, fraction: int) -> int:
-    # In halves of 30 bits. Both factors are at most 2**60, so the high halves are at most 2**30,
-    # and where one is, the low half beside it is 0. All three terms in the middle are then less
-    # than 2**60 + 2**60 + 2**30 together, and the result is at most 2**60: nothing overflows.
+    # Multiply in 30-bit halves. Both factors are at most 2**60, so a high half is at most 2**30,
+    # and if it equals 2**30 its low half is 0. The three middle terms therefore sum to less than
+    # 2**60 + 2**60 + 2**30, and the result is at most 2**60, so nothing overflows.
     high, low = amount >> HALF_BITS, amount & HALF_MASK
     high_too, low_too = fraction >> HALF_BITS, fraction & HALF_MASK
     middle = high * low_too + low * high_too + (low * low_too >> HALF_BITS)
@@ -146,7 +146,7 @@ def _fractions(sources: Sources, weights: NDArray[np.float64], nodes: int) -> Nu
     fractions = np.empty(sources.shape[0], np.int64)
     for edge in range(sources.shape[0]):
         source = sources[edge]
-        # A sum of positive floats is never less than one of them: the quotient is at most 1.
+        # A sum of positive floats is at least each of its terms, so the quotient is at most 1.
         fraction = min(np.int64(weights[edge] / totals[source] * WHOLE), left[source])
         fractions[edge] = fraction
         left[source] -= fraction
@@ -207,23 +207,23 @@ _compiled_share_out: Final = compiled(_share_out)
 
 
 parts: Final = compiled(_parts)
-"""Write :func:`part_reference` of each pair of elements; all of shape (n,)."""
+"""Apply :func:`part_reference` elementwise; all arrays have shape (n,)."""
 
 parts_of: Final = compiled(_parts_of)
-"""Do the same for the elements that ``sources`` names, more than once or not, and no others."""
+"""Like ``parts``, but only for the indices in ``sources``, which may repeat."""
 
 fractions: Final = compiled(_fractions)
-"""Compiled twin of :func:`fractions_reference`; the same numbers."""
+"""Compiled version of :func:`fractions_reference`, with identical results."""
 
 collect: Final = compiled(_collect)
-"""Compiled twin of :func:`collect_reference`."""
+"""Compiled version of :func:`collect_reference`."""
 
 collect_weighted: Final = compiled(_collect_weighted)
-"""Compiled twin of :func:`collect_weighted_reference`."""
+"""Compiled version of :func:`collect_weighted_reference`."""
 
 
 def apply(ranks: Numbers, sums: Numbers, damping: int, new_ranks: Numbers, team: Team) -> int:
-    """Do what :func:`apply_reference` does, with all threads of a team."""
+    """Compute :func:`apply_reference` in parallel on a thread pool."""
     runs = cut_elements(team, len(sums), 3 * sums.itemsize)
     found = [0] * len(runs)
 
@@ -244,7 +244,7 @@ def apply(ranks: Numbers, sums: Numbers, damping: int, new_ranks: Numbers, team:
 
 
 def warm() -> None:
-    """Compile everything, or load it from the cache. A job alone compiles only what it needs."""
+    """Compile or load all kernels of this module. A job compiles only those that it uses."""
     sources, bounds, edges = np.zeros(1, np.uint32), np.array([0, 1]), (0, 1)
     ranks, sums, carried = np.full(1, WHOLE), np.zeros(1, np.int64), np.zeros(1, np.int64)
     own = fractions(sources, np.ones(1), 1)

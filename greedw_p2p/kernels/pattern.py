@@ -1,9 +1,9 @@
-"""A pattern of small whole numbers, whose sums and means are exact in float32 in any order.
+"""Test pattern of small integers, whose float32 sums and means are exact in any order.
 
-Element ``k`` is ``1 + (k // ROW * SHIFT + k % ROW) % PERIOD``: neighbouring rows differ, and so do
-all elements of a row that are less than a period apart, so that bytes in a wrong place are wrong
-bytes. The first element of each row, its marker, depends on the round as well: a piece of an
-earlier round's result that holds a row's beginning is wrong, too.
+Element ``k`` is ``1 + (k // ROW * SHIFT + k % ROW) % PERIOD``. Adjacent rows differ, and so do
+elements of a row that are less than a period apart, so misplaced data is detected. The first
+element of each row is a marker that also depends on the round, so stale data from an earlier round
+is detected if it includes the start of a row.
 """
 
 from typing import Final
@@ -17,14 +17,14 @@ Vector = NDArray[np.float32]
 """Shape (n,), float32, contiguous."""
 
 ROW: Final = 4096
-"""Elements, 16 KiB: the smallest chunk that is sent holds a marker wherever it begins."""
+"""Elements per row (16 KiB). Even the smallest chunk contains a marker, wherever it starts."""
 
 PERIOD: Final = 509
-"""The pattern's numbers are 1 to this: a prime, so that no power of two is a multiple of it."""
+"""Largest value of the pattern, which starts at 1. It is prime, so it divides no power of two."""
 
 SHIFT: Final = 13
 ROUND_STEP: Final = 31
-"""How far markers move on from one round to the next."""
+"""Increment of the markers from one round to the next."""
 
 
 def pattern_reference(elements: int, round_number: int) -> Vector:
@@ -37,20 +37,20 @@ def pattern_reference(elements: int, round_number: int) -> Vector:
 
 
 def fill_reference(vector: Vector, elements: int, factor: np.float32, round_number: int) -> None:
-    """Write ``factor`` times a round's pattern; what is beyond ``elements`` becomes zero."""
+    """Write ``factor`` times a round's pattern, and zero the tail after ``elements``."""
     vector[:elements] = pattern_reference(elements, round_number) * factor
     vector[elements:] = 0
 
 
 def mark_reference(vector: Vector, elements: int, factor: np.float32, round_number: int) -> None:
-    """Change the pattern of one round into that of another: write the markers alone."""
+    """Update an existing pattern to another round by rewriting only the markers."""
     vector[:elements:ROW] = pattern_reference(elements, round_number)[::ROW] * factor
 
 
 def first_wrong_reference(
     vector: Vector, elements: int, factor: np.float32, round_number: int
 ) -> int:
-    """Return the first element that is not what ``fill`` would write, -1 where all are."""
+    """Return the index of the first element that differs from ``fill``'s output, or -1."""
     wanted = np.empty_like(vector)
     fill_reference(wanted, elements, factor, round_number)
     wrong = np.flatnonzero(vector != wanted)
@@ -65,7 +65,7 @@ _marker = compiled(_marker)
 
 
 def _numbers(factor: np.float32) -> Vector:
-    """Return ``factor`` times the numbers from 1 on, over and over: any row is a slice of it."""
+    """Return ``factor`` times the cycle 1 to ``PERIOD``, repeated; each row is a slice."""
     numbers = np.empty(PERIOD + ROW, np.float32)
     for i in range(PERIOD + ROW):
         numbers[i] = np.float32(1 + i % PERIOD) * factor
@@ -101,7 +101,7 @@ def _first_wrong(vector: Vector, elements: int, factor: np.float32, round_number
         first = row * SHIFT % PERIOD
         if vector[start] != np.float32(_marker(row, round_number)) * factor:
             return start
-        # Counted, not left early: only so are eight compared at once.
+        # Count mismatches instead of exiting early, so that the loop compares eight at a time.
         wrong = 0
         for i in range(1, count):
             if vector[start + i] != numbers[first + i]:
@@ -117,10 +117,10 @@ def _first_wrong(vector: Vector, elements: int, factor: np.float32, round_number
 
 
 fill: Final = compiled(_fill)
-"""Compiled twin of :func:`fill_reference`; the same bits."""
+"""Compiled version of :func:`fill_reference`; bit-identical."""
 
 mark: Final = compiled(_mark)
-"""Compiled twin of :func:`mark_reference`; the same bits."""
+"""Compiled version of :func:`mark_reference`; bit-identical."""
 
 first_wrong: Final = compiled(_first_wrong)
-"""Compiled twin of :func:`first_wrong_reference`."""
+"""Compiled version of :func:`first_wrong_reference`."""

@@ -1,4 +1,4 @@
-"""From stored bytes to a batch of floats."""
+"""Gather stored uint8 images into a float batch."""
 
 from typing import Final
 
@@ -10,13 +10,13 @@ from greedw_p2p.kernels.compiled import compiled
 
 Bytes = NDArray[np.uint8]
 Order = NDArray[np.int64]
-"""Numbers of samples, each within the data set. Kernels do not check it."""
+"""Sample indices, which must be within the data set. Kernels do not check their bounds."""
 
 
 def gather_reference(
     images: Bytes, labels: Bytes, order: Order, inputs: Floats, targets: Bytes
 ) -> None:
-    """Write the samples that ``order`` names: pixels / 255 to ``inputs``, labels to ``targets``.
+    """Gather the samples in ``order``: pixels / 255 to ``inputs``, labels to ``targets``.
 
     Shapes: images (samples, pixels), labels (samples,), order (n,), inputs (n, pixels), targets
     (n,).
@@ -35,4 +35,4 @@ def _gather(images: Bytes, labels: Bytes, order: Order, inputs: Floats, targets:
 
 
 gather: Final = compiled(_gather)
-"""Compiled twin of :func:`gather_reference`; the same bits."""
+"""Compiled version of :func:`gather_reference`; bit-identical."""

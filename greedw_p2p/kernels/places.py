@@ -1,4 +1,4 @@
-"""The folders that compiled kernels are kept in. Nothing here brings numba."""
+"""Directories of the kernel cache. This module does not import numba."""
 
 import errno
 import os
@@ -12,50 +12,55 @@ import platformdirs
 SUFFIX: Final = ".nbc"
 
 _LAST_RESORT: Final = "GREEDW_KERNEL_DIR"
-"""Not a setting: a process tells its children by it."""
+"""Internal environment variable that passes the fallback directory to child processes."""
 
 _HERE: Final = Path(__file__).parent
 _OWNERS: Final = frozenset({os.geteuid(), 0, _HERE.stat().st_uid})
-"""Whose compiled code is run here: this user's, root's, and that of who installed greedw. Root may
-look into the folder of a service that runs as another user."""
+"""Users whose cached code this process may run: the current user, root, and the user who installed
+greedw. The owner is checked because root may read the directory of a service that runs as another
+user."""
 
 _TRIAL_BYTES: Final = 64 * 1024
-"""As much as the code of a small kernel: a disk that is nearly full has no room for it."""
+"""Size of the write probe: that of a small kernel, so that the probe fails on a nearly full disk.
+"""
 
 
 def allow(folder: Path) -> None:
-    """Let this process and its children use a folder where no other can be written."""
+    """Set the fallback cache directory for this process and its children.
+
+    The fallback is written only if no other cache directory is writable.
+    """
     os.environ[_LAST_RESORT] = str(folder)
 
 
 def forget() -> None:
-    """Undo ``allow``, for a program that takes the place of this one."""
+    """Undo ``allow`` before this process is replaced by another program."""
     os.environ.pop(_LAST_RESORT, None)
 
 
 def places() -> list[Path]:
-    """Return the folders to look in, and to write to the first that can be written."""
+    """Return the cache directories in search order; new files go to the first writable one."""
     named, last = os.environ.get("NUMBA_CACHE_DIR"), os.environ.get(_LAST_RESORT)
     usual = [Path(named)] if named else [_HERE / "__pycache__", *_own_place()]
     return [*usual, Path(last)] if last else usual
 
 
 def writable_place() -> Path | None:
-    """Return where new files go, found out by writing one; None if they go nowhere."""
+    """Return the first cache directory that accepts a probe file, or None."""
     for place in places():
         trial = place / f"trial{SUFFIX}"
         with suppress(OSError):
             write(trial, bytes(_TRIAL_BYTES))
-            trial.unlink(missing_ok=True)  # by another process that tries it as well
+            trial.unlink(missing_ok=True)  # a concurrent probe may have removed it
             return place
     return None
 
 
 def open_trusted(path: Path) -> BinaryIO:
-    """Open a file whose content may be run here.
+    """Open a cache file if its owner is trusted to supply executable code.
 
     Raises:
-        OSError: there is none, or it is somebody else's.
+        OSError: the file does not exist, or belongs to an untrusted user.
     """
     file = path.open("rb")
     if os.fstat(file.fileno()).st_uid in _OWNERS:
@@ -65,15 +70,15 @@ def open_trusted(path: Path) -> BinaryIO:
 
 
 def write(path: Path, content: bytes) -> None:
-    """Replace a file as a whole, so that no other process reads a part of it.
+    """Replace a file atomically, so that no other process reads partial content.
 
     Raises:
-        OSError: it cannot be written; nothing of it is left then.
+        OSError: the file cannot be written; no temporary file is left behind.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     beside = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
     try:
-        beside.touch(mode=0o644)  # or with a umask of 0 others could change what is run here
+        beside.touch(mode=0o644)  # not writable by other users, even with a umask of 0
         beside.write_bytes(content)
         beside.replace(path)
     except OSError:
@@ -83,8 +88,8 @@ def write(path: Path, content: bytes) -> None:
 
 
 def _own_place() -> list[Path]:
-    """Return this user's folder for such things, where there is a home."""
-    with suppress(RuntimeError):  # by a user whom the system does not know, without HOME
+    """Return the user's cache directory in a list, which is empty if there is no home."""
+    with suppress(RuntimeError):  # raised for a user with no passwd entry and no HOME
         found = platformdirs.user_cache_path("greedw")
         return [found] if found.is_absolute() else []
     return []

@@ -1,7 +1,8 @@
-"""Bias, ReLU and 2x2 max-pooling in one pass, and the way back.
+"""Fused bias, ReLU and 2x2 max-pooling, and their backward pass.
 
-Backward needs to know only where each maximum came from. So a pooled element has a winner: 0 to 3
-for its position in the square, row by row, or ``NOBODY`` where ReLU made it zero.
+The backward pass needs only the position of each maximum. Each pooled element therefore has an
+argmax index: 0 to 3 for its position in the 2x2 window in row-major order, or ``NOBODY`` if ReLU
+made it zero.
 """
 
 from typing import Final
@@ -18,20 +19,20 @@ NOBODY: Final = 4
 
 
 def pool_reference(values: Floats, bias: Floats, pooled: Floats, winners: Winners) -> None:
-    """Write relu(max over each 2x2 square + bias), and who won.
+    """Write relu(maximum of each 2x2 window + bias) and the argmax indices.
 
-    The first of equal values wins, and a NaN wins against any number. The bias is added once, after
-    the maximum, which it does not change.
+    Ties go to the first value, and NaN counts as larger than any number. The bias does not affect
+    which element is largest, so it is added once, after the maximum.
 
     Args:
         values: shape (n, 2 * height, 2 * width, channels).
         bias: shape (channels,).
-        pooled: shape (n, height + 2 * border, width + 2 * border, channels), with the border that
-            the next convolution wants around it; that is not written.
+        pooled: shape (n, height + 2 * border, width + 2 * border, channels). The border is the
+            padding for the next convolution and is not written.
         winners: shape (n, height, width, channels).
     """
     squares = np.stack([values[:, i::2, j::2] for i in (0, 1) for j in (0, 1)])
-    # argmax takes the first NaN where there is one.
+    # argmax returns the first NaN, if there is one.
     winners[...] = squares.argmax(axis=0)
     best = np.take_along_axis(squares, winners[None].astype(np.intp), axis=0)[0] + bias
     is_zero = best <= 0
@@ -56,7 +57,7 @@ def _pool(values: Floats, bias: Floats, pooled: Floats, winners: Winners) -> Non
                 for channel in range(channels):
                     best = first[channel]
                     place = 0
-                    # "not <=" instead of ">": a NaN wins, and keeps what it won.
+                    # "not <=" instead of ">", so that the first NaN becomes and stays the maximum.
                     if best == best and not second[channel] <= best:  # noqa: PLR0124
                         best = second[channel]
                         place = 1
@@ -72,13 +73,14 @@ def _pool(values: Floats, bias: Floats, pooled: Floats, winners: Winners) -> Non
 
 
 pool: Final = compiled(_pool)
-"""Compiled twin of :func:`pool_reference`; the same bits."""
+"""Compiled version of :func:`pool_reference`; bit-identical."""
 
 
 def unpool_reference(gradient: Floats, winners: Winners, spread: Floats) -> None:
-    """Write each pooled element's gradient to where its maximum came from, and zeros elsewhere.
+    """Route each pooled gradient to the position of its maximum; write zeros elsewhere.
 
-    Shapes as for :func:`pool_reference`: ``gradient`` as ``pooled``, ``spread`` as ``values``.
+    Shapes are as for :func:`pool_reference`: ``gradient`` like ``pooled``, and ``spread`` like
+    ``values``.
     """
     inside = _inside(gradient, winners)
     for place in range(4):
@@ -101,11 +103,11 @@ def _unpool(gradient: Floats, winners: Winners, spread: Floats) -> None:
 
 
 unpool: Final = compiled(_unpool)
-"""Compiled twin of :func:`unpool_reference`; the same bits."""
+"""Compiled version of :func:`unpool_reference`; bit-identical."""
 
 
 def add_bias_gradient_reference(gradient: Floats, winners: Winners, bias_gradient: Floats) -> None:
-    """Add the gradient of the bias, shape (channels,): that of all living elements, in order."""
+    """Add the bias gradient, shape (channels,), summed in order over active elements."""
     living = np.where(winners == NOBODY, np.float32(0), _inside(gradient, winners))
     for row in living.reshape(-1, len(bias_gradient)):
         bias_gradient += row
@@ -125,11 +127,11 @@ def _add_bias_gradient(gradient: Floats, winners: Winners, bias_gradient: Floats
 
 
 add_bias_gradient: Final = compiled(_add_bias_gradient)
-"""Compiled twin of :func:`add_bias_gradient_reference`; the same bits."""
+"""Compiled version of :func:`add_bias_gradient_reference`; bit-identical."""
 
 
 def _inside(padded: Floats, winners: Winners) -> Floats:
-    """Return an array without its border."""
+    """Return a view of ``padded`` without its padding."""
     height, width = winners.shape[1:3]
     border = (padded.shape[1] - height) // 2
     return padded[:, border : border + height, border : border + width]

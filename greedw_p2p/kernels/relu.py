@@ -1,4 +1,4 @@
-"""ReLU, forward and backward, each fused with the bias that stands before it."""
+"""ReLU forward and backward passes, each fused with the preceding bias."""
 
 from typing import Final
 
@@ -9,9 +9,9 @@ from greedw_p2p.kernels.compiled import compiled
 
 
 def add_bias_relu_reference(values: Floats, bias: Floats) -> None:
-    """Replace ``values``, shape (n, m), by relu(values + bias), ``bias`` of shape (m,).
+    """Replace ``values``, shape (n, m), by relu(values + bias); ``bias`` has shape (m,).
 
-    NaN stays NaN: hence "zero if not positive" is asked as "<= 0", which NaN fails.
+    NaN propagates, because only elements that satisfy ``<= 0`` are zeroed.
     """
     np.add(values, bias, out=values)
     values[values <= 0] = 0
@@ -26,13 +26,14 @@ def _add_bias_relu(values: Floats, bias: Floats) -> None:
 
 
 add_bias_relu: Final = compiled(_add_bias_relu)
-"""Compiled twin of :func:`add_bias_relu_reference`; the same bits."""
+"""Compiled version of :func:`add_bias_relu_reference`; bit-identical."""
 
 
 def relu_backward_reference(gradient: Floats, activation: Floats, bias_gradient: Floats) -> None:
-    """Zero ``gradient`` where ReLU did, and add its rows to ``bias_gradient`` in order.
+    """Zero ``gradient`` where ReLU output zero; add its rows to ``bias_gradient`` in order.
 
-    ``gradient`` and ``activation``, the output of ReLU, have shape (n, m); the sum has (m,).
+    ``gradient`` and ``activation`` (the output of ReLU) have shape (n, m); ``bias_gradient`` has
+    shape (m,).
     """
     gradient[activation <= 0] = 0
     for row in gradient:
@@ -51,4 +52,4 @@ def _relu_backward(gradient: Floats, activation: Floats, bias_gradient: Floats) 
 
 
 relu_backward: Final = compiled(_relu_backward)
-"""Compiled twin of :func:`relu_backward_reference`; the same bits."""
+"""Compiled version of :func:`relu_backward_reference`; bit-identical."""

@@ -10,13 +10,16 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
 
 Labels = NDArray[np.uint8]
-"""Classes, shape (n,); every one below the number of logits. Kernels do not check it."""
+"""Class indices, shape (n,), each below the number of logits. Kernels do not check this."""
 
 
 def softmax_cross_entropy_reference(
     logits: Floats, bias: Floats, labels: Labels, bias_gradient: Floats
 ) -> tuple[float, int]:
-    """Score logits + bias, and replace ``logits`` by the gradient of the summed loss.
+    """Compute the loss of logits + bias, and replace ``logits`` by the summed loss's gradient.
+
+    Exponentials are computed in float64. A sample is correct if its first largest logit matches its
+    label. A NaN logit makes the sample's loss and gradient NaN, and the sample counts as incorrect.
 
     Args:
         logits: shape (n, classes).
@@ -25,9 +28,7 @@ def softmax_cross_entropy_reference(
         bias_gradient: shape (classes,); the rows of the gradient are added to it in order.
 
     Returns:
-        The loss summed over the samples, and how many have their label as the first largest
-        logit. Exponentials are taken in float64. A NaN among a sample's logits makes its loss and
-        its gradient NaN, and the sample counts as wrong.
+        The loss summed over the samples, and the number of correct samples.
     """
     np.add(logits, bias, out=logits)
     shifted = logits.astype(np.float64) - logits.max(axis=1, keepdims=True)
@@ -57,7 +58,7 @@ def _softmax_cross_entropy(
             logits[row, column] += bias[column]
             if logits[row, column] > logits[row, best]:
                 best = column
-        # A NaN never compares as larger, so the largest may be a number; the NaN is in the sum.
+        # NaN never compares as larger, so the maximum may be a number; NaN propagates via the sum.
         largest = np.float64(logits[row, best])
         total = 0.0
         for column in range(classes):
@@ -77,17 +78,19 @@ def _softmax_cross_entropy(
 
 
 softmax_cross_entropy: Final = compiled(_softmax_cross_entropy)
-"""Compiled twin of :func:`softmax_cross_entropy_reference`, equal to float tolerance: numpy rounds
-exponentials differently in the last bit. This one's bits are the same on every host."""
+"""Compiled version of :func:`softmax_cross_entropy_reference`; bit-identical on every host. It
+matches the reference only within float tolerance, because numpy's exponentials differ in the last
+bit."""
 
 
-# Those of C libraries differ in the last bit between versions and processors.
+# exp and log are implemented here because C libraries differ in the last bit between versions and
+# CPUs.
 #
 # Source: W. J. Cody, W. Waite, "Software Manual for the Elementary Functions" (1980), for the
-# reduction of the argument; the series are Taylor's.
+# argument reduction. The polynomials are Taylor series.
 _LOG2_E: Final = 1.4426950408889634
 _LN2_HIGH: Final = 0.6931471803691238
-"""The first 33 bits of the logarithm of 2: its products with small whole numbers are exact."""
+"""The leading 33 bits of ln 2, so that its products with small integers are exact."""
 _LN2_LOW: Final = 1.9082149292705877e-10
 
 _LARGEST: Final = 709.0
@@ -98,7 +101,7 @@ _ODD: Final = tuple(1 / n for n in range(23, 0, -2))
 
 
 def _exponential(x: float) -> float:
-    """Return e**x within 2 units of the last place; from 709 on infinity, below -745 zero."""
+    """Return e**x within 2 ulp; infinity for x >= 709 and zero for x < -745."""
     if not x < _LARGEST:
         return x * math.inf  # NaN stays NaN
     if x < _SMALLEST:
@@ -115,7 +118,7 @@ exponential: Final = compiled(_exponential)
 
 
 def _logarithm(x: float) -> float:
-    """Return the natural logarithm of a finite number above 0, or NaN for NaN."""
+    """Return the natural logarithm of a finite positive number, or NaN for NaN."""
     if math.isnan(x):
         return x
     part, power = math.frexp(x)

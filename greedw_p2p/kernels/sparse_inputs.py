@@ -1,12 +1,13 @@
-"""Sums of products that pass over inputs which are zero: blank pixels, and what ReLU has cut off.
+"""Matrix products and convolutions that skip zero inputs (blank pixels, ReLU outputs).
 
-What is left of the inputs is listed, and each of them adds a row of weights
-(:mod:`greedw_p2p.kernels.sparse_rows`). Each element is the chain of fused operations that
-:mod:`greedw_p2p.kernels.contraction` computes, without the links that add nothing: so it is the
-same number, but a weight that is not a number does not spread through a zero.
+The nonzero inputs are compacted into a list, and each adds a scaled row of weights
+(:mod:`greedw_p2p.kernels.sparse_rows`). Each output element is the same chain of fused
+multiply-adds as in :mod:`greedw_p2p.kernels.contraction`, without the zero terms. The value is
+therefore the same, except that a NaN weight does not propagate through a zero input.
 
-Lists are written without a branch, which the processor would guess wrong all the time: of eight
-inputs those that count are moved to the front, all are written, and the rest is written over.
+Compaction is branchless, because a branch would be mispredicted constantly. In each group of eight
+inputs the nonzero ones are moved to the front, all eight are stored, and the next group overwrites
+the unused tail.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,22 +24,24 @@ from greedw_p2p.kernels.transposition import BAND, transpose_by_place
 from greedw_p2p.kernels.vectors import LANES, SHORT_LANES, Builder, Value
 
 FILLED_MAX: Final = 0.35
-"""Up to this part of a matrix's elements may be other than zero, or whole tiles are faster: they
-load each weight once for several rows. Digits have 0.2, trained features of Mnist-CNN 0.3."""
+"""Maximum fraction of nonzero elements for the sparse product. Above it, dense tiles are faster
+because they load each weight once for several rows. Digit images have a density of 0.2, trained
+features of Mnist-CNN 0.3."""
 
 PANEL_BYTES: Final = 96 << 10
-"""Of weights, which all rows go through before the next ones. Half and twice as much took a tenth
-longer: the sums go through memory more often, or the weights come from further away."""
+"""Size of a panel of weights; all rows are processed for one panel before the next. Half and twice
+this size were both 10% slower: smaller panels store and reload the sums more often, and larger ones
+are read from a slower cache level."""
 
 _LOOKED_AT: Final = 8
-"""Rows from which that is estimated."""
+"""Number of leading rows from which the density is estimated."""
 
 _ANY_MATRICES: Final = "void(float32[:,:], float32[:,:], float32[:,:], boolean)"
 
 _SET_BITS: Final = np.array(
     [sorted(range(SHORT_LANES), key=lambda bit: ~mask >> bit & 1) for mask in range(256)], np.uint8
 )
-"""For each byte the numbers of its bits, first those that are set."""
+"""For each byte value, its bit indices, with the set bits first."""
 
 
 def _count_filled(matrix: Floats) -> int:
@@ -53,13 +56,13 @@ _compiled_count: Final = compiled(_count_filled)
 
 
 def is_sparse(matrix: Floats) -> bool:
-    """Tell whether products with a matrix are sooner done by :func:`multiply_sparse`."""
+    """Return whether ``matrix`` is sparse enough for :func:`multiply_sparse` to be faster."""
     some = matrix[:_LOOKED_AT]
     return LANES > 0 and _compiled_count(some) <= FILLED_MAX * some.size
 
 
 def _write_listing(builder: Builder, arguments: Sequence[Value]) -> Value:
-    """Write the code that lists what is not zero of eight inputs, and comes to how many that is."""
+    """Emit code that compacts the nonzero values among eight inputs and yields their count."""
     *places, first, step = arguments
     inputs, table, offsets, factors = (vectors.pointer(builder, place) for place in places)
     values = vectors.load_short(builder, inputs)
@@ -75,10 +78,10 @@ _list_eight: Final = vectors.instruction(6, _write_listing)
 def _list_filled(
     inputs: Floats, first: int, step: int, offsets: Offsets, factors: Floats, listed: int
 ) -> int:
-    """Add the inputs that are not zero to lists of length ``listed``; return their length then.
+    """Append the nonzero inputs to lists of length ``listed``, and return the new length.
 
-    They are contiguous, and input i has the offset first + i * step. The lists must have room
-    for all of them.
+    ``inputs`` is contiguous, and input i gets the offset first + i * step. The lists must have room
+    for all inputs.
     """
     whole = len(inputs) - len(inputs) % SHORT_LANES
     for at in range(0, whole, SHORT_LANES):
@@ -103,7 +106,7 @@ def _multiply(left: Floats, right: Floats, out: Floats, adds: bool) -> None:  # 
     (rows, steps), columns, row_bytes = left.shape, out.shape[1], right.strides[0]
     panels = -(-steps * columns * 4 // PANEL_BYTES)
     panel = -(-steps // (panels * SHORT_LANES)) * SHORT_LANES
-    # An address keeps no array alive, but these live as long as the loop that reads them.
+    # A raw address does not keep an array alive, but these arrays outlive the loop that reads them.
     offsets, factors = np.empty(panel, np.int32), np.empty(panel, np.float32)
     turned = np.empty((BAND, panel), np.float32)
     for first in range(0, steps, panel):
@@ -132,9 +135,9 @@ def _compiled_multiply() -> Callable[[Floats, Floats, Floats, bool], None]:
 
 
 def multiply_sparse(left: Floats, right: Floats, out: Floats, *, adds: bool = False) -> None:
-    """Do what :func:`greedw_p2p.kernels.contraction.multiply` does, where ``left`` is sparse.
+    """Compute :func:`greedw_p2p.kernels.contraction.multiply` for a sparse ``left``.
 
-    Its rows or its columns must be contiguous.
+    Either the rows or the columns of ``left`` must be contiguous.
     """
     assert left.itemsize in left.strides
     assert right.size > 0
@@ -145,16 +148,18 @@ def multiply_sparse(left: Floats, right: Floats, out: Floats, *, adds: bool = Fa
 
 
 def warm() -> None:
-    """Compile the product, or load it from the cache."""
+    """Compile the sparse product, or load it from the cache."""
     if LANES:
         _compiled_multiply()
 
 
 def convolve_sparse_reference(images: Floats, weights: Floats, out: Floats) -> None:
-    """Write the convolution of images that have their border already.
+    """Write the convolution of images that are already padded.
+
+    All arrays must be contiguous.
 
     Args:
-        images: shape (n, height + rows - 1, width + rows - 1, in), contiguous as the others.
+        images: shape (n, height + rows - 1, width + rows - 1, in).
         weights: shape (rows, rows * in, channels).
         out: shape (n, height, width, channels).
     """
@@ -183,7 +188,7 @@ def _convolve(
     row_bytes, input_bytes, _ = weights.strides
     starts = np.empty((lines, pixels + 1), np.int64)
     for image in range(count):
-        # Offsets count from a line's first pixel: so each window has a run of one shared list.
+        # Offsets are relative to the start of an image row, so each window is a range of one list.
         listed = 0
         for line in range(lines):
             for pixel in range(pixels):
@@ -191,7 +196,7 @@ def _convolve(
                 given, offset = images[image, line, pixel], pixel * inputs * input_bytes
                 listed = _compiled_list(given, offset, input_bytes, offsets, factors, listed)
             starts[line, pixels] = listed
-        # Row by row of the kernel, whose weights stay in the first cache.
+        # Process one kernel row at a time, so that its weights stay in the L1 cache.
         for row in range(rows):
             for y in range(height):
                 for x in range(width):
@@ -208,7 +213,7 @@ def _convolve(
 
 
 convolve_sparse: Final = compiled(_convolve) if LANES else _convolve_plainly
-"""Compiled twin of :func:`convolve_sparse_reference`, for other kernels: nothing is checked.
+"""Compiled, unchecked version of :func:`convolve_sparse_reference`, for other kernels.
 
-``offsets`` and ``factors`` are scratch memory, flat and as long as an image at least.
+``offsets`` and ``factors`` are flat scratch arrays with at least as many elements as an image.
 """

@@ -1,9 +1,9 @@
-"""Weighted sums of few rows: what backward of a convolution consists of behind max-pooling.
+"""Weighted sums of a few rows: the core of a convolution's backward pass after max-pooling.
 
-Pooling hands a gradient to one position of four, and ReLU to about half of those. So each channel
-of a convolution has a short list of places whose windows count, and each place a short list of
-channels. A sum over such a list keeps 160 floats, a row of a 5x5 window over 32 channels, in
-registers while it walks over the list.
+Pooling routes a gradient to one position in four, and ReLU passes about half of those. Each channel
+of a convolution therefore has a short list of positions whose windows contribute, and each position
+has a short list of channels. A sum over such a list keeps 160 floats (one row of a 5x5 window over
+32 channels) in registers while it iterates over the list.
 """
 
 from collections.abc import Sequence
@@ -19,24 +19,24 @@ from greedw_p2p.kernels.compiled import compiled
 from greedw_p2p.kernels.vectors import LANES, Builder, Value, number, shifted
 
 Offsets = NDArray[np.int32]
-"""Bytes from an array's beginning, each a multiple of 4. Kernels do not check them."""
+"""Byte offsets from the start of an array, each a multiple of 4. Kernels do not check them."""
 
 RUN_VECTORS: Final = 13
-"""Vectors that are summed at once, of the 16 registers that AVX2 has. With fewer than 8 the
-processor waits for one sum after the other."""
+"""Number of vector accumulators, out of the 16 registers of AVX2. With fewer than 8, the latency of
+dependent additions limits the throughput."""
 
 _FLOAT_BYTES: Final = 4
 
 
 def add_rows_reference(out: Floats, source: Floats, offsets: Offsets, factors: Floats) -> None:
-    """Do what :func:`add_rows` does, with numpy alone: each product is rounded before its sum."""
+    """Compute :func:`add_rows` with numpy only; each product is rounded before it is added."""
     for offset, factor in zip(offsets, factors, strict=True):
         first = int(offset) // _FLOAT_BYTES
         out += factor * source[first : first + len(out)]
 
 
 def _write_run(builder: Builder, arguments: Sequence[Value]) -> None:
-    """Write the code for less than a vector, for each number of whole ones, and the choice."""
+    """Emit a sum for a partial vector and for each count of whole ones, and the dispatch."""
     *rest, floats = arguments
     part = partial(_write_sum, builder, rest, 1, vectors.first_lanes(builder, floats))
     whole = [partial(_write_sum, builder, rest, 1 + more, None) for more in range(RUN_VECTORS)]
@@ -95,11 +95,14 @@ def _add_rows_at(
     floats: int,
     adds: bool = True,  # noqa: FBT001, FBT002 - numba takes no keywords
 ) -> None:
-    """Add ``count`` rows of so many floats to ``out``, or to zeros; all others are addresses."""
+    """Add ``count`` scaled rows of ``floats`` elements to ``out``.
+
+    If ``adds`` is false, the sum starts at zero. The first four arguments are raw addresses.
+    """
     first = 0
     while first < floats:
         whole = (floats - first) // LANES
-        if whole > RUN_VECTORS:  # so that the last run is no short one
+        if whole > RUN_VECTORS:  # avoid a short last run
             whole = min(RUN_VECTORS, whole // 2)
         taken = whole * LANES if whole else floats - first
         place = first * _FLOAT_BYTES
@@ -108,7 +111,7 @@ def _add_rows_at(
 
 
 add_rows_at: Final = compiled(_add_rows_at)
-"""For use within other compiled functions, whose arguments must keep the arrays alive."""
+"""For calls from other compiled functions, whose arguments must keep the arrays alive."""
 
 
 def _add_rows(out: Floats, source: Floats, offsets: Offsets, factors: Floats) -> None:
@@ -127,10 +130,10 @@ _compiled_add_rows: Final = compiled(_add_rows)
 
 
 def add_rows(out: Floats, source: Floats, offsets: Offsets, factors: Floats) -> None:
-    """Add factors[i] * source[offsets[i] / 4 :][: len(out)] to ``out``, in the order of i.
+    """Add factors[i] * source[offsets[i] / 4 :][: len(out)] to ``out``, in order of i.
 
-    Each element is one chain of fused operations. All arrays are flat and contiguous; ``out`` must
-    not overlap ``source``.
+    Each element is one chain of fused multiply-adds. All arrays are flat and contiguous; ``out``
+    must not overlap ``source``.
     """
     assert out.dtype == source.dtype == factors.dtype == np.float32
     assert offsets.dtype == np.int32

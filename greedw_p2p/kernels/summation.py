@@ -1,8 +1,8 @@
-"""Sums of gradients: one pass over the own part and all others, always in the given order.
+"""Gradient reduction: one pass over the local and the received parts, in a fixed order.
 
-Integers that do not fit into 64 bits are never silently wrong: such a sum is ``OVERFLOWN``.
+An integer sum that does not fit in 64 bits becomes ``OVERFLOWN`` instead of silently wrapping.
 
-A plain function is the specification of its compiled twin, and the oracle of its tests.
+Each reference function specifies its compiled version and is the oracle in its tests.
 """
 
 from collections.abc import Sequence
@@ -21,20 +21,20 @@ Slots = NDArray[np.float32]
 """Shape (parts, slots, elements of a slot), float32, contiguous."""
 
 Integers = NDArray[np.uint64]
-"""Shape (n,), contiguous: int64 in two's complement, whose sums are defined when they wrap."""
+"""Shape (n,), contiguous. Holds two's complement int64 as unsigned, so wraparound is defined."""
 
 OVERFLOWN: Final = -(2**63)
-"""Stands for a sum beyond 64 bits, as NaN does among floats: whatever is added, it stays."""
+"""Sentinel for a sum that overflowed 64 bits. Like NaN, it propagates through additions."""
 
 BLOCK: Final = 4096
-"""Elements that are summed over all parts before the next ones are looked at: what was summed so
-far then stays in the first cache."""
+"""Number of elements summed over all parts at a time, so that the running sum stays in the L1
+cache."""
 
 
 def sum_slots_reference(
     total: Vector, own: Vector, parts: Slots, slot: int, start: int, stop: int, divisor: np.float32
 ) -> None:
-    """Do what ``sum_slots`` does with numpy alone."""
+    """Compute ``sum_slots`` with numpy only."""
     result = total[start:stop]
     result[:] = own[start:stop]
     for part in parts:
@@ -63,7 +63,7 @@ def _sum_slots(
             theirs = parts[number, slot, first - start : last - start]
             for i in range(size):
                 result[i] = result[i] + theirs[i]
-        # A product with the reciprocal would round twice.
+        # Multiplying by the reciprocal would round twice.
         if divisor != np.float32(1):
             for i in range(size):
                 result[i] = result[i] / divisor
@@ -77,9 +77,9 @@ def sum_slots(
 ) -> None:
     """Set elements [start, stop) of ``total`` to (own + parts[0] + parts[1] + ...) / divisor.
 
-    Of each part it takes what is in its slot, from the beginning; parts are added from left to
-    right. ``total`` may be ``own``, but overlap no part. A divisor of 1 divides nothing. The
-    compiled loops do not check lengths, so this does.
+    Each part is read from the start of its slot ``slot``, and the parts are added from left to
+    right. ``total`` may be ``own``, but must not overlap a part. A divisor of 1 skips the division.
+    This wrapper checks the lengths because the compiled loops do not.
     """
     assert 0 <= start <= stop <= min(total.size, own.size)
     assert 0 <= slot < parts.shape[1]
@@ -90,7 +90,7 @@ def sum_slots(
 def sum_integer_slots_reference(
     total: Vector, own: Vector, parts: Slots, slot: int, start: int, stop: int
 ) -> None:
-    """Do what ``sum_integer_slots`` does with numpy alone."""
+    """Compute ``sum_integer_slots`` with numpy only."""
     result = total[start:stop].view(np.int64)
     result[:] = own[start:stop].view(np.int64)
     for part in parts:
@@ -116,7 +116,7 @@ def _sum_integer_slots(
             for i in range(last - first):
                 one, other = result[i], theirs[i]
                 added = one + other
-                # The sign differs from that of both only where the sum has wrapped.
+                # The sum has wrapped exactly if its sign differs from the signs of both operands.
                 is_lost = (((one ^ added) & (other ^ added)) >= lost) | (one == lost)
                 result[i] = lost if is_lost | (other == lost) else added
 
@@ -127,9 +127,9 @@ _compiled_integer_sum: Final = compiled(_sum_integer_slots)
 def sum_integer_slots(
     total: Vector, own: Vector, parts: Slots, slot: int, start: int, stop: int
 ) -> None:
-    """Do what ``sum_slots`` does, without dividing, where the same memory holds int64.
+    """Compute ``sum_slots``, without the division, on buffers that hold int64.
 
-    All positions are still those of float32 elements, and even. A sum that does not fit is
+    Offsets are still in float32 elements and must be even. A sum that overflows becomes
     ``OVERFLOWN``.
     """
     assert 0 <= start <= stop <= min(total.size, own.size)
@@ -156,7 +156,7 @@ def sum_parts(total: Vector, own: Vector, parts: Sequence[Vector]) -> None:
 
 
 def sum_integer_parts(total: Vector, own: Vector, parts: Sequence[Vector]) -> None:
-    """Do the same where the vectors hold int64; a sum that does not fit is ``OVERFLOWN``."""
+    """Compute ``sum_parts`` on int64 vectors; a sum that overflows becomes ``OVERFLOWN``."""
     assert all(part.shape == total.shape for part in parts)
     assert own.shape == total.shape
     np.copyto(total, own)
@@ -165,7 +165,7 @@ def sum_integer_parts(total: Vector, own: Vector, parts: Sequence[Vector]) -> No
 
 
 def warm() -> None:
-    """Compile everything, or load it from the cache, so that no first chunk waits for it."""
+    """Compile or load the summation kernels, so that the first chunk does not wait for them."""
     total, own, parts = np.zeros(2, np.float32), np.zeros(2, np.float32), np.zeros(2, np.float32)
     sum_slots(total, own, parts.reshape(1, 1, 2), 0, 0, 2, np.float32(1))
     sum_integer_slots(total, own, parts.reshape(1, 1, 2), 0, 0, 2)

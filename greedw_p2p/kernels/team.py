@@ -1,10 +1,10 @@
-"""Several threads that carry out one computation: each writes other elements, so nothing changes.
+"""Thread pool that parallelizes one computation without changing its result.
 
-A computation is cut into phases, and a phase into numbered tasks. Who carries out which is left to
-chance: a thread whose core is busy with something else just takes fewer. Compiled kernels and numpy
-let go of the interpreter, and so tasks run at the same time.
+A computation consists of phases, and a phase of numbered tasks that write disjoint elements.
+Threads claim tasks dynamically, so a thread on a busy core runs fewer of them. Compiled kernels and
+numpy release the GIL, so tasks run in parallel.
 
-Threads sleep while there is nothing to do: those of OpenMP spin, which takes cores from others.
+Idle threads sleep. OpenMP threads spin instead, which takes CPU time from other processes.
 """
 
 import os
@@ -17,40 +17,41 @@ from typing import Final
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS
 
 Task = Callable[[int, int], object]
-"""Takes the number of the thread, which may have memory of its own, and that of the task."""
+"""Callable that takes a thread index (to select per-thread scratch memory) and a task index."""
 
 Told = Callable[[int], object]
-"""Takes the number of a task that is done."""
+"""Callback that takes the index of a completed task."""
 
 Clock = Callable[[], int]
-"""Returns nanoseconds of the thread that has made it."""
+"""Callable that returns a time in nanoseconds for the thread that created it."""
 
 PRODUCTS_MIN: Final = 8_000_000
-"""Fused operations that are worth a thread: some 350 us. To wake one takes 5 to 20 where its core
-is idle, and much longer where it is not: with a quarter of this, steps of Mnist-2NN became slower
-beside other work."""
+"""Minimum number of fused multiply-adds per thread, about 350 us of work. Waking a thread takes 5
+to 20 us on an idle core and much longer on a busy one. With a quarter of this value, steps of
+Mnist-2NN became slower on a loaded machine."""
 
 BYTES_MIN: Final = 4 << 20
-"""The same of loops that only go through memory."""
+"""Minimum number of bytes per thread, for memory-bound loops."""
 
 
 class Team:
-    """The threads that one computation may use, the caller's among them: rules.
+    """Pool of the threads that one computation may use, including the calling thread.
 
-    - ``each`` returns, or raises, when no task runs any more: memory is nobody's then.
-    - One thread calls it. What it does within a task, or told of one, it does alone.
+    - ``each`` returns or raises only after all tasks have stopped, so no thread accesses their
+      memory afterwards.
+    - Only one thread may call ``each``. A nested call, from a task or from a completion callback
+      while other threads are working, runs sequentially.
     """
 
     def __init__(self, threads: int = 1, waits: Callable[[], Clock] | None = None) -> None:
-        """Take so many; they start when they are needed first.
+        """Create a pool of ``threads`` threads, which start on first use.
 
-        Each of the others calls ``waits`` once: that makes a clock of how long it was kept from a
-        core.
+        Each background thread calls ``waits`` once to create a clock of its run-queue wait.
         """
         assert threads >= 1
         self.threads: Final = threads
         self.waited_ns: Final = [0] * threads
-        """How long each was while it had tasks. That of the caller's thread is not counted."""
+        """Run-queue wait of each thread while it ran tasks. The calling thread's is not counted."""
 
         self._waits = waits or (lambda: lambda: 0)
         self._process = 0
@@ -60,10 +61,10 @@ class Team:
     def each(
         self, count: int, task: Task, told: Told | None = None, most: int | None = None
     ) -> None:
-        """Carry out the tasks 0 to ``count`` - 1 in any order; what one raises ends all.
+        """Run the tasks 0 to ``count`` - 1 in any order; an exception cancels the remaining ones.
 
-        ``told`` is called with each that is done, in order, by the caller's own thread: with the
-        first ones while others go on. No more than ``most`` threads take part.
+        The calling thread invokes ``told`` for each completed task, in index order, and may do so
+        while later tasks are still running. At most ``most`` threads take part.
         """
         threads = min(count, self.threads, most or count)
         if threads <= 1 or self._is_busy:
@@ -72,7 +73,7 @@ class Team:
                 if told is not None:
                     told(number)
             return
-        if self._process != os.getpid():  # a copy of a process has none of its other threads
+        if self._process != os.getpid():  # a forked process does not inherit the threads
             self._start()
         phase, wanted = _Phase(count, task, told), threads - 1
         for _ in range(wanted):
@@ -84,7 +85,7 @@ class Team:
         phase.end()
 
     def _taken_back(self) -> int:
-        """Return for how many orders no thread has had the time: there is nothing left to do."""
+        """Remove the requests that no thread has picked up, and return their number."""
         taken = 0
         while True:
             try:
@@ -101,38 +102,38 @@ class Team:
 
 
 class _Phase:
-    """Tasks that are carried out together."""
+    """One set of tasks that run in parallel."""
 
     def __init__(self, count: int, task: Task, told: Told | None) -> None:
         self._task = task
         self._told = told
-        self._left = iter(range(count))  # taking the next one is a single step of the interpreter
+        self._left = iter(range(count))  # next() is atomic under the GIL
         self._done = [False] * count
         self._next_told = 0
         self._ended: SimpleQueue[BaseException | None] = SimpleQueue()
         self._error: BaseException | None = None
 
     def help(self, who: int, clock: Clock, waited_ns: list[int]) -> None:
-        """Take tasks until none is left, as one of the others."""
+        """Run tasks on a background thread until none is left."""
         error: BaseException | None = None
         before_ns = clock()
         try:
             for number in self._left:
                 self._task(who, number)
                 self._done[number] = True
-        except BaseException as raised:  # noqa: BLE001 - the caller raises it, when all have ended
+        except BaseException as raised:  # noqa: BLE001 - re-raised after all threads have stopped
             error = raised
             self._leave_the_rest()
         waited_ns[who] += clock() - before_ns
         self._ended.put(error)
 
     def lead(self) -> None:
-        """Do so as the caller, and tell what is done."""
+        """Run tasks on the calling thread, and report completed ones."""
         try:
             for number in self._left:
                 self._task(0, number)
                 self._done[number] = True
-                # Not all that are done: without others at work, the caller has the whole team.
+                # Report at most one: callbacks that run after the phase can use the whole pool.
                 if self._done[self._next_told]:
                     self._tell()
         except BaseException as raised:  # noqa: BLE001 - as above
@@ -140,25 +141,25 @@ class _Phase:
             self._leave_the_rest()
 
     def wait_for(self, others: int) -> None:
-        """Wait until so many others have ended."""
+        """Wait until ``others`` background threads have finished this phase."""
         while others:
             try:
                 error = self._ended.get()
-            except KeyboardInterrupt as interrupt:  # they still write
+            except KeyboardInterrupt as interrupt:  # keep waiting: the threads still write
                 self._error = interrupt
                 continue
             others -= 1
             self._error = self._error or error
 
     def end(self) -> None:
-        """Raise what was raised, or tell the rest."""
+        """Raise the recorded exception, if any; otherwise report the remaining completions."""
         if self._error is not None:
             raise self._error
         while self._next_told < len(self._done):
             self._tell()
 
     def _tell(self) -> None:
-        """Tell of the next one."""
+        """Invoke the completion callback for the next task in index order."""
         self._next_told += 1
         if self._told is not None:
             self._told(self._next_told - 1)
@@ -177,19 +178,19 @@ def _serve(
 
 
 class _Here:
-    """What the computations of this process use."""
+    """Holder of this process's default thread pool."""
 
     def __init__(self) -> None:
         self.team = Team()
 
 
 HERE: Final = _Here()
-"""Models, optimizers and jobs take its team when they are made. One thread, until told otherwise.
-"""
+"""Default thread pool, which models, optimizers and jobs read when they are constructed. It has one
+thread unless it is replaced."""
 
 
 def cut(count: int, parts: int, unit: int = 1) -> list[slice]:
-    """Cut a range into slices of equal length, so many at most, each of whole units."""
+    """Split a range into at most ``parts`` nearly equal slices, at multiples of ``unit``."""
     units = -(-count // unit)
     parts = max(min(parts, units), 1)
     ends = [min(count, unit * (units * part // parts)) for part in range(parts + 1)]
@@ -197,7 +198,7 @@ def cut(count: int, parts: int, unit: int = 1) -> list[slice]:
 
 
 def cut_tapering(count: int, threads: int, longest: int, shortest: int = 1) -> list[slice]:
-    """Cut a range into tasks that become shorter towards its end, so that threads end together.
+    """Split a range into tasks of decreasing length, so that threads finish together.
 
     Source: C. D. Polychronopoulos, D. J. Kuck, "Guided Self-Scheduling", IEEE ToC 36 (1987).
     """
@@ -209,11 +210,11 @@ def cut_tapering(count: int, threads: int, longest: int, shortest: int = 1) -> l
 
 
 def cut_elements(team: Team, elements: int, element_bytes: int) -> list[slice]:
-    """Cut a vector into a slice for each thread that has enough to do, at cache lines."""
+    """Split a vector at cache lines, one slice per thread, if the slices are large enough."""
     parts = min(team.threads, elements * element_bytes // BYTES_MIN)
     return cut(elements, parts, ALIGNED_FLOATS)
 
 
 def worth(team: Team, products: int) -> int:
-    """Return how many threads are worth waking for so many fused operations: 1 or more."""
+    """Return the number of threads, at least 1, worth using for ``products`` multiply-adds."""
     return max(min(team.threads, products // PRODUCTS_MIN), 1)

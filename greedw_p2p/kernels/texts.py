@@ -1,4 +1,4 @@
-"""Texts of any lengths as one row of tokens, and how many of them a round touches."""
+"""Packing of variable-length texts into one token sequence, and counts of distinct tokens."""
 
 from typing import Final
 
@@ -9,7 +9,7 @@ from greedw_p2p.kernels.embedding import NOWHERE, Numbers
 from greedw_p2p.kernels.pixels import Order
 
 PADDING: Final = 0
-"""The token that stands around texts."""
+"""The padding token that surrounds each text."""
 
 
 def pack_reference(
@@ -21,19 +21,19 @@ def pack_reference(
     firsts: Numbers,
     stops: Numbers,
 ) -> int:
-    """Write texts one after the other, with padding before, between and behind them.
+    """Concatenate texts, with padding before, between and after them.
 
     Args:
-        tokens: of all texts; text i is [starts[i], starts[i + 1]).
+        tokens: tokens of all texts; text i is [starts[i], starts[i + 1]).
         starts: shape (texts + 1,).
-        order: numbers of the texts to write, shape (n,).
-        border: tokens of padding; two neighbours share theirs.
-        packed: where they are written.
-        firsts: where each text begins there, its border included, shape (n,).
-        stops: where it ends.
+        order: indices of the texts to write, shape (n,).
+        border: number of padding tokens; adjacent texts share their padding.
+        packed: output tokens.
+        firsts: output start of each text in ``packed``, including its padding; shape (n,).
+        stops: output exclusive end of each text, including its padding.
 
     Returns:
-        How many tokens were written.
+        The number of tokens written.
     """
     packed[:border] = PADDING
     place = border
@@ -73,11 +73,14 @@ def _pack(
 
 
 pack: Final = compiled(_pack)
-"""Compiled twin of :func:`pack_reference`; the same result."""
+"""Compiled version of :func:`pack_reference`, with identical results."""
 
 
 def find_rows_reference(row_of: Numbers, tokens: Numbers, rows: Numbers) -> int:
-    """Write row_of[tokens], and return how many words have no row; padding is to have none."""
+    """Write row_of[tokens] to ``rows``, and return the number of mapping errors.
+
+    An error is a word without a row, or a padding token with one.
+    """
     rows[...] = row_of[tokens]
     return int(((rows == NOWHERE) != (tokens == PADDING)).sum())
 
@@ -92,20 +95,20 @@ def _find_rows(row_of: Numbers, tokens: Numbers, rows: Numbers) -> int:
 
 
 find_rows: Final = compiled(_find_rows)
-"""Compiled twin of :func:`find_rows_reference`; the same result."""
+"""Compiled version of :func:`find_rows_reference`, with identical results."""
 
 
 def most_distinct_reference(
     tokens: Numbers, starts: Order, order: Order, batch: int, seen: Order
 ) -> int:
-    """Return the most different tokens that any batch of an epoch has.
+    """Return the maximum number of distinct tokens in any batch of an epoch.
 
     Args:
-        tokens: of all texts, as for :func:`pack_reference`.
+        tokens: tokens of all texts, as for :func:`pack_reference`.
         starts: shape (texts + 1,).
         order: the epoch's permutation of the texts.
-        batch: texts of a batch; the last one may have fewer.
-        seen: scratch memory of as many numbers as there are tokens.
+        batch: texts per batch; the last batch may have fewer.
+        seen: scratch memory with one element per token of the vocabulary.
     """
     del seen
     most = 0
@@ -130,4 +133,4 @@ def _most_distinct(tokens: Numbers, starts: Order, order: Order, batch: int, see
 
 
 most_distinct: Final = compiled(_most_distinct)
-"""Compiled twin of :func:`most_distinct_reference`; the same result."""
+"""Compiled version of :func:`most_distinct_reference`, with identical results."""

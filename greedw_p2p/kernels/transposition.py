@@ -1,6 +1,6 @@
-"""Transposed copies of matrices, in squares that are turned within registers.
+"""Matrix transposition in 8x8 blocks, each transposed in registers.
 
-numpy moves one float at a time, which took a tenth of a step of Mnist-2NN, and on one thread.
+numpy copies one float at a time on a single thread, which took 10% of a step of Mnist-2NN.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,11 +15,11 @@ from greedw_p2p.kernels.vectors import SHORT_LANES, Builder, Value, number, shif
 _ANY_MATRICES: Final = "void(float32[:,:], float32[:,:])"
 
 BAND: Final = 2 * SHORT_LANES
-"""Rows that are taken together: they fill whole cache lines of the copy."""
+"""Number of rows processed together, so that whole cache lines of the output are written."""
 
 
 def _write_square(builder: Builder, arguments: Sequence[Value]) -> None:
-    """Write the code that turns a square: three times, rows half of it apart are interleaved."""
+    """Emit the transposition of one block: three stages interleave rows 4, 2 and 1 apart."""
     source, source_bytes, out, out_bytes = arguments
 
     def row_at(address: Value, nbytes: Value, row: int) -> Value:
@@ -28,7 +28,7 @@ def _write_square(builder: Builder, arguments: Sequence[Value]) -> None:
     lanes = range(SHORT_LANES)
     rows = [vectors.load_short(builder, row_at(source, source_bytes, row)) for row in lanes]
     for bit in (4, 2, 1):
-        # Exchanges this bit of an element's row with the same bit of its column.
+        # Swap this bit of an element's row index with the same bit of its column index.
         low = [SHORT_LANES + lane - bit if lane & bit else lane for lane in lanes]
         high = [lane + bit for lane in low]
         rows = [
@@ -53,7 +53,7 @@ def _transpose(source: Floats, out: Floats) -> None:
     for band in range(0, rows, BAND):
         for next_column in range(0, columns, SHORT_LANES):
             for next_row in range(band, min(band + BAND, rows), SHORT_LANES):
-                # The last squares overlap those before them.
+                # The last blocks overlap the preceding ones.
                 row = min(next_row, rows - SHORT_LANES)
                 column = min(next_column, columns - SHORT_LANES)
                 _turn_square(
@@ -65,7 +65,7 @@ def _transpose(source: Floats, out: Floats) -> None:
 
 
 transpose_by_place: Final = compiled(_transpose)
-"""What :func:`transpose` does, for other compiled functions: nothing is checked."""
+"""Unchecked version of :func:`transpose`, for calls from other compiled functions."""
 
 
 @cache
@@ -74,7 +74,7 @@ def _compiled_transpose() -> Callable[[Floats, Floats], None]:
 
 
 def transpose(source: Floats, out: Floats) -> None:
-    """Write ``source.T`` to ``out``. Rows of both are contiguous, and the two do not overlap."""
+    """Write ``source.T`` to ``out``. Both must have contiguous rows and must not overlap."""
     assert source.shape == out.shape[::-1]
     assert source.shape[1] == 1 or source.strides[1] == source.itemsize
     assert out.shape[1] == 1 or out.strides[1] == out.itemsize

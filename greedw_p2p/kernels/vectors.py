@@ -1,11 +1,12 @@
-"""Vector instructions for kernels, written as LLVM code that numba puts into its own.
+"""SIMD building blocks for kernels, emitted as LLVM IR through numba intrinsics.
 
-numba compiles loops well that LLVM can turn into vectors, but an accumulator that it keeps in an
-array goes through memory at every step. Here the values of a loop are LLVM's own, so they stay in
-registers. How many fit is known from the processor that numba compiles for.
+numba handles auto-vectorizable loops well, but an accumulator held in an array is loaded and stored
+at every step. In the loops built with this module, the accumulators are LLVM SSA values and stay in
+registers. The number that fit follows from numba's target CPU.
 
-A product and a sum are always one fused operation, and no flag lets LLVM reorder anything: an
-element's bits then depend on the order of its own sum, not on how many are computed at once.
+A multiplication and an addition are always one fused multiply-add (FMA), and no flag allows LLVM to
+reorder operations. An element's bits therefore depend only on the order of its own sum, not on the
+vector width.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,11 +19,11 @@ from llvmlite import ir as llvmlite_ir
 from numba import extending as numba_extending
 from numba.core.registry import cpu_target
 
-# None of these has types that a checker could use.
+# llvmlite and numba's internals have no usable type annotations.
 Builder = Any
 """An ``llvmlite.ir.IRBuilder``."""
 Value = Any
-"""A value in LLVM's code."""
+"""An LLVM IR value."""
 
 _ir: Final = cast("Any", llvmlite_ir)
 _binding: Final = cast("Any", llvmlite_binding)
@@ -49,42 +50,44 @@ declare <16 x float> @llvm.fma.v16f32(<16 x float>, <16 x float>, <16 x float>)
 
 
 def _lanes_of(triple: str, cpu: str, features: str) -> int:
-    """Return how many floats a vector register holds, or 0 where none can be fused.
+    """Return the number of floats in a vector register, or 0 if the CPU has no FMA.
 
-    LLVM is asked for code and not a list of features, which a name like "haswell" only implies.
+    This inspects generated assembly rather than the feature list, because a CPU name such as
+    "haswell" implies features without listing them.
     """
     machine = _binding.Target.from_triple(triple).create_target_machine(
         cpu=cpu, features=features, opt=1
     )
     assembly: str = machine.emit_assembly(_binding.parse_assembly(_PROBE))
-    if "fmaf" in assembly:  # a call of the C library for each element: hundreds of times slower
+    if "fmaf" in assembly:  # a libm call per element: hundreds of times slower
         return 0
     return 16 if "zmm" in assembly else 8
 
 
 LANES: Final = _lanes_of(*_target.target_context.codegen().magic_tuple())
-"""Floats of a vector: 16 with AVX-512, otherwise 8; 0 if the processor cannot fuse operations.
+"""Floats per vector: 16 with AVX-512, otherwise 8; 0 if the CPU has no FMA.
 
-It follows from the three strings by which numba's cache tells processors apart, so machine code for
-another number of lanes is never loaded. NUMBA_CPU_NAME and NUMBA_CPU_FEATURES change them.
+The value is derived from the three strings that identify the CPU in the cache key, so machine code
+for another lane count is never loaded. NUMBA_CPU_NAME and NUMBA_CPU_FEATURES override these
+strings.
 """
 
 _VECTOR: Final = _ir.VectorType(_FLOAT, max(LANES, 1))
 _MASK: Final = _ir.VectorType(_ir.IntType(1), max(LANES, 1))
 
 SHORT_LANES: Final = 8
-"""Floats of a vector that is only rearranged: the same code then serves every processor."""
+"""Floats per vector in code that only shuffles data; the same code works on every CPU."""
 
 _SHORT: Final = _ir.VectorType(_FLOAT, SHORT_LANES)
 _SHORT_INDICES: Final = _ir.VectorType(_INDEX, SHORT_LANES)
 
 
-def instruction(arguments: int, emit: Callable[[Builder, Sequence[Value]], Value]) -> Any:  # noqa: ANN401 - what numba makes of it has no type
-    """Return what compiled functions call to have ``emit`` write its code in their place.
+def instruction(arguments: int, emit: Callable[[Builder, Sequence[Value]], Value]) -> Any:  # noqa: ANN401 - numba's intrinsics are untyped
+    """Return a numba intrinsic that inlines the code from ``emit`` at each call site.
 
-    All arguments are whole numbers of 64 bits, addresses among them. Addresses keep no array
-    alive: the arrays must be arguments of the function that is called from Python. The call comes
-    to the number that ``emit`` returns, if any.
+    All arguments, including addresses, are 64-bit integers. An address does not keep its array
+    alive, so the arrays must be arguments of the function that is called from Python. The call
+    evaluates to the integer that ``emit`` returns, or to 0 if it returns None.
     """
     signature = _numba.types.int64(*[_numba.types.int64] * arguments)
 
@@ -97,7 +100,7 @@ def instruction(arguments: int, emit: Callable[[Builder, Sequence[Value]], Value
     def typed(_context: object, *_given: object) -> tuple[object, object]:
         return signature, write
 
-    # numba reads the names of the arguments off the function, and takes "*given" for a tuple.
+    # numba reads the argument names from the signature, and treats *args as a single tuple.
     names = ["context", *(f"argument{number}" for number in range(arguments))]
     parameters = [Parameter(name, Parameter.POSITIONAL_OR_KEYWORD) for name in names]
     cast("Any", typed).__signature__ = Signature(parameters)
@@ -105,30 +108,31 @@ def instruction(arguments: int, emit: Callable[[Builder, Sequence[Value]], Value
 
 
 def number(value: int) -> Value:
-    """Return a constant."""
+    """Return a 64-bit integer constant."""
     return _INTEGER(value)
 
 
 def pointer(builder: Builder, address: Value) -> Value:
-    """Return an address as a pointer."""
+    """Convert an integer address to a pointer."""
     return builder.inttoptr(address, _POINTER)
 
 
 def shifted(builder: Builder, place: Value, nbytes: Value) -> Value:
-    """Return the pointer so many bytes further on."""
+    """Return the pointer advanced by ``nbytes`` bytes."""
     return builder.gep(place, [nbytes], source_etype=_BYTE)
 
 
 def opaque(builder: Builder, place: Value) -> Value:
-    """Return the same pointer, of which LLVM does not know how it moves in a loop.
+    """Return the same pointer, hidden from LLVM's induction variable analysis.
 
-    Else it reaches each of several places by a sum with the one before, and all wait for that.
+    Otherwise LLVM computes each of several addresses from the previous one, which creates a serial
+    dependency chain.
     """
     return builder.asm(_ir.FunctionType(_POINTER, [_POINTER]), "", "=r,0", [place], False)  # noqa: FBT003
 
 
 def vector_at(builder: Builder, place: Value, position: int) -> Value:
-    """Return the pointer so many whole vectors further on."""
+    """Return the pointer advanced by ``position`` vectors."""
     return shifted(builder, place, number(position * LANES * _FLOAT_BYTES))
 
 
@@ -139,7 +143,7 @@ def zeros() -> Value:
 
 def first_lanes(builder: Builder, count: Value) -> Value:
     """Return the mask of the first ``count`` lanes."""
-    # As wide as floats, or LLVM narrows the mask again at each step of a loop.
+    # Use 32-bit lanes, like the floats; otherwise LLVM narrows the mask in every loop iteration.
     integers = _ir.VectorType(_INDEX, LANES)
     numbers = _ir.Constant(integers, [_INDEX(lane) for lane in range(LANES)])
     limit = _repeated(builder, builder.trunc(count, _INDEX), integers)
@@ -147,7 +151,7 @@ def first_lanes(builder: Builder, count: Value) -> Value:
 
 
 def load(builder: Builder, place: Value, mask: Value | None) -> Value:
-    """Load a vector; lanes that the mask leaves out are zero, and their memory is not touched."""
+    """Load a vector; masked-out lanes are zero, and their memory is not accessed."""
     if mask is None:
         return builder.load(place, typ=_VECTOR, align=_FLOAT_BYTES)
     function = _declared(
@@ -159,7 +163,7 @@ def load(builder: Builder, place: Value, mask: Value | None) -> Value:
 def load_if(
     builder: Builder, condition: Value, places: Sequence[Value], mask: Value | None
 ) -> list[Value]:
-    """Load vectors if a number is not 0; otherwise touch no memory and return zeros."""
+    """Load vectors if ``condition`` is nonzero; otherwise return zeros without any access."""
     before, after = builder.block, builder.append_basic_block("loaded")
     loading = builder.append_basic_block("load")
     builder.cbranch(builder.icmp_signed("!=", condition, number(0)), loading, after)
@@ -175,7 +179,7 @@ def load_if(
 
 
 def store(builder: Builder, values: Value, place: Value, mask: Value | None) -> None:
-    """Store a vector; memory of lanes that the mask leaves out is not touched."""
+    """Store a vector; the memory of masked-out lanes is not accessed."""
     if mask is None:
         builder.store(values, place, align=_FLOAT_BYTES)
         return
@@ -190,14 +194,15 @@ def load_short(builder: Builder, place: Value) -> Value:
 
 
 def shuffled(builder: Builder, first: Value, second: Value, lanes: Sequence[int]) -> Value:
-    """Return these lanes of two short vectors, which are numbered one after the other."""
+    """Select ``lanes`` from the concatenation of two short vectors."""
     return builder.shuffle_vector(first, second, _SHORT_INDICES([_INDEX(lane) for lane in lanes]))
 
 
 def filled_lanes(builder: Builder, values: Value, table: Value) -> tuple[Value, Value]:
-    """Return which lanes of a short vector are not zero, in order, and how many they are.
+    """Return the indices of a short vector's nonzero lanes, in order, and their count.
 
-    ``table`` points to ``SHORT_LANES`` bytes for each mask: the numbers of its bits that are set.
+    ``table`` points to ``SHORT_LANES`` bytes for each mask, starting with the indices of its set
+    bits.
     """
     is_filled = builder.fcmp_unordered("!=", values, _SHORT([_FLOAT(0)] * SHORT_LANES))
     mask = builder.zext(builder.bitcast(is_filled, _BYTE), _INTEGER)
@@ -207,7 +212,7 @@ def filled_lanes(builder: Builder, values: Value, table: Value) -> tuple[Value, 
 
 
 def permuted(builder: Builder, values: Value, lanes: Value) -> Value:
-    """Return the lanes of a short vector that another one names; AVX2 has an instruction for it."""
+    """Permute a short vector by the indices in ``lanes``; one instruction with AVX2."""
     found = _ir.Constant(_SHORT, _ir.Undefined)
     for lane in map(_INDEX, range(SHORT_LANES)):
         value = builder.extract_element(values, builder.extract_element(lanes, lane))
@@ -216,7 +221,7 @@ def permuted(builder: Builder, values: Value, lanes: Value) -> Value:
 
 
 def scaled(builder: Builder, lanes: Value, step: Value, first: Value) -> Value:
-    """Return first + lane * step for the numbers of some lanes, in 32 bits each."""
+    """Return first + lane * step for each lane index, as 32-bit integers."""
     step, first = (
         _repeated(builder, builder.trunc(value, _INDEX), _SHORT_INDICES) for value in (step, first)
     )
@@ -224,7 +229,7 @@ def scaled(builder: Builder, lanes: Value, step: Value, first: Value) -> Value:
 
 
 def load_offset(builder: Builder, place: Value) -> Value:
-    """Load a whole number of 32 bits."""
+    """Load a 32-bit integer and sign-extend it to 64 bits."""
     return builder.sext(builder.load(place, typ=_INDEX, align=4), _INTEGER)
 
 
@@ -245,9 +250,9 @@ def repeat(
     first: Sequence[Value],
     step: Callable[[Sequence[Value]], Sequence[Value]],
 ) -> Sequence[Value]:
-    """Write a loop that hands its values on from step to step, and return the last ones.
+    """Emit a loop with loop-carried values, and return their final values.
 
-    ``times`` must be at least 1 when the code runs.
+    ``times`` must be at least 1 at run time.
     """
     before, body = builder.block, builder.append_basic_block("repeat")
     builder.branch(body)
@@ -268,7 +273,7 @@ def repeat(
 
 
 def choose(builder: Builder, key: Value, cases: Sequence[Callable[[], None]]) -> None:
-    """Write the code of every case; the one whose number is ``key`` runs."""
+    """Emit a switch that runs the case with index ``key``."""
     after = builder.append_basic_block("chosen")
     switch = builder.switch(key, after)
     for case_number, case in enumerate(cases):
@@ -281,7 +286,7 @@ def choose(builder: Builder, key: Value, cases: Sequence[Callable[[], None]]) ->
 
 
 def _repeated(builder: Builder, value: Value, vector: Any) -> Value:  # noqa: ANN401
-    """Return a vector with the value in all lanes."""
+    """Return a vector with ``value`` in all lanes."""
     anything = _ir.Constant(vector, _ir.Undefined)
     first = builder.insert_element(anything, value, _INDEX(0))
     zero_indices = _ir.Constant(_ir.VectorType(_INDEX, vector.count), [_INDEX(0)] * vector.count)
@@ -291,7 +296,7 @@ def _repeated(builder: Builder, value: Value, vector: Any) -> Value:  # noqa: AN
 def _declared(
     builder: Builder, name: str, result: Value, arguments: Sequence[Value], suffix: str
 ) -> Value:
-    """Return one of LLVM's own functions, in its version for vectors."""
+    """Return the vector variant of an LLVM intrinsic, declaring it on first use."""
     full_name = f"{name}.v{LANES}f32{suffix}"
     known = builder.module.globals.get(full_name)
     if known is not None:

@@ -1,1 +1,1 @@
-"""Models in numpy: parameters in one flat vector, gradients as sums over samples."""
+"""numpy models with parameters in one flat vector and gradients summed over samples."""

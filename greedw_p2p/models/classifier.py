@@ -1,4 +1,4 @@
-"""What all models here are: layers of their own, then a fully connected one with softmax."""
+"""Base class of the built-in models: hidden layers, then a linear layer with softmax."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -15,10 +15,10 @@ from greedw_p2p.models.model import InputT_contra, Score, is_there
 
 
 class Classifier(ABC, Generic[InputT_contra]):
-    """Implements :class:`greedw_p2p.models.model.Model` but for the hidden layers.
+    """Implementation of :class:`greedw_p2p.models.model.Model` without the hidden layers.
 
-    The first two arrays of a layout are the last layer's weights, (hidden, classes), and its bias:
-    they are the first bucket.
+    The first two arrays of a layout are the output layer's weights, shape (hidden, classes), and
+    its bias. They form the first bucket.
     """
 
     def __init__(
@@ -31,15 +31,16 @@ class Classifier(ABC, Generic[InputT_contra]):
         samples_max: int,
         gradient_layout: Layout | None = None,
     ) -> None:
-        """Allocate what the last layer needs.
+        """Allocate the output layer's scratch memory.
 
         Args:
-            layout: that of the parameters.
-            buckets: elements of each bucket of a gradient.
-            added_to: gradients that kernels only add to; the others are overwritten.
-            bounds: by name, what initial parameters are uniformly within; the others are zero.
-            samples_max: largest batch.
-            gradient_layout: that of gradients, if it is another.
+            layout: layout of the parameters.
+            buckets: number of elements in each gradient bucket.
+            added_to: gradients that kernels accumulate into, so that they must be zeroed first; the
+                others are overwritten.
+            bounds: bound of the uniform initialization, by array name; other arrays start at zero.
+            samples_max: maximum batch size.
+            gradient_layout: layout of the gradients, if it differs from ``layout``.
         """
         self._layout = layout
         self._gradient_layout = gradient_layout or layout
@@ -56,21 +57,21 @@ class Classifier(ABC, Generic[InputT_contra]):
 
     @property
     def buckets(self) -> tuple[int, ...]:
-        """Elements of each bucket, in backward order."""
+        """Number of elements in each bucket, in backward order."""
         return self._buckets
 
     @property
     def elements(self) -> int:
-        """Elements of the parameters."""
+        """Number of elements in the parameter vector."""
         return self._layout.elements
 
     @property
     def samples_max(self) -> int:
-        """Largest batch."""
+        """Maximum batch size."""
         return self._samples_max
 
     def initial_parameters(self, seed: int, parameters: Floats) -> None:
-        """Fill what has a bound with uniform numbers, in the order of the bounds; zero the rest."""
+        """Initialize the arrays in ``bounds`` uniformly, in that order, and zero the others."""
         random = np.random.default_rng(seed)
         parameters[...] = 0
         arrays = self._layout.named_views(parameters)
@@ -88,15 +89,15 @@ class Classifier(ABC, Generic[InputT_contra]):
         needs: Callable[[int], None] = is_there,
         accumulate: bool = False,
     ) -> Score:
-        """Write the sum of the batch's gradients, or add it if ``accumulate``.
+        """Write the batch's summed gradient, or add it if ``accumulate`` is set.
 
         Args:
-            parameters: flat, in the model's layout.
+            parameters: flat vector in the model's layout.
             inputs: 1 to ``samples_max`` samples.
             labels: shape (n,).
-            gradient: flat.
-            ready: called with each bucket's number, in order, as soon as it is final.
-            needs: called with a bucket's number before its parameters are read.
+            gradient: flat output vector.
+            ready: called with each bucket's index, in order, as soon as its gradient is final.
+            needs: called with a bucket's index before its parameters are read.
             accumulate: whether ``gradient`` already holds the sum of other batches.
         """
         weights, sums = self._layout.views(parameters), self._gradient_layout.views(gradient)
@@ -107,7 +108,8 @@ class Classifier(ABC, Generic[InputT_contra]):
         needs(0)
         logits = self._logits_of(hidden, weights[0])
         score = Score(*softmax_cross_entropy(logits, weights[1], labels, sums[1]))
-        # By classes: with so few columns, a product would wait for one sum after the other.
+        # Compute the transposed product: with so few columns, FMA latency would limit the
+        # throughput.
         if accumulate:
             transpose(sums[0], self._sums_by_class)
         multiply(logits.T, hidden, self._sums_by_class, adds=accumulate)
@@ -120,18 +122,18 @@ class Classifier(ABC, Generic[InputT_contra]):
         return score
 
     def score(self, parameters: Floats, inputs: InputT_contra, labels: Labels) -> Score:
-        """Score a batch of 1 to ``samples_max`` samples without a gradient."""
+        """Evaluate a batch of 1 to ``samples_max`` samples without computing a gradient."""
         weights = self._layout.views(parameters)
         logits = self._logits_of(self._forward(weights, inputs, is_there, trains=False), weights[0])
         return Score(*softmax_cross_entropy(logits, weights[1], labels, self._unused_bias_gradient))
 
     def classify(self, parameters: Floats, inputs: InputT_contra, count: int) -> Floats:
-        """Return the probability of each class for a batch of so many samples."""
+        """Return the class probabilities for a batch of ``count`` samples."""
         weights = self._layout.views(parameters)
         logits = self._logits_of(self._forward(weights, inputs, is_there, trains=False), weights[0])
         assert len(logits) == count
         logits += weights[1]
-        # Nobody compares these bits, so that numpy's exponential will do.
+        # These results need not be bit-identical across hosts, so numpy's exp is sufficient.
         exponentials = np.exp(logits - logits.max(axis=1, keepdims=True))
         probabilities: Floats = exponentials / exponentials.sum(axis=1, keepdims=True)
         return probabilities
@@ -151,7 +153,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         *,
         trains: bool,
     ) -> Floats:
-        """Return the last hidden layer, shape (n, hidden), in scratch memory."""
+        """Return the last hidden layer's output, shape (n, hidden), in scratch memory."""
 
     @abstractmethod
     def _backward(
@@ -164,4 +166,4 @@ class Classifier(ABC, Generic[InputT_contra]):
         *,
         adds: bool,
     ) -> None:
-        """Go on from the gradient of what ``_forward`` returned, to all buckets from 1 on."""
+        """Backpropagate the gradient of ``_forward``'s output into the buckets from 1 on."""

@@ -1,4 +1,4 @@
-"""The products of a fully connected layer, forward and backward."""
+"""Matrix products of a fully connected layer's forward and backward passes."""
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.contraction import fetch, multiply
@@ -7,14 +7,15 @@ from greedw_p2p.kernels.transposition import transpose
 
 
 class LayerInputs:
-    """A batch of a layer's inputs, shape (n, inputs), of which many may be zero.
+    """A batch of a layer's inputs, shape (n, inputs), which may be sparse.
 
-    How they are multiplied is chosen once for all of them: the sign of a zero can depend on that,
-    and no bit may depend on how threads share the work.
+    The sparse or dense kernel is chosen once for the whole batch. The choice can change the sign of
+    a zero, and the result must not depend on how the work is divided among threads.
     """
 
     def __init__(self, inputs: Floats) -> None:
-        # Which way is needed first, nobody knows, and nothing may be compiled within a round.
+        # Load both kernels: either may be needed first, and compiling must not happen during a
+        # round.
         warm()
         fetch(inputs[:0])
         self._inputs = inputs
@@ -23,7 +24,7 @@ class LayerInputs:
     def write_outputs(
         self, part: tuple[slice, slice], weights: Floats, out: Floats, *, adds: bool = False
     ) -> None:
-        """Write inputs[part] @ weights, or add it."""
+        """Write inputs[part] @ weights to ``out``, or add it."""
         if self._is_sparse:
             multiply_sparse(self._inputs[part], weights, out, adds=adds)
         else:
@@ -31,8 +32,8 @@ class LayerInputs:
             multiply(self._inputs[part], weights, out, adds=adds)
 
     def write_gradient(self, rows: slice, gradient: Floats, sums: Floats, *, adds: bool) -> None:
-        """Write some rows of the weights' gradient from that of the outputs, or add them."""
-        if self._is_sparse:  # row after row, which processors foresee
+        """Write or add ``rows`` of the weight gradient, given the gradient of the outputs."""
+        if self._is_sparse:  # sequential access, so no prefetch is needed
             multiply_sparse(self._inputs[:, rows].T, gradient, sums[rows], adds=adds)
         else:
             fetch(sums[rows])
@@ -40,10 +41,10 @@ class LayerInputs:
 
 
 class InputGradient:
-    """Multiplies gradients with transposed weights, which stay in their place.
+    """Product of a gradient with the transposed weights, without copying the weights.
 
-    The product is computed with samples and inputs exchanged: then it is the samples whose elements
-    must be contiguous, and only the two small matrices are transposed, not the weights.
+    The transposed product is computed, so the sample dimension must be contiguous. Only the two
+    small matrices are then transposed, not the weights.
     """
 
     def __init__(self, samples_max: int, inputs_max: int, outputs_max: int) -> None:
@@ -52,15 +53,15 @@ class InputGradient:
         self._by_output = self._gradient.reshape(outputs_max, samples_max)
 
     def begin(self, gradient: Floats) -> None:
-        """Take a gradient of shape (n, outputs)."""
+        """Set the gradient of the outputs, shape (n, outputs)."""
         samples, outputs = gradient.shape
         self._by_output = self._gradient[: outputs * samples].reshape(outputs, samples)
         transpose(gradient, self._by_output)
 
     def write_inputs(self, weights: Floats, inputs: slice, out: Floats) -> None:
-        """Write some columns of gradient @ weights.T, shape (n, inputs).
+        """Write the columns ``inputs`` of gradient @ weights.T, shape (n, inputs).
 
-        ``weights`` has shape (inputs, outputs). Several threads may write columns of their own.
+        ``weights`` has shape (inputs, outputs). Threads may write disjoint columns concurrently.
         """
         samples = self._by_output.shape[1]
         count = inputs.stop - inputs.start

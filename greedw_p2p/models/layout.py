@@ -1,17 +1,17 @@
-"""Where a model's arrays lie within its flat vector."""
+"""Layout of a model's arrays within its flat vector."""
 
 import math
 
 from greedw_p2p.kernels.arrays import Floats, padded
 
 Shapes = tuple[tuple[str, tuple[int, ...]], ...]
-"""Names and shapes of a model's arrays, in the order of backward."""
+"""Names and shapes of a model's arrays, in backward order."""
 
 
 class Layout:
-    """Arrays one after the other, each starting on a cache line.
+    """Consecutive arrays, each aligned to a cache line.
 
-    A small step takes a fraction of a millisecond, so places are computed once.
+    The offsets are precomputed because a small step takes less than a millisecond.
     """
 
     def __init__(self, shapes: Shapes) -> None:
@@ -27,12 +27,12 @@ class Layout:
         self.elements = place
 
     def views(self, vector: Floats) -> list[Floats]:
-        """Return the arrays within a flat vector of ``elements`` floats."""
+        """Return views of the arrays in a flat vector of ``elements`` floats."""
         assert vector.shape == (self.elements,)
         return [vector[place].reshape(shape) for place, shape in self._places]
 
     def named_views(self, vector: Floats) -> dict[str, Floats]:
-        """Return the arrays within a flat vector by their names."""
+        """Return views of the arrays in a flat vector, by name."""
         return dict(zip(self._names, self.views(vector), strict=True))
 
     @property
@@ -41,5 +41,5 @@ class Layout:
         return self._places[0][1]
 
     def with_padding(self, *names: str) -> tuple[slice, ...]:
-        """Return the places of arrays, each with the gap behind it."""
+        """Return the slices of the named arrays, including their trailing padding."""
         return tuple(self._padded[name] for name in names)

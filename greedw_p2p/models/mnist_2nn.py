@@ -2,12 +2,12 @@
 
 Source: H. B. McMahan et al., AISTATS 2017, where it is named MNIST 2NN.
 
-Memory is one flat vector in the order of backward, ``W3 b3 | W2 b2 | W1 rows | ... | W1 rows b1``
-with a bar between buckets. Weights are stored (inputs, outputs), so a block of rows of W1 is
-contiguous and its gradient can leave before the next block's is computed.
+The parameters are one flat vector in backward order, ``W3 b3 | W2 b2 | W1 rows | ... | W1 rows
+b1``, where bars separate the buckets. Weights are stored as (inputs, outputs), so a block of rows
+of W1 is contiguous and its gradient can be sent before the next block's is computed.
 
-Threads share the work of a phase where it is worth waking them: each writes the values of other
-samples or rows than the others (:mod:`greedw_p2p.kernels.team`).
+A phase with enough work runs on several threads, which write disjoint samples or rows
+(:mod:`greedw_p2p.kernels.team`).
 """
 
 from collections.abc import Callable
@@ -28,14 +28,14 @@ CLASSES: Final = 10
 PARAMETERS: Final = PIXELS * HIDDEN + HIDDEN + HIDDEN * HIDDEN + HIDDEN + HIDDEN * CLASSES + CLASSES
 
 W1_BLOCK_ROWS: Final = 196
-"""Rows of W1 in a bucket, 157 KB of gradient: the first of four is on its way while the others are
-computed."""
+"""Rows of W1 per bucket (157 KB of gradient). The first of the four buckets is sent while the
+others are computed."""
 
 SAMPLES_MAX: Final = 512
-"""Samples that go through the model at once: 2.5 MB of scratch memory."""
+"""Maximum batch size of one pass, which needs 2.5 MB of scratch memory."""
 
 _ROWS: Final = 6
-"""Threads take multiples of it: the size of a tile."""
+"""Rows are divided among threads in multiples of this tile size."""
 
 _ALL: Final = slice(None)
 _W1_BLOCKS: Final = PIXELS // W1_BLOCK_ROWS
@@ -59,7 +59,7 @@ SHAPES: Final[Shapes] = (
     ("w1", (PIXELS, HIDDEN)),
     ("b1", (HIDDEN,)),
 )
-"""The model's arrays in the order of a flat vector, each padded to whole cache lines. Weights are
+"""The model's arrays in flat-vector order, each padded to whole cache lines. Weights have shape
 (inputs, outputs)."""
 
 _LAYOUT: Final = Layout(SHAPES)
@@ -85,16 +85,16 @@ class Mnist2nnArrays:
 
 
 def arrays_of(vector: Floats) -> Mnist2nnArrays:
-    """Return the model's arrays within a flat vector of ``ELEMENTS`` floats."""
+    """Return views of the model's arrays in a flat vector of ``ELEMENTS`` floats."""
     return Mnist2nnArrays(*_LAYOUT.views(vector))
 
 
 class Mnist2NN(Classifier[Floats]):
-    """Mnist-2NN with scratch memory for batches of up to ``samples_max``.
+    """Mnist-2NN with scratch memory for batches of up to ``samples_max`` samples.
 
-    Inputs have shape (n, 784). Initial weights are within sqrt(6 / inputs).
+    Inputs have shape (n, 784). Initial weights are uniform within +/- sqrt(6 / inputs).
 
-    Source: K. He et al., ICCV 2015, the variance that ReLU keeps from layer to layer.
+    Source: K. He et al., ICCV 2015; this initialization preserves the variance across ReLU layers.
     """
 
     def __init__(self, samples_max: int = SAMPLES_MAX) -> None:
@@ -115,7 +115,7 @@ class Mnist2NN(Classifier[Floats]):
         *,
         trains: bool,
     ) -> Floats:
-        """Return the second hidden layer, shape (n, 200)."""
+        """Return the second hidden layer's output, shape (n, 200)."""
         del trains
         own, samples = Mnist2nnArrays(*weights), len(inputs)
         assert inputs.shape == (samples, PIXELS)

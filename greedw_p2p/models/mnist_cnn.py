@@ -1,22 +1,23 @@
 """Mnist-CNN: two convolutions, two fully connected layers, 10 classes; 1,663,370 parameters.
 
-The convolutions are 5x5 with 32 and 64 channels and a border of zeros, so that sizes stay; ReLU and
-2x2 max-pooling follow each. The hidden layer has 512 units with ReLU.
+The convolutions are 5x5 with 32 and 64 channels, and zero padding preserves the image size. Each is
+followed by ReLU and 2x2 max-pooling. The hidden layer has 512 units with ReLU.
 
 Source: H. B. McMahan et al., AISTATS 2017, where it is named CNN.
 
-Memory is one flat vector in the order of backward, ``W4 b4 | W3 rows | ... | W3 rows b3 | W2 b2 |
-W1 b1`` with a bar between buckets. 97 % of the parameters are W3's, whose gradient is computed
-before that of the convolutions, in blocks of rows that can leave one by one. Where the next round
-begins while they come back (``EARLY_ORDER``), half of them are computed after it.
+The parameters are one flat vector in backward order, ``W4 b4 | W3 rows | ... | W3 rows b3 | W2 b2 |
+W1 b1``, where bars separate the buckets. W3 holds 97 % of the parameters. Its gradient is computed
+before that of the convolutions, in blocks of rows that can be sent one by one. With speculative
+rounds, which start while the reduced buckets are still arriving (``EARLY_ORDER``), half of the
+blocks are computed after the convolutions.
 
-Channels come last in all images. A few images at a time go through a convolution and its pooling,
-so that what lies between stays in the second cache. Backward through pooling only touches the
-places that maxima came from (:mod:`greedw_p2p.kernels.convolution`).
+All images are channels-last. A few images at a time pass through a convolution and its pooling, so
+that the intermediate values stay in the L2 cache. The backward pass through pooling visits only the
+positions of the maxima (:mod:`greedw_p2p.kernels.convolution`).
 
-Threads share the work of a phase: each writes the values of other images, columns, rows or filters
-than the others (:mod:`greedw_p2p.kernels.team`). Only the gradients of W1 and b1 are sums over
-images in a phase that goes by images: each image has its own, and they are added in order.
+Each phase runs on several threads, which write disjoint images, columns, rows or filters
+(:mod:`greedw_p2p.kernels.team`). Only the gradients of W1 and b1 are sums over images in a phase
+that is divided by images: they are computed per image and then added in order.
 """
 
 from collections.abc import Callable
@@ -63,11 +64,12 @@ SHAPES: Final[Shapes] = (
     ("w1", (KERNEL, KERNEL, CHANNELS1)),
     ("b1", (CHANNELS1,)),
 )
-"""The model's arrays in the order of a flat vector, each padded to whole cache lines. Fully
-connected weights are (inputs, outputs), W2 is (out, y, x, in) and W1, of one input, (y, x, out)."""
+"""The model's arrays in flat-vector order, each padded to whole cache lines. Fully connected
+weights have shape (inputs, outputs), W2 is (out, y, x, in), and W1, with one input channel, is (y,
+x, out)."""
 
 W3_BLOCK_ROWS: Final = 392
-"""Rows of W3 in a bucket, 0.8 MB of gradient: each of eight is on its way while the next is
+"""Rows of W3 per bucket (0.8 MB of gradient). Each of the eight buckets is sent while the next is
 computed."""
 
 _W3_BLOCKS: Final = FEATURES // W3_BLOCK_ROWS
@@ -96,27 +98,29 @@ EARLY_ORDER: Final = (
     _W1_BUCKET,
     *range(_W3_FIRST_BUCKET + _W3_BLOCKS_FIRST, _W2_BUCKET),
 )
-"""The buckets in an order for rounds that begin on a part of the result before them.
+"""Bucket order for speculative rounds, which start on a partial result of the previous round.
 
-The convolutions are what forward needs first, and take nearly half of its and of backward's time
-each. So some of W3 travels while backward is in them, and the rest while the next forward is.
+The forward pass needs the convolutions first, and they take nearly half the time of each pass. Part
+of W3 is therefore transferred during the convolutions' backward pass, and the rest during their
+next forward pass.
 """
 
 SAMPLES_MAX: Final = 512
-"""Samples that go through the model at once, with 0.1 MB of scratch memory each. A larger share is
-summed block by block, and sums leave during the last one only."""
+"""Maximum batch size of one pass; each sample needs 0.1 MB of scratch memory. A larger share is
+accumulated over several passes, and gradients are sent only during the last one."""
 
 _GROUP: Final = 4
-"""Images that go through a convolution and its pooling together: 400 KB."""
+"""Number of images that pass through a convolution and its pooling together (400 KB)."""
 
 _COLUMNS: Final = 32
-"""Of W3, two or four vectors: threads take multiples of it."""
+"""Columns of W3 are divided among threads in multiples of this: two or four SIMD vectors."""
 
 _SAMPLES_MIN: Final = 16
-"""For which a thread rather reads all of W3 than some columns, as it then lists no other inputs."""
+"""Minimum samples per thread for dividing the W3 product by samples instead of columns. A thread
+then reads all of W3, but compacts only its own inputs."""
 
 _ROWS_MIN: Final = 48
-"""Of W3, in a task of backward."""
+"""Minimum number of rows of W3 in a task of the backward pass."""
 
 _ALL: Final = slice(None)
 _LAYOUT: Final = Layout(SHAPES)
@@ -148,15 +152,15 @@ class MnistCnnArrays:
 
 
 def arrays_of(vector: Floats) -> MnistCnnArrays:
-    """Return the model's arrays within a flat vector of ``ELEMENTS`` floats."""
+    """Return views of the model's arrays in a flat vector of ``ELEMENTS`` floats."""
     return MnistCnnArrays(*_LAYOUT.views(vector))
 
 
 class _Scratch:
-    """What one thread needs for a group of images, and for nothing later."""
+    """Per-thread scratch memory for one group of images."""
 
     def __init__(self) -> None:
-        # Before pooling, and its gradient.
+        # Activations before pooling; also used for their gradient.
         self.values1 = aligned_floats(_GROUP, SIDE, SIDE, CHANNELS1)
         self.values2 = aligned_floats(_GROUP, _SIDE1, _SIDE1, CHANNELS2)
         self.pooled1_gradient = _bordered(_GROUP, _SIDE1, CHANNELS1)
@@ -164,15 +168,15 @@ class _Scratch:
 
 
 class MnistCnn(Classifier[Floats]):
-    """Mnist-CNN with scratch memory for batches of up to ``samples_max``.
+    """Mnist-CNN with scratch memory for batches of up to ``samples_max`` samples.
 
-    Inputs have shape (n, 784). Initial weights are within 1 / sqrt(inputs), as PyTorch's. That is
-    2.4 times less than what keeps the variance from layer to layer. Trained on 8,000 digits, the
-    model then does better on others.
+    Inputs have shape (n, 784). Initial weights are uniform within +/- 1 / sqrt(inputs), as in
+    PyTorch. That is 2.4 times smaller than the variance-preserving (He) initialization, and gave
+    better held-out accuracy after training on 8,000 digits.
     """
 
     def __init__(self, samples_max: int = SAMPLES_MAX, *, begins_early: bool = False) -> None:
-        """Allocate it; with ``begins_early`` its buckets are ready in ``EARLY_ORDER``."""
+        """Allocate the model; with ``begins_early``, buckets become ready in ``EARLY_ORDER``."""
         self._w3_blocks_first = _W3_BLOCKS_FIRST if begins_early else _W3_BLOCKS
         super().__init__(
             _LAYOUT, BUCKETS, added_to=_ADDED_TO, bounds=_BOUNDS, samples_max=samples_max
@@ -184,7 +188,7 @@ class MnistCnn(Classifier[Floats]):
         self._winners2 = np.zeros((samples_max, _SIDE2, _SIDE2, CHANNELS2), np.uint8)
         self._hidden = aligned_floats(samples_max, HIDDEN)
         self._windows1 = _windows(self._images, SIDE, KERNEL)
-        # For the gradient of W1, which slides over an image as W1 did in forward.
+        # For the gradient of W1: the output gradient slides over the image like a large kernel.
         self._wide_windows1 = _windows(self._images, KERNEL, SIDE)
         self._packed_w2 = aligned_floats(KERNEL, KERNEL * CHANNELS1, CHANNELS2)
 
@@ -204,7 +208,7 @@ class MnistCnn(Classifier[Floats]):
         *,
         trains: bool,
     ) -> Floats:
-        """Return the fully connected hidden layer, shape (n, 512)."""
+        """Return the fully connected hidden layer's output, shape (n, 512)."""
         del trains
         own, samples = MnistCnnArrays(*weights), len(inputs)
         assert inputs.shape == (samples, PIXELS)
@@ -229,7 +233,7 @@ class MnistCnn(Classifier[Floats]):
     def _convolve(
         self, weights: MnistCnnArrays, inputs: Floats, group: slice, scratch: _Scratch
     ) -> None:
-        """Take a group of images through both convolutions."""
+        """Run a group of images through both convolutions."""
         count = group.stop - group.start
         inside = slice(_BORDER, _BORDER + SIDE)
         self._images[group, inside, inside, 0] = inputs[group].reshape(count, SIDE, SIDE)
@@ -242,7 +246,7 @@ class MnistCnn(Classifier[Floats]):
         )
 
     def _connect(self, w3: Floats, blocks: range, hidden: Floats) -> None:
-        """Add what some rows of W3 make of the features."""
+        """Accumulate the product of the features with some row blocks of W3 into ``hidden``."""
         features = LayerInputs(self._pooled2[: len(hidden)].reshape(len(hidden), FEATURES))
         samples, threads = len(hidden), self._team.threads
         by_samples = samples >= _SAMPLES_MIN * threads
@@ -257,9 +261,10 @@ class MnistCnn(Classifier[Floats]):
         self._team.each(len(parts), connect)
 
     def _blocks_at_once(self, samples: int, needs: Callable[[int], None]) -> list[range]:
-        """Cut the blocks of W3 into runs that are worth waking threads for.
+        """Group the blocks of W3 into runs with enough work to justify waking threads.
 
-        Where blocks still come in, runs are short: a single one, if there are samples enough.
+        While blocks are still arriving, runs are short: a single block if the batch is large
+        enough.
         """
         products = samples * _W3_BLOCK_ELEMENTS
         size = _W3_BLOCKS
@@ -304,9 +309,9 @@ class MnistCnn(Classifier[Floats]):
         *,
         adds: bool,
     ) -> None:
-        """Write some blocks of the gradient of W3 from that of the hidden layer, shape (n, 512).
+        """Write blocks of W3's gradient, given the hidden layer's gradient, shape (n, 512).
 
-        ``go_back`` is called for the rows of each, if there is anything else to do with them.
+        If ``go_back`` is given, it is called with each range of rows.
         """
         features = LayerInputs(self._pooled2[: len(gradient)].reshape(len(gradient), FEATURES))
         runs = _w3_runs(blocks, self._team.threads)
@@ -331,12 +336,12 @@ class MnistCnn(Classifier[Floats]):
         sums: MnistCnnArrays,
         ready: Callable[[int], None],
     ) -> None:
-        """Go on from the gradient of the second pooling's output, shape (n, 7, 7, 64)."""
+        """Backpropagate from the gradient of the second pooling's output, shape (n, 7, 7, 64)."""
         samples = len(gradient)
         winners = self._winners2[:samples]
         rows = (CHANNELS2, KERNEL, KERNEL * CHANNELS1)
         w2, w2_sums = weights.w2.reshape(rows), sums.w2.reshape(rows)
-        # Each task of the filters reads all images, so they are few; those of images even them out.
+        # Each filter task reads all images, so there are few; the image tasks balance the load.
         channels, groups = cut(CHANNELS2, self._team.threads), _groups(samples, self._team.threads)
 
         def write(who: int, number: int) -> None:
@@ -382,13 +387,13 @@ class MnistCnn(Classifier[Floats]):
 
 @cache
 def _groups(samples: int, threads: int) -> tuple[slice, ...]:
-    """Cut a batch into groups of images."""
+    """Split a batch into groups of images."""
     return tuple(cut_tapering(samples, threads, _GROUP))
 
 
 @cache
 def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...]:
-    """Cut blocks of W3 into runs of rows for threads; a block's last one has its bucket."""
+    """Split blocks of W3 into row ranges; each block's last range has the bucket index."""
     runs: list[tuple[slice, int | None]] = []
     for block in blocks:
         start, stop = _W3_ROWS[block].start, _W3_ROWS[block].stop
@@ -401,14 +406,14 @@ def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...
 
 
 def _bordered(images: int, side: int, channels: int) -> Floats:
-    """Allocate images with a border of zeros, which convolutions read and nothing writes."""
+    """Allocate images with zero padding, which convolutions read and never write."""
     return aligned_floats(images, side + 2 * _BORDER, side + 2 * _BORDER, channels)
 
 
 def _windows(images: Floats, positions: int, size: int) -> Floats:
-    """View images with border as windows: shape (n, positions, positions, size, size * channels).
+    """View padded images as windows, shape (n, positions, positions, size, size * channels).
 
-    They overlap: the view must not be written.
+    The windows overlap, so the view must not be written.
     """
     image, line, pixel, _ = images.strides
     shape = (len(images), positions, positions, size, size * images.shape[3])

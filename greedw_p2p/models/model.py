@@ -1,4 +1,4 @@
-"""What a model is to a training job."""
+"""Interface between a model and a training job."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -8,42 +8,42 @@ from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.softmax import Labels
 
 InputT_contra = TypeVar("InputT_contra", contravariant=True)
-"""What a model takes for a batch's samples."""
+"""Type of a model's input batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """Sums over a batch: of the loss, and of the samples classified right."""
+    """Summed loss and number of correctly classified samples of a batch."""
 
     loss_sum: float
     correct: int
 
 
 def is_there(bucket: int) -> None:
-    """Let a model read the parameters of a bucket: all of them are what they should be."""
+    """Do nothing: the default ``needs`` callback, for parameters that are all available."""
 
 
 class Model(Protocol[InputT_contra]):
-    """Forward and backward over one flat vector of parameters, and scratch memory of its own.
+    """Forward and backward passes over a flat parameter vector, with private scratch memory.
 
-    Parameters and gradients are arrays in the order in which backward produces their gradients,
-    each starting on a cache line. Elements between arrays are zero in both. Their layouts are the
-    same, but for an embedding, of which a gradient has other rows, or none.
+    Parameters and gradients are stored as arrays in the order in which the backward pass produces
+    the gradients, each aligned to a cache line. The padding between arrays is zero in both. The two
+    layouts are equal except for an embedding, whose gradient has different rows or is absent.
     """
 
     @property
     def buckets(self) -> tuple[int, ...]:
-        """Elements of each bucket of the vector, in backward order."""
+        """Number of elements in each bucket, in backward order."""
         ...
 
     @property
     def elements(self) -> int:
-        """Elements of the parameters."""
+        """Number of elements in the parameter vector."""
         ...
 
     @property
     def samples_max(self) -> int:
-        """Most samples that a batch may have; more cost more scratch memory."""
+        """Maximum batch size; a larger one needs more scratch memory."""
         ...
 
     def initial_parameters(self, seed: int, parameters: Floats) -> None:
@@ -61,18 +61,19 @@ class Model(Protocol[InputT_contra]):
         needs: Callable[[int], None] = is_there,
         accumulate: bool = False,
     ) -> Score:
-        """Write the sum of the batch's gradients into ``gradient``, or add it if ``accumulate``.
+        """Write the batch's summed gradient to ``gradient``, or add it if ``accumulate``.
 
-        ``ready(bucket)`` is called for each bucket, in order, once it is final; ``needs(bucket)``
-        before the parameters of that bucket are read for the first time, and perhaps again later.
-        What either raises ends the computation, and the next one is not affected.
+        ``ready(bucket)`` is called for each bucket, in order, once its gradient is final.
+        ``needs(bucket)`` is called before the bucket's parameters are first read, and possibly
+        again later. An exception from either callback aborts the computation and does not affect
+        the next one.
         """
         ...
 
     def score(self, parameters: Floats, inputs: InputT_contra, labels: Labels) -> Score:
-        """Score a batch without a gradient."""
+        """Evaluate a batch without computing a gradient."""
         ...
 
     def classify(self, parameters: Floats, inputs: InputT_contra, count: int) -> Floats:
-        """Return the probability of each class, shape (count, classes), for so many samples."""
+        """Return the class probabilities of ``count`` samples, shape (count, classes)."""
         ...

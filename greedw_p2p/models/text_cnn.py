@@ -1,18 +1,18 @@
 """TextCNN: an embedding, filters over 3, 4 and 5 words with 100 maps each, and softmax.
 
-Each filter's answer is the largest over the text, through ReLU. While the model trains, half of
-those are dropped; each class's weights are kept within a norm of 3.
+Each filter's output is max-pooled over the text and passed through ReLU. Training applies dropout
+with probability 0.5 to these features, and limits the norm of each class's weights to 3.
 
 Source: Y. Kim, "Convolutional Neural Networks for Sentence Classification", EMNLP 2014.
 
-Memory is one flat vector in the order of backward, ``W b | W5 b5 | W4 b4 | W3 b3 | embedding`` with
-a bar between buckets. A gradient has of the embedding only the rows that its round touches.
+The parameters are one flat vector in backward order, ``W b | W5 b5 | W4 b4 | W3 b3 | embedding``,
+where bars separate the buckets. A gradient contains only the embedding rows that its round uses.
 
-The texts of a batch stand in one matrix, a row for each word, and are neighbours: so a convolution
-is one product for many texts, whatever their lengths. A few texts at a time go through it and the
-pooling, so that what lies between stays in the second cache.
+The texts of a batch are concatenated in one matrix with a row per word, so a convolution is one
+product for many texts of any lengths. A few texts at a time pass through the convolution and
+pooling, so that the intermediate values stay in the L2 cache.
 
-Threads share the work of a phase: each writes the values of other texts or filters than the others
+Each phase runs on several threads, which write disjoint texts or filters
 (:mod:`greedw_p2p.kernels.team`).
 """
 
@@ -43,39 +43,40 @@ from greedw_p2p.models.layout import Layout, Shapes
 from greedw_p2p.models.text_settings import TextSettings
 
 WIDTHS: Final = (5, 4, 3)
-"""Words that a filter sees, in the order of backward."""
+"""Filter widths in words, in backward order."""
 
 MAPS: Final = 100
 HIDDEN: Final = len(WIDTHS) * MAPS
 
 BORDER: Final = max(WIDTHS) - 1
-"""Rows of padding on both sides of a text, so that filters see each word in each of their places.
-Neighbours share them."""
+"""Rows of padding on each side of a text, so that every word is seen at every filter offset.
+Adjacent texts share their padding."""
 
 NORM_MAX: Final = 3.0
-"""Of the last layer's weights of each class."""
+"""Maximum norm of each class's weights in the output layer."""
 
 SAMPLES_MAX: Final = 64
-"""Texts that go through the model at once."""
+"""Maximum number of texts in one pass."""
 
 _EMBEDDING: Final = "embedding"
 _EMBEDDING_BOUND: Final = 0.05
 _GROUP_ROWS: Final = 256
-"""Rows that go through a convolution and its pooling together: 100 KB before, 100 KB after."""
+"""Number of rows that pass through a convolution and its pooling together: 100 KB of input and 100
+KB of output."""
 
 _FILTERS_AT_ONCE: Final = 25
-"""Whose gradients are one task: some tens of microseconds."""
+"""Filters per gradient task; a task takes a few tens of microseconds."""
 
 _TEXTS_MIN: Final = 8
-"""Whose part of all filters' gradients is worth a thread."""
+"""Minimum number of texts per thread for computing the filter gradients."""
 
 
 @dataclass(frozen=True, slots=True)
 class Texts:
-    """A batch: ``tokens`` has the texts one after the other, each with its borders in ``spans``.
+    """A batch of texts, concatenated in ``tokens``; ``spans`` has their padded ranges.
 
-    For a gradient ``rows`` has the row of the gradient's embedding for each token, ``NOWHERE`` for
-    padding, and ``keys`` what decides about each text's dropout.
+    Two fields are needed only for gradients. ``rows`` maps each token to its row in the embedding
+    gradient, or to ``NOWHERE`` for padding. ``keys`` holds each text's dropout key.
     """
 
     tokens: Numbers
@@ -99,15 +100,15 @@ class TextCnnArrays:
     embedding: Floats | None = None
 
     def filters(self) -> tuple[tuple[Floats, Floats], ...]:
-        """Return filters and bias of each width."""
+        """Return the filters and the bias for each width."""
         return (self.w5, self.b5), (self.w4, self.b4), (self.w3, self.b3)
 
 
 def shapes_of(settings: TextSettings) -> Shapes:
-    """Return names and shapes of the parameters.
+    """Return the names and shapes of the parameters.
 
-    The last layer's weights are (inputs, outputs), filters (out, words * dimension), and the
-    embedding has a row for each token; that of padding stays zero.
+    The output layer's weights have shape (inputs, outputs), and filters (out, words * dimension).
+    The embedding has one row per token; the padding token's row stays zero.
     """
     return (
         *_shapes_without_embedding(settings),
@@ -116,7 +117,7 @@ def shapes_of(settings: TextSettings) -> Shapes:
 
 
 def buckets_of(settings: TextSettings) -> tuple[int, ...]:
-    """Return the elements of each bucket of a gradient."""
+    """Return the number of elements in each gradient bucket."""
     shapes = _gradient_shapes(settings)
     pairs = [Layout(shapes[first : first + 2]).elements for first in range(0, len(shapes), 2)]
     return tuple(pairs)
@@ -140,10 +141,10 @@ def _shapes_without_embedding(settings: TextSettings) -> Shapes:
 
 
 class TextCnn(Classifier[Texts]):
-    """TextCNN with scratch memory for batches of up to ``samples_max``.
+    """TextCNN with scratch memory for batches of up to ``samples_max`` texts.
 
-    Initial filters and weights are within 1 / sqrt(inputs), as PyTorch's, the embedding within
-    0.25, as Kim's.
+    Initial filters and weights are uniform within +/- 1 / sqrt(inputs), as in PyTorch, and the
+    embedding within +/- ``_EMBEDDING_BOUND``.
     """
 
     def __init__(
@@ -152,14 +153,14 @@ class TextCnn(Classifier[Texts]):
         samples_max: int = SAMPLES_MAX,
         begin: Callable[[Floats], None] | None = None,
     ) -> None:
-        """Allocate it; ``begin`` may write better vectors over the embedding's random ones."""
+        """Allocate the model; ``begin`` may overwrite the random embedding with trained vectors."""
         dimension = settings.dimension
         shapes = _gradient_shapes(settings)
         bounds = {f"w{width}": (width * dimension) ** -0.5 for width in WIDTHS}
         super().__init__(
             Layout(shapes_of(settings)),
             buckets_of(settings),
-            # W is overwritten, but the gap behind it is not.
+            # W is overwritten, but the padding after it is not, so it must be zeroed too.
             added_to=tuple(name for name, _ in shapes),
             bounds=bounds | {"w": HIDDEN**-0.5, _EMBEDDING: _EMBEDDING_BOUND},
             samples_max=samples_max,
@@ -169,7 +170,7 @@ class TextCnn(Classifier[Texts]):
         longest = settings.longest + 2 * BORDER
         rows_max = samples_max * (settings.longest + BORDER) + BORDER
         self._rows = aligned_floats(rows_max, dimension)
-        # Groups of texts have their own borders here: their threads add to them.
+        # Each group of texts has its own padding rows, because different threads add to them.
         self._rows_gradient = aligned_floats(rows_max + samples_max * BORDER, dimension)
         self._windows = [_windows(self._rows, width) for width in WIDTHS]
         self._packed = [aligned_floats(1, width * dimension, MAPS) for width in WIDTHS]
@@ -182,7 +183,7 @@ class TextCnn(Classifier[Texts]):
         self._lists = [Lists.of(longest, max(MAPS, samples_max)) for _ in range(threads)]
 
     def initial_parameters(self, seed: int, parameters: Floats) -> None:
-        """Fill with uniform numbers, but for biases and the row of padding."""
+        """Initialize uniformly, except for the biases and the padding row, which are zero."""
         super().initial_parameters(seed, parameters)
         embedding = self._layout.views(parameters)[-1]
         if self._begin is not None:
@@ -190,7 +191,7 @@ class TextCnn(Classifier[Texts]):
         embedding[PADDING] = 0
 
     def constrain(self, parameters: Floats) -> None:
-        """Scale the last layer's weights of each class down to a norm of 3."""
+        """Clip the norm of each class's weights in the output layer to ``NORM_MAX``."""
         limit_columns(self._layout.views(parameters)[0], NORM_MAX)
 
     def _forward(
@@ -201,9 +202,9 @@ class TextCnn(Classifier[Texts]):
         *,
         trains: bool,
     ) -> Floats:
-        """Return what the filters found, shape (n, 300)."""
+        """Return the pooled features, shape (n, 300)."""
         for bucket in range(len(self._buckets)):
-            needs(bucket)  # filters and vectors are used from the first word on
+            needs(bucket)  # all parameters are needed from the first word on
         own, spans = TextCnnArrays(*weights), inputs.spans
         assert own.embedding is not None
         assert 1 <= len(spans) <= self.samples_max
@@ -224,7 +225,7 @@ class TextCnn(Classifier[Texts]):
         return hidden
 
     def _prepare(self, weights: TextCnnArrays, embedding: Floats, tokens: Numbers) -> None:
-        """Look up the words' vectors, and bring the filters into the order of a product."""
+        """Look up the word embeddings, and transpose the filters for the matrix product."""
         take_rows(embedding, tokens, self._rows[: len(tokens)])
         for (filters, _), packed in zip(weights.filters(), self._packed, strict=True):
             transpose(filters, packed[0])
@@ -232,7 +233,7 @@ class TextCnn(Classifier[Texts]):
     def _convolve(
         self, group: slice, kind: int, bias: Floats, spans: Spans, scratch: Floats
     ) -> None:
-        """Take some texts through the filters of one width, and through the pooling."""
+        """Run a group of texts through the filters of one width and the pooling."""
         firsts, stops, width = spans.firsts[group], spans.stops[group], WIDTHS[kind]
         first = int(firsts[0])
         places = int(stops[-1]) - first - width + 1
@@ -258,7 +259,7 @@ class TextCnn(Classifier[Texts]):
         *,
         adds: bool,
     ) -> None:
-        del adds  # all sums from here on are added to
+        del adds  # the remaining gradients always accumulate
         own, own_sums, count = TextCnnArrays(*weights), TextCnnArrays(*sums), len(inputs.spans)
         rows = self._rows[: len(inputs.tokens)]
         drop_half(gradient, inputs.keys)
@@ -286,7 +287,7 @@ class TextCnn(Classifier[Texts]):
     def _words_backward(
         self, weights: TextCnnArrays, inputs: Texts, gradient: Floats, sums: Floats
     ) -> None:
-        """Add the gradient of the words' vectors; ``gradient`` is that of the pooled output."""
+        """Add the word embeddings' gradient; ``gradient`` is that of the pooled output."""
         spans, groups = inputs.spans, _groups(inputs.spans)
         places = [slice(int(spans.firsts[g][0]), int(spans.stops[g][-1])) for g in groups]
 
@@ -313,7 +314,7 @@ class TextCnn(Classifier[Texts]):
 
 
 def _groups(spans: Spans) -> list[slice]:
-    """Cut a batch into runs of texts that go through a convolution together."""
+    """Split a batch into groups of texts that are convolved together."""
     groups, first = list[slice](), 0
     firsts, stops = spans.firsts.tolist(), spans.stops.tolist()
     for text in range(1, len(spans)):
@@ -324,7 +325,7 @@ def _groups(spans: Spans) -> list[slice]:
 
 
 def _windows(rows: Floats, width: int) -> Floats:
-    """View rows as what filters see, from each: shape (1, 1, places, 1, width * dimension)."""
+    """View rows as filter windows, shape (1, 1, positions, 1, width * dimension)."""
     row_bytes, step_bytes = rows.strides
     shape = (1, 1, len(rows) - width + 1, 1, width * rows.shape[1])
     return as_strided(rows, shape, (0, 0, row_bytes, 0, step_bytes))

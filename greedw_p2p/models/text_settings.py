@@ -1,6 +1,6 @@
-"""The sizes of a model of texts, as a job's spec carries them: they follow from its data.
+"""Dimensions of a text model, derived from the data and stored in the job spec.
 
-This imports no arrays: nodes that only agree on a job need none.
+This module does not import numpy, because nodes that only take part in consensus do not need it.
 """
 
 from typing import Annotated, Final
@@ -17,16 +17,17 @@ from greedw_p2p.limits import (
 from greedw_p2p.record import Record
 
 DIMENSION: Final = 100
-"""Of an embedding that begins with random numbers."""
+"""Dimension of a randomly initialized embedding."""
 
 
 class TextSettings(Record, frozen=True):
-    """What decides the size of a TextCNN.
+    """Settings that determine the size of a TextCNN.
 
-    ``vocabulary`` counts the rows of the embedding; ``longest`` the words of the longest text.
-    ``touched`` is the most rows that any round of the job touches: so many are reduced. It is 0 if
-    the embedding is not trained. ``embeddings`` is the file that its rows begin with, read only by
-    the node where the job was started; empty for random ones.
+    ``vocabulary`` is the number of embedding rows, and ``longest`` the number of words in the
+    longest text. ``touched`` is the maximum number of rows that any round of the job uses, and thus
+    the number of rows that are reduced; it is 0 if the embedding is frozen. ``embeddings`` is the
+    file of pretrained vectors, which only the node that submitted the job reads; it is empty for
+    random initialization.
     """
 
     vocabulary: Annotated[int, msgspec.Meta(ge=2, le=VOCABULARY_MAX + 2)]
@@ -38,9 +39,9 @@ class TextSettings(Record, frozen=True):
 
 
 class TextUse(Record, frozen=True, tag="text"):
-    """What the user says about a job on texts, as far as its :class:`TextSettings` depend on it.
+    """The user's options for a text job that affect its :class:`TextSettings`.
 
-    ``is_static`` tells that the embedding is not trained.
+    ``is_static`` means that the embedding is frozen.
     """
 
     epochs: Annotated[int, msgspec.Meta(ge=1)]

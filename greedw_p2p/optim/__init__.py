@@ -1,1 +1,1 @@
-"""Update rules: from a state and a mean gradient to the next state, in the same bits everywhere."""
+"""Optimizers: map a state and a mean gradient to the next state, bit-identical on all hosts."""

@@ -1,19 +1,19 @@
-"""Functions of one number from +, -, * and / alone, so that all hosts get equal bits.
+"""Scalar functions built only from +, -, * and /, so results are bit-identical on all hosts.
 
-Those of C libraries differ in the last bit between versions and processors.
+The versions in C libraries differ in the last bit between releases and CPUs.
 """
 
 import math
 from typing import Final
 
 _SINE: Final = tuple((-1) ** n / math.factorial(2 * n + 1) for n in range(8, -1, -1))
-"""Taylor's coefficients of sin(x) / x in powers of x**2, the highest first."""
+"""Taylor coefficients of sin(x) / x in powers of x**2, highest first."""
 
 
 def power(base: float, exponent: int) -> float:
-    """Return ``base`` to the power of a whole number, 0 or more, by repeated squaring.
+    """Return ``base`` to the power of a non-negative integer, by repeated squaring.
 
-    Its relative error is up to about ``exponent`` units of the last place: the same everywhere.
+    The relative error is up to about ``exponent`` ulp, and is the same on every host.
     """
     assert exponent >= 0
     result = 1.0
@@ -26,11 +26,11 @@ def power(base: float, exponent: int) -> float:
 
 
 def half_cosine(x: float) -> float:
-    """Return (1 + cos(pi * x)) / 2 for x from 0 to 1: it falls from exactly 1 to exactly 0.
+    """Return (1 + cos(pi * x)) / 2 for x in [0, 1], falling from exactly 1 to exactly 0.
 
-    That is 1 - sin(pi * x / 2)**2, and also the square of the sine that belongs to 1 - x. So the
-    argument never exceeds pi / 4, where nine terms of Taylor's series are within a unit of the
-    last place.
+    This equals both 1 - sin(pi * x / 2)**2 and sin(pi * (1 - x) / 2)**2. Using the form with the
+    smaller argument keeps the argument at most pi / 4, where nine Taylor terms are accurate to 1
+    ulp.
     """
     assert 0 <= x <= 1
     from_nearer_end = min(x, 1 - x)

@@ -1,12 +1,12 @@
-"""The optimizers, as PyTorch defines them.
+"""The optimizers, with PyTorch's definitions.
 
-Sources: I. Sutskever et al., ICML 2013 (momentum and Nesterov's), in the form of
+Sources: I. Sutskever et al., ICML 2013 (momentum and Nesterov momentum), in the form of
 ``torch.optim.SGD``: the learning rate multiplies the velocity when it is applied, not when it is
-gathered, and nothing is dampened. D. P. Kingma, J. Ba, ICLR 2015 (Adam). I. Loshchilov, F. Hutter,
-ICLR 2019 (AdamW).
+accumulated, and there is no dampening. D. P. Kingma, J. Ba, ICLR 2015 (Adam). I. Loshchilov, F.
+Hutter, ICLR 2019 (AdamW).
 
-Every number of a step follows from the settings and the step's number, so the state holds vectors
-alone. What is computed once for a step is computed in float64, and rounded to float32.
+All scalars of a step are derived from the settings and the step number, so the optimizer state
+holds only vectors. Per-step scalars are computed in float64 and rounded to float32.
 """
 
 import math
@@ -28,9 +28,9 @@ _FLOAT_BYTES: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What an update takes beside the state and the mean gradient.
+    """Per-step inputs of an update, other than the state and the mean gradient.
 
-    ``number`` counts the steps since the optimizer's vectors were zero, from 1.
+    ``number`` counts the steps since the optimizer state was zero, starting at 1.
     """
 
     number: int
@@ -38,21 +38,21 @@ class Step:
 
 
 class Optimizer:
-    """One rule with its settings. ``momentum`` is of use to two of them."""
+    """An update rule with its settings. Only momentum SGD and Nesterov use ``momentum``."""
 
     def __init__(self, settings: OptimizerSettings, momentum: float = 0.0) -> None:
         self._settings = settings
         self._momentum = np.float32(momentum)
         self._team = HERE.team
         self.rows = 1 + len(settings.slots)
-        """Vectors that a state holds: the parameters, then the optimizer's own."""
+        """Number of vectors in a state: the parameters, followed by the optimizer state."""
 
     def apply(self, state: Floats, gradient: Floats, new_state: Floats, step: Step) -> None:
-        """Write the state after one step with a mean gradient, shape (n,).
+        """Write the state after one step with the mean gradient ``gradient``, shape (n,).
 
-        Both states have shape (rows, n): parameters, then what ``OptimizerSettings.slots`` names,
-        which is zero at first. They must be different memory, so that a step which is given up
-        leaves the old state as it was.
+        Both states have shape (rows, n): the parameters, then the vectors named by
+        ``OptimizerSettings.slots``, which start at zero. The states must not share memory, so that
+        an aborted step leaves the old state unchanged.
         """
         scale = np.float32(clipping(gradient, self._settings.clip_norm))
         self._step(state, gradient, new_state, step, scale, slice(0, len(gradient)))
@@ -60,17 +60,17 @@ class Optimizer:
     def apply_part(
         self, state: Floats, gradient: Floats, new_state: Floats, step: Step, part: slice
     ) -> None:
-        """Write the elements ``part`` of what ``apply`` writes, and read no others.
+        """Compute only the elements ``part`` of ``apply``, without reading other elements.
 
-        All parts of a step together give the same bits, in whatever order. That needs an optimizer
-        that ``goes_by_parts``.
+        Applying all parts of a step, in any order, is bit-identical to ``apply``. Requires
+        ``goes_by_parts``.
         """
         assert self.goes_by_parts
         self._step(state, gradient, new_state, step, np.float32(1), part)
 
     @property
     def goes_by_parts(self) -> bool:
-        """Tell whether no element depends on another one: clipping takes the norm of all."""
+        """Whether the update is elementwise; gradient clipping needs the global norm."""
         return self._settings.clip_norm == 0
 
     def _step(
@@ -104,10 +104,10 @@ class Optimizer:
 
 
 def clipping(gradient: Floats, norm_max: float) -> float:
-    """Return the factor, at most 1, that brings a gradient's norm down to ``norm_max``.
+    """Return the factor, at most 1, that clips the gradient's norm to ``norm_max``.
 
-    Without a limit, which is 0, that is 1. So it is for a norm that is NaN, and an infinite one
-    gives NaN where the gradient is infinite: both go on to show in the loss.
+    The factor is 1 if ``norm_max`` is 0 (no limit) or the norm is NaN. An infinite norm gives 0,
+    which turns the infinite elements into NaN. In both cases the NaN then shows in the loss.
     """
     if norm_max == 0:
         return 1.0
@@ -116,7 +116,7 @@ def clipping(gradient: Floats, norm_max: float) -> float:
 
 
 def adam_factors(settings: OptimizerSettings, step: Step, scale: np.float32) -> AdamFactors:
-    """Return the numbers of one step of Adam or AdamW on ``scale`` times the gradient."""
+    """Return the coefficients of one Adam or AdamW step on ``scale`` times the gradient."""
     assert step.number >= 1
     is_decoupled = settings.kind is OptimizerKind.ADAMW
     decay = settings.weight_decay

@@ -1,6 +1,6 @@
-"""The learning rate by round: the same bits on every node, which all compute it for themselves.
+"""Learning rate schedules. Every node computes the rate locally, with bit-identical results.
 
-Source of the cosine: I. Loshchilov, F. Hutter, ICLR 2017, without restarts.
+Source of the cosine schedule: I. Loshchilov, F. Hutter, ICLR 2017, without restarts.
 """
 
 from greedw_p2p.optim.arithmetic import half_cosine, power
@@ -8,12 +8,12 @@ from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
 
 
 def rate_factor(schedule: ScheduleSettings, round_number: int, rounds: int) -> float:
-    """Return what the learning rate is multiplied by in a round, above 0 and at most 1.
+    """Return the learning rate multiplier for a round, in (0, 1].
 
     Args:
-        schedule: what the job says.
-        round_number: from 0, of the whole job: one that goes on counts the rounds before it.
-        rounds: of the whole job.
+        schedule: the job's schedule.
+        round_number: zero-based round of the whole job; a resumed job includes its earlier rounds.
+        rounds: total number of rounds in the job.
     """
     assert 0 <= round_number < rounds
     warmup = schedule.warmup_rounds

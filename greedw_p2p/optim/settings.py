@@ -1,6 +1,6 @@
-"""What decides how mean gradients become steps, as a job's spec carries it.
+"""Optimizer and learning rate schedule settings, as stored in the job spec.
 
-This imports no arrays: nodes that only agree on a job need none.
+This module does not import numpy, because nodes that only take part in consensus do not need it.
 """
 
 from enum import StrEnum
@@ -13,7 +13,7 @@ from greedw_p2p.record import Record
 
 
 class OptimizerKind(StrEnum):
-    """The rule of an update; ``SGD`` is the one without momentum."""
+    """The update rule; ``SGD`` has no momentum."""
 
     SGD = "sgd"
     MOMENTUM = "momentum"
@@ -30,22 +30,22 @@ WEIGHT_DECAY_MAX: Final = 1e3
 
 WeightDecay = Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_DECAY_MAX)]
 Beta = Annotated[float, msgspec.Meta(ge=0, lt=1)]
-"""How much of an average stays at each step."""
+"""Decay rate of an exponential moving average."""
 
 Epsilon = Annotated[float, msgspec.Meta(ge=1e-30, le=1)]
-"""Above zero in float32 too, or parameters without a gradient would become NaN."""
+"""Must be positive in float32 too, or parameters with a zero gradient would become NaN."""
 
 ClipNorm = Annotated[float, msgspec.Meta(ge=0, le=1e30)]
 StepFactor = Annotated[float, msgspec.Meta(gt=0, le=1)]
 
 
 class OptimizerSettings(Record, frozen=True):
-    """An optimizer and what it is set to, beside the learning rate and the momentum.
+    """An optimizer and its hyperparameters, except for the learning rate and the momentum.
 
-    ``weight_decay`` times the parameters is added to the gradient; AdamW instead shrinks the
-    parameters by that times the learning rate. ``beta1``, ``beta2`` and ``epsilon`` are Adam's. A
-    mean gradient whose Euclidean norm is above ``clip_norm`` is scaled down to it first; 0 clips
-    nothing.
+    ``weight_decay`` times the parameters is added to the gradient; AdamW instead subtracts that
+    term, times the learning rate, from the parameters. ``beta1``, ``beta2`` and ``epsilon`` apply
+    to Adam and AdamW. A mean gradient whose Euclidean norm exceeds ``clip_norm`` is first scaled
+    down to that norm; 0 disables clipping.
     """
 
     kind: OptimizerKind = OptimizerKind.MOMENTUM
@@ -57,14 +57,14 @@ class OptimizerSettings(Record, frozen=True):
 
     @property
     def slots(self) -> tuple[str, ...]:
-        """Names of the vectors that the optimizer keeps, each as long as the parameters."""
+        """Names of the optimizer state vectors, each as long as the parameters."""
         if self.kind in ADAPTIVE:
             return ("first_moment", "second_moment")
         return ("velocity",) if self.kind in WITH_MOMENTUM else ()
 
 
 class ScheduleKind(StrEnum):
-    """How the learning rate changes from round to round, once it is warmed up."""
+    """The shape of the learning rate schedule after the warm-up."""
 
     CONSTANT = "constant"
     STEP = "step"
@@ -72,11 +72,11 @@ class ScheduleKind(StrEnum):
 
 
 class ScheduleSettings(Record, frozen=True):
-    """A schedule of the learning rate, by the rounds of the whole job.
+    """A learning rate schedule over the rounds of the whole job.
 
-    The rate grows evenly over the first ``warmup_rounds``. With ``step`` it is multiplied by
-    ``step_factor`` after every ``step_rounds``; with ``cosine`` it falls along half a cosine from
-    the end of the warm-up to zero after the last round.
+    The rate grows linearly during the first ``warmup_rounds``. With ``step`` it is multiplied by
+    ``step_factor`` every ``step_rounds`` rounds. With ``cosine`` it follows half a cosine period
+    from the end of the warm-up to zero after the last round.
     """
 
     kind: ScheduleKind = ScheduleKind.CONSTANT

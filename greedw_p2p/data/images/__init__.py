@@ -1,1 +1,1 @@
-"""Images of digits, and pictures to be recognised."""
+"""Digit data sets, and image files to classify."""

@@ -1,7 +1,7 @@
-"""Reader of IDX, the format of the MNIST files: a magic number, sizes, then raw bytes.
+"""Reader for IDX, the MNIST file format: a magic number, the sizes, then raw bytes.
 
-Everything a file announces is checked against its size on disk before memory is allocated, and a
-compressed file is never expanded beyond what it announced.
+The declared size is checked against the size on disk before memory is allocated, and a compressed
+file is never expanded beyond its declared size.
 """
 
 import gzip
@@ -20,17 +20,19 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB
 
 CONTENT_BYTES_MAX: Final = 1024 * MIB
-"""Largest decoded file. All 70,000 MNIST digits take 52 MiB, the 814,255 of EMNIST 609 MiB."""
+"""Maximum decoded file size. All 70,000 MNIST digits take 52 MiB, and EMNIST's 814,255 take 609
+MiB."""
 
 _DEFLATE_RATIO_MAX: Final = 1032
-"""Deflate cannot expand a byte to more: a larger claim is false before anything is read."""
+"""Maximum compression ratio of deflate. A header that declares more is rejected without reading the
+body."""
 
 _UNSIGNED_BYTE: Final = 0x08
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 
 class _Content(Protocol):
-    """A stream of decoded bytes; a short read means its end."""
+    """A stream of decoded bytes; a short read means end of stream."""
 
     def read(self, size: int, /) -> bytes: ...
 
@@ -38,17 +40,17 @@ class _Content(Protocol):
 def read_idx(file: Traversable, dimensions: int) -> NDArray[np.uint8]:
     """Read an IDX file of unsigned bytes with the given number of dimensions, gzip or plain.
 
-    Whether it is compressed is told from its first bytes, not from its name.
+    Compression is detected from the first bytes, not from the file name.
 
     Raises:
-        DataSetError: naming the file, if it cannot be read, is not such a file, or is truncated
-            or longer than it says.
+        DataSetError: the file is unreadable, is not such an IDX file, or is shorter or longer than
+            its header declares.
     """
     try:
         with file.open("rb") as raw:
             return _read_open(file, raw, dimensions)
     except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-        raise _malformed(file, f"its gzip stream is broken: {error}") from error
+        raise _malformed(file, f"its gzip stream is corrupt: {error}") from error
     except OSError as error:
         raise DataSetError(
             f"cannot read {path_text(file)}: {error.strerror or error}",
@@ -70,26 +72,30 @@ def _read_open(file: Traversable, raw: IO[bytes], dimensions: int) -> NDArray[np
 def _read_content(
     file: Traversable, content: _Content, dimensions: int, available: int
 ) -> NDArray[np.uint8]:
-    """Read header and body; ``available`` bounds the bytes that the content can have at all."""
+    """Read the header and the body; ``available`` is an upper bound on the content size."""
     shape = _read_header(file, content, dimensions)
     body_bytes = math.prod(shape)
     if body_bytes > CONTENT_BYTES_MAX:
-        raise _malformed(file, f"it announces {body_bytes} bytes, limit {CONTENT_BYTES_MAX}")
+        raise _malformed(
+            file, f"its header declares {body_bytes} bytes, but the limit is {CONTENT_BYTES_MAX}"
+        )
     if body_bytes > available:
-        raise _malformed(file, f"it is truncated: it announces {body_bytes} bytes of content")
+        raise _malformed(
+            file, f"it is truncated: its header declares {body_bytes} bytes of content"
+        )
     values = np.empty(body_bytes, dtype=np.uint8)
     read_bytes = _read_into(content, values.data)
     if read_bytes < body_bytes:
         raise _malformed(
-            file, f"it is truncated: {read_bytes} of {body_bytes} announced bytes are there"
+            file, f"it is truncated: it has {read_bytes} of the {body_bytes} declared bytes"
         )
     if content.read(1):
-        raise _malformed(file, f"it goes on after the {body_bytes} bytes that it announces")
+        raise _malformed(file, f"it has extra data after the {body_bytes} declared bytes")
     return values.reshape(shape)
 
 
 def _read_header(file: Traversable, content: _Content, dimensions: int) -> tuple[int, ...]:
-    """Return the announced shape."""
+    """Read the header and return the declared shape."""
     header_bytes = 4 * (1 + dimensions)
     header = content.read(header_bytes)
     magic, expected = header[:4].hex(), bytes((0, 0, _UNSIGNED_BYTE, dimensions)).hex()
@@ -101,15 +107,17 @@ def _read_header(file: Traversable, content: _Content, dimensions: int) -> tuple
         )
     if magic != expected:
         if header.isascii() and header.translate(None, b"\t\r\n").decode().isprintable():
-            raise _malformed(file, "it is a text, and no images or labels")
-        raise _malformed(file, f"it starts with 0x{magic}, an IDX file of this kind 0x{expected}")
+            raise _malformed(file, "it contains text, not images or labels")
+        raise _malformed(
+            file, f"it starts with 0x{magic}, but an IDX file of this kind starts with 0x{expected}"
+        )
     return tuple(
         int.from_bytes(header[4 * axis : 4 * axis + 4], "big") for axis in range(1, dimensions + 1)
     )
 
 
 def _read_into(content: _Content, target: memoryview) -> int:
-    """Fill ``target`` as far as the content goes; return the number of bytes."""
+    """Read into ``target`` until it is full or the stream ends; return the bytes read."""
     filled = 0
     while filled < len(target):
         piece = content.read(min(MIB, len(target) - filled))

@@ -1,4 +1,4 @@
-"""Handwritten digits: the embedded ones, or a folder with the original MNIST files."""
+"""Handwritten digits: the embedded data set, or a directory of original MNIST files."""
 
 import hashlib
 from collections.abc import Sequence
@@ -22,28 +22,28 @@ SIDE: Final = 28
 PIXELS: Final = SIDE * SIDE
 
 _SETS: Final = ("", "emnist-digits-", "emnist-mnist-")
-"""What the names of a set's files begin with; a folder may have several sets."""
+"""File name prefixes of the supported data sets; a directory may contain several."""
 
 _LARGER_SETS: Final = {
     "emnist-letters": 26, "emnist-balanced": 47, "emnist-bymerge": 47, "emnist-byclass": 62
 }  # fmt: skip
-"""Sets that no model here is made for, and how many classes they have."""
+"""Data sets that the built-in models do not support, with their numbers of classes."""
 
 _TRAIN: Final = ("train",)
 _HELD_OUT: Final = ("t10k", "t2k", "test")
-"""Looked for in this order: the official test set's name, the embedded set's, EMNIST's."""
+"""Names of the held-out split, in search order: MNIST's, the embedded data set's, EMNIST's."""
 
-_CLASSES_HINT: Final = "leave out other classes than 0 to 9, or train a program of your own"
+_CLASSES_HINT: Final = "remove the classes other than 0 to 9, or train with your own program"
 _NAMED_MAX: Final = 4
 _HINT: Final = (
-    "the folder must hold train-images-idx3-ubyte, train-labels-idx1-ubyte,"
-    " t10k-images-idx3-ubyte and t10k-labels-idx1-ubyte, each plain or with .gz"
+    "the directory must contain train-images-idx3-ubyte, train-labels-idx1-ubyte, "
+    "t10k-images-idx3-ubyte and t10k-labels-idx1-ubyte, each plain or with .gz"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Digits:
-    """Images, shape (n, 784), and their labels, shape (n,), 0 to 9; both bytes, not writeable."""
+    """Images, shape (n, 784), and labels from 0 to 9, shape (n,); both read-only uint8."""
 
     images: NDArray[np.uint8]
     labels: NDArray[np.uint8]
@@ -54,7 +54,7 @@ class Digits:
 
 @dataclass(frozen=True, slots=True)
 class DigitSet:
-    """What a job trains on, and the held-out digits that it is scored on."""
+    """The training digits of a job, and the held-out digits for its evaluation."""
 
     train: Digits
     held_out: Digits
@@ -62,31 +62,31 @@ class DigitSet:
 
     @property
     def line(self) -> str:
-        """What is there, on one line."""
+        """A one-line summary of the data set."""
         return (
             f"{len(self.train) + len(self.held_out):,} images in {len(self.images_by_class())}"
             f" classes, {len(self.held_out):,} of them held out"
         )
 
     def images_by_class(self) -> dict[str, int]:
-        """Return how many images each class that occurs has, held-out ones included."""
+        """Return the number of images in each class that occurs, including held-out images."""
         labels = np.concatenate((self.train.labels, self.held_out.labels))
         counts = np.bincount(labels).tolist()
         return {str(label): count for label, count in enumerate(counts) if count}
 
 
 def load_digits(data_dir: str) -> DigitSet:
-    """Read a folder of IDX files, or the embedded digits if ``data_dir`` is empty.
+    """Read a directory of IDX files, or the embedded digits if ``data_dir`` is empty.
 
     Raises:
-        DataSetError: naming the folder or file, and what to do.
+        DataSetError: with the name of the directory or file, and what to do.
     """
     return _read_folder(_folder(data_dir)) if data_dir else _embedded()
 
 
 @cache
 def _embedded() -> DigitSet:
-    """Read them once: who opens a job has asked for the facts of its data before."""
+    """Read the embedded digits; cached because a job's data is inspected before it opens."""
     return _read_folder(resources.files("greedw_p2p.data") / "mnist10k")
 
 
@@ -101,18 +101,18 @@ def _folder(data_dir: str) -> Traversable:
     try:
         is_folder, is_there = folder.is_dir(), folder.exists()
     except OSError as error:
-        raise DataSetError(f"cannot look into the data folder {data_dir!r}: {error}") from error
+        raise DataSetError(f"cannot access the data directory {data_dir!r}: {error}") from error
     if is_there and not is_folder:
-        raise DataSetError(f"{data_dir} is a file, not a data folder", hint=_HINT)
+        raise DataSetError(f"{data_dir} is a file, not a data directory", hint=_HINT)
     if not is_folder:
-        raise DataSetError(f"there is no data folder {data_dir} on this host", hint=_HINT)
+        raise DataSetError(f"the data directory {data_dir} does not exist on this host", hint=_HINT)
     return folder
 
 
 def _read_part(
     folder: Traversable, sets: tuple[str, ...], parts: tuple[str, ...]
 ) -> tuple[str, Digits]:
-    """Return the first of some sets that is there, and what one of its parts holds."""
+    """Return the prefix of the first data set found, and the digits of one of its splits."""
     images_file = _find(folder, [(name, part) for name in sets for part in parts], "images", "idx3")
     part = next(part for part in parts if f"{part}-images" in images_file.name)
     name = images_file.name.partition(f"{part}-images")[0]
@@ -127,13 +127,14 @@ def _read_part(
         )
     if len(images) != len(labels):
         raise DataSetError(
-            f"{images_name} holds {len(images)} images, but {labels_name} {len(labels)} labels",
-            hint="fetch both files again, from the same place",
+            f"{images_name} holds {len(images)} images, but {labels_name} holds {len(labels)} "
+            "labels",
+            hint="fetch both files again from the same source",
         )
     if int(labels.max()) >= CLASSES:
         raise DataSetError(
-            f"{labels_name} holds the label {int(labels.max())}: the models of images have"
-            f" {CLASSES} classes, 0 to {CLASSES - 1}",
+            f"{labels_name} holds the label {int(labels.max())}, but the image models have "
+            f"{CLASSES} classes, 0 to {CLASSES - 1}",
             hint=_CLASSES_HINT,
         )
     images.setflags(write=False)
@@ -144,9 +145,9 @@ def _read_part(
 def _find(
     folder: Traversable, begins: Sequence[tuple[str, str]], what: str, form: str
 ) -> Traversable:
-    """Return the first regular file of the names that the same content goes by.
+    """Return the first regular file among the alternative names of the same content.
 
-    Some programs unpack each file into a folder of its own that is called like one.
+    Some archive tools extract each file into its own directory, which has one of these names.
     """
     names = [
         f"{name}{part}-{what}{separator}{form}-ubyte{suffix}"
@@ -155,15 +156,15 @@ def _find(
         for suffix in ("", ".gz")
     ]
     for name in names:
-        # A pipe of that name would block whoever opens it; only regular files are looked at.
+        # Opening a named pipe would block, so only regular files are accepted.
         for file in (folder / name, *(folder / name / inner for inner in names)):
             if file.is_file():
                 return file
     for name, classes in _LARGER_SETS.items():
         if any((folder / f"{name}-{part}").is_file() for part in names):
             raise DataSetError(
-                f"{path_text(folder)} holds {name}, which has {classes} classes: the models of"
-                f" images have {CLASSES}",
+                f"{path_text(folder)} holds {name}, which has {classes} classes, but the image "
+                f"models have {CLASSES}",
                 hint=_CLASSES_HINT,
             )
     others = ", ".join(names[1:_NAMED_MAX])
@@ -175,7 +176,7 @@ def _sizes(images: NDArray[np.uint8]) -> str:
 
 
 def _digest_of(train: Digits, held_out: Digits) -> ContentDigest:
-    """Return a digest of what was decoded: sizes, images and labels of both parts."""
+    """Return a digest of the decoded sizes, images and labels of both splits."""
     content = hashlib.blake2b(b"greedw digits 1\0", digest_size=DIGEST_BYTES)
     for part in (train, held_out):
         content.update(len(part).to_bytes(8, "big"))

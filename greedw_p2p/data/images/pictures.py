@@ -1,8 +1,8 @@
-"""Pictures as people have them, made into what a model of digits was trained on.
+"""Preprocessing of users' image files into the input format of the digit models.
 
-MNIST's digits are light on dark, 20 pixels high or wide, with their centre of mass in the middle of
-28 x 28. A picture of that size is taken as it is, or inverted. Of any other the digit is cut out,
-and brought into that form.
+MNIST digits are light on dark and 20 pixels high or wide, with their center of mass at the center
+of a 28 x 28 image. An image of that size is used unchanged or inverted. From an image of any other
+size, the digit is cropped and normalized to that format.
 
 Source: Y. LeCun et al., "Gradient-Based Learning Applied to Document Recognition", 1998.
 """
@@ -24,52 +24,55 @@ from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import DataSetError
 
 FORMATS: Final = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "PPM")
-"""What is tried. Pillow knows more, and runs other programs for some of them."""
+"""Accepted formats. Pillow supports more, but runs external programs for some of them."""
 
 _ENDINGS: Final = frozenset(
     {".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".pgm", ".ppm"}
     | {".avif", ".heic", ".heif"}
 )
-"""The last ones are not read: it is better to say so than to pass over a telephone's pictures."""
+"""File extensions of images. AVIF and HEIF cannot be read; they are listed so that phone photos
+cause an error instead of being silently skipped."""
 
 _DIGIT_SIDE: Final = 20
 _SIDE_MAX: Final = 512
-"""Larger pictures are made as small as this first: a telephone's have 50 million pixels."""
+"""Larger images are first downscaled to this side length; phone photos have 50 million pixels."""
 
 _FAINT: Final = 0.25
-"""Of the strongest difference from the background: what is less is paper, noise or shadow."""
+"""Ink threshold, as a fraction of the largest difference from the background. Smaller differences
+are paper, noise or shadow."""
 
 _PALE: Final = 0.6
-"""Of all that there could be: a digit whose strongest difference is less gets more contrast."""
+"""Low-contrast threshold, as a fraction of the full range. A digit whose largest difference from
+the background is smaller is reported as having its contrast raised."""
 
 _SHADOW: Final = 64
-"""By how much the background's colour may differ from its usual one."""
+"""Maximum difference of a background pixel from the median color of the border."""
 
 _THIN: Final = 0.085
-"""Mean brightness. MNIST's digits have 0.13; one with less was drawn with a thin line, and became
-pale as it was scaled down."""
+"""Mean brightness below which a digit is brightened; MNIST digits average 0.13. Such a digit was
+drawn with a thin stroke, which fades when it is downscaled."""
 
 Grey = NDArray[np.float32]
 
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """A digit of shape (28, 28), light on dark, and what was done to get it."""
+    """A digit of shape (28, 28), light on dark, and the preprocessing steps applied to it."""
 
     pixels: NDArray[np.uint8]
     changes: tuple[str, ...]
 
 
 def read_picture(path: Path) -> Picture | None:
-    """Read a picture; None if the file is none, and is not named like one.
+    """Read an image; return None if neither the content nor the extension is an image's.
 
     Raises:
-        DataSetError: it cannot be read, is damaged, far too large, or shows nothing.
+        DataSetError: the file is unreadable, corrupt, far too large, or blank.
     """
     try:
         content = io.BytesIO(path.read_bytes())
         with warnings.catch_warnings():
-            # Pillow's limit is an error at twice the size that it warns of.
+            # Pillow still raises an error at twice the size at which it warns.
             warnings.simplefilter("ignore", Image.DecompressionBombWarning)
             with Image.open(content, formats=FORMATS) as opened:
                 opened.draft(None, (_SIDE_MAX, _SIDE_MAX))
@@ -78,7 +81,7 @@ def read_picture(path: Path) -> Picture | None:
         if path.suffix.lower() not in _ENDINGS:
             return None
         raise DataSetError(
-            f"{path_text(path)} is no picture that greedw can read, whatever its name says",
+            f"{path_text(path)} has an image file extension, but not a format that greedw can read",
             hint="save it again, as PNG or JPEG",
         ) from None
     except (OSError, SyntaxError, ValueError, Image.DecompressionBombError) as error:
@@ -90,21 +93,21 @@ def read_picture(path: Path) -> Picture | None:
     picture = as_digit(colours)
     if picture is None:
         raise DataSetError(
-            f"{path_text(path)} shows nothing: all of it has one colour",
-            hint="a digit must be lighter or darker than what is around it",
+            f"{path_text(path)} is blank: it has a single color",
+            hint="the digit must be lighter or darker than its background",
         )
     return picture
 
 
 def pictures_in(folder: Path) -> Iterator[Path]:
-    """Yield the files of a folder that are named like pictures, in the order of their names."""
+    """Yield the files of a directory that have an image extension, in natural order."""
     for path in sorted(folder.iterdir(), key=_natural):
         if path.suffix.lower() in _ENDINGS and not path.name.startswith(".") and path.is_file():
             yield path
 
 
 def as_digit(colours: NDArray[np.uint8]) -> Picture | None:
-    """Bring a picture of shape (height, width, colours) into MNIST's form; None if it is plain."""
+    """Convert an image, shape (height, width, channels), to MNIST's format; None if blank."""
     differences = colours - _background(colours)
     strongest = np.abs(differences).max(axis=2)
     peak = float(strongest.max())
@@ -121,9 +124,9 @@ def as_digit(colours: NDArray[np.uint8]) -> Picture | None:
 
 
 def _background(colours: NDArray[np.uint8]) -> Grey:
-    """Return the colour of what is around the digit, as the border has it.
+    """Estimate the background color from the image's border.
 
-    On a photograph light falls off from one side to the other: the colour is a plane over it.
+    Lighting varies across a photograph, so the color is fitted as a plane.
     """
     height, width = colours.shape[:2]
     rows, columns = np.indices((height, width), np.float32)
@@ -131,7 +134,7 @@ def _background(colours: NDArray[np.uint8]) -> Grey:
     is_border[1:-1, 1:-1] = False
     border = colours[is_border].astype(np.float32)
     usual: Grey = np.median(border, axis=0).astype(np.float32)
-    # What touches the border is left out.
+    # Exclude ink that touches the border.
     is_usual = np.abs(border - usual).max(axis=1) <= _SHADOW
     if (height, width) == (SIDE, SIDE) or not is_usual.any():
         return usual
@@ -142,17 +145,17 @@ def _background(colours: NDArray[np.uint8]) -> Grey:
 
 
 def _colours(opened: Image.Image) -> NDArray[np.uint8]:
-    """Return a picture as it is seen: upright, and on white paper where it is transparent."""
+    """Return an image as displayed: upright, with transparency composited on a background."""
     image: Image.Image = ImageOps.exif_transpose(opened)
     if image.mode == "F" or image.mode.startswith("I"):
-        # 16 bits or more: Pillow would cut off all above 255.
+        # 16 bits or more: rescale, because Pillow would clip values above 255.
         values = np.asarray(image, np.float32)
         least, most = float(values.min()), float(values.max())
         scaled = (values - least) * (255 / max(most - least, 1))
         image = Image.fromarray(scaled.astype(np.uint8))
     if image.has_transparency_data:
         drawn = image.convert("RGBA")
-        # What is drawn in white on nothing was drawn for a dark page.
+        # A white drawing on a transparent background needs a dark background to be visible.
         for paper in ("white", "black"):
             page = Image.new("RGBA", drawn.size, paper)
             page.alpha_composite(drawn)
@@ -167,7 +170,7 @@ def _colours(opened: Image.Image) -> NDArray[np.uint8]:
 
 
 def _cut_out(digit: Grey, is_ink: NDArray[np.bool_]) -> Grey:
-    """Return the part that a digit covers, scaled to 20 pixels."""
+    """Crop to the digit's bounding box, and scale its longer side to 20 pixels."""
     rows, columns = (np.flatnonzero(is_ink.any(axis=axis)) for axis in (1, 0))
     part = digit[rows[0] : rows[-1] + 1, columns[0] : columns[-1] + 1]
     height, width = part.shape
@@ -178,7 +181,7 @@ def _cut_out(digit: Grey, is_ink: NDArray[np.bool_]) -> Grey:
 
 
 def _in_the_middle(digit: Grey) -> NDArray[np.uint8]:
-    """Return 28 x 28 pixels with the centre of a digit's mass in their middle."""
+    """Place a digit in a 28 x 28 image, with its center of mass at the center."""
     digit = digit / max(float(digit.max()), 1)
     if digit.sum() < _THIN * SIDE * SIDE:
         digit = np.sqrt(digit)
@@ -196,6 +199,6 @@ def _centre(masses: Grey) -> float:
 
 
 def _natural(path: Path) -> tuple[Any, ...]:
-    """Order names as people do: 2.png before 10.png."""
-    parts = re.split("([0-9]+)", path.name.lower())  # texts and figures take turns
+    """Return a natural sort key, so that 2.png comes before 10.png."""
+    parts = re.split("([0-9]+)", path.name.lower())  # text and digits alternate
     return tuple(int(part) if number % 2 else part for number, part in enumerate(parts))

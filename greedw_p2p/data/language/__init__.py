@@ -1,1 +1,1 @@
-"""Labelled texts, their words, and vectors of words."""
+"""Labeled texts, tokenization and word vectors."""

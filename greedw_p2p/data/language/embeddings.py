@@ -1,8 +1,8 @@
-"""Vectors of words from a text file, as word2vec, fastText and GloVe write them.
+"""Reader for word vectors in the text format of word2vec, fastText and GloVe.
 
-Each line is a word and its numbers, with blanks between; some files begin with a line of two
-numbers, how many words there are and how long their vectors. Words are compared as bytes: among
-millions some are no UTF-8, and some have blanks in them, but no text has such a word.
+Each line is a word followed by its vector, separated by spaces. Some files start with a header of
+two numbers: the word count and the dimension. Words are compared as bytes, because large files
+contain words that are not UTF-8 or that include spaces; the tokenizer never produces such words.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import KIB, VECTOR_FLOATS_MAX
 from greedw_p2p.record import DIGEST_BYTES
 
-_HINT: Final = "each line must be a word and the numbers of its vector, with spaces between"
+_HINT: Final = "each line must be a word followed by the numbers of its vector, separated by spaces"
 _BINARY_HINT: Final = (
     "write it as text, for instance with gensim: KeyedVectors.load_word2vec_format(FILE,"
     " binary=True).save_word2vec_format(NEW_FILE)"
@@ -34,9 +34,9 @@ _BINARY: Final = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
 @dataclass(frozen=True, slots=True)
 class VectorFacts:
-    """What a file of vectors holds; ``found`` counts the words that were looked for and are there.
+    """Summary of a vector file; ``found`` counts the requested words that it contains.
 
-    The digest is that of words and numbers as they are written, however the file is stored.
+    The digest covers the words and numbers as written, regardless of compression and encoding.
     """
 
     words: int
@@ -46,21 +46,21 @@ class VectorFacts:
     notes: tuple[str, ...]
 
     def line_for(self, vocabulary: Sequence[str]) -> str:
-        """Tell for how many of the words that were looked for there are vectors."""
+        """Return a one-line summary of how many words of ``vocabulary`` have vectors."""
         return f"vectors for {self.found:,} of {len(vocabulary):,} words"
 
 
 def dimension_of(path: str) -> int:
-    """Return how long the vectors in a file are, by its first line.
+    """Return the dimension of the vectors in a file, based on its first line.
 
     Raises:
-        DataSetError: naming the file, if it cannot be read or is none of this kind.
+        DataSetError: the file is unreadable or is not a vector file.
     """
     file = path_of(path)
     begin = next(pieces_of(file, []), b"")
     first = begin.partition(b"\n")[0].split()
     if _is_header(first) and _BINARY.search(begin[: 4 * KIB]):
-        raise malformed(file, 2, "it is in word2vec's binary form", _BINARY_HINT)
+        raise malformed(file, 2, "it is in word2vec's binary format", _BINARY_HINT)
     dimension = int(first[1]) if _is_header(first) else len(first) - 1
     if not 2 <= dimension <= VECTOR_FLOATS_MAX:
         what = (
@@ -73,15 +73,15 @@ def dimension_of(path: str) -> int:
 
 
 def read_embeddings(path: str, vocabulary: tuple[str, ...], embedding: NDArray[np.float32]) -> int:
-    """Write the vectors of the words that a file has; return how many those are.
+    """Copy the file's vectors into ``embedding``, and return the number of words found.
 
     Args:
         path: the file, plain or compressed.
         vocabulary: the words from token ``FIRST_WORD`` on.
-        embedding: a row for each token; those of words that the file lacks stay as they are.
+        embedding: one row per token; the rows of words that the file lacks are unchanged.
 
     Raises:
-        DataSetError: naming the file and its line, if it is truncated or malformed; or the file has
+        DataSetError: the file is truncated or malformed (the message names the line), or contains
             none of the words.
     """
     found = 0
@@ -94,10 +94,10 @@ def read_embeddings(path: str, vocabulary: tuple[str, ...], embedding: NDArray[n
 
 
 def vector_facts(path: str, vocabulary: Sequence[str]) -> VectorFacts:
-    """Tell what a file of vectors holds, and for how many of some words it has one.
+    """Summarize a vector file, including how many words of ``vocabulary`` it contains.
 
     Raises:
-        DataSetError: naming the file and its line, if it is truncated or malformed; or the file has
+        DataSetError: the file is truncated or malformed (the message names the line), or contains
             none of the words.
     """
     reading = _Reading(path, dimension_of(path), vocabulary)
@@ -111,14 +111,16 @@ def vector_facts(path: str, vocabulary: Sequence[str]) -> VectorFacts:
 
 
 def _vector(file: Path, number: int, values: Sequence[bytes]) -> list[float]:
-    """Return the numbers of a word.
+    """Parse the vector of one word.
 
     Raises:
-        DataSetError: naming the file and its line, if one is none, or not finite.
+        DataSetError: a value is not a finite number; the message names the file and line.
     """
     wrong = next((value for value in values if not _is_number(value)), None)
     if wrong is not None:
-        what = f"{wrong.decode(errors='replace')!r} is no number; decimals follow a point"
+        what = (
+            f"{wrong.decode(errors='replace')!r} is not a number; the decimal separator is a point"
+        )
         raise malformed(file, number, what, _HINT)
     vector = [float(value) for value in values]
     if not np.isfinite(np.array(vector, np.float32)).all():
@@ -131,12 +133,12 @@ def _check_found(path: str, found: int, vocabulary: Collection[str]) -> None:
         raise DataSetError(
             f"{path_text(path_of(path))} has vectors for none of the {len(vocabulary):,} words of"
             " the texts",
-            hint="take vectors of the texts' language, whose words are in lower case",
+            hint="use vectors for the language of the texts, with lowercase words",
         )
 
 
 class _Reading:
-    """One pass over a file of vectors."""
+    """One pass over a vector file."""
 
     def __init__(self, path: str, dimension: int, vocabulary: Sequence[str]) -> None:
         self.dimension = dimension
@@ -148,14 +150,15 @@ class _Reading:
         self._odd: list[int] = []
 
     def known(self) -> Iterator[tuple[int, int, list[bytes]]]:
-        """Yield line, place in the vocabulary and numbers of each of its words that is there."""
+        """Yield the line number, vocabulary index and values of each vocabulary word found."""
         before = 0
         for piece in pieces_of(self._file, self.notes):
             lines = piece.replace(b"\t", b" ").removesuffix(b"\n").split(b"\n")
             for number, line in enumerate(lines, before + 1):
                 word, _, numbers = line.partition(b" ")
                 row = self._rows.get(word)
-                # Where the blanks are as they should be, most words need no other look.
+                # Fast path: a regularly spaced line whose word is not in the vocabulary is not
+                # split.
                 if row is None and numbers.rstrip().count(b" ") == self.dimension - 1:
                     self._count(line)
                     continue
@@ -175,7 +178,7 @@ class _Reading:
         self.content.update(line.rstrip() + b"\n")
 
     def _pass(self, number: int, fields: list[bytes]) -> None:
-        """Pass a line that is not one word with its vector, if it may be there."""
+        """Skip a line that is not one word with its vector, or raise if it is malformed."""
         if not fields or (number <= 2 and _is_header(fields)):
             return
         if not all(map(_is_number, fields[-self.dimension :])):
@@ -185,17 +188,19 @@ class _Reading:
 
     def _tell_odd(self) -> None:
         if len(self._odd) > self.words:
-            what = f"there is not one word with {self.dimension} numbers, nor in most other lines"
+            what = (
+                f"this line and most others are not one word followed by {self.dimension} numbers"
+            )
             raise malformed(self._file, self._odd[0], what, _HINT)
         if self._odd:
             self.notes.append(
-                f"left out lines without a word, or with several: {len(self._odd):,}; the first is"
-                f" line {self._odd[0]:,}"
+                f"skipped lines with no word or several words: {len(self._odd):,}; the first is "
+                f"line {self._odd[0]:,}"
             )
 
 
 def _is_header(fields: Sequence[bytes]) -> bool:
-    """Tell whether a line says how many words there are, and how long their vectors."""
+    """Return whether a line is a header: the word count and the dimension."""
     return len(fields) == 2 and all(field.isdigit() for field in fields)
 
 

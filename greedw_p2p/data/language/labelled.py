@@ -1,4 +1,4 @@
-"""Which columns of a table are labels and texts, by their names or by what they hold."""
+"""Detection of a table's label and text columns, by header names or by content."""
 
 import re
 from collections import Counter
@@ -26,36 +26,37 @@ TEXT_NAMES: Final = (
 )  # fmt: skip
 
 HINT: Final = (
-    "each line must be a label, a tab and a text; or the first line names the columns, and among"
-    " them are label and text"
+    "each line must be a label, a tab and a text; or the first line must be a header that "
+    "includes the columns label and text"
 )
 _BREAK_HINT: Final = (
-    "a text in which there is a line break, or what separates the columns (a comma, semicolon or"
-    " tab), must be in quotes, as spreadsheets write it"
+    "a text that contains a line break or the column separator (comma, semicolon or tab) must be "
+    "quoted, as spreadsheets do"
 )
 ABOVE_MAX: Final = 10
-"""Lines that a title and the like may take above the names of columns."""
+"""Number of leading rows that are searched for the header; a title may precede it."""
 
 LABEL_AND_TEXT: Final = 2
-"""Columns that need no names."""
+"""Width of a table that needs no header: a label and a text."""
 
 _FENCE: Final = re.compile(r"```\w*\s*")
-"""What chats and READMEs have around a table, which is easily copied with it."""
+"""A Markdown code fence, which is often copied along with a table from a chat or README."""
 
 _SHOWN_CHARS: Final = 30
 _ALONE: Final = frozenset({"text", "texts"})
-"""What names a column of texts alone, also below a title; a text may be another such word."""
+"""Names that are accepted as the header of a single column, even below a title. Other names could
+be a one-word text."""
 
 _NAME_WORDS_MAX: Final = 3
 _SAMPLE_ROWS: Final = 1000
-"""So many rows tell how many columns a table has."""
+"""Number of rows sampled to determine a table's columns."""
 
 _REPEATED_PART: Final = 0.8
-"""In a column of labels, at least this part of the rows has a value that another row has too."""
+"""Minimum fraction of the rows of a label column whose value occurs more than once."""
 
-_AS_CSV: Final = "write label and text as CSV, with names of columns"
+_AS_CSV: Final = "write the labels and texts as CSV with a header"
 _OTHER_FORMS: Final = tuple(
-    (re.compile(pattern, re.IGNORECASE), f"it is in the form of {what}", hint)
+    (re.compile(pattern, re.IGNORECASE), f"it is in {what} format", hint)
     for pattern, what, hint in (
         (
             r"__label__\S+ ",
@@ -67,16 +68,17 @@ _OTHER_FORMS: Final = tuple(
         (r"@relation\s", "Weka (ARFF)", _AS_CSV),
     )
 )
-"""Forms of a whole line; a label may begin as they do."""
+"""Unsupported formats. The patterns are strict, because a label may start with the same characters.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TextColumns:
-    """Where labels and texts are in a table.
+    """Positions of the label and text columns in a table.
 
-    ``label`` is None where there are none. Rows have ``width`` fields, of which those from
-    ``needed`` on may be missing. ``heading`` is the number of the line that names the columns, 0 if
-    none does; ``names`` is that row.
+    ``label`` is None if there are no labels. Rows have ``width`` fields, of which those from index
+    ``needed`` on may be missing. ``heading`` is the line number of the header, or 0 if there is
+    none; ``names`` is the header row.
     """
 
     label: int | None
@@ -88,10 +90,10 @@ class TextColumns:
 
 
 def columns_of(table: Table, notes: Notes) -> TextColumns:
-    """Find the columns of a table of labelled texts.
+    """Find the columns of a table of labeled texts.
 
     Raises:
-        DataSetError: it is none, or does not tell.
+        DataSetError: the file is not such a table, or its columns cannot be identified.
     """
     rows = list(islice(table.rows(), _SAMPLE_ROWS))
     if not rows:
@@ -107,12 +109,12 @@ def columns_of(table: Table, notes: Notes) -> TextColumns:
 
 
 def columns_of_new(table: Table, classes: Collection[str], notes: Notes) -> TextColumns:
-    """Find the columns of a table of new texts, which may be nothing but a text in each line.
+    """Find the columns of a table of texts to classify, which may be one text per line.
 
-    Commas and semicolons separate columns only where a heading or the labels show that.
+    Commas and semicolons count as separators only if a header or the labels indicate that.
 
     Raises:
-        DataSetError: it has several columns, and does not tell which one has the texts.
+        DataSetError: the table has several columns, and the text column cannot be identified.
     """
     rows = list(islice(table.rows(), _SAMPLE_ROWS))
     if not rows:
@@ -142,7 +144,7 @@ def columns_of_new(table: Table, classes: Collection[str], notes: Notes) -> Text
 
 
 def _labelled_by(rows: list[Row], known: Collection[str], notes: Notes) -> TextColumns | None:
-    """Return the columns where one has a known label in each row, perhaps below other names."""
+    """Return the columns if one of them has a known label in every row but a header."""
     if len(rows) <= LABEL_AND_TEXT or any(len(row) < LABEL_AND_TEXT for _, row in rows):
         return None
     number, first = rows[0]
@@ -157,16 +159,19 @@ def _labelled_by(rows: list[Row], known: Collection[str], notes: Notes) -> TextC
 
 
 def _are_columns(rows: list[Row], width: int) -> bool:
-    """Tell columns from commas in texts, behind which people put blanks, and not equally many."""
+    """Return whether the separators delimit columns rather than punctuate prose.
+
+    In prose, a space follows a comma, and the number of commas varies between lines.
+    """
     return width > LABEL_AND_TEXT < len(rows) and all(
         len(row) == width and not any(field.startswith(" ") for field in row) for _, row in rows
     )
 
 
 def has_label_column(table: Table) -> bool:
-    """Return whether one of the first two columns is named like labels or repeats a few values."""
+    """Return whether one of the first two columns has a label name or few distinct values."""
     rows = [row for _, row in islice(table.rows(), _SAMPLE_ROWS) if _used(row) > 1]
-    is_prose = any(row[1].startswith(" ") for row in rows)  # a blank follows its commas
+    is_prose = any(row[1].startswith(" ") for row in rows)  # in prose, a space follows a comma
     for column in (0, 1):
         values = [value for row in rows if (value := row[column].strip())]
         if len(values) < 2:
@@ -183,18 +188,18 @@ def has_label_column(table: Table) -> bool:
 def labelled_rows(
     table: Table, columns: TextColumns, notes: Notes | None = None
 ) -> Iterator[tuple[int, str, str]]:
-    """Yield number, label and text of each row; the label is empty where there are none.
+    """Yield the line number, label and text of each row; the label is empty if unlabeled.
 
     ``notes`` receives a note if rows have cells beyond the last named column.
 
     Raises:
-        DataSetError: naming the file and its line, if a row has other columns.
+        DataSetError: a row has the wrong columns; the message names the file and line.
     """
     label_at, text_at, width = columns.label, columns.text, columns.width
     names = list(columns.names)
     spilled: list[int] = []
     for number, row in table.rows():
-        if number <= columns.heading or row == names:  # again, where tables were put together
+        if number <= columns.heading or row == names:  # concatenated tables repeat the header
             continue
         fields = row if len(row) == width else _fitted(table, number, row, columns)
         if columns.needed < width and _used(fields) > columns.needed:
@@ -207,28 +212,28 @@ def labelled_rows(
     if spilled and notes is not None:
         more = f" and {len(spilled) - 1:,} more" if len(spilled) > 1 else ""
         notes.append(
-            f"cells in columns without a name are left out: line {spilled[0]:,}{more} of "
+            f"cells in unnamed columns are ignored: line {spilled[0]:,}{more} of "
             f"{path_text(table.file)}"
         )
 
 
 def folded(label: str) -> str:
-    """Return a label as it is compared with others that somebody else may have typed."""
+    """Normalize a label's case and surrounding whitespace, for matching it to known labels."""
     return label.strip().casefold()
 
 
 def alike(label: str) -> str:
-    """Return what labels have in common that only differ in how they were typed."""
+    """Return a key that is equal for labels that differ only in case, form or punctuation."""
     return normalize("NFKC", label).casefold().strip(" .,;:")
 
 
 def name_in(cell: str) -> str:
-    """Return the name of a column as it is looked up, however it is written."""
+    """Normalize a column name for lookup: case, underscores, hyphens and spaces."""
     return " ".join(cell.replace("_", " ").replace("-", " ").casefold().split())
 
 
 def _named(rows: list[Row], notes: Notes) -> TextColumns | None:
-    """Return what the first row says that names columns, None if none does."""
+    """Return the columns given by the first header row, or None if there is no header."""
     first = rows[0][0]
     for number, row in rows[:ABOVE_MAX]:
         label, text = _find(row, LABEL_NAMES), _find(row, TEXT_NAMES)
@@ -238,7 +243,7 @@ def _named(rows: list[Row], notes: Notes) -> TextColumns | None:
         if label is None and not is_only and (number != first or not _are_names(row, rows[1:])):
             continue
         if number != first:
-            notes.append(f"line {number:,} names the columns; what is above it is left out")
+            notes.append(f"line {number:,} is the header; the lines above it are ignored")
         if label is not None and (name_in(row[label]), name_in(row[text])) != ("label", "text"):
             notes.append(f"labels are in the column {row[label]!r}, texts in {row[text]!r}")
         return TextColumns(label, text, len(row), _used(row), number, tuple(row))
@@ -246,14 +251,14 @@ def _named(rows: list[Row], notes: Notes) -> TextColumns | None:
 
 
 def _by_content(table: Table, notes: Notes) -> TextColumns:
-    """Tell the labels of two columns without names from the texts: they are fewer and shorter."""
+    """Identify the labels in two unnamed columns: they are shorter and have fewer values."""
     label = 0
     labels, longer = _counted(table, label)
     if longer > 0:
         others, _ = _counted(table, 1)
         if len(others) < len(labels):
             label, labels = 1, others
-            notes.append("the first column has the texts, the second one the labels")
+            notes.append("the first column has the texts and the second the labels")
     number, first = next(table.rows())
     columns = TextColumns(label, 1 - label, LABEL_AND_TEXT, LABEL_AND_TEXT)
     if not _is_heading(first, label, labels):
@@ -263,11 +268,11 @@ def _by_content(table: Table, notes: Notes) -> TextColumns:
 
 
 def _taken_for_names(number: int, row: list[str]) -> str:
-    return f"line {number:,} is taken for names of columns: {row[0]!r} and {row[1]!r}"
+    return f"line {number:,} is treated as the header: {row[0]!r} and {row[1]!r}"
 
 
 def _counted(table: Table, column: int) -> tuple[Counter[str], int]:
-    """Return how often a column of two has what, and how many more characters it has."""
+    """Return a column's value counts, and how many more characters it has than the other."""
     times, longer = Counter[str](), 0
     for _, row in table.rows():
         if len(row) >= LABEL_AND_TEXT:
@@ -277,7 +282,7 @@ def _counted(table: Table, column: int) -> tuple[Counter[str], int]:
 
 
 def _is_heading(row: list[str], label: int, labels: Counter[str]) -> bool:
-    """Tell whether a first row has names that nobody knows: no text has such a label, or is so."""
+    """Return whether the first row is a header: a unique label next to a one-word text."""
     if len(row) < LABEL_AND_TEXT or labels[row[label]] != 1 or len(row[1 - label].split()) != 1:
         return False
     is_known = name_in(row[label]) in LABEL_NAMES or name_in(row[1 - label]) in TEXT_NAMES
@@ -286,20 +291,20 @@ def _is_heading(row: list[str], label: int, labels: Counter[str]) -> bool:
 
 
 def _find(row: list[str], usual: tuple[str, ...]) -> int | None:
-    """Return the column with a usual name; or the only one that ends with it, as review_text."""
+    """Return the column with a common name, or the only one ending in it (review_text)."""
     names = [name_in(cell) for cell in row]
     found = next((names.index(name) for name in usual if name in names), None)
     if found is not None:
         return found
     endings = tuple(f" {name}" for name in usual)
-    # A text may end with such a word, too, but has blanks.
+    # A text may also end in such a word, but it contains spaces.
     ends = [place for place, cell in enumerate(row) if " " not in cell.strip()]
     ends = [place for place in ends if names[place].endswith(endings)]
     return ends[0] if len(ends) == 1 else None
 
 
 def _are_names(row: list[str], others: list[Row]) -> bool:
-    """Tell whether a row, one cell of which may name the texts, is no text itself."""
+    """Return whether a row with a possible text column name is a header, not a text."""
     words = [len(cell.split()) for cell in row]
     if len(row) > 1:
         return max(words) <= _NAME_WORDS_MAX
@@ -307,22 +312,22 @@ def _are_names(row: list[str], others: list[Row]) -> bool:
 
 
 def _used(row: list[str]) -> int:
-    """Return how many fields a row has without empty ones at its end."""
+    """Return the number of fields in a row, excluding trailing empty ones."""
     return max((place for place, cell in enumerate(row, 1) if cell.strip()), default=0)
 
 
 def _width_of(rows: list[Row]) -> int:
-    """Return how many fields most rows have."""
+    """Return the most common number of fields per row."""
     return Counter(_used(row) for _, row in rows).most_common(1)[0][0]
 
 
 def has_nothing(row: list[str]) -> bool:
-    """Tell whether a row has no content of its own."""
+    """Return whether a row is blank or a code fence."""
     return _FENCE.fullmatch(row[0]) is not None or not any(map(str.strip, row))
 
 
 def _fitted(table: Table, number: int, row: list[str], columns: TextColumns) -> list[str]:
-    """Return a row with as many fields as the others have; one without content has them empty."""
+    """Pad or trim a row to the table's width; a blank row becomes empty fields."""
     used = 0 if has_nothing(row) else _used(row)
     if used > columns.width or (used and len(row) < columns.needed):
         count = max(used, min(len(row), columns.width))
@@ -339,7 +344,7 @@ def _refuse_other_forms(table: Table, first: Row) -> None:
 
 
 def _unnamed(table: Table, first: Row, width: int) -> DataSetError:
-    """Return the error that says that nothing tells labels from texts."""
+    """Return the error for a table whose label and text columns cannot be identified."""
     number, row = first
     if width < LABEL_AND_TEXT:
         return malformed(table.file, number, "it has 1 column, not a label and a text", HINT)
@@ -347,6 +352,6 @@ def _unnamed(table: Table, first: Row, width: int) -> DataSetError:
     return malformed(
         table.file,
         number,
-        f"there are {width} columns, and nothing tells which have labels and texts: {shown}",
-        "put a first line above that names the columns, two of them label and text",
+        f"there are {width} columns, and the label and text columns cannot be identified: {shown}",
+        "add a header line that names the columns, two of them label and text",
     )

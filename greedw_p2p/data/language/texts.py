@@ -1,4 +1,4 @@
-"""Labelled texts: the embedded definitions from WordNet, a file of one's own, or a folder."""
+"""Labeled text data sets: the embedded WordNet definitions, a user's file, or a directory."""
 
 import hashlib
 from collections import defaultdict
@@ -41,29 +41,29 @@ from greedw_p2p.limits import CLASSES_MAX, TEXT_WORDS_MAX, VOCABULARY_MAX
 from greedw_p2p.record import DIGEST_BYTES
 
 HELD_OUT_PART: Final = 10
-"""One text of so many is held out where a single file has all."""
+"""One in this many texts is held out if the data set is a single file."""
 
 TIMES_MIN: Final = 2
-"""Times that a word must occur among the texts to train on, to be in the vocabulary."""
+"""Minimum number of occurrences in the training texts for a word to enter the vocabulary."""
 
 _CLASSES_SHOWN: Final = 5
 _LABEL_CHARS_SHOWN: Final = 30
 _CLASSES_PER_NOTE: Final = 50
-"""A note must fit into one message from a worker."""
+"""Limit that keeps a note small enough for one message from a worker."""
 
 _FORMS: Final = ("tsv", "csv", "txt")
 _PACKED: Final = ("", ".gz", ".bz2", ".xz")
 _FOLDER_HINT: Final = (
-    "give a file of labelled texts, or a folder with train.tsv and test.tsv, or .csv, each plain or"
-    " compressed"
+    "pass a file of labeled texts, or a directory with train.tsv and test.tsv (or .csv), each "
+    "plain or compressed"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Corpus:
-    """Texts as numbers of words: text i is ``tokens[starts[i] : starts[i + 1]]``.
+    """Tokenized texts: text i is ``tokens[starts[i] : starts[i + 1]]``.
 
-    ``labels`` has shape (n,). None of the arrays is writeable.
+    ``labels`` has shape (n,). All arrays are read-only.
     """
 
     tokens: NDArray[np.int32]
@@ -76,10 +76,10 @@ class Corpus:
 
 @dataclass(frozen=True, slots=True)
 class TextSet:
-    """What a job trains on, and the held-out texts that it is scored on.
+    """The training texts of a job, and the held-out texts for its evaluation.
 
-    ``vocabulary`` has the words from token ``FIRST_WORD`` on, ``classes`` the names of the labels.
-    ``notes`` say what people should know of how the files were read.
+    ``vocabulary`` has the words from token ``FIRST_WORD`` on, and ``classes`` the label names.
+    ``notes`` are messages for the user about how the files were read.
     """
 
     train: Corpus
@@ -91,17 +91,17 @@ class TextSet:
 
     @property
     def tokens(self) -> int:
-        """Different tokens, those of padding and of unknown words included."""
+        """Number of distinct tokens, including the padding and unknown-word tokens."""
         return FIRST_WORD + len(self.vocabulary)
 
     @property
     def longest(self) -> int:
-        """Words of the longest text."""
+        """Number of words in the longest text."""
         return int(max(np.diff(part.starts).max() for part in (self.train, self.held_out)))
 
     @property
     def line(self) -> str:
-        """What is there, on one line."""
+        """A one-line summary of the data set."""
         counts = sorted(self.texts_by_class().items(), key=lambda one: (-one[1], one[0]))
         shown = ", ".join(f"{name} {count:,}" for name, count in counts[:_CLASSES_SHOWN])
         more = f" and {len(counts) - _CLASSES_SHOWN} more" if len(counts) > _CLASSES_SHOWN else ""
@@ -111,34 +111,34 @@ class TextSet:
         )
 
     def texts_by_class(self) -> dict[str, int]:
-        """Return how many texts each class has, those that are held out included."""
+        """Return the number of texts in each class, including held-out texts."""
         labels = np.concatenate((self.train.labels, self.held_out.labels))
         return dict(zip(self.classes, np.bincount(labels).tolist(), strict=True))
 
 
 def load_texts(data_dir: str) -> TextSet:
-    """Read a file or a folder of labelled texts, or the embedded ones if ``data_dir`` is empty.
+    """Read labeled texts from a file or directory, or the embedded set if ``data_dir`` is empty.
 
-    Of a single file, a fixed tenth is held out.
+    For a single file, a deterministic 10% of the texts is held out.
 
     Raises:
-        DataSetError: naming the file, its line, and what to do.
+        DataSetError: with the file, the line, and what to do.
     """
     return _text_set(data_dir) if data_dir else _embedded()
 
 
 @cache
 def _embedded() -> TextSet:
-    """Read them once: who opens a job has asked for the facts of its data before."""
+    """Read the embedded texts; cached because a job's data is inspected before it opens."""
     return _text_set("")
 
 
 @dataclass(frozen=True, slots=True)
 class _Texts:
-    """Texts while words and labels have the numbers of a :class:`_Reader`.
+    """Texts whose words and labels are numbered by a :class:`_Reader`.
 
-    Text i is ``words[starts[i] : starts[i + 1] - 1]``; a 0 is behind each. ``lines`` has the
-    line of each text in its file.
+    Text i is ``words[starts[i] : starts[i + 1] - 1]``, followed by a 0 terminator. ``lines`` has
+    each text's line number in its file.
     """
 
     words: NDArray[np.int32]
@@ -150,7 +150,7 @@ class _Texts:
         return len(self.labels)
 
     def chosen(self, are_chosen: NDArray[np.bool_]) -> "_Texts":
-        """Return some of the texts."""
+        """Return the texts selected by a boolean mask."""
         lengths = np.diff(self.starts)
         starts = np.append(0, np.cumsum(lengths[are_chosen]))
         words = self.words[np.repeat(are_chosen, lengths)]
@@ -158,7 +158,7 @@ class _Texts:
 
 
 class _Reader:
-    """Numbers the words and labels of one or more files."""
+    """Assigner of indices to the words and labels of one or more files."""
 
     def __init__(self) -> None:
         self.labels = dict[str, int]()
@@ -166,11 +166,11 @@ class _Reader:
 
     @property
     def words(self) -> Sequence[str]:
-        """The words by their numbers; the first one is none."""
+        """The words by index; index 0 is the text terminator."""
         return self._texts.words
 
     def read(self, rows: Iterable[tuple[int, str, str]]) -> _Texts:
-        """Take in line numbers, labels and texts."""
+        """Tokenize rows of (line number, label, text)."""
         labels: list[int] = []
         lines: list[int] = []
         for line, label, text in rows:
@@ -195,9 +195,8 @@ def _text_set(data_dir: str) -> TextSet:
     if strange:
         line = held_out.lines[held_out.labels == reader.labels[min(strange)]][0]
         raise DataSetError(
-            f"{data_dir} has the label {min(strange)!r} among the held-out texts alone "
-            f"(line {line:,})",
-            hint="add texts with that label to train on, or leave it out",
+            f"{data_dir} has the label {min(strange)!r} only in the held-out texts (line {line:,})",
+            hint="add training texts with that label, or remove it",
         )
     words = reader.words
     times = np.bincount(train.words, minlength=len(words))
@@ -215,17 +214,17 @@ def _text_set(data_dir: str) -> TextSet:
 def read_new_texts(
     file: Traversable, texts: TextSet, notes: Notes | None = None
 ) -> tuple[Corpus, bool]:
-    """Return texts to classify, and whether they have labels.
+    """Return the texts to classify, and whether they have labels.
 
-    The file may be one to train on, or have a text alone on each line. Empty lines are no texts.
+    The file may have the training format, or one text per line. Empty lines are skipped.
 
     Args:
-        file: the texts.
-        texts: those that the model has learnt from; their words and classes matter here.
-        notes: gets what people should know of how the file was read.
+        file: the texts to classify.
+        texts: the training data set, which supplies the vocabulary and the classes.
+        notes: receives messages for the user about how the file was read.
 
     Raises:
-        DataSetError: naming the file and its line; also for a label that the data set lacks.
+        DataSetError: the file is malformed or has an unknown label; the message names the line.
     """
     notes = [] if notes is None else notes
     table = Table(file, notes)
@@ -237,8 +236,8 @@ def read_new_texts(
         for number, label, text in labelled_rows(table, columns):
             known = label if label in texts.classes else by_folded.get(folded(label))
             if has_labels and known is None:
-                hint = f"there are: {', '.join(texts.classes)}"
-                raise malformed(file, number, f"there is no label {label!r}", hint)
+                hint = f"the known labels are: {', '.join(texts.classes)}"
+                raise malformed(file, number, f"unknown label {label!r}", hint)
             yield number, known or texts.classes[0], text
 
     reader = _Reader()
@@ -249,12 +248,12 @@ def read_new_texts(
 
 
 def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
-    """Return how many texts a file has to classify, and their digest; 0 if it has labels.
+    """Return the number of texts to classify and their digest; 0 if the file has labels.
 
-    A table with a column of labels counts as labelled even if it cannot be read as such.
+    A table with a label column counts as labeled even if it cannot be read as labeled data.
 
     Raises:
-        DataSetError: naming the file and its line, if it is malformed.
+        DataSetError: the file is malformed; the message names the file and line.
     """
     table = Table(file, [])
     looks_labelled = has_label_column(table)  # first: the next call may change the separator
@@ -271,7 +270,7 @@ def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
 
 
 def _parts(data_dir: str, reader: _Reader, notes: Notes) -> tuple[_Texts, _Texts]:
-    """Return the texts to train on, and those that are held out."""
+    """Return the training texts and the held-out texts."""
     if not data_dir:
         embedded = resources.files("greedw_p2p.data") / "wordnet" / "definitions.tsv.gz"
         return _divided(_read(embedded, reader, notes), embedded)
@@ -279,9 +278,9 @@ def _parts(data_dir: str, reader: _Reader, notes: Notes) -> tuple[_Texts, _Texts
     try:
         is_folder, is_there = path.is_dir(), path.exists()
     except OSError as error:
-        raise DataSetError(f"cannot look for the data at {data_dir!r}: {error}") from error
+        raise DataSetError(f"cannot access the data at {data_dir!r}: {error}") from error
     if not is_there:
-        raise DataSetError(f"there is no {data_dir} on this host", hint=_FOLDER_HINT)
+        raise DataSetError(f"{data_dir} does not exist on this host", hint=_FOLDER_HINT)
     if not is_folder:
         texts = _read(path, reader, notes)
         notes += _single_samples(texts, reader, path)
@@ -293,9 +292,9 @@ def _parts(data_dir: str, reader: _Reader, notes: Notes) -> tuple[_Texts, _Texts
 
 
 def _single_samples(texts: _Texts, reader: _Reader, file: Path) -> Notes:
-    """Name each class with one text in a file: often a total row, a heading or a typing error."""
+    """Report each class with only one text, which is often a totals row, header or typo."""
     are_single = np.bincount(texts.labels)[texts.labels] == 1
-    if not 0 < np.count_nonzero(are_single) <= CLASSES_MAX:  # more are refused anyway
+    if not 0 < np.count_nonzero(are_single) <= CLASSES_MAX:  # more are rejected anyway
         return []
     names = list(reader.labels)
     places = zip(texts.labels[are_single].tolist(), texts.lines[are_single].tolist(), strict=True)
@@ -319,9 +318,9 @@ def _find(folder: Path, name: str) -> Path:
 
 
 def _divided(texts: _Texts, file: Traversable) -> tuple[_Texts, _Texts]:
-    """Hold out a fixed part, spread over the file: it may be sorted by label.
+    """Hold out a deterministic random subset, because the file may be sorted by label.
 
-    The last text of a class is never held out, since nobody could learn it then.
+    The last text of a class is never held out, because the model could not learn that class.
     """
     wanted = max(1, len(texts) // HELD_OUT_PART)
     left = np.bincount(texts.labels).tolist()
@@ -336,15 +335,15 @@ def _divided(texts: _Texts, file: Traversable) -> tuple[_Texts, _Texts]:
                 break
     if not are_held_out.any():
         raise DataSetError(
-            f"each text in {path_text(file)} has a label of its own: none can be held out to score"
-            " a model",
+            f"every text in {path_text(file)} has a different label, so none can be held out for "
+            "evaluation",
             hint=HINT,
         )
     return texts.chosen(~are_held_out), texts.chosen(are_held_out)
 
 
 def _read(file: Traversable, reader: _Reader, notes: Notes) -> _Texts:
-    """Return the labelled texts of a file, without those that have no word."""
+    """Return the labeled texts of a file, skipping those without words."""
     table = Table(file, notes)
     columns = columns_of(table, notes)
     texts = reader.read(labelled_rows(table, columns, notes))
@@ -352,7 +351,7 @@ def _read(file: Traversable, reader: _Reader, notes: Notes) -> _Texts:
     if not have_words.all():
         left_out = len(texts) - int(have_words.sum())
         texts = texts.chosen(have_words)
-        notes.append(f"{left_out:,} row{'s' * (left_out > 1)} without a text left out")
+        notes.append(f"skipped {left_out:,} row{'s' * (left_out > 1)} without a text")
     if len(texts) < 2:
         raise DataSetError(
             f"{path_text(file)} has {len(texts)} texts: too few to hold one out", hint=HINT
@@ -363,7 +362,7 @@ def _read(file: Traversable, reader: _Reader, notes: Notes) -> _Texts:
 def _corpus(
     texts: _Texts, reader: _Reader, vocabulary: tuple[str, ...], classes: tuple[str, ...]
 ) -> Corpus:
-    """Return texts with the numbers that the model has for words and classes."""
+    """Map texts to the model's token and class indices, truncating overlong texts."""
     numbers = {word: number for number, word in enumerate(vocabulary, start=FIRST_WORD)}
     token_of = np.array([numbers.get(word, UNKNOWN) for word in reader.words], np.int32)
     class_numbers = {name: number for number, name in enumerate(classes)}
@@ -381,12 +380,12 @@ def _corpus(
 
 
 def _alike(counts: Mapping[str, int]) -> Notes:
-    """Name the labels that are probably meant to be one."""
+    """Report labels that are probably spelling variants of one class."""
     groups = defaultdict[str, list[str]](list)
     for name, count in counts.items():
         groups[alike(name)].append(f"{name!r} ({count:,})")
     return [
-        f"these labels are different classes: {' and '.join(names)}"
+        f"these similar labels are treated as different classes: {' and '.join(names)}"
         for names in groups.values()
         if len(names) > 1
     ]
@@ -395,7 +394,7 @@ def _alike(counts: Mapping[str, int]) -> Notes:
 def _digest_of(
     parts: Sequence[Corpus], vocabulary: tuple[str, ...], classes: tuple[str, ...]
 ) -> ContentDigest:
-    """Return a digest of what was decoded: words, labels, and all texts as numbers."""
+    """Return a digest of the vocabulary, the classes and the tokenized texts."""
     content = hashlib.blake2b(b"greedw texts 1\0", digest_size=DIGEST_BYTES)
     for names in (vocabulary, classes):
         content.update(len(names).to_bytes(8, "big"))

@@ -1,7 +1,8 @@
-"""From a text to words, and from many texts to a vocabulary: the same on every host.
+"""Tokenization and vocabulary construction, with identical results on every host.
 
-No table of Unicode takes part, as those of Python versions differ: only the letters A to Z are
-lowered, and beyond ASCII whatever is no general punctuation belongs to a word.
+Unicode tables are not used, because they differ between Python versions. Only the letters A to Z
+are lowercased, and every non-ASCII character other than punctuation and a few symbols counts as a
+word character.
 """
 
 import re
@@ -14,17 +15,18 @@ from numpy.typing import NDArray
 from greedw_p2p.limits import KIB
 
 UNKNOWN: Final = 1
-"""The token of every word that the vocabulary does not have; 0 stands around texts."""
+"""The token for out-of-vocabulary words; token 0 is padding."""
 
 FIRST_WORD: Final = 2
 
 _WORD: Final = "[a-z0-9\u00c0-\u1fff\u2070-\U0010ffff]"
 _TOKENS: Final = (
-    # "isn't" is "is n't" and "it's" is "it 's": what is split off means something by itself.
+    # Split contractions, whose parts have their own meaning: "isn't" -> "is n't", "it's" -> "it
+    # 's".
     rf"{_WORD}+?(?=n't(?!{_WORD}))|n't(?!{_WORD})|'(?:s|m|d|re|ve|ll)(?!{_WORD})"
     rf"|{_WORD}+|[!-/:-@\[-`{{-~\u00a1-\u00bf\u2010-\u205e]"
 )
-"""Source: Y. Kim's cleaning of strings (EMNLP 2014), with more of the punctuation."""
+"""Source: Y. Kim's string cleaning (EMNLP 2014), extended with more punctuation."""
 
 _TOKEN: Final = re.compile(_TOKENS)
 _END: Final = "\n"
@@ -33,12 +35,12 @@ _CHARS_AT_ONCE: Final = 512 * KIB
 
 
 def words_of(text: str) -> list[str]:
-    """Return the words of a text in lower case; each mark of punctuation is one."""
+    """Return the lowercase tokens of a text; each punctuation mark is a token."""
     return _TOKEN.findall(_lowered(text))
 
 
 class _Numbers(dict[str, int]):
-    """Words by their numbers, from 1, in the order in which they were first asked for."""
+    """Mapping from word to index that assigns the next index to each new word."""
 
     def __missing__(self, word: str) -> int:
         number = self[word] = len(self)
@@ -46,7 +48,7 @@ class _Numbers(dict[str, int]):
 
 
 class WordedTexts:
-    """Texts as numbers of words while they are read: far smaller than the words themselves."""
+    """Buffer of texts as word indices, which take far less memory than the strings."""
 
     def __init__(self) -> None:
         self._numbers = _Numbers({_END: 0})
@@ -56,20 +58,20 @@ class WordedTexts:
 
     @property
     def words(self) -> list[str]:
-        """The words by number; the first one is none."""
+        """The words by index; index 0 is the text terminator."""
         return list(self._numbers)
 
     def add(self, text: str) -> None:
-        """Take a text in."""
+        """Append a text."""
         self._waiting.append(text)
         self._chars += len(text)
         if self._chars >= _CHARS_AT_ONCE:
             self._split()
 
     def taken(self) -> tuple[NDArray[np.int32], NDArray[np.int64]]:
-        """Return the texts since the last call, and forget them: numbers, and where each begins.
+        """Remove and return the texts added since the last call, as word indices and starts.
 
-        Text i is ``numbers[starts[i] : starts[i + 1] - 1]``; a 0 is behind each.
+        Text i is ``indices[starts[i] : starts[i + 1] - 1]``, followed by a 0 terminator.
         """
         self._split()
         numbers = np.concatenate(self._parts) if self._parts else np.empty(0, np.int32)
@@ -79,7 +81,7 @@ class WordedTexts:
     def _split(self) -> None:
         if not self._waiting:
             return
-        # All at once, since most texts are short; none may have the sign that ends it.
+        # Tokenize in bulk, because most texts are short. No text may contain the terminator.
         joined = _END.join([text.replace(_END, " ") for text in self._waiting]) + _END
         found = _TOKEN_OR_END.findall(_lowered(joined))
         numbers = map(self._numbers.__getitem__, found)
@@ -90,12 +92,15 @@ class WordedTexts:
 def vocabulary_of(
     words: Sequence[str], times: NDArray[np.int64], times_min: int
 ) -> tuple[str, ...]:
-    """Return the words that occur so often or more, frequent ones first, equals by code point."""
+    """Return the words with at least ``times_min`` occurrences, most frequent first.
+
+    Ties are ordered by code point.
+    """
     often = np.flatnonzero(times >= times_min).tolist()
     counts = {words[number]: int(times[number]) for number in often}
     return tuple(sorted(counts, key=lambda word: (-counts[word], word)))
 
 
 def _lowered(text: str) -> str:
-    # Bytes know no letters but those of ASCII.
+    # bytes.lower() changes only ASCII letters.
     return text.encode(errors="replace").lower().decode()
