@@ -1,25 +1,25 @@
-"""The daemon of greedw: asyncio, TCP, timers and the worker process around the pure core.
+"""The greedw daemon: asyncio, TCP, timers and the worker process around the pure core.
 
-Begin reading with one of these:
+Start reading with one of these modules:
 
-- ``daemon.py``: what is there as long as the process is, and the calls that commands make
-- ``runtime.py``: one life of the node: all its parts, around its state machine
-- ``node_driver.py``: how events go into the state machine, and effects come out
+- ``daemon.py``: the components that live as long as the process, and the control calls
+- ``runtime.py``: one incarnation of the node: its state machine and the components around it
+- ``node_driver.py``: the loop that feeds events to the state machine and executes its effects
 
 The packages:
 
-- ``configuration``: What greedwd can be told, and where: options, the environment, files.
-- ``process``: The process around the node: its start, ticks, files and end.
-- ``system``: What the daemon needs of the operating system, and of asyncio.
-- ``control``: The control socket: how commands on this machine talk to the daemon.
+- ``configuration``: Settings from options, environment variables and files.
+- ``process``: Process lifecycle: startup, tick loop, state files and shutdown.
+- ``system``: Operating system and asyncio utilities.
+- ``control``: The control socket, through which local commands reach the daemon.
 - ``cluster``: The state directory, invitations, founding and joining a cluster.
-- ``security``: Who a node is to others: keys, certificates, TLS.
-- ``network``: The listening port, and a control connection per peer.
+- ``security``: Node identity: keys, certificates and TLS.
+- ``network``: The listening port and one control connection per peer.
 - ``data_plane``: Bulk connections along tree edges, and the all-reduce over them.
-- ``jobs``: Jobs on this node: what users order, and each job's part in the rounds.
-- ``worker``: The process that computes, and its shared memory.
+- ``jobs``: Job submission, and this node's part in each job's rounds.
+- ``worker``: The compute process and its shared memory.
 - ``checkpoints``: Checkpoints on this node's disk.
-- ``events``, ``monitoring``: The event feed, and metrics for Prometheus.
-- ``upgrading``: Going over to another greedw.
-- ``emulation``, ``harness``: Slow machines and real daemons, for demo, labs and tests.
+- ``events``, ``monitoring``: The event feed and Prometheus metrics.
+- ``upgrading``: Upgrades to a newly installed build.
+- ``emulation``, ``harness``: Emulated slow machines and real daemons for the demo, labs and tests.
 """

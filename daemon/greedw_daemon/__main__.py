@@ -29,13 +29,13 @@ from greedw_p2p.errors import ConfigError, DaemonError, StateDirInUseError
 from greedw_p2p.kernels import places
 
 CONFIG_EXIT: Final = 78
-"""EX_CONFIG: a service manager must not start it again before something was changed."""
+"""EX_CONFIG: a service manager must not restart the daemon until the configuration is fixed."""
 
 _MAY_PASS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE})
-"""What a disk may say today and not tomorrow: after these it must be started again."""
+"""Disk errors that may be transient, after which the service manager should restart the daemon."""
 
 LOCK_S: Final = 10.0
-"""How long a command that prepares the directory just now may hold it."""
+"""Maximum wait for a command that holds the lock while it prepares the state directory."""
 
 _LOCK_LOOK_S: Final = 0.02
 
@@ -47,7 +47,7 @@ _STDERR: Final = 2
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the daemon and exit."""
     _fill_closed_streams()
-    # A mask that is meant to close files to others must not close this process's own to itself.
+    # Keep the umask's group and other bits, but never mask the owner's own permissions.
     os.umask(os.umask(0o077) & 0o077)
     try:
         told = told_to_daemon(arguments)
@@ -72,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 async def _run(
     settings: Settings, told: Mapping[str, Told | None], read_again: Callable[[], Settings]
 ) -> int | None:
-    """Return the exit code, or None where the process is to begin anew."""
+    """Run the daemon; return the exit code, or None if the process must re-execute itself."""
     with _open_directory(settings) as directory:
         log_setup.configure(
             node=directory.identity.name,
@@ -81,25 +81,25 @@ async def _run(
         )
         for strange in strange_variables(list(all_settings()), os.environ):
             log_setup.get_logger().warning("variable ignored", reason=strange)
-        # As it will be told from now on: by the directory.
+        # From here on, use the name stored in the state directory, as a reload would.
         settings = replace(settings, name=directory.identity.name)
         notifier = Notifier()
         try:
             late = LateAddress(settings, told, directory, notifier, read_again)
             if not await late.wait():
                 return 0
-            check_port(*settings.listen)  # so that nothing is remembered that cannot be had
+            check_port(*settings.listen)  # never store an address that cannot be bound
             remember(directory.path, told, os.environ)
             daemon = Daemon(late.settings, told, directory, notifier, read_again)
             exit_code = await daemon.run()
-            notifier.alive()  # to start anew takes a moment as well
+            notifier.alive()  # reset the watchdog: re-executing takes time too
             return None if daemon.restarts else exit_code
         finally:
             notifier.close()
 
 
 def _open_directory(settings: Settings) -> StateDir:
-    """Open the state directory; wait while no daemon holds it but a command."""
+    """Open the state directory, waiting while a command (not a daemon) holds its lock."""
     deadline_s = time.monotonic() + LOCK_S
     others = ControlClient(settings.state_dir, 1.0, starting_s=0)
     while True:
@@ -112,32 +112,33 @@ def _open_directory(settings: Settings) -> StateDir:
 
 
 def _begin_anew() -> NoReturn:
-    """Become what is installed now: the same process for whoever started it, with its options."""
+    """Re-execute as the installed build, keeping the process id and the options."""
     places.forget()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
 
 def _obey_parent() -> None:
-    """End politely when the starter dies, if it asks for that: a demo leaves nothing behind.
+    """Shut down gracefully when the parent dies, if requested, so a demo leaves no daemons.
 
-    It gives its process id, because it may be dead by now; or 1 for whoever is the parent here.
+    The variable contains the parent's process id, because the parent may already be dead. The value
+    1 means the current parent.
     """
     wanted = os.environ.pop(DIE_WITH_PARENT, "")
     if not wanted:
         return
     parent = str(os.getppid()) if wanted == "1" else wanted
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if str(os.getppid()) != parent:  # it died just before
+    if str(os.getppid()) != parent:  # the parent died before the prctl call
         sys.exit(1)
 
 
 def _fill_closed_streams() -> None:
-    """Take the numbers of closed standard streams: libuv aborts if a socket of its gets one."""
+    """Open /dev/null on closed standard streams: libuv aborts if a socket gets fd 0, 1 or 2."""
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= _STDERR:
         pass
     os.close(descriptor)
     if sys.__stderr__ is None:
-        sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - for good
+        sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - stays open
 
 
 def _explain(error: Exception, hint: str) -> None:

@@ -1,4 +1,4 @@
-"""Calls of commands that concern the node's life in its cluster, and need one."""
+"""Control calls that require a running node, that is, membership in a cluster."""
 
 import asyncio
 import contextlib
@@ -26,13 +26,13 @@ Call = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
 class NodeCalls:
-    """Answers by the node that runs; ``prepared`` returns it, or raises what to do without one."""
+    """Handlers that use the running node; ``prepared`` returns it or raises if there is none."""
 
     def __init__(self, prepared: "Callable[[], NodeRuntime]") -> None:
         self._prepared = prepared
 
     def by_name(self) -> dict[str, Call]:
-        """Return the calls."""
+        """Return the handlers by call name."""
         beginnings = {
             "train": self._train,
             "pagerank": self._pagerank,
@@ -65,7 +65,7 @@ class NodeCalls:
         return answer if chosen is None else answer | {"local_steps": msgspec.to_builtins(chosen)}
 
     async def _program(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Take a part of a program that is to be trained; one line may not have all of it."""
+        """Receive one part of a user's program, which may not fit in a single request line."""
         await self._prepared().programs.hand_over(ProgramPart.parse(arguments))
         return {}
 
@@ -95,7 +95,8 @@ class NodeCalls:
     async def _explain(self, arguments: dict[str, Any]) -> dict[str, Any]:
         node = arguments.get("node")
         survey = self._prepared().survey()
-        # In a thread: all plans of a large cluster take a while, and heartbeats must not wait.
+        # Use a thread: computing all plans of a large cluster is slow and must not delay
+        # heartbeats.
         found = await asyncio.to_thread(explain, survey, None if node is None else str(node))
         answer: dict[str, Any] = await asyncio.to_thread(msgspec.to_builtins, found)
         return answer
@@ -108,15 +109,15 @@ class NodeCalls:
         return answer
 
     async def _examine(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Examine the links to all connected peers, or to the one that is named."""
+        """Test the links to all connected peers, or only to the named peer."""
         runtime, only = self._prepared(), arguments.get("node")
-        # As the status has them: of two machines with one name, each has a part of its id, too.
+        # Use the status's names, which add an id prefix when two machines have the same name.
         told = {member["id"]: str(member["name"]) for member in runtime.status()["members"]}
         names = {peer.node: told.get(peer.node, peer.name) for peer in runtime.mesh.members()}
         peers = [m for m in runtime.mesh.members() if only in {None, names[m.node], m.node}]
         answers = await runtime.exchange.examiner.examine(peers)
         rates = {}
-        with contextlib.suppress(DaemonError):  # no member yet: there is no view to plan from
+        with contextlib.suppress(DaemonError):  # not a member yet: no view to plan from
             survey = runtime.survey()
             rates = await asyncio.to_thread(rates_between, survey, runtime.me.node)
         links: list[PeerLink] = []
@@ -129,7 +130,7 @@ class NodeCalls:
         return {"peers": msgspec.to_builtins(links)}
 
     async def _trace(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Return what every node does in the next rounds."""
+        """Return a trace of every node's activity during the next rounds."""
         runtime, rounds = self._prepared(), whole_number(arguments, "rounds", 10)
         if not 1 <= rounds <= ROUNDS_MAX:
             raise DaemonError(f"rounds must be from 1 to {ROUNDS_MAX}", exit_code=Exit.WRONG_USAGE)
@@ -149,7 +150,7 @@ class NodeCalls:
         return {"node": node, "was_member": await self._prepared().removals.evict(node)}
 
     async def _upgrade(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Have all members restart as installed; or only look who is ready."""
+        """Restart all members into the installed build, or only check their readiness."""
         upgrade = self._prepared().upgrade
         prospect = await upgrade.look()
         after = None
@@ -164,13 +165,13 @@ class NodeCalls:
 
 
 async def _environment(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the environment of workers, for commands that run a program as a worker would."""
+    """Return the workers' environment, for commands that run a program as a worker would."""
     del arguments
     return {"variables": dict(os.environ)}
 
 
 def _as_started(begin: Call) -> Call:
-    """Let a job begin only where its worker would run the same code as this daemon."""
+    """Wrap a submission so that it fails if the worker would run a different build."""
 
     async def call(arguments: dict[str, Any]) -> dict[str, Any]:
         installation_of_process().check()

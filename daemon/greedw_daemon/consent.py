@@ -1,4 +1,4 @@
-"""Whose programs may run here: what the settings say, and the owner by a command."""
+"""The daemon's program permission, from the settings or from a command by the owner."""
 
 from collections.abc import Callable
 from typing import Any
@@ -12,20 +12,20 @@ log = get_logger()
 
 
 class Consent:
-    """What holds now. Workers that run already are not ended when it is withdrawn."""
+    """The current program permission. Revoking it does not stop running workers."""
 
     def __init__(self, settings: Settings, read: Callable[[], Settings]) -> None:
-        """Begin with what the settings say; ``read`` reads them again."""
+        """Initialize from the settings; ``read`` reloads them."""
         self.programs = WhosePrograms(settings.programs)
         self._state_dir = settings.state_dir
         self._read = read
 
     def allows_members(self) -> bool:
-        """Tell whether programs may run here that other members have started."""
+        """Return whether programs started by other members may run on this machine."""
         return self.programs is WhosePrograms.MEMBERS
 
     def look(self) -> None:
-        """Take up what the settings say by now; what cannot be read allows nothing."""
+        """Reload the permission; if the settings are unreadable, deny other members' programs."""
         try:
             self.programs = WhosePrograms(self._read().programs)
         except ConfigError as error:
@@ -33,7 +33,7 @@ class Consent:
             log.warning("programs of members do not run here", reason=str(error), hint=error.hint)
 
     def take(self, arguments: dict[str, Any]) -> None:
-        """Keep what a command says of it for good, if it says anything; a setting comes first."""
+        """Store the permission given in a call, if any. An explicit setting takes precedence."""
         told = arguments.get("programs")
         if told is None:
             return
@@ -42,6 +42,6 @@ class Consent:
         log.info("programs that may run here", of=self.programs.value)
 
     async def answer(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Answer the call ``consent``: what holds, after what the owner says now."""
+        """Handle the ``consent`` call: apply any change and return the effective permission."""
         self.take(arguments)
         return {"programs": self.programs.value}

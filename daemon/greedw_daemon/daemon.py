@@ -1,8 +1,8 @@
-"""The daemon: what is there as long as the process is, around the node that comes and goes.
+"""The daemon: components that live as long as the process, across node incarnations.
 
-The state directory is locked, the port is listened on and the control socket serves from the start
-to the end. A node runs while the directory belongs to a cluster: from the start, or from ``init``
-or ``join``, until ``leave``.
+The state directory lock, the listening port and the control socket are held from startup to
+shutdown. A node runs while the directory belongs to a cluster: from startup, ``init`` or ``join``
+until ``leave``.
 """
 
 import asyncio
@@ -59,15 +59,15 @@ if TYPE_CHECKING:
 
 SCHEMA: Final = 1
 READY_S: Final = 60.0
-"""How long a call waits for the daemon to be ready: kernels may have to be compiled first."""
+"""Maximum time that a call waits for the daemon to be ready; kernels may need compiling first."""
 
 PROCESS_BYTES: Final = 8
-"""Of the random number that tells two processes with one node id apart."""
+"""Size of the random token that distinguishes two processes with the same node id."""
 
 _ANSWER_S: Final = 0.05
 
 _ABANDONABLE: Final = frozenset({"train", "pagerank", "resume", "allreduce", "events"})
-"""Calls that end when the command that made them is interrupted."""
+"""Calls that are canceled when the calling command is interrupted."""
 
 log = get_logger()
 
@@ -83,7 +83,10 @@ class Daemon:
         notifier: Notifier,
         read_settings: Callable[[], Settings],
     ) -> None:
-        """Take over a locked state directory; ``run`` gives it back. ``told`` made the settings."""
+        """Take ownership of a locked state directory, which ``run`` releases.
+
+        ``told`` contains the raw values from which ``settings`` was parsed.
+        """
         self._settings = settings
         self._read_settings = read_settings
         self._directory = directory
@@ -126,15 +129,15 @@ class Daemon:
             notifier,
             self._metrics,
             {
-                "looking after the state directory": self._keeper.look_now_and_then,
-                "looking for the control socket": self._check_directory,
-                "looking for a new address": self._follow_address,
-                "looking for a newer greedw": self._follow_others,
-                "looking who slows the others down": self._burdens.look_now_and_then,
+                "checking the state directory": self._keeper.look_now_and_then,
+                "checking the control socket": self._check_directory,
+                "checking for a new address": self._follow_address,
+                "checking for a newer greedw": self._follow_others,
+                "checking for bottleneck members": self._burdens.look_now_and_then,
             },
         )
         self._tasks = TaskSet()
-        # Whoever knows of something that is wrong on this machine, one a line.
+        # Sources of health warnings about this machine, one per line.
         self._concerned: tuple[Callable[[], Iterable[Concern]], ...] = (
             self._failures.concerns,
             self._keeper.concerns,
@@ -160,14 +163,14 @@ class Daemon:
 
     @property
     def restarts(self) -> bool:
-        """Tell whether the process is to begin anew when ``run`` has returned."""
+        """Whether the process must re-execute itself after ``run`` returns."""
         return self._ending.restarts
 
     async def run(self) -> int:
         """Serve until a signal or a failure; return the exit code.
 
         Raises:
-            ConfigError, DaemonError: the daemon cannot start as it is told to.
+            ConfigError, DaemonError: the daemon cannot start with these settings.
         """
         self._ending.watch_signals(self._reload_asked)
         asyncio.get_running_loop().set_exception_handler(self._failures.handle)
@@ -175,7 +178,8 @@ class Daemon:
             await self._start()
             await self._ending.asked.wait()
             if self._ending.restarts:
-                # Who says that it stops is killed after a while, whatever it has become since.
+                # Do not report STOPPING: systemd would kill the process after the stop timeout,
+                # even after it has re-executed.
                 self._notifier.alive()
             else:
                 self._notifier.stopping()
@@ -185,12 +189,12 @@ class Daemon:
             await self._close()
         return 0 if self._ending.failure is None else 1
 
-    # -- beginning and end ------------------------------------------------------------------------
+    # -- startup and shutdown ---------------------------------------------------------------------
 
     async def _start(self) -> None:
         settings = self._settings
         self._directory.check_keys()
-        # Before anything slow: a command that comes now waits for what follows.
+        # Open the control socket before any slow step, so that commands connect and wait.
         await self._control.open()
         previous = previous_run(self._feed, self._directory)
         self._follows_upgrade = previous.ended_for_upgrade
@@ -204,7 +208,7 @@ class Daemon:
         self._pulse.start()
         loop = asyncio.get_running_loop()
         loading = loop.run_in_executor(None, self._kernels.load)
-        # A thread cannot be cancelled; a signal meanwhile is obeyed when it is done.
+        # The thread cannot be canceled; a signal takes effect once it has finished.
         await asyncio.wait((loading,))
         loading.result()
         self._read_book = await asyncio.to_thread(JobBook, self._directory)
@@ -261,7 +265,7 @@ class Daemon:
             self._runtime.checkpoints_kept = self._settings.keep_checkpoints
 
     async def _begin_life(self) -> None:
-        """Let a node run for the cluster of the state directory."""
+        """Start a new incarnation of the node for the state directory's cluster."""
         # See Kernels.load.
         from greedw_daemon.cluster.boot import newest_checkpoint  # noqa: PLC0415
         from greedw_daemon.runtime import NodeRuntime  # noqa: PLC0415
@@ -269,7 +273,7 @@ class Daemon:
         record = self._directory.cluster()
         assert record is not None
         assert self._address is not None
-        # In a thread: a large state takes a while to be read and verified.
+        # Use a thread: reading and verifying a large state is slow.
         checkpoint = await asyncio.to_thread(newest_checkpoint, self._directory)
         if self._ending.is_asked:
             return
@@ -301,7 +305,7 @@ class Daemon:
         )
 
     async def _begin_first_life(self) -> None:
-        """Let a node run for a new cluster; if it cannot, the cluster is none of ours."""
+        """Start the first incarnation in a new cluster; on failure, delete the cluster record."""
         try:
             await self._begin_life()
         except Exception:
@@ -309,17 +313,17 @@ class Daemon:
             raise
 
     async def _begin_next_life(self, runtime: "NodeRuntime") -> None:
-        """End a life that gave up its votes and begin the next one; commands are served on."""
+        """Replace an incarnation that gave up its votes with a new one; calls stay available."""
         async with self._keeper.changing():
             if runtime is not self._runtime:
                 return
             await runtime.close()
-            self._keeper.look()  # the new life goes on from what the files say
+            self._keeper.look()  # the new incarnation starts from these files
             if not self._ending.is_asked:
                 await self._begin_life()
 
     async def _watch(self, runtime: "NodeRuntime") -> None:
-        """End the process when its node ends of itself, unless it is to begin a new life."""
+        """Wait for the node to stop, then re-execute, start a new incarnation, or exit."""
         stopped: Stopped = await asyncio.shield(runtime.ended)
         if stopped.restarts and not self._is_stopping:
             self._feed.note(Severity.INFO, RESTARTS, reason=stopped.reason, **self._listening)
@@ -330,10 +334,11 @@ class Daemon:
             try:
                 await self._begin_next_life(runtime)
             except Exception as error:
-                # Whatever it is: a daemon that belongs to a cluster and runs no node is of no use.
+                # Exit on any error: a daemon that belongs to a cluster is useless without a running
+                # node.
                 if not isinstance(error, StateDirError):
                     log.exception("no new life")
-                self._ending.fail(f"no new life can begin: {error}")
+                self._ending.fail(f"cannot start a new incarnation: {error}")
             return
         if self._is_stopping or runtime is not self._runtime or runtime is self._leaving:
             return
@@ -350,7 +355,7 @@ class Daemon:
         return True
 
     def _check_directory(self) -> None:
-        """End the process if its state directory is gone: commands cannot reach it any more."""
+        """Exit if the state directory is gone, since commands cannot reach the daemon."""
         if self._ending.is_asked or self._control.is_in_place():
             return
         reason = f"the control socket in {self._directory.path} was removed or replaced"
@@ -362,7 +367,7 @@ class Daemon:
             self._runtime.follow_others()
 
     def _follow_address(self) -> None:
-        """Take up the address that this machine has got instead of its old one, in a new life."""
+        """Start a new incarnation at the new address if this machine's address has changed."""
         assert self._bound is not None
         assert self._address is not None
         moved = moved_address(self._bound, self._settings.advertise, self._address)
@@ -372,16 +377,18 @@ class Daemon:
         self._guard.listen_at(self._bound.host, moved.host)
         self._feed.note(Severity.WARNING, "address changed", before=str(before), now=str(moved))
         if self._runtime is not None:
-            self._runtime.end(Stopped(f"this machine is at {moved.host} now", reborn=True))
+            self._runtime.end(
+                Stopped(f"this machine's address changed to {moved.host}", reborn=True)
+            )
 
-    # -- calls of commands -------------------------------------------------------------------------
+    # -- control calls ----------------------------------------------------------------------------
 
     async def _call(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         call = self._calls.get(name)
         if call is None:
             raise DaemonError(
-                f"the daemon knows no call {name!r}",
-                hint="command and daemon are of different versions: restart greedwd",
+                f"the daemon does not support the call {name!r}",
+                hint="the command and the daemon have different versions: restart greedwd",
                 exit_code=Exit.INCOMPATIBLE,
             )
         if self._is_stopping and name not in {"status", "events", "starting"}:
@@ -403,7 +410,7 @@ class Daemon:
             partial(connection_concerns, status, self._settings),
         ]
         for concerns in told:
-            carry_on("gathering concerns", partial(_gather, concerns, own))
+            carry_on("collecting health warnings", partial(_gather, concerns, own))
         return status | {
             "concerns": [*status["concerns"], *msgspec.to_builtins(own)],
             "pid": os.getpid(),
@@ -459,7 +466,7 @@ class Daemon:
             try:
                 await runtime.close()
             finally:
-                # Also if the daemon is told to stop just now: the node has left.
+                # Runs even if the daemon is being stopped, because the node has already left.
                 self._runtime = self._leaving = None
                 self._directory.forget_cluster()
                 self._consent.look()
@@ -472,11 +479,12 @@ class Daemon:
     async def _shutdown(self, arguments: dict[str, Any]) -> dict[str, Any]:
         del arguments
         log.info("stopping after the round in progress", asked_by="shutdown")
-        # A daemon in no cluster ends at once, and would cut off its own answer.
+        # Delay the shutdown: a daemon without a cluster exits immediately and would cut off this
+        # response.
         asyncio.get_running_loop().call_later(_ANSWER_S, self._ending.asked.set)
         return {}
 
-    # -- inside ------------------------------------------------------------------------------------
+    # -- internals --------------------------------------------------------------------------------
 
     async def _wait_ready(self) -> None:
         try:
@@ -485,7 +493,10 @@ class Daemon:
         except TimeoutError:
             raise DaemonError(
                 f"the daemon is not ready yet after {READY_S:.0f} s",
-                hint="it compiles kernels, which a busy machine may delay; try again, see its log",
+                hint=(
+                    "it is compiling kernels, which can be slow on a busy machine; try again, or "
+                    "check its log"
+                ),
                 exit_code=Exit.UNREACHABLE,
             ) from None
 

@@ -1,4 +1,4 @@
-"""The kernels of the daemon itself, which sum and plan: compiled at its very first start."""
+"""The daemon's own kernels, for summation and planning, compiled at its first start."""
 
 import gc
 import importlib
@@ -11,34 +11,35 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.kernels import places
 
 KERNELS: Final = 7
-"""How many there are; a test counts them."""
+"""Number of kernels; a test verifies it."""
 
 FOLDER: Final = "kernels"
-"""In the state directory, for compiled code that can be kept nowhere else."""
+"""Fallback cache directory for compiled code, inside the state directory."""
 
 log = get_logger()
 
 
 def keep_in(state_dir: Path) -> None:
-    """Let compiled code be kept in a state directory where no other folder can be written."""
-    if os.path.isdir(state_dir):  # Path.is_dir() raises if it may not look
+    """Allow caching compiled code in the state directory if no other location is writable."""
+    if os.path.isdir(state_dir):  # Path.is_dir() raises if permission is denied
         places.allow(state_dir / FOLDER)
 
 
 class Kernels:
-    """Loads them in a thread; meanwhile the event loop may ask how far that is."""
+    """Loads the kernels in a thread, while the event loop can query the progress."""
 
     def __init__(self, state_dir: Path) -> None:
-        """Note where compiled code may be kept if need be."""
+        """Store the state directory, which is the fallback cache location."""
         self._state_dir = state_dir
         self._number = 0
         self._is_compiling = False
         self._is_done = False
 
     def load(self) -> None:
-        """Load what needs numba, and have the kernels compiled: seconds, or a minute at first.
+        """Import the modules that need numba and compile the kernels.
 
-        Nothing that the daemon needs from the start may import what is imported here.
+        This takes seconds, or a minute on the first start. Modules that the daemon needs at startup
+        must not import the modules imported here.
         """
         keep_in(self._state_dir)
         importlib.import_module("greedw_daemon.runtime")
@@ -52,12 +53,12 @@ class Kernels:
         cache.notices.remove(self._next)
         if self._is_compiling:
             log.info("kernels compiled", seconds=round(time.monotonic() - began_s, 1))
-        # A full collection looks at all that is loaded now, for 30 ms, and finds nothing in it.
+        # A full garbage collection would spend 30 ms scanning these long-lived objects.
         gc.freeze()
         self._is_done = True
 
     def news(self) -> str:
-        """Return what a command waits for, without a full stop; empty when all is done."""
+        """Return the startup progress message, without a final period; empty when done."""
         if self._is_done:
             return ""
         if self._is_compiling:
@@ -66,7 +67,7 @@ class Kernels:
         return "greedwd is starting"
 
     async def answer(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Answer the call ``starting``, which does not wait until the daemon is ready."""
+        """Handle the ``starting`` call, which does not wait until the daemon is ready."""
         del arguments
         compiling = self._number if self._is_compiling and not self._is_done else 0
         return {"text": self.news(), "compiling": compiling, "kernels": KERNELS}
@@ -75,4 +76,4 @@ class Kernels:
         self._number += 1
         if not is_found and not self._is_compiling:
             self._is_compiling = True
-            log.info("compiling kernels", reason="it is the first start, or greedw has changed")
+            log.info("compiling kernels", reason="first start, or greedw has changed")

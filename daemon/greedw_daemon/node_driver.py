@@ -1,9 +1,9 @@
-"""The node's state machine at work: events go in, effects come out and are carried out in order.
+"""The driver of the node's state machine: feeds it events and executes its effects in order.
 
-One callback of the event loop owns the machine, so nothing of it needs a lock. Events wait in an
-inbox and are handled when the loop gets to it, never inside the callback that noticed them. The
-effects of one event are carried out in order, each before the next; where one must be on the disk
-first (Persist), the rest waits, and the loop goes on serving sockets.
+A single event loop callback owns the state machine, so it needs no locks. Events are queued in an
+inbox and handled in a later loop iteration, never inside the callback that produced them. The
+effects of an event are executed sequentially. A ``Persist`` effect blocks the following effects
+until the write is durable, while the loop keeps serving sockets.
 """
 
 import asyncio
@@ -22,28 +22,28 @@ from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 
 EVENTS_PER_TURN: Final = 64
-"""Events handled before sockets and timers get their turn again."""
+"""Maximum number of events handled before yielding to sockets and timers."""
 
 INBOX_EVENTS_MAX: Final = 4096
-"""Events that may wait, for instance for a slow disk; beyond it peers are not read."""
+"""Backpressure threshold: reading from peers pauses above this backlog, as with a slow disk."""
 
 log = get_logger()
 
 
 class EventSource(Protocol):
-    """Where most events come from."""
+    """The main source of events, which supports backpressure."""
 
     def pause_reading(self) -> None:
-        """Take in nothing more for now."""
+        """Stop reading input until ``resume_reading`` is called."""
         ...
 
     def resume_reading(self) -> None:
-        """Go on after ``pause_reading``."""
+        """Resume reading after ``pause_reading``."""
         ...
 
 
 class NodeDriver:
-    """Feeds a node, and has its effects carried out by ``perform``, all but Persist."""
+    """Feeds events to a node, and passes all effects except ``Persist`` to ``perform``."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class NodeDriver:
         *,
         durable: Durable | None,
     ) -> None:
-        """``end`` is called if the node cannot go on; ``durable`` is on the disk already."""
+        """``end`` is called if the node cannot continue; ``durable`` is already on disk."""
         self._loop = asyncio.get_running_loop()
         self._node = node
         self._directory = directory
@@ -74,11 +74,11 @@ class NodeDriver:
 
     @property
     def backlog(self) -> int:
-        """Events that wait."""
+        """Number of queued events."""
         return len(self._inbox)
 
     def post(self, event: events.Event) -> None:
-        """Give the node an event; it is handled soon, not now."""
+        """Queue an event for the node; it is handled in a later loop iteration."""
         if self._is_halted:
             return
         self._inbox.append(event)
@@ -88,24 +88,24 @@ class NodeDriver:
         self._schedule()
 
     def halt(self) -> None:
-        """Handle and carry out nothing more."""
+        """Stop handling events and executing effects."""
         self._is_halted = True
 
     def write_again(self) -> bool:
-        """Write once more what must be on the disk, whose file is gone; also after the end.
+        """Rewrite the durable state after its file was deleted; also works after ``halt``.
 
-        Returns False if there is nothing to be written.
+        Return False if there is nothing to write.
 
         Raises:
-            StateDirError: it cannot be written.
+            StateDirError: the write failed.
         """
-        if self._durable is None or self._is_persisting:  # then it is there in a moment
+        if self._durable is None or self._is_persisting:  # the write in progress restores it
             return False
         self._directory.write_agreement(self._durable)
         return True
 
     async def close(self) -> None:
-        """Halt, and wait until nothing is written any more."""
+        """Halt, and wait for the write in progress to finish."""
         self.halt()
         self._inbox.clear()
         self._effects.clear()
@@ -119,12 +119,12 @@ class NodeDriver:
             self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
-        """Handle what waits, for a while."""
+        """Handle one batch of queued events."""
         self._is_scheduled = False
         try:
             self._handle_some()
         except Exception as error:
-            # Whatever it is, the machine is not sound any more, and must not vote again.
+            # After any exception the state machine may be inconsistent and must not vote again.
             log.exception("node failed")
             self.halt()
             self._end(fx.Stopped(f"internal error: {error!r}", failed=True))
@@ -136,7 +136,8 @@ class NodeDriver:
                 if self._is_halted:
                     return
                 if has_sent and isinstance(self._effects[0], fx.BeginAttempt):
-                    # Messages leave between turns: the others' start must not wait for ours.
+                    # Yield so that queued messages are sent: peers must not wait for this node to
+                    # start its attempt.
                     self._schedule()
                     return
                 effect = self._effects.popleft()
@@ -156,18 +157,19 @@ class NodeDriver:
             self._schedule()
 
     async def _persist(self, effect: fx.Persist) -> None:
-        """Write in a thread, because a slow disk must not stop heartbeats."""
+        """Write in a thread, because a slow disk must not block heartbeats."""
         self._durable = effect.durable
         writing = self._loop.run_in_executor(None, self._directory.write_agreement, effect.durable)
         self._writing = writing
-        # Not cancelled with this task: the thread would go on, and write after we are gone.
+        # The write is not canceled with this task: its thread would continue and write after
+        # ``close``.
         await asyncio.wait((writing,))
         error = writing.exception()
         if error is not None:
-            # A vote that is not on the disk must not be cast.
+            # A vote must not be sent unless it is durable.
             if not isinstance(error, StateDirError):
                 log.error("agreement could not be persisted", exc_info=error)
-            self._end(fx.Stopped(f"the agreement cannot be persisted: {error}", failed=True))
+            self._end(fx.Stopped(f"the consensus state cannot be persisted: {error}", failed=True))
             return
         self._is_persisting = False
         self._schedule()

@@ -1,6 +1,7 @@
-"""How much of this machine's speed greedw may use, now: what its owner said, by hour and by load.
+"""CPU throttle: the share of this machine that greedw may use, by time of day and by load.
 
-The machine tells the others with each round, and all give it less to compute from the next one on.
+The node reports its share to its peers with each round, and they adjust its work from the next
+round on.
 """
 
 import asyncio
@@ -15,14 +16,14 @@ import psutil
 from greedw_daemon.system.log_setup import get_logger
 
 LOOK_S: Final = 2.0
-"""Time over which the load is averaged."""
+"""Interval over which the load is averaged."""
 
 LOOKS_TO_PAUSE: Final = 3
 LOOKS_TO_GO_ON: Final = 5
-"""So many looks in a row must say the same: a load that comes and goes moves no shares."""
+"""Consecutive load samples required to change state, so that brief spikes do not move shares."""
 
 GO_ON_BELOW: Final = 0.75
-"""Work goes on when the load of others is below this part of what made it pause."""
+"""Hysteresis: work resumes when other processes' load is below this fraction of the pause limit."""
 
 _HOURS: Final = re.compile(r"\s*(\d\d?):(\d\d)\s*-\s*(\d\d?):(\d\d)\s*=\s*([0-9.]+)\s*")
 _DAY_MINUTES: Final = 24 * 60
@@ -32,53 +33,53 @@ log = get_logger()
 
 @dataclass(frozen=True, slots=True)
 class Hours:
-    """A part of each day, in minutes since midnight, and the share of speed that holds in it."""
+    """A daily time range, in minutes since midnight, and the share that applies during it."""
 
     start: int
     stop: int
     percent: int
 
     def holds_at(self, minute: int) -> bool:
-        """Tell whether a minute of the day is in it; it may last past midnight."""
+        """Return whether a minute of the day is in the range, which may span midnight."""
         return (minute - self.start) % _DAY_MINUTES < (self.stop - self.start) % _DAY_MINUTES
 
 
 class Wishes(Protocol):
-    """What the machine's owner has said: the settings."""
+    """The throttle settings chosen by the machine's owner."""
 
     @property
     def share(self) -> int:
-        """Percent of its speed at any other time."""
+        """Share of the machine, in percent, outside ``share_hours``."""
         ...
 
     @property
     def share_hours(self) -> Sequence[Hours] | None:
-        """Hours with shares of their own, if any; the first that holds counts."""
+        """Time ranges with their own shares, if any; the first match applies."""
         ...
 
     @property
     def pause_load(self) -> int | None:
-        """Percent of all processors that others may use before greedw pauses; None is never."""
+        """CPU load of other processes, in percent, above which greedw pauses; None disables."""
         ...
 
 
 def parse_percent(text: str) -> int:
-    """Return a share of 1 in percent.
+    """Parse a fraction from 0 to 1 and return it in percent.
 
     Raises:
-        ValueError: it is no number from 0 to 1.
+        ValueError: the text is not a number from 0 to 1.
     """
     share = float(text)
-    if not 0 <= share <= 1:  # and so is no NaN
+    if not 0 <= share <= 1:  # also rejects NaN
         raise ValueError(text)
     return round(100 * share)
 
 
 def parse_hours(text: str) -> tuple[Hours, ...]:
-    """Return hours as people write them: ``08:00-18:00 = 0.25, 18:00-22:00 = 0.5``.
+    """Parse time ranges such as ``08:00-18:00 = 0.25, 18:00-22:00 = 0.5``.
 
     Raises:
-        ValueError: they are not written so.
+        ValueError: the text is malformed.
     """
     return tuple(_hours(part) for part in text.split(",") if part.strip())
 
@@ -96,7 +97,7 @@ def _hours(text: str) -> Hours:
 
 
 class Politeness:
-    """Says how much of the machine's speed greedw may use."""
+    """Computes the share of this machine that greedw may currently use."""
 
     def __init__(
         self,
@@ -105,9 +106,9 @@ class Politeness:
         minute_of_day: Callable[[], int] | None = None,
         busy_s: "Callable[[], BusyTimes] | None" = None,
     ) -> None:
-        """Begin with what the settings say; the clock and the load can be given, for tests."""
+        """Initialize from the settings. Tests can inject the clock and the load source."""
         self.wishes = wishes
-        """They may be replaced at any time."""
+        """The throttle settings, which may be replaced at any time."""
 
         self._minute_of_day = minute_of_day or _minute_now
         self._busy_s = busy_s or read_busy_times
@@ -118,7 +119,7 @@ class Politeness:
 
     @property
     def percent(self) -> int:
-        """Percent of its speed that the machine gives now; 0 is a pause."""
+        """Current share of the machine, in percent; 0 means paused."""
         if self._is_paused:
             return 0
         told = self.wishes.share_hours
@@ -129,7 +130,7 @@ class Politeness:
         return next(holding, self.wishes.share)
 
     def tick(self) -> None:
-        """Look at the load now and then, in a thread: it takes a look at every process."""
+        """Sample the load periodically, in a thread because that scans every process."""
         if self.wishes.pause_load is None:
             self._before, self._is_paused, self._looks_against = None, False, 0
             return
@@ -145,7 +146,7 @@ class Politeness:
             self.note(looking.result())
 
     def note(self, now: "BusyTimes") -> None:
-        """Take in what the processors have done; pause or go on when that has held for a while."""
+        """Record a CPU sample, and pause or resume after enough consecutive samples."""
         before, self._before = self._before, now
         limit = self.wishes.pause_load
         if before is None or limit is None:
@@ -161,32 +162,32 @@ class Politeness:
 
 @dataclass(frozen=True, slots=True)
 class BusyTimes:
-    """Seconds of all processors since the machine started: whose they were, as far as known."""
+    """Cumulative CPU times, summed over all processors, with greedw's part where known."""
 
     at_s: float
     all_s: float
-    """Busy or not."""
+    """Total time, busy or idle."""
 
     busy_s: float
     own_s: float
-    """Of this process and its workers."""
+    """Time used by this process and its workers."""
 
     def percent_of_others_since(self, before: "BusyTimes") -> float:
-        """Return how busy others have kept the processors since then."""
+        """Return the CPU load of other processes since ``before``, in percent."""
         others_s = (self.busy_s - before.busy_s) - max(self.own_s - before.own_s, 0.0)
         return 100 * max(others_s, 0.0) / max(self.all_s - before.all_s, 1e-9)
 
 
 def read_busy_times() -> BusyTimes:
-    """Read them; blocks for some milliseconds."""
-    times: Any = psutil.cpu_times()  # its fields depend on the system
+    """Read the current CPU times; blocks for a few milliseconds."""
+    times: Any = psutil.cpu_times()  # the fields are platform-dependent
     busy_s: float = times.user + times.nice + times.system + times.irq + times.softirq
     me = psutil.Process()
     own_s = 0.0
     for process in (me, *me.children(recursive=True)):
         try:
             used: Any = process.cpu_times()
-        except psutil.Error:  # it has just ended
+        except psutil.Error:  # the process has just exited
             continue
         own_s += used.user + used.system
     return BusyTimes(time.monotonic(), busy_s + times.idle + times.iowait, busy_s, own_s)

@@ -1,4 +1,4 @@
-"""Who comes in by the listening port: peers go on to the mesh, newcomers show an invitation."""
+"""Dispatch of incoming connections: peers go to the mesh, joining nodes redeem an invitation."""
 
 import os
 from collections.abc import Callable
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
 
 CONTACTS_MAX: Final = 64
-"""Members that a newcomer is told; it learns of the others from them."""
+"""Maximum number of contacts sent to a joining node; it learns the other members from them."""
 
 
 class Reception:
-    """The door of a daemon, whether a node runs or not; it keeps the node's invitations."""
+    """Admits incoming connections, with or without a running node, and owns the invitations."""
 
     def __init__(
         self, directory: StateDir, feed: EventFeed, runtime: "Callable[[], NodeRuntime | None]"
     ) -> None:
-        """``runtime`` returns the node that runs, None while there is none."""
+        """Load the invitations; ``runtime`` returns the running node, or None."""
         self._directory = directory
         self._feed = feed
         self._runtime = runtime
@@ -42,34 +42,34 @@ class Reception:
         self._invites = InviteBook(directory, random_bytes=os.urandom, clock=self._clock)
 
     def by_name(self) -> dict[str, Call]:
-        """Return the calls about invitations."""
+        """Return the handlers of the invitation calls, by name."""
         return {"invite": self._invite, "invites": self._list, "revoke": self._revoke}
 
     def has_invited(self) -> bool:
-        """Tell whether a newcomer may come."""
+        """Return whether a new node can currently redeem an invitation."""
         return self._runtime() is not None and self._invites.is_open()
 
     def forget(self) -> None:
-        """Begin anew: the node has left its cluster, and its directory has forgotten it."""
+        """Reload the invitations after the node has left and its cluster state was deleted."""
         self._invites = InviteBook(self._directory, random_bytes=os.urandom, clock=self._clock)
 
-    # -- Door ----------------------------------------------------------------------------------
+    # -- admission --------------------------------------------------------------------------------
 
     def refuse(self, hello: Hello) -> Refused | None:
-        """Say why a newcomer or a peer may not come in."""
+        """Return the reason to refuse a joining node or a peer, or None to accept it."""
         runtime = self._runtime()
         if runtime is None:
-            return Refused(RefusalCode.CLUSTER, "it is in no cluster")
+            return Refused(RefusalCode.CLUSTER, "it is not in a cluster")
         return runtime.mesh.refuse(hello)
 
     def version_refused(self, hello: Hello) -> None:
-        """Let the node know who is up, and runs another version."""
+        """Notify the node that a peer is up but runs a different protocol version."""
         runtime = self._runtime()
         if runtime is not None and hello.cluster == runtime.record.cluster:
             runtime.version_differs(hello.member.node, hello.version, hello.member.name)
 
     async def admit(self, hello: Hello, stream: HandshakeStream) -> None:
-        """Carry a handshake on."""
+        """Continue the handshake of an accepted connection."""
         runtime = self._runtime()
         if runtime is None:
             await stream.finish(Refused(RefusalCode.BUSY, "it is leaving its cluster"))
@@ -87,7 +87,7 @@ class Reception:
             registrar = Registrar(self._directory, self._invites, self._feed)
             await registrar.answer(hello, stream, accepted)
 
-    # -- calls of commands -----------------------------------------------------------------------
+    # -- control calls ----------------------------------------------------------------------------
 
     async def _invite(self, arguments: dict[str, Any]) -> dict[str, Any]:
         runtime = self._runtime()

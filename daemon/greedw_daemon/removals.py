@@ -1,4 +1,4 @@
-"""The ways out of a cluster: this node's own leave, and the evictions that it is asked for."""
+"""Removal from a cluster: this node's own leave, and evictions requested through it."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from greedw_p2p.node.effects import Stopped
 
 
 class Removals:
-    """Takes nodes out of the cluster of one life of this node."""
+    """Removes nodes from the cluster, during one incarnation of this node."""
 
     def __init__(
         self,
@@ -22,7 +22,7 @@ class Removals:
         alarm: IdentityAlarm,
         ended: asyncio.Future[Stopped],
     ) -> None:
-        """``ended`` is done when the node has left, or its life has ended otherwise."""
+        """Set up removals; ``ended`` completes when the node leaves or its incarnation ends."""
         self._node = node
         self._evictor = evictor
         self._requests = requests
@@ -30,12 +30,12 @@ class Removals:
         self._ended = ended
 
     async def evict(self, who: str) -> bool:
-        """Keep a node out for good: it is cut off at once, and then struck off if it is a member.
+        """Evict a node permanently: disconnect it immediately, then remove it from the config.
 
-        Returns whether it was one.
+        Return whether the node was a member.
 
         Raises:
-            DaemonError: nobody is called so, or a quorum cannot be found without it.
+            DaemonError: no node has that name or id, or there is no quorum without it.
         """
         evictions = self._node.evictions
         outsider = evictions.outsider(who)
@@ -47,17 +47,17 @@ class Removals:
         return True
 
     async def leave(self) -> None:
-        """Take this node out of the cluster, and wait until it may stop.
+        """Remove this node from the cluster, and wait until it may stop.
 
         Raises:
-            DaemonError: the others cannot agree to it now, or have evicted it.
+            DaemonError: the other members cannot agree on it at present, or have evicted this node.
         """
         self.check_not_evicted()
         await self._requests.make(events.Leave)
         await asyncio.shield(self._ended)
 
     def check_not_evicted(self) -> None:
-        """Say it here, as the others do not speak with this node any more.
+        """Check for eviction locally, since the other members do not talk to an evicted node.
 
         Raises:
             DaemonError: this node was evicted.

@@ -1,4 +1,4 @@
-"""Requests of users on their way through the node: each waits for the one reply that is its own."""
+"""User requests to the node's state machine, matched to their replies by request number."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,10 +10,10 @@ from greedw_p2p.node.events import Event
 from greedw_p2p.wire.messages import RequestFault
 
 REQUEST_S: Final = 60.0
-"""Limit of a request inside the cluster, which waits for the round in progress."""
+"""Timeout of a request within the cluster, which has to wait for the round in progress."""
 
 
-SEE_STATUS: Final = "greedw status says how the cluster is"
+SEE_STATUS: Final = "greedw status shows the state of the cluster"
 _EXIT_CODES: Final = {
     RequestFault.FAILED: Exit.FAILED,
     RequestFault.USAGE: Exit.WRONG_USAGE,
@@ -24,7 +24,7 @@ _EXIT_CODES: Final = {
 
 
 class Requests:
-    """The requests that wait for the node's answer."""
+    """Pending requests that await the node's reply."""
 
     def __init__(self, post: Callable[[Event], None]) -> None:
         self._post = post
@@ -37,12 +37,12 @@ class Requests:
         limit_s: float = REQUEST_S,
         moves: Callable[[], bool] = lambda: False,
     ) -> Reply:
-        """Give the node the event of a request's number, and return its reply.
+        """Post the event built from a new request number, and return the node's reply.
 
-        It may take longer than ``limit_s`` while ``moves`` says that something gets on.
+        The timeout ``limit_s`` is extended as long as ``moves`` reports progress.
 
         Raises:
-            DaemonError: the reply is an error, or does not come in time.
+            DaemonError: the reply is an error or does not arrive in time.
         """
         self._made += 1
         number = self._made
@@ -53,8 +53,8 @@ class Requests:
             while not (await asyncio.wait((waiting,), timeout=limit_s))[0]:
                 if not moves():
                     raise DaemonError(
-                        f"the cluster did not carry it out within {limit_s:.0f} s",
-                        hint="greedw status says what it waits for",
+                        f"the cluster did not complete the request within {limit_s:.0f} s",
+                        hint="greedw status shows what it is waiting for",
                         exit_code=Exit.UNREACHABLE,
                     )
             reply = waiting.result()
@@ -69,18 +69,18 @@ class Requests:
         return reply
 
     def leave(self, event: Callable[[int], Event]) -> None:
-        """Give the node a request whose reply nobody waits for."""
+        """Post a request without waiting for its reply."""
         self._made += 1
         self._post(event(self._made))
 
     def replied(self, reply: Reply) -> None:
-        """Hand a reply to whoever waits for it."""
+        """Deliver a reply to the caller that is waiting for it, if any."""
         waiting = self._waiting.get(reply.request)
         if waiting is not None and not waiting.done():
             waiting.set_result(reply)
 
     def fail_all(self, reason: str) -> None:
-        """End all requests: this life of the node is over."""
+        """Fail all pending requests because this incarnation has ended."""
         for waiting in self._waiting.values():
             if not waiting.done():
                 waiting.set_exception(DaemonError(reason, exit_code=Exit.NOT_RUNNING))

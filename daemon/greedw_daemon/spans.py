@@ -1,6 +1,6 @@
-"""What this process did when, noted while somebody traces: ``greedw trace``.
+"""Timeline of this process's activity, recorded for ``greedw trace``.
 
-While nobody does, nothing is noted, and the data plane runs the same code as ever.
+While no trace is active, nothing is recorded and the data plane runs its normal code.
 """
 
 from enum import IntEnum
@@ -13,36 +13,36 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.ids import NodeId
 
 SPANS_MAX: Final = 40_000
-"""Of one node; about 100 bytes each. What comes later is counted, and left out."""
+"""Maximum number of spans per node, about 100 bytes each. Further spans are counted and dropped."""
 
 SPANS_BYTES_MAX: Final = 8 * 1024 * 1024
 
 
 class Doing(IntEnum):
-    """What a span is about."""
+    """The kind of activity that a span covers."""
 
     ROUND = 0
-    """From the order to take part in a round until its result is whole here."""
+    """From the request to take part in a round until this node has the complete result."""
     COMPUTE = 1
-    """Where one node trains alone, ``part`` tells how many rounds."""
+    """In single-node mode, ``part`` is the number of rounds."""
     BUCKET = 2
-    """A moment: the worker has finished a bucket, which ``part`` names."""
+    """Instant event: the worker finished the bucket with index ``part``."""
     APPLY = 3
     SUM = 4
     SEND_SUM = 5
-    """A moment: a chunk of a sum was given to the connection with ``peer``."""
+    """Instant event: a chunk of a partial sum was queued on the connection to ``peer``."""
     SEND_RESULT = 6
     TAKE_SUM = 7
-    """From the first byte of a chunk from ``peer`` to the last."""
+    """From the first to the last byte of a chunk received from ``peer``."""
     TAKE_RESULT = 8
     COMPUTE_EARLY = 9
-    """A worker has applied and computed before that was asked for: a part of its next share."""
+    """Speculative work: a worker applied a result and computed part of its next share early."""
     COMPUTE_IN_VAIN = 10
-    """The same, but something else was asked for then."""
+    """Speculative work that was discarded because different work was requested."""
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
-    """One thing that a node did: microseconds by its own clock, 0 long where it was a moment."""
+    """One activity of a node, in microseconds on its own clock. Instant events have length 0."""
 
     doing: Doing
     start_us: int
@@ -55,18 +55,18 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Notes(msgspec.Struct, frozen=True, array_like=True):
-    """All spans of one node, and how many were left out."""
+    """All spans of one node, and the number of dropped spans."""
 
     spans: Annotated[tuple[Span, ...], msgspec.Meta(max_length=SPANS_MAX)]
     left_out: int
 
 
 class SpanRecorder:
-    """Notes spans for some rounds, while it is on."""
+    """Records spans for a given number of rounds."""
 
     def __init__(self) -> None:
         self.rounds = 0
-        """Rounds that have begun since it was put on."""
+        """Number of rounds started since recording began."""
 
         self.is_on = False
         self._wanted = 0
@@ -74,12 +74,12 @@ class SpanRecorder:
         self._left_out = 0
 
     def start(self, rounds: int) -> None:
-        """Forget what was noted, and note so many rounds from the next one on."""
+        """Discard earlier spans and record the next ``rounds`` rounds."""
         self.rounds, self._wanted, self.is_on = 0, rounds, True
         self._spans, self._left_out = [], 0
 
     def round_begins(self) -> None:
-        """Count a round; the one after the last that is wanted ends the notes."""
+        """Count a round; the round after the last requested one stops the recording."""
         if self.is_on:
             self.is_on = self.rounds < self._wanted
             self.rounds += self.is_on
@@ -96,9 +96,9 @@ class SpanRecorder:
         nbytes: int = 0,
         until_us: int | None = None,
     ) -> None:
-        """Note what began at ``start_us`` and has ended at ``until_us``, or now.
+        """Record a span from ``start_us`` to ``until_us``, which defaults to now.
 
-        Before the first round nothing is noted.
+        Nothing is recorded before the first round.
         """
         if not self.is_on or not self.rounds:
             return
@@ -109,20 +109,20 @@ class SpanRecorder:
         self._spans.append(Span(doing, start_us, length_us, entry, peer, stripe, part, nbytes))
 
     def take(self) -> bytes:
-        """End the notes, and return them packed."""
+        """Stop recording and return the serialized spans."""
         self.is_on = False
         return msgspec.msgpack.encode(Notes(tuple(self._spans), self._left_out))
 
 
 def unpack(packed: bytes | bytearray | memoryview) -> Notes:
-    """Return the notes that a peer has packed.
+    """Deserialize the spans received from a peer.
 
     Raises:
-        msgspec.DecodeError: they are none.
+        msgspec.DecodeError: the data is malformed.
     """
     return msgspec.msgpack.decode(packed, type=Notes)
 
 
 def digest_of(packed: bytes | bytearray | memoryview) -> bytes:
-    """Return the digest that packed notes are fetched by."""
+    """Return the digest by which serialized spans are fetched."""
     return xxhash.xxh3_128_digest(packed)

@@ -1,8 +1,9 @@
-"""A trial of what is installed: ``python -m greedw_daemon.trial KIND...``, by a running daemon.
+"""Trial start of the installed build: ``python -m greedw_daemon.trial KIND...``.
 
-It loads what a daemon and its workers need, and compiles the kernels of the daemon and of these
-kinds of jobs, so that the restart is quick and does not fail. The running job is to notice little
-of it. The last line of its output is the build and the protocol's version.
+A running daemon invokes this module. It imports everything that a daemon and its workers need, and
+compiles the kernels of the daemon and of the given job kinds, so that the restart is fast and does
+not fail. It runs at low priority to limit the effect on the running job. The last line of its
+output contains the build and the protocol version.
 """
 
 import importlib
@@ -15,16 +16,19 @@ from greedw_daemon.upgrading.installation import installed_build
 from greedw_p2p.wire.messages import PROTOCOL_VERSION
 
 NICENESS: Final = 4
-"""A third of a core beside the job. With 10 it would be a tenth, with which kernels were not
-compiled before the trial's limit; the job loses as much."""
+"""Niceness that gives the trial a third of a core next to the job.
+
+At 10 it would get a tenth, which was too little to compile the kernels before the trial's timeout.
+The job loses the same CPU time either way.
+"""
 
 
 def main() -> None:
-    """Load, compile, and say which build it was."""
+    """Import the modules, compile the kernels, and print the build."""
     os.nice(NICENESS)
     for module in ("__main__", "runtime", "worker.main"):
         importlib.import_module(f"greedw_daemon.{module}")
-    from greedw_daemon.warming import warm  # noqa: PLC0415 - what it brings is tried here, too
+    from greedw_daemon.warming import warm  # noqa: PLC0415 - importing it is part of the trial
 
     warm(sys.argv[1:])
     told = {"build": installed_build(), "protocol": PROTOCOL_VERSION}

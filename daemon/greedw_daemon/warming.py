@@ -1,4 +1,4 @@
-"""Compiling kernels ahead of their first use: those of daemons, and of kinds of jobs."""
+"""Ahead-of-time compilation of the daemon's kernels and those of each job kind."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -21,7 +21,7 @@ def all_kinds() -> tuple[str, ...]:
 
 
 def warm(kinds: Iterable[str]) -> None:
-    """Compile what is not found compiled: what a daemon needs, and jobs of these kinds."""
+    """Compile the uncached kernels of the daemon and of the given job kinds."""
     summation.warm()
     prediction.warm()
     finite.warm()
@@ -36,7 +36,7 @@ def warm(kinds: Iterable[str]) -> None:
 
 
 def _spec_of(kind: str) -> JobSpec:
-    """Return a job of a kind, on the data that come with greedw."""
+    """Return the spec of a job of this kind that uses the bundled data."""
     if kind == ALLREDUCE:
         return AllReduceOrder(payload_bytes=4, rounds=1).spec(_NAME, 1)
     order = PageRankOrder() if kind == PAGERANK else JobOrder(kind=kind)

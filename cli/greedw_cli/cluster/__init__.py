@@ -1,1 +1,1 @@
-"""Commands about who belongs to the cluster, and what it runs."""
+"""Commands for cluster membership, recovery and upgrades."""

@@ -1,4 +1,4 @@
-"""Who belongs to the cluster: ``init``, ``invite``, ``join``, ``leave``, ``evict``, and more."""
+"""Membership commands: ``init``, ``invite``, ``join``, ``leave``, ``evict`` and related ones."""
 
 import re
 import sys
@@ -28,29 +28,32 @@ Consent = Annotated[
     typer.Option(
         "--programs/--no-programs",
         show_default=False,
-        help="Whether programs that other members start may run on this machine. Default: no; on a"
-        " terminal, join asks.",
+        help=(
+            "Whether programs started by other members may run on this machine. Default: no; on a "
+            "terminal, join asks."
+        ),
     ),
 ]
 
 JOIN_S: Final = 45.0
-"""Limit of a join: several tries on each address of the token, then admission."""
+"""Timeout of a join: several attempts on each of the token's addresses, then admission."""
 
 LEAVE_S: Final = 60.0
-"""Limit of a leave, which waits for the round in progress."""
+"""Timeout of a leave, which waits for the current round."""
 
 EVICT_S: Final = 60.0
-"""Limit of an eviction, which the other members must agree to."""
+"""Timeout of an eviction, which needs consensus among the other members."""
 
 ADMITTED_S: Final = 5.0
-"""How long a join waits to be admitted: that is quick, unless a job runs."""
+"""Maximum time that a join waits for admission, which is quick unless a job is running."""
 
 _POLL_S: Final = 0.2
-_WATCH_IT: Final = "Nothing more to do; greedw status says when it is a member."
+_WATCH_IT: Final = "Nothing more to do; greedw status shows when this machine is a member."
 
 _ONLY_HERE: Final = (
-    "warning: the daemon listens on loopback, so only this machine can use the token. For others,"
-    " start it with greedwd --listen ADDRESS:PORT, where they reach it, and invite again."
+    "warning: the daemon listens on loopback, so only this machine can use the token. For other "
+    "machines, start it with greedwd --listen ADDRESS:PORT, using an address that they can reach, "
+    "and invite again."
 )
 
 _TTL_S_MAX: Final = 30 * 86_400
@@ -69,7 +72,7 @@ def init(
     client = PatientClient(directory, JOIN_S)
     if client.is_running():
         answer = client.call("init", name=name, programs=programs)
-        print_line(f'The cluster "{name}" exists now; this daemon is its first member.')
+        print_line(f'Created the cluster "{name}"; this daemon is its first member.')
         explain("Next: greedw invite, and greedw join TOKEN on another machine; or greedw train.")
         warn_if_overruled(answer, programs)
     else:
@@ -96,8 +99,8 @@ def invite(
         print_json(answer)
         return
     machines = "one machine" if uses == 1 else f"{uses} machines"
-    explain(f"For {machines}, within {ttl}. Whoever has the token can join: pass it on with care.")
-    explain("On the other machine, with its greedwd running or not: greedw join TOKEN")
+    explain(f"Valid for {machines}, for {ttl}. Anyone with the token can join: share it carefully.")
+    explain("On the other machine, whether or not its greedwd is running: greedw join TOKEN")
     token = str(answer["token"])
     if all(is_loopback(address.host) for address in parse_token(token).addresses):
         explain(_ONLY_HERE)
@@ -121,9 +124,9 @@ def join(
     programs: Consent = None,
     state_dir: StateDir = None,
 ) -> None:
-    """Make this machine a member of the cluster that printed the token.
+    """Make this machine a member of the cluster that issued the token.
 
-    On a member, --programs or --no-programs without a token changes that alone.
+    On a member, --programs or --no-programs without a token changes only that permission.
     """
     directory = chosen_state_dir(context, state_dir)
     if programs is not None and token is None and token_file is None:
@@ -142,53 +145,55 @@ def join(
         explain(what_next)
         warn_if_overruled(answer, programs)
     else:
-        with telling(lambda: "the machine that made the invitation is asked"):
+        with telling(lambda: "contacting the machine that issued the invitation"):
             prepare_join(directory, text, programs=programs)
-        print_line(f"The token holds; {directory} is prepared.")
+        print_line(f"The token was accepted; {directory} is prepared.")
         explain(f"Next: start it with greedwd --state-dir {directory}")
 
 
 def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:
-    """Take this machine out of its cluster, after the round in progress."""
+    """Remove this machine from its cluster after the current round."""
     client = connect(context, state_dir, LEAVE_S)
     before = client.call("status")
     client.call("leave")
     if before["state"] == NodeState.MEMBER and len(before["members"]) == 1:
-        print_line("This machine was the last member: the cluster has ended.")
+        print_line("This machine was the last member: the cluster no longer exists.")
     else:
-        print_line("This machine left the cluster; the others go on.")
-    print_line("Its daemon waits for greedw init or greedw join TOKEN.")
+        print_line("This machine left the cluster; the other members continue.")
+    print_line("Its daemon is waiting for greedw init or greedw join TOKEN.")
 
 
 def evict(
     context: typer.Context,
     node: Annotated[
-        str, typer.Argument(metavar="NODE", help="Its name or id, as in greedw status.")
+        str,
+        typer.Argument(metavar="NODE", help="The machine's name or id, as shown by greedw status."),
     ],
     *,
     state_dir: StateDir = None,
 ) -> None:
-    """Remove another machine for good, whether it runs or not, and keep it out.
+    """Remove another machine permanently, whether or not it is running, and block it.
 
-    Also one that is no member any more, or not yet: then by the name or id that it was known by.
-    To remove a machine that is to come back later, run greedw leave on it instead.
+    This also works for a former member or one that is not yet admitted: use the name or id that it
+    was known by. To remove a machine that should be able to return, run greedw leave on it instead.
     """
     answer = connect(context, state_dir, EVICT_S).call("evict", node=node)
     if answer["was_member"]:
-        print_line(f"{node} is no member any more; the others go on without it.")
+        print_line(f"{node} is no longer a member; the other members continue without it.")
     else:
-        print_line(f"{node} was no member, and is kept out from now on.")
+        print_line(f"{node} was not a member, and is now blocked from joining.")
     print_line(
-        "Its certificate is void. Its machine can only come back as a new node, invited anew."
+        "Its certificate is revoked. The machine can only return as a new node, with a new "
+        "invitation."
     )
 
 
 def admission_lines(cluster: str, node: NodeStatus) -> tuple[str, str]:
-    """Return in words how far a join came that the cluster has accepted, and what to do next."""
+    """Return the status line and the next step for a join that the cluster has accepted."""
     if node.state is not NodeState.JOINING:
         members = figures.plural(len(node.members), "member")
         return f'This machine is now a member of "{cluster}" ({members}).', "Next: greedw status"
-    # What it waits for, in the words of the node itself.
+    # The node's own description of what it is waiting for.
     waits_for = node.pause or "waiting to be admitted"
     condition = re.search(r"that happens when (job \S+ has ended)$", waits_for)
     if condition is None:
@@ -200,7 +205,7 @@ def admission_lines(cluster: str, node: NodeStatus) -> tuple[str, str]:
 
 
 def _wait_admitted(client: ControlClient) -> NodeStatus:
-    """Return the node's status as soon as it is a member, or when it takes too long."""
+    """Return the node's status once it is a member, or after ``ADMITTED_S``."""
     deadline_s = time.monotonic() + ADMITTED_S
     with telling(lambda: "the members must admit this machine"):
         while True:
@@ -218,12 +223,12 @@ def _parse_ttl(text: str) -> int:
         )
     seconds = int(match[1]) * _TTL_UNITS[match[2]]
     if seconds > _TTL_S_MAX:
-        raise typer.BadParameter("an invitation holds from 1s to 30d", param_hint="--ttl")
+        raise typer.BadParameter("an invitation can be valid for 1s to 30d", param_hint="--ttl")
     return seconds
 
 
 def _given_token(token: str | None, token_file: str | None) -> str:
-    """Return the token from whichever place was named; exactly one must be."""
+    """Return the token from the argument or the file; exactly one must be given."""
     if (token is None) == (token_file is None):
         raise typer.BadParameter("give either the token or --token-file", param_hint="TOKEN")
     if token is not None:
@@ -236,50 +241,50 @@ def _demand(token: str, subject: str) -> str:
     if not token:
         raise DaemonError(
             f"{subject} is empty",
-            hint="give what greedw invite printed",
+            hint="pass the token that greedw invite printed",
             exit_code=Exit.WRONG_USAGE,
         )
     return token
 
 
 def asked(directory: Path, programs: bool | None) -> bool | None:
-    """Return what the owner says; on a terminal they are asked, unless it was said before."""
+    """Return the program permission; prompt on a terminal if it has not been configured."""
     is_open = programs is None and sys.stdin.isatty() and sys.stderr.isatty()
     if not is_open:
         return programs
     said = told_settings({"state-dir": str(directory)})[SETTING]
     if said is not None and said.origin != DEFAULT:
         return None
-    explain("Members can start Python programs of their own on all machines that allow it.")
-    explain("Such a program can do here whatever the user can that greedwd runs as.")
-    return typer.confirm("May they run on this machine?", default=False, err=True)
+    explain("Members can start their own Python programs on all machines that allow it.")
+    explain("Such a program has all the privileges of the user that greedwd runs as.")
+    return typer.confirm("Allow their programs to run on this machine?", default=False, err=True)
 
 
 def keep_consent(directory: Path, *, programs: bool, timeout_s: float) -> None:
-    """Have a node keep what its owner says, and tell what holds now."""
+    """Store a node's program permission and print the effective value."""
     client = PatientClient(directory, timeout_s)
     if client.is_running():
         answer = client.call("consent", programs=programs)
     else:
         answer = prepare_consent(directory, programs=programs)
-    of = "all members" if answer["programs"] == WhosePrograms.MEMBERS else "this machine alone"
-    print_line(f"From now on this machine runs programs of {of}.")
+    of = "all members" if answer["programs"] == WhosePrograms.MEMBERS else "this machine only"
+    print_line(f"This machine now runs programs from {of}.")
     warn_if_overruled(answer, programs)
 
 
 def warn_if_overruled(answer: dict[str, Any], programs: bool | None) -> None:
-    """Say so where a setting comes before what the owner says now."""
+    """Warn if a setting overrides the permission that the owner just gave."""
     found = answer.get("programs")
     if programs is None or found is None or (found == WhosePrograms.MEMBERS) == programs:
         return
     explain(
-        f"warning: a setting says programs = {found!r}, and comes first: greedw config show"
-        " --origin tells where"
+        f"warning: the setting programs = {found!r} takes precedence; greedw config show --origin "
+        "shows where it is set"
     )
 
 
 def invites(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """List the invitations of this machine that have not expired, and how often each was used."""
+    """List this machine's unexpired invitations and how often each was used."""
     answer = connect(context, state_dir).call("invites")
     if as_json:
         print_json(answer)
@@ -288,9 +293,9 @@ def invites(context: typer.Context, *, as_json: AsJson = False, state_dir: State
         left = figures.duration(max(0.0, invite["expires"] - time.time()))
         used = figures.plural(len(invite["redeemed_by"]), "machine")
         uses = figures.plural(invite["uses_left"], "use")
-        print_line(f"{invite['id']}  {uses} left, for another {left}; {used} joined by it")
+        print_line(f"{invite['id']}  {uses} left, valid for another {left}; {used} joined with it")
     if not answer["invites"]:
-        print_line("No invitation of this machine holds. Next: greedw invite")
+        print_line("This machine has no valid invitations. Next: greedw invite")
 
 
 def revoke(
@@ -304,8 +309,8 @@ def revoke(
 ) -> None:
     """Cancel an invitation of this machine. Machines that have joined with it stay members."""
     answer = connect(context, state_dir).call("revoke", id=invitation)
-    print_line(f"The invitation {invitation} is void.")
+    print_line(f"The invitation {invitation} is revoked.")
     if answer["redeemed_by"]:
-        print_line("It was used before. To keep such a machine out, member or not yet:")
+        print_line("It has already been used. To block a machine that used it, admitted or not:")
     for node in answer["redeemed_by"]:
         print_line(f"  greedw evict {node}")

@@ -1,4 +1,4 @@
-"""``recover``: go on without members that are gone for good, where they are a quorum."""
+"""``recover``: continue without permanently lost members when the rest have no quorum."""
 
 import sys
 from typing import Annotated, Final
@@ -10,12 +10,12 @@ from greedw_cli.daemon import AsJson, StateDir, connect
 from greedw_p2p.errors import DaemonError, Exit
 
 RECOVER_S: Final = 75.0
-"""Limit of one question to the daemon, which gathers answers and may write a large state."""
+"""Timeout of one call to the daemon, which collects responses and may write a large state."""
 
 _WARNING: Final = (
-    "Only do this if the members that are left behind are gone for good. It makes a new history.\n"
-    "One of them that comes back later follows it, and forgets what it has done since. But if so\n"
-    "many of them still run together that they can go on, there are two histories from now on."
+    "Only do this if the members being dropped are permanently lost. It starts a new history.\n"
+    "A dropped member that returns later adopts it and discards its own progress since then. But\n"
+    "if enough dropped members still run together to form a quorum, the histories will diverge."
 )
 
 
@@ -24,7 +24,9 @@ def recover(
     *,
     force: Annotated[
         bool,
-        typer.Option("--force", help="Do it. Without this option, only show what it would mean."),
+        typer.Option(
+            "--force", help="Perform the recovery. Without this option, only show its effects."
+        ),
     ] = False,
     yes: Annotated[
         bool,
@@ -35,14 +37,14 @@ def recover(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Continue without members that are gone for good, when the others are no quorum.
+    """Continue without permanently lost members when the remaining ones have no quorum.
 
-    It is refused as long as the cluster can continue without it, as after a power failure.
+    Recovery is refused as long as the cluster can resume without it, as after a power failure.
     """
     if force and not yes and not sys.stdin.isatty():
         raise DaemonError(
-            "without a terminal nobody can be asked whether to give members up for good",
-            hint="see what it would mean: greedw recover; then: greedw recover --force --yes",
+            "dropping members permanently needs confirmation, and there is no terminal to ask on",
+            hint="preview the effects: greedw recover; then: greedw recover --force --yes",
             exit_code=Exit.WRONG_USAGE,
         )
     client = connect(context, state_dir, RECOVER_S)
@@ -55,13 +57,13 @@ def recover(
     if as_json:
         print_json({"schema": 1, "done": force, "text": told})
     elif force:
-        print_line(f"The cluster goes on with a new history:\n{_indented(told)}")
+        print_line(f"The cluster continues with a new history:\n{_indented(told)}")
         explain("Next: greedw status")
     else:
-        print_line(f"It would mean:\n{_indented(told)}")
+        print_line(f"Recovery would have these effects:\n{_indented(told)}")
     if not force:
         tell = explain if as_json else print_line
-        tell("Nothing was changed; --force does it.")
+        tell("Nothing was changed; use --force to recover.")
 
 
 def _indented(told: str) -> str:
@@ -69,10 +71,10 @@ def _indented(told: str) -> str:
 
 
 def _confirm() -> None:
-    """Ask whether to go on.
+    """Ask the user for confirmation.
 
     Raises:
-        DaemonError: the answer is no.
+        DaemonError: the user declined.
     """
-    if not typer.confirm("Give them up?", default=False, err=True):
+    if not typer.confirm("Drop these members permanently?", default=False, err=True):
         raise DaemonError("nothing was changed", exit_code=Exit.FAILED)

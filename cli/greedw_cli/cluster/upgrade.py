@@ -1,4 +1,4 @@
-"""``upgrade``: all machines go over to the greedw that is installed on them, together."""
+"""``upgrade``: restart all machines together into the greedw version installed on them."""
 
 import time
 from collections.abc import Sequence
@@ -29,13 +29,13 @@ from greedw_p2p.node.status import NodeState
 
 SCHEMA: Final = 1
 TRY_S: Final = 300.0
-"""Limit of the trials: all kernels are compiled anew, with little of each machine's time."""
+"""Timeout of the trials, which recompile all kernels with a small CPU share on each machine."""
 
 BACK_S: Final = 90.0
-"""How long the restart may take until this machine is a member again, and the job goes on."""
+"""Timeout from the restart until this machine is a member again and the job has resumed."""
 
 ROUND_S: Final = 600.0
-"""How long the round in progress may take before it: so long daemons wait for its end."""
+"""Additional time allowed for the current round, which daemons finish before restarting."""
 
 _LOOK_S: Final = 0.3
 _WORDS: Final = {
@@ -47,7 +47,7 @@ _WORDS: Final = {
 
 
 class _Answer(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``upgrade``; ``after`` is None where nothing restarts."""
+    """The daemon's response to the ``upgrade`` call; ``after`` is None if nothing restarts."""
 
     target: str
     machines: tuple[MemberBuild, ...]
@@ -61,36 +61,42 @@ def upgrade(
         bool,
         typer.Option(
             "--check",
-            help="Only look which machines are ready; restart nothing. Exits with code 6 if the "
-            "installed version does not start on a machine.",
+            help=(
+                "Only check which machines are ready; restart nothing. Exits with code 6 if the "
+                "installed version does not start on a machine."
+            ),
         ),
     ] = False,
     leave_out: Annotated[
         bool,
         typer.Option(
             "--leave-out",
-            help="Go on without machines that have another version installed. They wait, and come "
-            "back by themselves once it is installed there.",
+            help=(
+                "Continue without machines that have a different version installed. They wait, "
+                "and rejoin automatically once this version is installed on them."
+            ),
         ),
     ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Let all machines restart together, with the greedw that is installed on them now.
+    """Restart all machines together into the greedw version that is installed on them.
 
-    Install the new version on each machine first; the daemons run on meanwhile. Each machine then
-    starts it once beside the running daemon, and compiles its kernels. If that works everywhere,
-    all daemons restart after the same round, and the job goes on with the next one.
+    Install the new version on each machine first; the daemons keep running meanwhile. Each machine
+    then test-starts it next to the running daemon and compiles its kernels. If that succeeds
+    everywhere, all daemons restart after the same round, and the job resumes with the next one.
     """
     directory = chosen_state_dir(context, state_dir)
     client = PatientClient(directory, TRY_S)
     before = client.call("status")
     if "build" not in before:
         raise DaemonError(
-            f"the daemon here runs greedw {before['version']}, which cannot restart together with "
-            "others",
-            hint="restart greedwd on one machine after the other: each waits for the rest, and the "
-            "job goes on when the last one is back",
+            f"the local daemon runs greedw {before['version']}, which does not support a "
+            "coordinated restart",
+            hint=(
+                "restart greedwd on one machine at a time: each waits for the rest, and the job "
+                "resumes when the last one is back"
+            ),
             exit_code=Exit.INCOMPATIBLE,
         )
     answer = convert(client.call("upgrade", check=check, leave_out=leave_out), _Answer)
@@ -107,7 +113,7 @@ def upgrade(
             print_line(summary_of(prospect, leave_out=leave_out))
         return
     if not as_json:
-        explain(f"All restart after entry {answer.after:,} ...")
+        explain(f"All machines restart after entry {answer.after:,} ...")
     began_s = time.monotonic()
     ready = {m.node for m in answer.machines if m.readiness is Readiness.READY}
     node = _wait_back(directory, int(before["incarnation"]), ready)
@@ -116,7 +122,7 @@ def upgrade(
         print_json(_as_json(answer, took_s))
         return
     job = newest_job(node)
-    goes_on = "" if job is None or job.state != "running" else f"; {job.id} goes on"
+    goes_on = "" if job is None or job.state != "running" else f"; {job.id} continues"
     print_line(
         f"greedw {answer.target} runs on {figures.plural(len(node.members), 'machine')} after "
         f"{took_s:.1f} s{goes_on}."
@@ -124,19 +130,19 @@ def upgrade(
 
 
 def summary_of(prospect: Prospect, *, leave_out: bool) -> str:
-    """Return the last line of a run that restarts nothing."""
+    """Return the summary line of a run that restarts nothing."""
     others = [machine.name for machine in prospect.of(Readiness.OTHER)]
     if others and not (leave_out and prospect.is_news):
         verb = "has" if len(others) == 1 else "have"
         return (
-            f"Nothing was restarted. {figures.listing(others)} {verb} another version installed "
-            "than this machine: install the same one everywhere."
+            f"Nothing was restarted. {figures.listing(others)} {verb} a different version "
+            "installed than this machine: install the same one everywhere."
         )
     if prospect.is_news:
         option = " --leave-out" if others else ""
-        return f"Nothing was restarted; greedw upgrade{option} does it."
+        return f"Nothing was restarted; run greedw upgrade{option} to restart."
     who = "All machines that answer" if prospect.of(Readiness.SILENT) else "All machines"
-    return f"{who} run greedw {prospect.target} already, which is what is installed."
+    return f"{who} already run greedw {prospect.target}, which is the installed version."
 
 
 def lines_of(machines: Sequence[MemberBuild]) -> list[str]:
@@ -151,7 +157,7 @@ def _state_of(machine: MemberBuild) -> str:
     if machine.running == machine.installed:
         return f"runs {machine.running}"
     text = f"runs {machine.running}, has {machine.installed}"
-    # The command's error has the failures of broken machines, each distinct one once.
+    # The command's error lists the failures of broken machines, each distinct one once.
     if machine.failure and machine.readiness is not Readiness.BROKEN:
         return f"{text}: {_WORDS[Readiness.BROKEN]}: {machine.failure}"
     return f"{text}: {_WORDS[machine.readiness]}"
@@ -162,12 +168,12 @@ def _as_json(answer: _Answer, took_s: float | None) -> dict[str, Any]:
 
 
 def _wait_back(directory: Path, life: int, ready: AbstractSet[NodeId]) -> NodeSeen:
-    """Wait until this machine's next life is a member, with those who restarted, and works.
+    """Wait until this machine and the other restarted ones are members and work resumes.
 
-    ``life`` is the number of the one before.
+    ``life`` is this node's incarnation number before the restart.
 
     Raises:
-        DaemonError: it takes too long.
+        DaemonError: the wait timed out.
     """
     client = ControlClient(directory, QUICK_S)
     deadline_s = time.monotonic() + BACK_S
@@ -176,11 +182,11 @@ def _wait_back(directory: Path, life: int, ready: AbstractSet[NodeId]) -> NodeSe
         time.sleep(_LOOK_S)
         try:
             answer = ask_status(client)
-        except DaemonError:  # it is between two lives
+        except DaemonError:  # the daemon is restarting
             continue
         if not answer.get("prepared"):
             continue
-        if answer["incarnation"] <= life:  # the round in progress comes first
+        if answer["incarnation"] <= life:  # still finishing the current round
             deadline_s = min(time.monotonic() + BACK_S, latest_s)
             continue
         node = convert(answer, NodeSeen)
@@ -190,7 +196,7 @@ def _wait_back(directory: Path, life: int, ready: AbstractSet[NodeId]) -> NodeSe
         if is_in and works and ready <= {member.id for member in node.members}:
             return node
     raise DaemonError(
-        f"the machines have restarted, but this one is no member again after {BACK_S:.0f} s",
-        hint="greedw status says what it waits for; nothing is lost",
+        f"the machines have restarted, but this one has not rejoined after {BACK_S:.0f} s",
+        hint="greedw status shows what it is waiting for; nothing is lost",
         exit_code=Exit.UNREACHABLE,
     )

@@ -1,1 +1,1 @@
-"""Commands about the daemon of this machine: its settings, its service, its end."""
+"""Commands for this machine's daemon: settings, service installation and shutdown."""

@@ -1,4 +1,4 @@
-"""``config show``, ``config check``, ``paths``: what a daemon here is told, and by whom."""
+"""``config show``, ``config check``, ``paths``: the daemon's settings and their origins."""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -43,11 +43,14 @@ def show(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Print the settings that a greedwd started from here, without options, would use."""
+    """Print the settings that greedwd would use if started here without options."""
     told = _checked(os.environ)
     directory = default_state_dir()
     if os.path.lexists(directory) and not os.access(directory, os.R_OK | os.X_OK):
-        explain(f"warning: what the node in {directory} remembers is not shown: it takes its user")
+        explain(
+            f"warning: the values stored by the node in {directory} are not shown; run this "
+            "command as the node's user to see them"
+        )
     if as_json:
         print_json({"schema": 1, "settings": described(told)})
         return
@@ -66,22 +69,22 @@ def check(
         Path | None,
         typer.Argument(
             show_default=False,
-            help="Check this file instead, for instance before it is put in place.",
+            help="Check this file instead, for example before installing it.",
         ),
     ] = None,
 ) -> None:
-    """Check the settings that a greedwd started from here would use, or those in a file."""
+    """Check the settings that greedwd would use if started here, or those in a file."""
     environment = os.environ if file is None else {CONFIG_VARIABLE: str(file)}
     settings = read_settings(told_settings({}, environment))
     strange = strange_variables(list(all_settings()), environment)
     for warning in (*strange, *_warnings(settings)):
         explain(f"warning: {warning}")
-    read = " and ".join(map(str, files_read(environment))) or "no file, and the defaults"
-    print_line(f"The settings hold: {read}.")
+    read = " and ".join(map(str, files_read(environment))) or "no file, only the defaults"
+    print_line(f"The settings are valid: {read}.")
 
 
 def paths(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Print where this machine's node keeps its files, and where settings are read from."""
+    """Print where this machine's node stores its files and where it reads its settings."""
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
     places = {
         "state directory": directory,
@@ -98,12 +101,12 @@ def paths(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDi
 
 
 def _warnings(settings: Settings) -> Iterator[str]:
-    """Say what a daemon would wait for here, though the file may be meant for elsewhere."""
+    """Warn about addresses that this machine lacks; the file may be meant for another one."""
     for name, place in (("listen", settings.listen), ("metrics-listen", settings.metrics_listen)):
         if place is not None and not is_of_this_machine(place[0]):
             yield (
-                f"{name}: no interface of this machine has the address {place[0]} now; "
-                "greedwd would wait until one has"
+                f"{name}: no interface of this machine currently has the address {place[0]}; "
+                "greedwd would wait until one does"
             )
 
 

@@ -1,4 +1,4 @@
-"""``service install`` and ``service uninstall``: greedwd under systemd, and its page if wanted."""
+"""``service install`` and ``service uninstall``: systemd units for greedwd and the web page."""
 
 import os
 import re
@@ -25,7 +25,7 @@ UNIT: Final = "greedwd.service"
 WEB_UNIT: Final = "greedw-web.service"
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
 COMMAND_S: Final = 60.0
-"""Limit of a systemctl, which may wait for a daemon to stop."""
+"""Timeout of a systemctl command, which may wait for a daemon to stop."""
 
 _FIREWALLS: Final = (
     (Path("/etc/ufw/applications.d/greedw"), "greedw.ufw", "ufw allow greedw"),
@@ -35,15 +35,15 @@ _FIREWALLS: Final = (
         "firewall-cmd --permanent --add-service=greedw && firewall-cmd --reload",
     ),
 )
-"""What each firewall is told of the port, where it is installed, and how the port is opened."""
+"""For each firewall: the profile's destination, its source file, and the command to enable it."""
 
 _HIDDEN: Final = tuple(map(Path, ("/home", "/root", "/run/user", "/tmp", "/var/tmp")))  # noqa: S108
-"""What the system's unit does not show to greedwd: ProtectHome and PrivateTmp."""
+"""Directories that the system unit hides from greedwd through ProtectHome and PrivateTmp."""
 
 ForUser = Annotated[
     bool,
     typer.Option(
-        "--user", help="Use your own systemd instance, without root, for a node of your own."
+        "--user", help="Use your own systemd instance, without root, to run the node as your user."
     ),
 ]
 DryRun = Annotated[
@@ -53,9 +53,7 @@ DryRun = Annotated[
 
 WithPage = Annotated[
     bool,
-    typer.Option(
-        "--web", help="Also serve the page that greedw web serves, from now on and at night."
-    ),
+    typer.Option("--web", help="Also install a service that keeps serving the page of greedw web."),
 ]
 PageListen = Annotated[
     str | None,
@@ -63,14 +61,14 @@ PageListen = Annotated[
         "--web-listen",
         metavar="ADDRESS[:PORT]",
         show_default=False,
-        help="The same, at this address: see greedw web --listen.",
+        help="Like --web, but at this address: see greedw web --listen.",
     ),
 ]
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceFiles:
-    """Files to write, and what people do after that."""
+    """Files to write, and the user's next steps."""
 
     files: dict[Path, str]
     next_steps: tuple[str, ...]
@@ -83,7 +81,7 @@ def install(
     page_listen: PageListen = None,
     dry_run: DryRun = False,
 ) -> None:
-    """Write a systemd unit that runs greedwd, and have systemd load it. Nothing is started yet."""
+    """Write a systemd unit for greedwd and reload systemd. The service is not started."""
     program = _beside("greedwd")
     plan = plan_for_user(program) if user else plan_for_system(program)
     if with_page or page_listen is not None:
@@ -108,11 +106,11 @@ def install(
 
 
 def uninstall(*, user: ForUser = False, dry_run: DryRun = False) -> None:
-    """Stop the service and remove what install wrote; the node's state and settings stay."""
+    """Stop the service and remove what install wrote, keeping the node's state and settings."""
     firewalls = () if user else tuple(path for path, _, _ in _FIREWALLS)
     unit = unit_path(user=user)
     if not unit.exists():
-        raise DaemonError(f"there is no {unit}", hint="greedw service install writes it")
+        raise DaemonError(f"there is no {unit}", hint="greedw service install creates it")
     units = [path for path in (unit, unit.with_name(WEB_UNIT)) if path.exists()]
     stop = _systemctl("disable", "--now", *(path.name for path in units), user=user)
     forget = _systemctl("daemon-reload", user=user)
@@ -123,30 +121,33 @@ def uninstall(*, user: ForUser = False, dry_run: DryRun = False) -> None:
         return
     _demand_rights(user=user)
     failure = _try(stop)
-    # Without a bus, systemctl leaves the links that had it start the service at boot or login.
+    # Without a bus, systemctl does not remove the links that start the service at boot or login.
     links = (link for path in units for link in unit.parent.glob(f"*.wants/{path.name}"))
     for path in (*found, *links):
         path.unlink()
         print_line(f"Removed {path}")
     failure = failure or _try(forget)
     if failure is not None:
-        still = f"if the daemon still runs: {shlex.join(_systemctl('stop', UNIT, user=user))}"
+        still = f"if the daemon is still running: {shlex.join(_systemctl('stop', UNIT, user=user))}"
         raise DaemonError(str(failure), hint="\n".join(filter(None, (failure.hint, still))))
-    print_line("The node's state and the settings are still there: greedw paths names them.")
+    print_line("The node's state and settings were kept: greedw paths shows where they are.")
 
 
 def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles:
-    """Return what makes ``program`` a service of the machine, in a sandbox of its own.
+    """Return the files that install ``program`` as a sandboxed system service.
 
-    The sandbox has GPUs in it if the file with the service's settings names one.
+    The sandbox allows access to GPUs if the service's settings file selects one.
     """
     unit = _unit(UNIT, program)
     if _device_in(settings).startswith("cuda"):
         unit = unit.replace("\nPrivateDevices=yes\n", "\nPrivateDevices=no\n")
     written = {SYSTEM_UNITS / UNIT: unit}
-    steps = [f"set listen in {SYSTEM_FILE}, so that other machines reach this one"]
+    steps = [f"set listen in {SYSTEM_FILE}, so that other machines can reach this one"]
     if SYSTEM_FILE.exists():
-        steps.append(f'have state-dir = "/var/lib/greedw" in {SYSTEM_FILE}: the node lives there')
+        steps.append(
+            f'set state-dir = "/var/lib/greedw" in {SYSTEM_FILE}: the service stores its state '
+            "there"
+        )
     else:
         written[SYSTEM_FILE] = _text("greedw.toml")
     for path, source, opening in _FIREWALLS:
@@ -158,7 +159,7 @@ def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles
 
 
 def _device_in(settings: Path) -> str:
-    """Return where a file of settings lets programs compute; empty if it does not say."""
+    """Return the ``device`` setting in a settings file; empty if it is not set."""
     if not settings.exists():
         return ""
     told = gather(list(all_settings()), {}, {CONFIG_VARIABLE: str(settings)}).get("device")
@@ -166,11 +167,11 @@ def _device_in(settings: Path) -> str:
 
 
 def plan_for_user(program: Path) -> ServiceFiles:
-    """Return what makes ``program`` a service of the user who asks."""
+    """Return the files that install ``program`` as a service of the current user."""
     steps = (
-        f"set listen in {user_file()}, so that other machines reach this one",
+        f"set listen in {user_file()}, so that other machines can reach this one",
         "systemctl --user enable --now greedwd",
-        "loginctl enable-linger, so that it goes on when you log out",
+        "loginctl enable-linger, so that the service keeps running when you log out",
         "greedw init, or greedw join TOKEN",
     )
     return ServiceFiles({unit_path(user=True): _unit("greedwd-user.service", program)}, steps)
@@ -179,10 +180,10 @@ def plan_for_user(program: Path) -> ServiceFiles:
 def plan_with_page(
     plan: ServiceFiles, program: Path, *, user: bool, listen: str | None
 ) -> ServiceFiles:
-    """Return a plan in which ``program``, which is greedw, also serves the page."""
+    """Add a unit that serves the web page to a plan; ``program`` is the greedw executable."""
     unit = _unit("greedw-web-user.service" if user else WEB_UNIT, program, "web")
     if listen is not None:
-        resolved(listen)  # or it would fail every five seconds
+        resolved(listen)  # validate now, or the service would fail every 5 s
         word = listen.replace("%", "%%")
         unit = re.sub(r"(?m)^ExecStart=.*$", lambda start: f"{start[0]} --listen {word}", unit)
     systemctl, sudo = ("systemctl --user", "") if user else ("systemctl", "sudo ")
@@ -195,15 +196,15 @@ def plan_with_page(
 
 
 def why_unseen(path: Path) -> str:
-    """Return why the system's unit cannot use a file, or nothing if it can."""
+    """Return why the system unit cannot read a file, or "" if it can."""
     for place in (path.absolute(), path.resolve()):
         for hidden in _HIDDEN:
             if place.is_relative_to(hidden):
-                return f"is in {hidden}, which it does not see"
+                return f"is in {hidden}, which is hidden from the service"
         for folder in place.parents:
             if not folder.stat().st_mode & 0o001:
-                return f"is in {folder}, which is closed to other users"
-    return "" if path.stat().st_mode & 0o004 else "is closed to other users"
+                return f"is in {folder}, which other users cannot access"
+    return "" if path.stat().st_mode & 0o004 else "is not readable by other users"
 
 
 def _demand_seen(*paths: Path) -> None:
@@ -211,17 +212,21 @@ def _demand_seen(*paths: Path) -> None:
         if reason := why_unseen(path):
             raise DaemonError(
                 f"the service could not run greedwd: {path} {reason}",
-                hint="install greedw where every user can read it, for instance by python3 -m venv "
-                "/opt/greedw; or run it as your own service: greedw service install --user",
+                hint=(
+                    "install greedw where every user can read it, for example with python3 -m "
+                    "venv /opt/greedw; or run it as a user service: greedw service install --user"
+                ),
             )
 
 
 def _beside(name: str) -> Path:
-    """Return a program that belongs to this command: beside its interpreter, or on the path."""
+    """Find an executable of this installation, next to the interpreter or on PATH."""
     beside = Path(sys.executable).with_name(name)
     found = str(beside) if beside.exists() else shutil.which(name)
     if found is None:
-        raise DaemonError(f"there is no {name} beside this command", hint="install greedw again")
+        raise DaemonError(
+            f"{name} was not found next to this command or on PATH", hint="reinstall greedw"
+        )
     return Path(found).absolute()
 
 
@@ -230,8 +235,8 @@ def _text(name: str) -> str:
 
 
 def _unit(name: str, program: Path, *words: str) -> str:
-    """Return a unit that starts ``program`` with these words."""
-    command = str(program).replace("%", "%%")  # systemd.unit(5): a single one is a specifier
+    """Return the text of a unit that starts ``program`` with these arguments."""
+    command = str(program).replace("%", "%%")  # systemd.unit(5): a single % starts a specifier
     if re.search(r"[^\w%+,./:=@-]", command):
         command = '"' + command.replace("\\", "\\\\").replace('"', '\\"') + '"'
     start = " ".join((f"ExecStart={command}", *words))
@@ -254,21 +259,22 @@ def _systemctl(*words: str, user: bool) -> tuple[str, ...]:
 
 
 def _no_bus_hint() -> str:
-    """Return what helps where systemctl --user finds no bus: in cron, or after su and sudo."""
+    """Return the hint for when systemctl --user finds no bus, as in cron or after su or sudo."""
     return (
-        "your own systemd runs while you are logged in. To have it always, and reach it from here:"
-        f" loginctl enable-linger, then export XDG_RUNTIME_DIR=/run/user/{os.getuid()}"
+        "your systemd user instance runs only while you are logged in. To keep it running and "
+        "reach it from this shell: loginctl enable-linger, then export "
+        f"XDG_RUNTIME_DIR=/run/user/{os.getuid()}"
     )
 
 
 def _demand_rights(*, user: bool) -> None:
     if shutil.which("systemctl") is None:
-        raise DaemonError("this machine has no systemd", hint="greedwd runs without it, too")
+        raise DaemonError("this machine has no systemd", hint="greedwd also runs without it")
     if not user and os.geteuid() != 0:
         command = shlex.join([str(Path(sys.argv[0]).absolute()), *sys.argv[1:]])
         raise DaemonError(
             "only root can change the services of this machine",
-            hint=f"sudo {command}; or a service of your own: --user",
+            hint=f"sudo {command}; or install a user service: --user",
             exit_code=Exit.REFUSED,
         )
 
@@ -283,7 +289,7 @@ def _write(path: Path, text: str) -> None:
 
 
 def _try(command: tuple[str, ...]) -> DaemonError | None:
-    """Run a command; return why it failed, if it did."""
+    """Run a command and return its error, or None on success."""
     try:
         _run(command)
     except DaemonError as error:
@@ -294,11 +300,11 @@ def _try(command: tuple[str, ...]) -> DaemonError | None:
 def _run(command: tuple[str, ...]) -> None:
     words = shlex.join(command)
     try:
-        done = subprocess.run(  # noqa: S603 - systemctl and words of ours
+        done = subprocess.run(  # noqa: S603 - systemctl with fixed arguments
             command, capture_output=True, text=True, timeout=COMMAND_S, check=False
         )
     except subprocess.TimeoutExpired:
-        raise DaemonError(f"{words} did not end within {COMMAND_S:.0f} s") from None
+        raise DaemonError(f"{words} did not finish within {COMMAND_S:.0f} s") from None
     if done.returncode != 0:
         reason = done.stderr.strip()
         is_unreached = "--user" in command and " bus" in reason

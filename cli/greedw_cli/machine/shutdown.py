@@ -1,4 +1,4 @@
-"""``shutdown``: end the daemon of this machine, and wait until it has ended."""
+"""``shutdown``: stop this machine's daemon and wait until it has exited."""
 
 import contextlib
 import time
@@ -16,19 +16,19 @@ from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState
 
 END_S: Final = 660.0
-"""A daemon gives the round in progress ten minutes, and then the others some seconds to agree."""
+"""Shutdown timeout: 10 minutes for the current round, plus some seconds for consensus."""
 
 _LOOK_S: Final = 0.2
 _STATUS_S: Final = 2.0
-_ROUND: Final = "greedwd ends after the round in progress, and tells the other members"
+_ROUND: Final = "greedwd is finishing the current round and notifying the other members"
 
 
 def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
-    """End the daemon of this machine, after the round in progress.
+    """Stop this machine's daemon after the current round.
 
-    The other members go on, if they are enough. This machine still belongs to the cluster, and
-    comes back when greedwd is started again; greedw leave takes it out for good. greedw stop ends a
-    job, and no daemon.
+    The other members continue if they still have a quorum. This machine stays in the cluster and
+    rejoins when greedwd is started again; greedw leave removes it permanently. To stop a job
+    instead of the daemon, use greedw stop.
     """
     directory = chosen_state_dir(context, state_dir)
     before = _ask_to_end(directory)
@@ -36,16 +36,16 @@ def shutdown(context: typer.Context, *, state_dir: StateDir = None) -> None:
         with telling(lambda: _ROUND):
             _wait_until_ended(directory)
     except KeyboardInterrupt:
-        explain("greedwd ends without this command; greedw status tells when it has.")
+        explain("greedwd continues to shut down; greedw status shows when it has stopped.")
         raise typer.Exit(Exit.INTERRUPTED) from None
-    print_line(f"The daemon of {directory} has ended.")
+    print_line(f"The daemon of {directory} has stopped.")
     for line in consequences(before):
         explain(line)
     explain(f"To start it again: greedwd --state-dir {directory}, or systemctl start greedwd")
 
 
 def consequences(before: dict[str, Any]) -> list[str]:
-    """Return what the end of a daemon means, by the status that it had."""
+    """Describe the effects of a shutdown, given the daemon's status before it."""
     if before.get("state") not in {NodeState.MEMBER, NodeState.FROZEN}:
         return []
     others = [
@@ -56,23 +56,32 @@ def consequences(before: dict[str, Any]) -> list[str]:
     runs = [job["id"] for job in before["jobs"] if job["state"] in {"running", "waiting"}]
     if others and before["state"] == NodeState.FROZEN:
         return [
-            f'"{before["cluster"]}" still waits for more members; this one is missing now, too.'
+            f'"{before["cluster"]}" is still waiting for more members; this one is now missing too.'
         ]
     if others:
-        rest = f"{'The job goes' if runs else 'The others go'} on without this machine"
-        return [f'{rest}. It comes back to "{before["cluster"]}" when greedwd is started again.']
-    lines = [f'No member of "{before["cluster"]}" is left running; it waits for greedwd.']
-    return lines + [f"The job {job} is interrupted: greedw resume goes on with it." for job in runs]
+        rest = (
+            f"{'The job continues' if runs else 'The other members continue'} without this machine"
+        )
+        return [f'{rest}. It rejoins "{before["cluster"]}" when greedwd is started again.']
+    lines = [
+        (
+            f'No member of "{before["cluster"]}" is still running; the cluster waits until '
+            "greedwd is started again."
+        )
+    ]
+    return lines + [
+        f"The job {job} is interrupted: continue it with greedw resume." for job in runs
+    ]
 
 
 def _ask_to_end(directory: Path) -> dict[str, Any]:
-    """Ask the daemon to end; return the status that it had, nothing if it cannot tell just now.
+    """Request a shutdown and return the daemon's prior status; empty if unavailable.
 
     Raises:
-        DaemonError: no daemon runs, or it does not answer.
+        DaemonError: no daemon is running, or it does not respond.
     """
     before: dict[str, Any] = {}
-    # One that compiles its kernels cannot tell yet, and can be ended all the same.
+    # A daemon that is compiling its kernels has no status yet, but can still be stopped.
     with contextlib.suppress(DaemonError):
         before = ControlClient(directory, _STATUS_S).call("status")
     try:
@@ -85,17 +94,20 @@ def _ask_to_end(directory: Path) -> dict[str, Any]:
 
 
 def _wait_until_ended(directory: Path) -> None:
-    """Wait until no process serves the directory.
+    """Wait until no process is using the directory.
 
     Raises:
-        DaemonError: it takes far too long.
+        DaemonError: the daemon did not exit within ``END_S``.
     """
     deadline_s = time.monotonic() + END_S
     while is_starting(directory):
         if time.monotonic() > deadline_s:
             raise DaemonError(
-                f"the daemon of {directory} has not ended after {END_S:.0f} s",
-                hint="greedw logs says what it waits for; a second SIGTERM ends it at once",
+                f"the daemon of {directory} has not stopped after {END_S:.0f} s",
+                hint=(
+                    "greedw logs shows what it is waiting for; a second SIGTERM stops it "
+                    "immediately"
+                ),
                 exit_code=Exit.UNREACHABLE,
             )
         time.sleep(_LOOK_S)

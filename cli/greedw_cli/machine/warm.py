@@ -1,4 +1,4 @@
-"""``warm``: compile ahead what a first job would otherwise wait for."""
+"""``warm``: compile the kernels in advance, so that the first job does not wait for them."""
 
 import time
 from typing import Final
@@ -14,12 +14,12 @@ SCHEMA: Final = 1
 
 
 def warm(context: typer.Context, *, as_json: AsJson = False) -> None:
-    """Compile all kernels ahead of the first job. No daemon has to run.
+    """Compile all kernels before the first job. No running daemon is needed.
 
-    Machine code is kept for this user and this kind of processor. Without it, the first job that
-    needs a kernel waits for its compilation.
+    The machine code is cached for this user and processor type. Otherwise, the first job that needs
+    a kernel waits for it to compile.
     """
-    # Not at the top: they bring numba, for which no other command should wait.
+    # Imported lazily, because these modules load numba, which would slow down every command.
     from greedw_daemon import warming  # noqa: PLC0415
     from greedw_p2p.kernels.compiled import tally  # noqa: PLC0415
     from greedw_p2p.kernels.vectors import LANES  # noqa: PLC0415
@@ -41,10 +41,10 @@ def warm(context: typer.Context, *, as_json: AsJson = False) -> None:
         )
         return
     print_line(
-        f"{figures.plural(done.compiled, 'kernel')} compiled, {done.loaded} found compiled, "
-        f"{seconds:.1f} s."
+        f"{figures.plural(done.compiled, 'kernel')} compiled, {done.loaded} loaded from the "
+        f"cache, {seconds:.1f} s."
     )
     if not done.folder:
-        explain("There is no folder to keep them in: set NUMBA_CACHE_DIR to one that is writable.")
+        explain("The kernels cannot be cached: set NUMBA_CACHE_DIR to a writable directory.")
     if not LANES:
-        explain("This processor has no fused multiply-add: models take plain numpy instead.")
+        explain("This processor has no fused multiply-add: models use plain numpy instead.")

@@ -1,1 +1,1 @@
-"""Checkpoints on this node's disk, written so that at any moment one of them can be loaded."""
+"""On-disk checkpoints, written atomically so that one of them is always loadable."""

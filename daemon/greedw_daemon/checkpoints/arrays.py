@@ -1,8 +1,9 @@
-"""A state's bytes as named arrays in a safetensors file, and back.
+"""Conversion between a state's bytes and named arrays in a safetensors file.
 
-The library would copy all of a state twice without letting go of the interpreter. With some hundred
-MB no heartbeat leaves for seconds, though that happens in a thread, and peers give this node up. So
-a checkpoint's header is written and read here, and the arrays go to the disk from where they are.
+The safetensors library copies the whole state twice without releasing the GIL. With a few hundred
+MB, that blocks heartbeats for seconds even if it runs in a thread, and peers declare this node
+failed. This module therefore writes and parses a checkpoint's header itself, and the arrays are
+written to disk without a copy.
 """
 
 import sys
@@ -19,23 +20,23 @@ from greedw_p2p.errors import CheckpointError
 from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.limits import MIB
 
-# safetensors annotates its functions only in part.
+# safetensors has incomplete type annotations.
 _save: Final = cast("Callable[[dict[str, Any]], bytes]", safetensors.numpy.save)
 _open: Final = cast("Callable[[Path, str], Any]", safe_open)
 
 _LENGTH_BYTES: Final = 8
-"""A file begins with the length of its header, which is padded to a multiple of that."""
+"""Size of the header length that starts a file. The header is padded to a multiple of it."""
 
 _ABOUT: Final = "__metadata__"
 _TEXT_BYTES_MAX: Final = 90_000_000
-"""The library writes longer headers than it reads: 100 MB."""
+"""Size limit of a metadata string: the library writes headers over 100 MB but cannot read them."""
 
-# The state's bytes are what the hosts' processors add; all that greedw runs on have this order.
+# States use the host's native byte order, and all supported platforms are little-endian.
 assert sys.byteorder == "little"
 
 
 class _Place(msgspec.Struct, frozen=True):
-    """What a header says of an array; offsets count from the header's end."""
+    """Header entry of one array. Offsets are relative to the end of the header."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -51,10 +52,10 @@ def _place_of(array: StateArray, start: int) -> _Place:
 def to_safetensors(
     state: memoryview, arrays: tuple[StateArray, ...], about: dict[str, str]
 ) -> list[memoryview]:
-    """Return the file's content in pieces; ``about`` is text for its header (``texts_in``).
+    """Return the file's content as buffers, with ``about`` as metadata (see ``texts_in``).
 
     Raises:
-        CheckpointError: the arrays are not all that the state holds.
+        CheckpointError: the arrays overlap, exceed the state, or leave nonzero bytes uncovered.
     """
     whole = np.frombuffer(state, dtype=np.uint8)
     end = 0
@@ -68,7 +69,7 @@ def to_safetensors(
     told: dict[str, object] = {_ABOUT: about}
     pieces: list[memoryview] = []
     start = 0
-    # The widest elements first: then all are aligned for who maps the file.
+    # Largest element size first, so that every array is aligned when the file is memory-mapped.
     for array in sorted(arrays, key=lambda array: (-np.dtype(array.type).itemsize, array.name)):
         told[array.name] = _place_of(array, start)
         pieces.append(whole[array.offset : array.offset + array.nbytes].data)
@@ -79,10 +80,10 @@ def to_safetensors(
 def save_safetensors(
     named: dict[str, Any], about: dict[str, str], save: Callable[[dict[str, Any]], bytes] = _save
 ) -> bytes:
-    """Return a file of arrays, the same bytes for the same ones: people compare checksums.
+    """Serialize arrays deterministically, so that users can compare checksums.
 
-    The library writes the texts of a header in an order of chance. ``save`` is its function for
-    the arrays' framework.
+    The library writes header metadata in random order, so the header is rebuilt with sorted keys.
+    ``save`` is the library's serializer for the arrays' framework.
     """
     content = memoryview(save(named))
     start = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
@@ -98,7 +99,7 @@ def _header_of(told: dict[str, object]) -> bytes:
 
 
 def named_arrays(state: memoryview, arrays: tuple[StateArray, ...]) -> dict[str, Any]:
-    """Return arrays of a state as views of it, by their names."""
+    """Return zero-copy views of a state's arrays, by name."""
     whole = np.frombuffer(state, dtype=np.uint8)
     return {
         array.name: whole[array.offset : array.offset + array.nbytes]
@@ -109,20 +110,20 @@ def named_arrays(state: memoryview, arrays: tuple[StateArray, ...]) -> dict[str,
 
 
 def fits_header(text: str) -> bool:
-    """Tell whether a file with this text in its header can be read again."""
+    """Return whether a file with this text in its header stays readable."""
     return len(msgspec.json.encode(text)) <= _TEXT_BYTES_MAX
 
 
 def open_safetensors(path: Path) -> Any:  # noqa: ANN401 - the library has no type for it
-    """Open a file whose arrays are read one by one, as a context manager."""
+    """Return a context manager that opens a file and loads its arrays on demand."""
     return _open(path, "numpy")
 
 
 def texts_in(path: Path) -> dict[str, str]:
-    """Return the texts in the header of a file, whose arrays are not read.
+    """Return the header metadata of a file without loading its arrays.
 
     Raises:
-        CheckpointError: it cannot be read.
+        CheckpointError: the file cannot be read.
     """
     try:
         with open_safetensors(path) as file:
@@ -132,35 +133,39 @@ def texts_in(path: Path) -> dict[str, str]:
 
 
 def from_safetensors(data: bytes, arrays: tuple[StateArray, ...], state_bytes: int) -> bytearray:
-    """Return the state's bytes.
+    """Rebuild a state's bytes from the content of a safetensors file.
 
     Raises:
-        CheckpointError: the file is damaged, or holds other arrays than the job has.
+        CheckpointError: the file is damaged, or its arrays do not match the job's.
     """
     places, body = _parsed(memoryview(data))
     if sorted(places) != sorted(array.name for array in arrays):
-        raise CheckpointError("the state's file holds other arrays than the job has")
+        raise CheckpointError("the arrays in the state file do not match the job's arrays")
     state = bytearray()
     for array in arrays:
         found = places[array.name]
         start, stop = found.data_offsets
         if found != _place_of(array, start) or array.offset + array.nbytes > state_bytes:
-            raise CheckpointError(f"the array {array.name} is not the job's in type or shape")
+            raise CheckpointError(
+                f"the type or shape of the array {array.name} does not match the job"
+            )
         if start < 0 or stop > len(body):
-            raise CheckpointError(f"the state's file cannot be read: it lacks {array.name}")
+            raise CheckpointError(
+                f"the state file cannot be read: the data of {array.name} is missing"
+            )
         state += bytes(array.offset - len(state))
-        for first in range(start, stop, MIB):  # other threads get their turn in between
+        for first in range(start, stop, MIB):  # lets other threads run between slices
             state += body[first : min(first + MIB, stop)]
     state += bytes(state_bytes - len(state))
     return state
 
 
 def _parsed(data: memoryview) -> tuple[dict[str, _Place], memoryview]:
-    """Return what a file's header says of its arrays, and what follows it."""
+    """Return a file's header entries by array name, and the data after the header."""
     end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "little")
     try:
         told = msgspec.json.decode(data[_LENGTH_BYTES:end], type=dict[str, object])
         told.pop(_ABOUT, None)
         return msgspec.convert(told, dict[str, _Place]), data[end:]
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise CheckpointError(f"the state's file cannot be read: {error}") from error
+        raise CheckpointError(f"the state file cannot be read: {error}") from error

@@ -1,4 +1,4 @@
-"""What a checkpoint holds, in a file for other programs: arrays, or a table of ranks."""
+"""Export of a checkpoint for use in other programs, as arrays or as a table of ranks."""
 
 import io
 from collections.abc import Callable, Generator, Sequence
@@ -19,14 +19,14 @@ from greedw_p2p.jobs.kinds import ranks_nodes
 from greedw_p2p.jobs.legend import Legend
 from greedw_p2p.jobs.registry import parameter_arrays, state_arrays
 
-# numpy's stub does not say that arrays may be given by any name.
+# numpy's stub does not accept arbitrary keyword names for the arrays.
 _savez: Final = cast("Callable[..., None]", np.savez)
 
 _SHOWN_CHARS: Final = 60
 
 
 class Format(StrEnum):
-    """What a file may be, by the end of its name. Only ranks make a table."""
+    """Export format, selected by the file extension. Table formats apply only to ranks."""
 
     SAFETENSORS = ".safetensors"
     NPZ = ".npz"
@@ -50,29 +50,31 @@ def export(
     legend: Legend | None = None,
     notes: Notes | None = None,
 ) -> tuple[str, ...]:
-    """Write the parameters, the ranks, or the ``whole`` state, to a file; return the arrays' names.
+    """Write the parameters, the ranks or the full state to a file; return the array names.
 
-    The file is replaced at once: who reads it sees the old one or the new one.
+    The file is replaced atomically.
 
     Args:
         stored: the checkpoint.
-        state: its state, as ``CheckpointStore.load`` returns it.
-        output: the file; the end of its name decides its format.
-        whole: whether what the optimizer remembers is written, too.
-        names: those of a graph's nodes, for a table of their ranks; empty where there are none.
-        legend: what the model's numbers stand for; None where that is not known.
+        state: its state, as returned by ``CheckpointStore.load``.
+        output: the output file; its extension selects the format.
+        whole: whether to include the optimizer state.
+        names: names of the graph's nodes for a table of ranks; empty if the nodes are unnamed.
+        legend: the model's labels and vocabulary; None if unknown.
         notes: receives warnings about the file.
 
     Raises:
-        CheckpointError: the checkpoint holds no model, or the file cannot be written.
-        DataSetError: the names are not those of the graph.
+        CheckpointError: the checkpoint contains no model, or the file cannot be written.
+        DataSetError: the names do not match the graph.
     """
     job = stored.checkpoint.entry.job
     if job is None:
-        raise CheckpointError(f"{stored.path} holds no job")
+        raise CheckpointError(f"{stored.path} contains no job")
     form, described = Format(output.suffix), ""
     if form is Format.PT:
-        raise CheckpointError(f"only a PyTorch program's model makes a {form} file ({output})")
+        raise CheckpointError(
+            f"only a PyTorch program's model can be exported as a {form} file ({output})"
+        )
     if ranks_nodes(job.spec.kind):
         ranking = ranking_of(job.spec, state)
         named: dict[str, Any] = {"nodes": ranking.nodes, "ranks": ranking.ranks}
@@ -85,7 +87,9 @@ def export(
         about = {"format": "greedw", "job": job.spec.id, "kind": job.spec.kind}
         content = encoded(named, about | {"round": str(job.next_round)}, form, described)
     elif ranking is None:
-        raise CheckpointError(f"{job.spec.id} has a model, and only ranks make a table ({output})")
+        raise CheckpointError(
+            f"{job.spec.id} trains a model, and only ranks can be exported as a table ({output})"
+        )
     elif form is Format.CSV:
         content = ranking.csv(names)
     else:
@@ -102,10 +106,10 @@ def export(
 
 @contextmanager
 def replacing(output: Path) -> Generator[BinaryIO]:
-    """Write a file that takes the place of another at once, if nothing fails meanwhile.
+    """Open a temporary file that atomically replaces ``output`` if the block succeeds.
 
     Raises:
-        CheckpointError: it cannot be written.
+        CheckpointError: the file cannot be written.
     """
     beside = output.with_name(f".{output.name}.new")
     try:
@@ -121,12 +125,12 @@ def replacing(output: Path) -> Generator[BinaryIO]:
 def encoded(
     named: dict[str, Any], texts: dict[str, str], form: Format, described: str = ""
 ) -> bytes:
-    """Return arrays by their names as the content of a file; ``described`` is its ``About``."""
+    """Serialize named arrays in an export format; ``described`` is an ``About`` as JSON."""
     if form is Format.SAFETENSORS:
         if not fits_header(described):
             raise CheckpointError(
-                f"the model's words are too long for a file that ends with {form}",
-                hint=f"choose one that ends with {Format.NPZ}",
+                f"the model's vocabulary is too large for a {form} file",
+                hint=f"export to a {Format.NPZ} file instead",
             )
         return save_safetensors(named, texts | ({ABOUT: described} if described else {}))
     if described:

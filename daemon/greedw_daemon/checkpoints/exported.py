@@ -1,8 +1,8 @@
-"""What an exported model says of itself, so that it can be used by others, and by ``predict``.
+"""Metadata of an exported model, for use by ``predict`` and by other programs.
 
-It is one JSON object. A .safetensors file has it among the texts of its header, a .npz file as the
-bytes of an array: of all that numpy writes, only that has no fixed length for each word. Both call
-it ``about``.
+The metadata is one JSON object under the name ``about``. A .safetensors file stores it in its
+header. A .npz file stores it as a byte array, because numpy's string arrays pad every word to a
+fixed length.
 """
 
 import zipfile
@@ -29,16 +29,16 @@ ABOUT: Final = "about"
 SCHEMA: Final = 1
 
 PIXEL_SCALE: Final = 255
-"""What pixels are divided by."""
+"""Divisor that normalizes pixel values."""
 
 
 class About(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A model's description.
+    """Description of an exported model.
 
-    ``layers`` has the names of each layer's arrays in the order of a forward pass: weights and
-    bias. ``labels`` are the classes in the order of the last layer's outputs. Pixels are divided by
-    ``scale``. A text is cut into words by the regular expression ``pattern``, after its letters A
-    to Z were lowered; ``words`` has the word of each row of the embedding.
+    ``layers`` lists each layer's array names (weights, bias) in forward order. ``labels`` lists the
+    classes in the order of the last layer's outputs. Pixel values are divided by ``scale``. Text is
+    tokenized with the regular expression ``pattern`` after lowercasing the letters A to Z.
+    ``words`` gives the word for each row of the embedding.
     """
 
     schema: int
@@ -53,11 +53,11 @@ class About(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of(cls, job: JobState, legend: Legend | None) -> Self:
-        """Describe the model of a job; ``legend`` is None where its words are not known."""
+        """Describe a job's model; ``legend`` is None if labels and vocabulary are unknown."""
         names = [array.name for array in parameter_arrays(job.spec)]
-        # They lie in the order of backward: each layer's weights, then its bias.
+        # The arrays are stored in backward-pass order: each layer's weights, then its bias.
         layers = [tuple(names[first : first + 2]) for first in range(0, len(names), 2)][::-1]
-        if job.spec.kind == TEXT_CNN:  # filters stand side by side, and their outputs as they lie
+        if job.spec.kind == TEXT_CNN:  # parallel filters are concatenated in storage order
             layers[1:-1] = layers[-2:0:-1]
         described = cls(SCHEMA, job.spec.kind, job.spec.id, job.next_round, tuple(layers))
         if job.spec.kind != TEXT_CNN:
@@ -74,17 +74,17 @@ class About(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def legend(self) -> Legend | None:
-        """What the numbers stand for; None where that is not said."""
+        """The labels and vocabulary, or None if the description has no labels."""
         return Legend(self.labels, self.words[FIRST_WORD:]) if self.labels else None
 
     def as_text(self) -> str:
-        """Return it as files have it."""
+        """Return the description as JSON, as stored in exported files."""
         return msgspec.json.encode(self).decode()
 
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """What a file holds. Older ones do not all say which ``job`` that is, after which ``round``."""
+    """Content of an exported file. Older files may lack ``job`` and ``round``."""
 
     arrays: dict[str, NDArray[Any]]
     kind: str
@@ -97,7 +97,7 @@ def read_export(path: Path) -> Exported:
     """Read an exported model.
 
     Raises:
-        DataSetError: the file cannot be read, or holds none.
+        DataSetError: the file cannot be read or is not an exported model.
     """
     try:
         arrays, texts = _content(path)
@@ -107,12 +107,12 @@ def read_export(path: Path) -> Exported:
     except OSError as error:
         raise DataSetError(
             f"{path_text(path)} cannot be read: {error.strerror or error}",
-            hint="name a file that greedw export has written",
+            hint="specify a file written by greedw export",
         ) from error
     except (SafetensorError, msgspec.DecodeError, zipfile.BadZipFile, ValueError) as error:
         raise DataSetError(
-            f"{path_text(path)} is no exported model: {error}",
-            hint="name a file that greedw export has written",
+            f"{path_text(path)} is not an exported model: {error}",
+            hint="specify a file written by greedw export",
         ) from error
     rounds = int(texts["round"]) if texts.get("round", "").isdecimal() else None
     kind = texts.get("kind") or _kind_by_names(arrays)
@@ -120,7 +120,7 @@ def read_export(path: Path) -> Exported:
 
 
 def _content(path: Path) -> tuple[dict[str, NDArray[Any]], dict[str, str]]:
-    """Return the arrays and texts of a file."""
+    """Return the arrays and metadata of a file."""
     if zipfile.is_zipfile(path):
         with np.load(path) as file:
             arrays = dict(file)

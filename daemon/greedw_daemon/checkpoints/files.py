@@ -1,6 +1,7 @@
-"""Writing a directory so that it is there whole or not at all, step by step.
+"""Atomic, durable creation and removal of directories.
 
-Each step asks ``on_step`` first. A test makes it raise, or kills the process there.
+``on_step`` is called before each disk operation. Tests use it to raise an error or to kill the
+process at that point.
 """
 
 import contextlib
@@ -17,7 +18,7 @@ WRITE_BYTES: Final = 1 * MIB
 
 
 class DiskStep(StrEnum):
-    """What is about to be done to the disk."""
+    """The disk operation that is about to run."""
 
     CREATE = "create"
     OPEN = "open"
@@ -32,7 +33,7 @@ OnStep = Callable[[DiskStep, Path], None]
 
 
 def no_hook(step: DiskStep, path: Path) -> None:
-    """Let a step be done."""
+    """Do nothing; the default ``on_step`` hook."""
 
 
 def publish_directory(
@@ -43,18 +44,18 @@ def publish_directory(
     on_step: OnStep = no_hook,
     write_bytes: int = WRITE_BYTES,
 ) -> None:
-    """Make a directory with these files, durably; on return it survives the loss of power.
+    """Atomically create a directory with these files. On return it survives a power loss.
 
     Args:
-        target: where it is to be; must not exist.
-        files: contents by name, each in pieces.
-        temporary: where it is built: beside the target, on the same file system.
-        on_step: called before each step.
-        write_bytes: the most that one write writes.
+        target: the final path; must not exist.
+        files: the content of each file as a sequence of buffers, by file name.
+        temporary: the staging directory, next to the target on the same file system.
+        on_step: called before each disk operation.
+        write_bytes: maximum size of one write.
 
     Raises:
-        OSError: a step failed; what was built so far is removed, unless only the last step failed:
-            then the target is there, and may not be after a loss of power.
+        OSError: an operation failed, and the staging directory was removed. If only the final sync
+            failed, the target exists but may not survive a power loss.
     """
     try:
         on_step(DiskStep.CREATE, temporary)
@@ -71,10 +72,10 @@ def publish_directory(
 
 
 def remove_directory(path: Path, *, aside: Path, on_step: OnStep = no_hook) -> None:
-    """Remove a directory; a crash meanwhile never leaves a part of it under its name.
+    """Remove a directory, renaming it first so that a crash leaves nothing partial at ``path``.
 
     Raises:
-        OSError: it cannot be removed.
+        OSError: the directory cannot be removed.
     """
     on_step(DiskStep.REMOVE, path)
     path.rename(aside)
@@ -85,7 +86,7 @@ def remove_directory(path: Path, *, aside: Path, on_step: OnStep = no_hook) -> N
 def sync_directory(
     path: Path, on_step: OnStep = no_hook, step: DiskStep = DiskStep.SYNC_PARENT
 ) -> None:
-    """Make the names in a directory durable."""
+    """Sync a directory's entries to disk."""
     on_step(step, path)
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -95,7 +96,7 @@ def sync_directory(
 
 
 def make_parents(path: Path) -> None:
-    """Make a directory and those above it that are missing, each one durably."""
+    """Create a directory and its missing parents, syncing each to disk."""
     if path.is_dir():
         return
     make_parents(path.parent)

@@ -1,7 +1,7 @@
-"""The manifest of a checkpoint: what people and other programs may want to know, and the hashes.
+"""The checkpoint manifest: readable metadata and checksums.
 
-The record of the node (``record``: a packed ``Checkpoint``, in hexadecimal digits) says it all; the
-other fields say the same in readable form, and are checked against it.
+The ``record`` field (a packed ``Checkpoint`` in hexadecimal) is authoritative. The other fields
+repeat its content in readable form and are validated against it.
 """
 
 import hashlib
@@ -19,12 +19,15 @@ from greedw_p2p.record import pack, unpack
 SCHEMA: Final = 1
 
 ACROSS_JOBS: Final = 1 << 32
-"""Numbers from here on order the checkpoints of all jobs of a node. Lower ones, which greedw 0.1.0
-gave, order those of one job, and the time of writing orders the jobs."""
+"""Lowest sequence number that orders checkpoints across all jobs of a node.
+
+Lower numbers were written by greedw 0.1.0. They order checkpoints only within one job, and the
+write time orders the jobs.
+"""
 
 
 class FileHashes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The state's file: its size and SHA-256, and the XXH3-128 of the state's bytes in memory."""
+    """Size and SHA-256 of the state file, and size and XXH3-128 of the state in memory."""
 
     name: str
     bytes: int
@@ -34,10 +37,10 @@ class FileHashes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JobDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The job as it stood. ``round`` rounds are done, ``epoch`` passes over the data are whole.
+    """The job at the time of the checkpoint, after ``round`` rounds and ``epoch`` full epochs.
 
-    ``options`` has the groups of settings that are not the usual ones. It is left out where there
-    are none, so that manifests from before there were groups say the same as ever.
+    ``options`` contains the groups of settings that differ from their defaults. It is omitted if
+    there are none, so that manifests written before the groups existed still validate.
     """
 
     id: str
@@ -63,7 +66,7 @@ class JobDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
 
 
 class MemberDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A member of the config that holds after the entry."""
+    """A member of the config that is in effect after the entry."""
 
     node: str
     incarnation: int
@@ -72,9 +75,9 @@ class MemberDescription(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The file ``manifest.json``. ``number`` orders the checkpoints of this node.
+    """Content of ``manifest.json``. ``number`` orders this node's checkpoints.
 
-    ``sha256`` is that of the manifest as compact JSON, with nothing for ``sha256``.
+    ``sha256`` is the hash of the manifest as compact JSON, with ``sha256`` set to the empty string.
     """
 
     schema: int
@@ -112,10 +115,10 @@ def describe(checkpoint: Checkpoint, state: FileHashes, *, number: int, written_
 
 
 def parse(data: bytes) -> tuple[Manifest, Checkpoint]:
-    """Read a manifest, and check it against itself.
+    """Parse a manifest and check its internal consistency.
 
     Raises:
-        CheckpointError: it is damaged, or another version of greedw wrote it.
+        CheckpointError: the manifest is damaged or has an unsupported schema.
     """
     try:
         schema = msgspec.json.decode(data, type=_Versioned).schema
@@ -130,18 +133,19 @@ def parse(data: bytes) -> tuple[Manifest, Checkpoint]:
         checkpoint, manifest.state, number=manifest.number, written_s=manifest.written_s
     )
     if pack(checkpoint) != record:
-        # An older version wrote it: its records have fewer fields, and so another encoding, from
-        # which the entry's id is made. What the missing ones default to is what held then.
+        # Written by an older version: its records have fewer fields and thus a different encoding,
+        # from which the entry id is derived. The defaults of the missing fields match that
+        # version's behavior.
         same = _sealed(
             msgspec.structs.replace(same, entry_id=manifest.entry_id, record=manifest.record)
         )
     if same != manifest or manifest.state.state_xxh3_128 != checkpoint.state.hex():
-        raise CheckpointError("the manifest does not agree with itself")
+        raise CheckpointError("the manifest is inconsistent")
     return manifest, checkpoint
 
 
 def number_in(file: Path) -> int:
-    """Return the number in a manifest, which is not checked otherwise; 0 where there is none."""
+    """Return a manifest's sequence number without validating the rest; 0 if unreadable."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=_Numbered).number
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
@@ -149,7 +153,7 @@ def number_in(file: Path) -> int:
 
 
 def as_json(manifest: Manifest) -> bytes:
-    """Return the file's content."""
+    """Serialize a manifest as indented JSON."""
     return msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
 
 
@@ -162,7 +166,7 @@ class _Numbered(msgspec.Struct, frozen=True):
 
 
 def _sealed(manifest: Manifest) -> Manifest:
-    """Return the manifest with its own hash."""
+    """Return the manifest with its ``sha256`` field filled in."""
     unsealed = msgspec.structs.replace(manifest, sha256="")
     check = hashlib.sha256(msgspec.json.encode(unsealed)).hexdigest()
     return msgspec.structs.replace(manifest, sha256=check)

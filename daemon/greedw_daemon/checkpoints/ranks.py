@@ -1,4 +1,4 @@
-"""The ranks of a PageRank job's checkpoint: as floats, the highest first, and as a table."""
+"""The ranks in a PageRank checkpoint, sorted in descending order and formatted as tables."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -24,31 +24,31 @@ _TSV_SEPARATORS: Final = re.compile(r"[\t\r\n]")
 
 @dataclass(frozen=True, slots=True)
 class Ranking:
-    """Nodes by rank, the highest first, equal ones by number; the ranks are 1 together."""
+    """Graph nodes by descending rank, with ties ordered by node id. The ranks sum to 1."""
 
     nodes: NDArray[np.int64]
     ranks: NDArray[np.float64]
 
     def rows(self, names: Sequence[str], count: int) -> Iterator[tuple[int, float, str]]:
-        """Yield number, rank and name of the first ``count`` nodes; no names: all are empty.
+        """Yield id, rank and name of the top ``count`` nodes; names are "" if none are given.
 
         Raises:
-            DataSetError: a node has no name among those given.
+            DataSetError: ``names`` has no entry for a node.
         """
         pairs = zip(self.nodes[:count].tolist(), self.ranks[:count].tolist(), strict=True)
         for node, rank in pairs:
             yield node, rank, name_of(names, node) if names else ""
 
     def table(self, names: Sequence[str]) -> bytes:
-        """Return all as a table: a line of headings, then one for each node, tabs between.
+        """Return the ranking as TSV: a header line, then one line per node.
 
-        Names are exact. Only a name with a tab or a line break is quoted, as in CSV.
+        Names are not altered. Only a name with a tab or a line break is quoted, as in CSV.
 
         Raises:
-            DataSetError: a node has no name among those given.
+            DataSetError: ``names`` has no entry for a node.
         """
         lines = ["node\trank\tname" if names else "node\trank"]
-        # repr gives as many digits as tell a float from all others.
+        # repr prints enough digits for the float to round-trip.
         lines += [
             f"{node}\t{rank!r}\t{_tsv_cell(name)}" if names else f"{node}\t{rank!r}"
             for node, rank, name in self.rows(names, len(self.nodes))
@@ -56,10 +56,10 @@ class Ranking:
         return ("\n".join(lines) + "\n").encode()
 
     def csv(self, names: Sequence[str]) -> bytes:
-        """Return the table for spreadsheets: an apostrophe precedes names that look like formulas.
+        """Return the ranking as CSV; an apostrophe precedes names that look like formulas.
 
         Raises:
-            DataSetError: a node has no name among those given.
+            DataSetError: ``names`` has no entry for a node.
         """
         lines = ["node,rank,name" if names else "node,rank"]
         lines += [
@@ -90,7 +90,7 @@ def _quoted(cell: str) -> str:
 
 
 def ranking_of(spec: JobSpec, state: bytearray) -> Ranking:
-    """Return the ranks in a state, as ``CheckpointStore.load`` returns it."""
+    """Extract the ranking from a state returned by ``CheckpointStore.load``."""
     arrays = named_arrays(memoryview(state), state_arrays(spec))
     ranks, nodes = arrays["ranks"], arrays["ids"]
     # Nodes are in ascending order, and a stable sort keeps it among equal ranks.

@@ -1,22 +1,23 @@
-"""The checkpoints on this node's disk.
+"""The checkpoint store on this node's disk.
 
-They are directories::
+Each checkpoint is a directory::
 
     checkpoints/<job>/<entry>-<state digest>-<entry id>/state.safetensors
                                                         manifest.json
 
-A checkpoint is built in a directory ``.new-...`` beside the others, its files are synced, it is
-renamed to its place, and the directory above is synced. Older ones are removed only after that. So
-at every instant, whatever fails or ends, the newest checkpoint that verifies is one that can be
-gone on from. What does not verify is named in the log and passed over.
+A checkpoint is staged in a sibling directory ``.new-...``. Its files are synced, the directory is
+renamed to its final name, and the parent is synced. Only then are older checkpoints removed. After
+a failure or crash at any point, training can therefore resume from the newest checkpoint that
+verifies. Checkpoints that fail verification are logged and skipped.
 
-An early result (``greedw_daemon.jobs.early_results``) is of no lineage, so no cluster goes on from
-it. It is the newest of its job until the job's last state is here, and is kept beside the others.
+A provisional result (``greedw_daemon.jobs.early_results``) belongs to no lineage, so no cluster
+resumes from it. It is kept in addition to the other checkpoints, and counts as the newest of its
+job until the job's final state is stored.
 
 Readers take no lock, so a writer may remove a checkpoint that a reader has listed. Such a
 checkpoint is not damaged: the reader lists the directory again and finds its successor.
 
-All methods block; those that read or write states do so for as long as the disk takes.
+All methods block, and those that read or write states wait for the disk.
 """
 
 import contextlib
@@ -71,16 +72,16 @@ DIRECTORY: Final = "checkpoints"
 MANIFEST: Final = "manifest.json"
 STATE: Final = "state.safetensors"
 NO_JOB: Final = "_"
-"""In place of a job's id, where there is none: an id has no underscore."""
+"""Directory name for checkpoints without a job. Job ids contain no underscore."""
 
 NO_LINEAGE: Final = LineageId("0" * 32)
-"""That of an early result."""
+"""Placeholder lineage of a provisional result."""
 
 READ_ATTEMPTS: Final = 20
-"""How often a reader starts again because a writer removed the checkpoint that it was reading."""
+"""Maximum number of read attempts while a writer keeps removing the checkpoint being read."""
 
 _LEGEND: Final = "legend"
-"""Where in the header of the state's file the job's legend is."""
+"""Key of the job's labels and vocabulary in the state file's header."""
 
 _TEMPORARY: Final = ".new-"
 _REMOVED: Final = ".old-"
@@ -88,14 +89,14 @@ _MANIFEST_BYTES_MAX: Final = 32 * MIB
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 OnDamaged = Callable[[Path, CheckpointError], None]
-"""Is told of a checkpoint that is passed over, and why."""
+"""Callback that receives the path of a skipped checkpoint and the error."""
 
 log = get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class StoredCheckpoint:
-    """A checkpoint on the disk."""
+    """A checkpoint on disk."""
 
     path: Path
     checkpoint: Checkpoint
@@ -103,17 +104,17 @@ class StoredCheckpoint:
 
     @property
     def is_early(self) -> bool:
-        """Tell whether it is a job's result that the members had not agreed on."""
+        """Whether this is a provisional result, which the members had not yet agreed on."""
         return self.checkpoint.lineage == NO_LINEAGE
 
     @property
     def is_removed(self) -> bool:
-        """Return whether it has been removed from the disk since it was listed."""
+        """Whether the checkpoint has been removed from disk since it was listed."""
         return not os.path.lexists(self.path)
 
 
 class CheckpointStore:
-    """The checkpoints of one node. Threads that write take turns; reading is free."""
+    """The checkpoints of one node. Writers are serialized by a lock; readers take none."""
 
     def __init__(
         self,
@@ -123,7 +124,7 @@ class CheckpointStore:
         on_step: OnStep = no_hook,
         write_bytes: int = WRITE_BYTES,
     ) -> None:
-        """Use ``state_dir``; a test may name other arrays, fail at a step, write smaller pieces."""
+        """Open the store in ``state_dir``. The keyword arguments are hooks for tests."""
         self.root = state_dir / DIRECTORY
         self._arrays_of = arrays_of
         self._on_step = on_step
@@ -133,7 +134,7 @@ class CheckpointStore:
     # -- writing --------------------------------------------------------------------------------
 
     def clean(self) -> tuple[Path, ...]:
-        """Remove what a write or a removal that did not end has left; return what it was."""
+        """Remove the leftovers of interrupted writes and removals, and return their paths."""
         left = [
             path
             for directory in self._directories()
@@ -152,13 +153,14 @@ class CheckpointStore:
         keep: int = CHECKPOINTS_KEPT,
         legend: str = "",
     ) -> Path:
-        """Write a checkpoint; on return it is durable, and only the newest ``keep`` are left.
+        """Write a checkpoint durably, then remove all but the job's newest ``keep``.
 
-        One that is here already, and whole, is not written again. ``legend`` is the job's, as it is
-        kept (``greedw_p2p.jobs.legend``); without one that of the job's last checkpoint is taken.
+        An intact existing copy is not rewritten. ``legend`` is the job's serialized labels and
+        vocabulary (``greedw_p2p.jobs.legend``); if empty, it is copied from the job's previous
+        checkpoint.
 
         Raises:
-            CheckpointError: it cannot be written; those before it are still there.
+            CheckpointError: the write failed; earlier checkpoints are unaffected.
         """
         directory = self.root / _job_of(checkpoint)
         with self._turn:
@@ -168,22 +170,22 @@ class CheckpointStore:
         return target
 
     def write_early(self, checkpoint: Checkpoint, state: memoryview, legend: str = "") -> None:
-        """Write an early result, unless its job's last state is here; nothing is removed for it.
+        """Write a provisional result without pruning, unless the job's final state is stored.
 
         Raises:
-            CheckpointError: it cannot be written.
+            CheckpointError: the write failed.
         """
-        assert checkpoint.lineage == NO_LINEAGE, "a cluster would go on from it"
+        assert checkpoint.lineage == NO_LINEAGE, "a cluster could resume from a provisional result"
         directory = self.root / _job_of(checkpoint)
         with self._turn:
             if not any(_is_last(stored.checkpoint) for stored in _readable(directory)):
                 self._add(directory, checkpoint, state, legend)
 
     def drop_early(self, job: JobId) -> None:
-        """Remove the early result of a job.
+        """Remove the provisional result of a job.
 
         Raises:
-            CheckpointError: it cannot be removed.
+            CheckpointError: the removal failed.
         """
         with self._turn, self._removing():
             for stored in _readable(self.root / job):
@@ -199,10 +201,11 @@ class CheckpointStore:
         job: JobId | None = None,
         on_damaged: OnDamaged | None = None,
     ) -> StoredCheckpoint | None:
-        """Return the newest checkpoint that verifies, of a lineage or of a job; None without one.
+        """Return the newest checkpoint of a lineage or job that verifies, or None.
 
-        Of a lineage that is the one of the highest entry, of a job the one that was written last.
-        Newer ones that are damaged are named: to ``on_damaged``, else in the log.
+        Within a lineage, the newest has the highest entry index; within a job, it is the one
+        written last. Newer checkpoints that are damaged are passed to ``on_damaged``, or logged by
+        default.
         """
         for _ in range(READ_ATTEMPTS):
             found = list(self.listed(job, on_damaged))
@@ -219,12 +222,12 @@ class CheckpointStore:
         return None
 
     def find(self, state: StateDigest) -> StoredCheckpoint | None:
-        """Return a checkpoint of the state with this digest that verifies, None without one."""
+        """Return a verified checkpoint whose state has this digest, or None."""
         of_state = (stored for stored in self.listed() if stored.checkpoint.state == state)
         return next((stored for stored in of_state if self._verifies(stored)), None)
 
     def state_of(self, state: StateDigest) -> bytearray | None:
-        """Return the bytes of a state by their digest, None if no checkpoint here has them."""
+        """Return the bytes of the state with this digest, or None if no checkpoint has it."""
         for stored in self.listed():
             if stored.checkpoint.state == state:
                 try:
@@ -235,10 +238,10 @@ class CheckpointStore:
         return None
 
     def load(self, stored: StoredCheckpoint) -> bytearray:
-        """Return a checkpoint's state: the very bytes that were written.
+        """Return a checkpoint's state, byte for byte as it was written.
 
         Raises:
-            CheckpointError: it is damaged.
+            CheckpointError: the checkpoint is damaged.
         """
         path, hashes = stored.path / STATE, stored.manifest.state
         try:
@@ -246,27 +249,29 @@ class CheckpointStore:
         except OSError as error:
             raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
         if (len(data), hashlib.sha256(data).hexdigest()) != (hashes.bytes, hashes.sha256):
-            raise CheckpointError(f"{path} is damaged: its SHA-256 is not the manifest's")
+            raise CheckpointError(f"{path} is damaged: its SHA-256 does not match the manifest")
         job = stored.checkpoint.entry.job
         try:
             arrays = () if job is None else self._arrays_of(job.spec)
         except JobError as error:
-            raise CheckpointError(f"{path} is of no use here: {error}") from error
+            raise CheckpointError(f"{path} cannot be used on this node: {error}") from error
         state = from_safetensors(data, arrays if hashes.state_bytes else (), hashes.state_bytes)
         if state_digest(state) != stored.checkpoint.state:
-            raise CheckpointError(f"{path} is damaged: its state has another digest")
+            raise CheckpointError(
+                f"{path} is damaged: its state digest does not match the manifest"
+            )
         return state
 
     def legend_of(self, stored: StoredCheckpoint) -> Legend | None:
-        """Return what the numbers of a checkpoint that was loaded stand for.
+        """Return the labels and vocabulary of a checkpoint that has been loaded.
 
-        That is None where an older greedw wrote it, or the job's data have no legend.
+        Return None if an older version wrote the checkpoint or the job's data set has none.
         """
         text = texts_in(stored.path / STATE).get(_LEGEND)
         return None if text is None else legend_in(text)
 
     def guesses(self) -> dict[JobId, Guess]:
-        """Return what guessing reaches in the jobs that have checkpoints here, as far as known."""
+        """Return the known guessing baselines of the jobs that have checkpoints on this node."""
         found: dict[JobId, Guess] = {}
         for job in self.jobs():
             text = self._legend_before(self.root / job)
@@ -278,9 +283,10 @@ class CheckpointStore:
     def listed(
         self, job: JobId | None = None, on_damaged: OnDamaged | None = None
     ) -> Iterator[StoredCheckpoint]:
-        """Yield the checkpoints with a sound manifest, newest first; damaged ones are named.
+        """Yield the checkpoints with a valid manifest, newest first, and report damaged ones.
 
-        They are in the order of their numbers, job after job: no clock can turn that back.
+        They are grouped by job and ordered by sequence number, so clock changes do not affect the
+        order.
         """
         directories = [d for d in self._directories() if job is None or d.name == job]
         readable = (_readable(directory, on_damaged) for directory in directories)
@@ -290,29 +296,29 @@ class CheckpointStore:
             yield from group
 
     def jobs(self) -> tuple[JobId, ...]:
-        """Return the jobs that have a directory here, sorted."""
+        """Return the sorted ids of the jobs that have a checkpoint directory."""
         names = (path.name for path in self._directories() if path.name != NO_JOB)
         return tuple(JobId(name) for name in sorted(names))
 
     def read(self, path: Path) -> StoredCheckpoint:
-        """Return the checkpoint in a directory that a user names, its state verified.
+        """Read and verify the checkpoint in a directory given by the user.
 
         Raises:
-            CheckpointError: there is none, or it is damaged.
+            CheckpointError: the directory contains no checkpoint, or a damaged one.
         """
         stored = _read(path.expanduser())
         self.load(stored)
         return stored
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _legend_before(self, directory: Path) -> str:
-        """Return the legend of a job's newest checkpoint; empty where it has none.
+        """Return the serialized labels and vocabulary of a job's newest checkpoint, or "".
 
-        A machine that fetches the last state of a job may have none of the job's data any more.
+        A machine that fetches a job's final state may not have the job's data set anymore.
         """
         for stored in _readable(directory)[:1]:
-            with contextlib.suppress(CheckpointError):  # it is damaged: the next one is not
+            with contextlib.suppress(CheckpointError):  # damaged; write the next one without it
                 return texts_in(stored.path / STATE).get(_LEGEND, "")
         return ""
 
@@ -346,11 +352,11 @@ class CheckpointStore:
         legend: str,
     ) -> None:
         if state_digest(state) != checkpoint.state:
-            raise CheckpointError("the state to be written is not the one of the checkpoint")
+            raise CheckpointError("the state to be written does not match the checkpoint's digest")
         job = checkpoint.entry.job
         arrays = () if job is None or not state else self._arrays_of(job.spec)
         about = {"job": job.spec.id, "round": str(job.next_round)} if job is not None else {}
-        # Two million words fit, but not those of a text that has files in it.
+        # Two million words fit in the header, unless the text contains embedded files.
         about |= {_LEGEND: legend} if legend and fits_header(legend) else {}
         pieces = to_safetensors(state, arrays, {"format": "greedw"} | about)
         sha256 = hashlib.sha256()
@@ -365,7 +371,7 @@ class CheckpointStore:
         )
         written_s = int(time.time())
         manifest = describe(checkpoint, hashes, number=self._next_number(), written_s=written_s)
-        if target.exists():  # and is damaged, or it would not be written again
+        if target.exists():  # damaged, or it would not be rewritten
             self._remove(target)
         publish_directory(
             target,
@@ -376,12 +382,12 @@ class CheckpointStore:
         )
 
     def _next_number(self) -> int:
-        """Return a number above those of all checkpoints here, of other nodes' copies too."""
+        """Return a sequence number above all stored ones, including copies from other nodes."""
         manifests = (p / MANIFEST for job in self._directories() for p in _children(job))
         return max(ACROSS_JOBS, 1 + max(map(number_in, manifests), default=0))
 
     def _prune(self, directory: Path, keep: int, written: Path, checkpoint: Checkpoint) -> None:
-        """Remove all but the newest, and what is damaged, now that there is one to go on from."""
+        """Remove old and damaged checkpoints. Call only after a new one is durable."""
         found = _readable(directory)
         agreed = [stored.path for stored in found if not stored.is_early]
         early = [stored.path for stored in found if stored.is_early and not _is_last(checkpoint)]
@@ -418,14 +424,14 @@ class CheckpointStore:
 
 
 def _rank(newest: Manifest) -> tuple[int, int]:
-    """Return what orders jobs by their newest checkpoints."""
+    """Return the sort key that orders jobs by their newest checkpoints."""
     if newest.number >= ACROSS_JOBS:
         return newest.number, 0
     return 0, newest.written_s
 
 
 def _readable(directory: Path, on_damaged: OnDamaged | None = None) -> list[StoredCheckpoint]:
-    """Return the checkpoints of one job whose manifests are sound, newest first."""
+    """Return the checkpoints of one job that have valid manifests, newest first."""
     found: list[StoredCheckpoint] = []
     failed: dict[Path, CheckpointError] = {}
     for _ in range(READ_ATTEMPTS):
@@ -446,17 +452,17 @@ def _readable(directory: Path, on_damaged: OnDamaged | None = None) -> list[Stor
 
 
 def _read(path: Path) -> StoredCheckpoint:
-    """Return what the manifest in a directory says.
+    """Read the manifest in a checkpoint directory.
 
     Raises:
-        CheckpointError: there is none, or it is damaged.
+        CheckpointError: the manifest is missing or damaged.
     """
     file = path / MANIFEST
     try:
         with file.open("rb") as opened:
             data = opened.read(_MANIFEST_BYTES_MAX + 1)
     except FileNotFoundError:
-        raise CheckpointError(f"{path} holds no checkpoint: there is no {MANIFEST}") from None
+        raise CheckpointError(f"{path} contains no checkpoint: there is no {MANIFEST}") from None
     except OSError as error:
         raise CheckpointError(f"{file} cannot be read: {error.strerror}") from error
     if len(data) > _MANIFEST_BYTES_MAX:
@@ -493,13 +499,13 @@ def _is_last(checkpoint: Checkpoint) -> bool:
 
 
 def _name_of(checkpoint: Checkpoint) -> str:
-    """Return the directory's name: two lineages may have the same state at the same index."""
+    """Return the directory name. The entry id separates lineages with equal index and state."""
     state = checkpoint.state.hex() or "none"
     return f"{checkpoint.index:010}-{state}-{checkpoint.entry.id().hex()[:8]}"
 
 
 def _not_written(target: Path, error: OSError) -> CheckpointError:
-    # The same words for each checkpoint that the disk does not take: they are told once.
+    # The message omits the checkpoint's name, so that repeated failures are reported only once.
     directory = target.parent.parent
     reason = os.strerror(error.errno) if error.errno else str(error)
     message = f"checkpoints cannot be written to {directory}: {reason}"
@@ -508,9 +514,9 @@ def _not_written(target: Path, error: OSError) -> CheckpointError:
 
 def _hint(directory: Path, error: OSError) -> str:
     if error.errno in _FULL:
-        return f"make room on the file system of {directory}"
+        return f"free up space on the file system of {directory}"
     if error.errno == errno.EROFS:
-        return f"the file system of {directory} is read-only: see the kernel's log, remount it"
+        return f"the file system of {directory} is read-only: check the kernel log and remount it"
     if error.errno == errno.EIO:
-        return f"the disk below {directory} fails: see the kernel's log, replace it"
+        return f"the disk that contains {directory} is failing: check the kernel log and replace it"
     return f"check the permissions of {directory}"

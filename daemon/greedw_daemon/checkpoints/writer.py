@@ -1,7 +1,8 @@
-"""Writing checkpoints in a thread: one at a time, and then the newest that is wanted.
+"""Background checkpoint writer: one write at a time, and newer requests supersede waiting ones.
 
-A job that runs has its next one soon. The last state of one that has ended is nowhere else on this
-machine, so while it cannot be written it is kept in memory, and tried again.
+A running job soon produces another checkpoint, so a failed write is not retried. The final state of
+an ended job exists nowhere else on this machine, so it stays in memory and its write is retried
+until it succeeds.
 """
 
 import asyncio
@@ -19,14 +20,14 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.node.events import CheckpointEnded
 
 AGAIN_S: Final = 10.0
-"""Until the last state of a job is tried again: somebody may have made room."""
+"""Delay before retrying a job's final checkpoint; disk space may have been freed by then."""
 
 log = get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class _Order:
-    """``replaces`` are the checkpoints that it makes unnecessary: they share its outcome."""
+    """A queued write. ``replaces`` lists the superseded checkpoints, which share its outcome."""
 
     checkpoint: Checkpoint
     state: bytes | memoryview
@@ -36,13 +37,13 @@ class _Order:
 
     @property
     def is_last(self) -> bool:
-        """Tell whether no other checkpoint of its job follows."""
+        """Whether this is the final checkpoint of its job."""
         job = self.checkpoint.entry.job
         return job is not None and job.phase is not JobPhase.RUNNING
 
 
 class CheckpointWriter:
-    """Writes checkpoints of copies of states, and tells how each went."""
+    """Writes checkpoints from copies of states and reports the outcome of each."""
 
     def __init__(self, store: CheckpointStore, tell: Callable[[CheckpointEnded], None]) -> None:
         self._store = store
@@ -50,7 +51,7 @@ class CheckpointWriter:
         self._copying: deque[tuple[asyncio.Future[memoryview], Checkpoint, int, str]] = deque()
         self._waiting: deque[_Order] = deque()
         self._failed: _Order | None = None
-        """The newest last state of a job that could not be written."""
+        """The most recent final checkpoint whose write failed."""
 
         self._again: asyncio.TimerHandle | None = None
         self._is_writing = False
@@ -60,9 +61,9 @@ class CheckpointWriter:
     def write(
         self, checkpoint: Checkpoint, state: bytes | memoryview, keep: int, legend: str = ""
     ) -> None:
-        """Write it now, or after the one that is being written.
+        """Start writing a checkpoint, or queue it behind the write in progress.
 
-        It replaces a waiting checkpoint, unless that is the last one of its job.
+        It supersedes a waiting checkpoint, unless that is the final one of its job.
         """
         replaces: tuple[EntryIndex, ...] = ()
         if self._waiting and not self._waiting[-1].is_last:
@@ -80,15 +81,16 @@ class CheckpointWriter:
         keep: int,
         legend: str = "",
     ) -> None:
-        """Write it as soon as the copy of its state is made.
+        """Write a checkpoint as soon as its state has been copied.
 
-        ``legend`` is that of the job, where its data are known here (``greedw_p2p.jobs.legend``).
+        ``legend`` is the job's serialized labels and vocabulary (``greedw_p2p.jobs.legend``), if
+        this node has the job's data.
         """
         self._copying.append((copying, checkpoint, keep, legend))
         copying.add_done_callback(lambda _: self._write_copied())
 
     async def finish(self) -> None:
-        """Wait until everything is written or has failed; a thread cannot be cancelled."""
+        """Wait until every write has succeeded or failed; the thread cannot be canceled."""
         if self._copying:
             await asyncio.wait([copy for copy, *_ in self._copying])
         await self._idle.wait()
@@ -96,13 +98,13 @@ class CheckpointWriter:
         await self._idle.wait()
 
     async def close(self) -> None:
-        """Write what can be written, and then nothing more."""
+        """Finish the pending writes and stop retrying."""
         await self.finish()
         if self._again is not None:
             self._again.cancel()
 
     def _write_copied(self) -> None:
-        """Keep the order of the requests: the checkpoint written last counts as the newest."""
+        """Queue finished copies in request order: the checkpoint written last counts as newest."""
         while self._copying and self._copying[0][0].done():
             copy, checkpoint, keep, legend = self._copying.popleft()
             if not copy.cancelled():
@@ -122,7 +124,7 @@ class CheckpointWriter:
     def _written(self, order: _Order, error: BaseException | None) -> None:
         reason = ""
         if isinstance(error, CheckpointError):
-            reason = f"{error}. This does not stop training. To be safe again: {error.hint}"
+            reason = f"{error}. Training continues. To restore checkpointing: {error.hint}"
         elif error is not None:
             log.error("checkpoint could not be written", exc_info=error)
             reason = f"internal error: {error!r}"
@@ -136,7 +138,7 @@ class CheckpointWriter:
         self._write_next()
 
     def _try_again(self) -> None:
-        """Write the last state that could not be written, unless another one comes first."""
+        """Retry the failed final checkpoint, or postpone the retry if a write is in progress."""
         order, self._failed = self._failed, None
         if order is None:
             return

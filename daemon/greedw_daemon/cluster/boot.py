@@ -1,4 +1,4 @@
-"""What a life of this node begins with: what its disk says, else what an invitation told."""
+"""Initial state of a new incarnation: read from disk, or else from the join response."""
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import ClusterRecord, StateDir
@@ -10,13 +10,13 @@ from greedw_p2p.node.context import Boot
 
 
 def newest_checkpoint(directory: StateDir) -> Checkpoint | None:
-    """Return the newest state on the disk that can be gone on from, None if there is none.
+    """Return the newest checkpoint that the node can resume from, or None.
 
-    Of the node's lineage, else of the newest older one that has any. Blocks for as long as it takes
-    to read and verify it.
+    Search the node's lineage first, then its ancestors from newest to oldest. Blocks while the
+    checkpoint is read and verified.
 
     Raises:
-        StateDirError: the directory cannot be read, or is damaged.
+        StateDirError: the directory is unreadable or damaged.
     """
     durable = directory.agreement()
     if durable is None:
@@ -37,10 +37,10 @@ def read_boot(
     *,
     follows_upgrade: bool = False,
 ) -> Boot:
-    """Return what this life starts from; a founder begins with nothing but itself.
+    """Return this incarnation's initial state. A founder's first config contains only itself.
 
     Raises:
-        StateDirError: the directory cannot be read, or is damaged.
+        StateDirError: the directory is unreadable or damaged.
     """
     config = Config((me,)) if record.founder else None
     durable = directory.agreement() or Durable(record.lineage, EntryIndex(0), config)

@@ -1,10 +1,10 @@
-"""The invitations that this node gave out: made, redeemed once or as often as said, and forgotten.
+"""Invitations issued by this node: creation, redemption up to a use limit, and expiry.
 
-The inviting node alone redeems its invitations, one after another, so two newcomers can never use
-one up at once. If it is gone, any other member makes a new one.
+Only the issuing node redeems its invitations, one request at a time, so two joining nodes can never
+race for the last use. If that node is unavailable, any other member can issue a new invitation.
 
-Only hashes of the secrets are kept. A secret has 128 bits, so guessing is hopeless; the limits on
-wrong guesses are there so that whoever tries shows, and costs little.
+Only hashes of the secrets are stored. A secret has 128 bits and cannot be guessed; the limits on
+wrong guesses only make attempts visible and bound their cost.
 """
 
 import math
@@ -31,39 +31,39 @@ from greedw_p2p.wire.messages import RefusalCode, Refused
 
 INVITES_MAX: Final = 64
 WRONG_GUESSES_MAX: Final = 5
-"""Wrong secrets for one invitation, after which it is void."""
+"""Number of wrong secrets after which an invitation is revoked."""
 
 UNKNOWN_MAX: Final = 20
 UNKNOWN_WINDOW_S: Final = 60
-"""Requests that name no invitation of ours, within this time, after which none are answered."""
+"""Rate limit window: after ``UNKNOWN_MAX`` requests with unknown ids, all requests are refused."""
 
 REPEAT_S: Final = 60.0
-"""How long a newcomer may come back for an answer that was lost, if nobody else is awaited."""
+"""Time after a redemption in which a node may retry, even if no invitation has uses left."""
 
 SHOWN_DIGITS: Final = 8
-"""Of an invitation's id, for people."""
+"""Number of digits of an invitation id that are shown to the user."""
 
 USES_MAX: Final = 1000
-_FOR_ANOTHER: Final = "ask for a new one on that node: greedw invite"
+_FOR_ANOTHER: Final = "create a new one on that node: greedw invite"
 
 
 def wall_clock() -> float:
-    """Return the time of day as it is set now."""
+    """Return the current wall-clock time."""
     return time.time()
 
 
 def steady_clock() -> Callable[[], float]:
-    """Return a clock that tells the time of day now, and never jumps later.
+    """Return a clock that starts at the current wall-clock time and never jumps.
 
-    A board without a battery clock starts in the past, and is set when a time server answers. An
-    invitation from before that must hold as long as was said, neither shorter nor longer.
+    A board without a battery-backed clock boots with a time in the past, which jumps when a time
+    server responds. An invitation issued before the jump must stay valid for exactly its TTL.
     """
     start_s = time.time() - boot_time_s()
     return lambda: start_s + boot_time_s()
 
 
 class InviteBook:
-    """Keeps the invitations of one node; each change is on disk before it takes effect."""
+    """The invitations of one node. Every change is written to disk before it takes effect."""
 
     def __init__(
         self,
@@ -72,9 +72,10 @@ class InviteBook:
         random_bytes: Callable[[int], bytes],
         clock: Callable[[], float] = wall_clock,
     ) -> None:
-        """Read the invitations given out; ``clock`` tells the time of day, by default as it is set.
+        """Load the issued invitations.
 
-        A daemon gives a steady one.
+        ``clock`` returns Unix time and defaults to the wall clock. The daemon passes
+        ``steady_clock``.
         """
         self._directory = directory
         self._random_bytes = random_bytes
@@ -87,7 +88,7 @@ class InviteBook:
     def answer(
         self, cluster: ClusterId, address: Address, *, ttl_s: int, uses: int
     ) -> dict[str, Any]:
-        """Make an invitation to dial ``address``, and return what a command is told of it."""
+        """Create an invitation to connect to ``address`` and return the response for the CLI."""
         token_id, secret = self.make(ttl_s=ttl_s, uses=uses, now_s=self.now_s())
         invitation = Invitation(cluster, token_id, secret, (address,))
         return {
@@ -97,19 +98,21 @@ class InviteBook:
         }
 
     def make(self, *, ttl_s: int, uses: int, now_s: float) -> tuple[bytes, bytes]:
-        """Make an invitation and return its token id and its secret, which is kept nowhere.
+        """Create an invitation and return its token id and its secret, which is not stored.
 
         Raises:
-            DaemonError: out of range, or too many are open.
+            DaemonError: ``ttl_s`` or ``uses`` is out of range, or too many invitations are open.
         """
         if not 1 <= ttl_s <= TTL_S_MAX:
-            raise DaemonError(f"an invitation holds 1 to {TTL_S_MAX} seconds, not {ttl_s}")
+            raise DaemonError(
+                f"an invitation can be valid for 1 to {TTL_S_MAX} seconds, not {ttl_s}"
+            )
         if not 1 <= uses <= USES_MAX:
-            raise DaemonError(f"an invitation is good for 1 to {USES_MAX} uses, not {uses}")
+            raise DaemonError(f"an invitation can have 1 to {USES_MAX} uses, not {uses}")
         self._drop_expired(now_s)
         if len(self._invites) >= INVITES_MAX:
             raise DaemonError(
-                f"{INVITES_MAX} invitations are open already",
+                f"{INVITES_MAX} invitations are already open",
                 hint="use one of them, or wait until they expire",
             )
         token_id = self._random_bytes(TOKEN_ID_BYTES)
@@ -130,17 +133,20 @@ class InviteBook:
     def redeem(
         self, token_id: bytes, node: NodeId, now_s: float, *, is_proof: Callable[[bytes], bool]
     ) -> Refused | None:
-        """Use an invitation up by one, or say why not.
+        """Consume one use of an invitation and return None, or return the refusal.
 
-        A node that redeemed it before may do so again, because the answer may have been lost.
-        ``is_proof`` tells whether the newcomer knows the secret with this hash.
+        Redemption is idempotent per node, because the response may have been lost. ``is_proof``
+        checks that the joining node knows the secret with the given hash.
         """
         if self._is_swamped(now_s):
-            return Refused(RefusalCode.BUSY, "too many wrong invitations; try again in a minute")
+            return Refused(RefusalCode.BUSY, "too many invalid invitations; try again in a minute")
         invite = self._invites.get(token_id.hex())
         if invite is None:
             self._unknown_s.append(now_s)
-            what = "has expired, was revoked or guessed at, or is another machine's"
+            what = (
+                "has expired, was revoked, had too many wrong guesses, or was issued by another "
+                "machine"
+            )
             return _refused(f"the invitation {what}; {_FOR_ANOTHER}")
         if not is_proof(bytes.fromhex(invite.secret_hash)):
             return self._count_wrong_guess(invite)
@@ -161,7 +167,7 @@ class InviteBook:
         return None
 
     def is_open(self) -> bool:
-        """Tell whether any invitation may be redeemed now, or once more by who just did."""
+        """Return whether any invitation can be redeemed, including by a recent node's retry."""
         now_s = self.now_s()
         return any(
             invite.expires_s > now_s and (invite.uses_left or now_s < self._redeemed_s + REPEAT_S)
@@ -169,9 +175,9 @@ class InviteBook:
         )
 
     def listed(self) -> list[dict[str, Any]]:
-        """Return the invitations that still hold, as a command is told of them.
+        """Return the unexpired invitations as a response for the CLI.
 
-        ``expires`` is by the clock as it is set now.
+        ``expires`` is converted to the current wall clock.
         """
         now_s = self.now_s()
         is_set_by_s = time.time() - now_s
@@ -187,16 +193,16 @@ class InviteBook:
         ]
 
     def revoke(self, shown: str) -> tuple[NodeId, ...]:
-        """Make an invitation void, by the beginning of its id, and return who has redeemed it.
+        """Revoke the invitation with this id prefix, and return the nodes that redeemed it.
 
         Raises:
-            DaemonError: there is none, or several begin so.
+            DaemonError: the prefix matches no invitation, or more than one.
         """
         found = [token_id for token_id in self._invites if shown and token_id.startswith(shown)]
         if len(found) != 1:
             raise DaemonError(
                 f"{len(found) or 'no'} invitations of this node begin with {shown!r}",
-                hint="greedw invites lists those that hold",
+                hint="greedw invites lists the valid invitations",
             )
         revoked = self._invites.pop(found[0])
         self._write()
@@ -228,7 +234,7 @@ class InviteBook:
 
 
 def _not_longer(invite: Invite, now_s: float) -> Invite:
-    """Return an invitation that holds no longer than was said, though the clock was turned back."""
+    """Cap an invitation's remaining validity at its TTL, in case the clock was set back."""
     latest_s = int(now_s) + invite.ttl_s
     return msgspec.structs.replace(invite, expires_s=min(invite.expires_s, latest_s))
 

@@ -1,4 +1,4 @@
-"""Redeeming an invitation: ask the inviter, over a connection of its own, to be let in."""
+"""The joining node's side of a join: redeem an invitation over a dedicated connection."""
 
 import asyncio
 import contextlib
@@ -29,23 +29,24 @@ AnswerT = TypeVar("AnswerT", JoinChallenge, JoinAccepted)
 
 
 _THIS_MACHINE: Final = (
-    "that address is this machine itself. If another one made the token, start its daemon with"
-    " greedwd --listen ADDRESS:PORT, where this machine reaches it, and run greedw invite again"
+    "that address refers to this machine. If the token comes from another machine, start that "
+    "machine's daemon with greedwd --listen ADDRESS:PORT, using an address that this machine can "
+    "reach, and run greedw invite again"
 )
-"""What to do about a token of a daemon that listens on loopback, as it does by default."""
+"""Hint for a token from a daemon that listens on loopback, which is the default."""
 
 TRIES: Final = 3
 RETRY_S: Final = 1.0
 
-UNKNOWN_ADDRESS: Final = Address("0.0.0.0", 1)  # noqa: S104 - said, not bound
-"""What a node says that does not listen yet: it joins before its daemon was ever started."""
+UNKNOWN_ADDRESS: Final = Address("0.0.0.0", 1)  # noqa: S104 - advertised, not bound
+"""Placeholder address of a node that joins before its daemon has ever been started."""
 
 
 def read_token(text: str) -> Invitation:
-    """Parse a token for a command.
+    """Parse a token given to a command.
 
     Raises:
-        DaemonError: with the exit code of what is wrong with it.
+        DaemonError: the token is invalid; the exit code depends on the cause.
     """
     try:
         return parse_token(text)
@@ -58,17 +59,17 @@ def read_token(text: str) -> Invitation:
 async def redeem(
     invitation: Invitation, me: Member, public_key: bytes, guard: Guard
 ) -> JoinAccepted:
-    """Ask at the invitation's addresses in turn until one answers.
+    """Try the invitation's addresses in order until one responds.
 
     Args:
-        invitation: what the token says.
-        me: the newcomer; its id belongs to the key.
-        public_key: what the certificate is for.
-        guard: opens the connections, and makes sure that a member of the cluster answers.
+        invitation: the parsed token.
+        me: the joining node, whose id is derived from ``public_key``.
+        public_key: the key to be certified.
+        guard: opens the connections and verifies that the peer is a member of the cluster.
 
     Raises:
-        DaemonError: nobody answers (exit 4, with each address and why), the invitation is refused
-            (5), or the inviter is of another version (6).
+        DaemonError: no address responds (exit code 4, listing each address and its error), the
+            invitation is refused (5), or the inviter runs an incompatible version (6).
     """
     failures: dict[str, str] = {}
     for attempt in range(TRIES):
@@ -87,7 +88,7 @@ async def redeem(
             except TimeoutError:
                 failures[str(address)] = f"no answer within {HANDSHAKE_S:g} s"
             except PeerError as error:
-                # A connection that fails before TLS speaks is none of plain TCP: that would open.
+                # A failure without a stream must be a TLS failure: plain TCP would have connected.
                 is_secured = stream is None or stream.is_secured
                 await _explain(address, error, is_secured=is_secured)
                 failures[str(address)] = str(error)
@@ -96,29 +97,32 @@ async def redeem(
 
 
 async def _explain(address: Address, error: PeerError, *, is_secured: bool) -> None:
-    """Look who is there that hung up, because neither TLS nor plain TCP says why.
+    """Probe a peer that closed the connection, because neither TLS nor TCP gives a reason.
 
     Raises:
-        DaemonError: it is of no use to try again.
+        DaemonError: the failure is permanent, so retrying is pointless.
     """
     try:
         speaker = await find_speaker(address)
     except PeerError:
         return
     if speaker is SpeakerKind.PLAIN and is_secured:
-        why = "it speaks no TLS; was it started with --insecure?"
+        why = "it does not use TLS; was it started with --insecure?"
         raise _speaks_otherwise(address, why) from error
     if speaker is SpeakerKind.SECURED and not is_secured:
-        why = "it speaks TLS, and this node does not: see --insecure"
+        why = "it uses TLS and this node does not: see --insecure"
         raise _speaks_otherwise(address, why) from error
     if not isinstance(error, ShutOutError):
         return
     if speaker is SpeakerKind.SECURED:
-        # It takes newcomers as long as any invitation of its own holds.
-        why = "no invitation is open there: yours has expired, was revoked or guessed at"
+        # A daemon accepts join connections only while one of its invitations is valid.
+        why = (
+            "no invitation is open there: yours has expired, was revoked, or had too many wrong "
+            "guesses"
+        )
         raise _refused(address, RefusedError(RefusalCode.TOKEN, why)) from error
     if speaker is SpeakerKind.HANGS_UP:
-        why = "it hangs up at once, as a daemon does that is in no cluster (any more)"
+        why = "it closes the connection immediately, like a daemon that is not in a cluster"
         raise _refused(address, RefusedError(RefusalCode.CLUSTER, why)) from error
 
 
@@ -131,7 +135,8 @@ async def _ask(
             Hello(PROTOCOL_VERSION, Channel.JOIN, invitation.cluster, me, 0, os.urandom(8))
         )
         challenge = await _answer(stream, JoinChallenge)
-        # Not before it has spoken: until then the kernel may not know whose program it is.
+        # Check after the first reply: until then the kernel may not know which user owns the peer's
+        # socket.
         if (refused := guard.refuse(stream)) is not None:
             raise RefusedError(refused.code, refused.reason)
         proof = prove(
@@ -148,7 +153,7 @@ async def _ask(
         with contextlib.suppress(RuntimeError):  # the loop is closing
             stream.close()
     if accepted.cluster != invitation.cluster:
-        raise RefusedError(RefusalCode.CLUSTER, "it answers for another cluster than the token's")
+        raise RefusedError(RefusalCode.CLUSTER, "it belongs to a different cluster than the token")
     return accepted
 
 
@@ -165,10 +170,12 @@ def _refused(address: Address, error: RefusedError) -> DaemonError:
     if error.code is RefusalCode.IDENTITY:
         return DaemonError(f"{address} refused this machine: {error}", exit_code=Exit.REFUSED)
     if error.code is RefusalCode.USER:
-        return DaemonError(f"{address} and this node do not talk: {error}", exit_code=Exit.REFUSED)
+        return DaemonError(
+            f"{address} and this node cannot communicate: {error}", exit_code=Exit.REFUSED
+        )
     if error.code is RefusalCode.VERSION:
         return DaemonError(f"{address} refused: {error}", exit_code=Exit.INCOMPATIBLE)
-    hint = "make a new token on any machine that is a member now: greedw invite"
+    hint = "create a new token on any current member: greedw invite"
     if error.code is RefusalCode.CLUSTER and is_loopback(address.host):
         hint = _THIS_MACHINE
     return DaemonError(f"{address} refused the token: {error}", hint=hint, exit_code=Exit.REFUSED)
@@ -176,7 +183,7 @@ def _refused(address: Address, error: RefusedError) -> DaemonError:
 
 def _speaks_otherwise(address: Address, why: str) -> DaemonError:
     return DaemonError(
-        f"{address} cannot be talked to: {why}",
+        f"cannot communicate with {address}: {why}",
         hint="start all daemons of a cluster with --insecure, or none",
         exit_code=Exit.INCOMPATIBLE,
     )
@@ -189,8 +196,8 @@ def _unreachable(failures: dict[str, str], *, is_here: bool) -> DaemonError:
     what = "the token's address" if len(failures) == 1 else "none of the token's addresses"
     verb = "does not answer" if len(failures) == 1 else "answers"
     hint = (
-        f"is greedwd running there, and does a firewall let TCP port {port} in? If that"
-        " machine is gone: greedw invite on any other member makes a new token"
+        f"check that greedwd is running there and that the firewall allows TCP port {port}. If "
+        "that machine is gone, create a new token with greedw invite on any other member"
     )
     return DaemonError(
         f"{what} {verb} ({listed}; {TRIES} tries)",

@@ -1,14 +1,14 @@
-"""The lock of a state directory, and who holds it: perhaps a process on another machine.
+"""The state directory lock and its holder, which may be a process on another machine.
 
-A home on a network file system is the same on several machines, and a volume in several containers.
-Each has process ids of its own, so a second file says where the holder runs::
+Several machines can share a home directory over a network file system, and several containers can
+share a volume. Each has its own process ids, so a second file records where the holder runs::
 
     lock         process id
     lock.host    process id
                  host name
-                 id of the kernel's boot, and of the process ids' namespace
+                 kernel boot id and PID namespace
 
-The second one says nothing of another process: greedw 0.1.0 writes only the first.
+The second file is ignored if its process id differs, because greedw 0.1.0 writes only the first.
 """
 
 import contextlib
@@ -28,8 +28,11 @@ HOST: Final = "lock.host"
 
 _BYTES_MAX: Final = 1024
 _SURE_S: Final = 1.0
-"""How long the lock must be held before another machine is blamed. A command here takes it for an
-instant, to see whether it is free, and the file still names whoever held it before."""
+"""Time for which the lock must stay held before it is attributed to another machine.
+
+A local command takes the lock briefly to test whether it is free, while the file still names the
+previous holder.
+"""
 
 _LOOK_S: Final = 0.02
 _NOT_SUPPORTED: Final = frozenset({errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL})
@@ -37,7 +40,7 @@ _OWN: Final = "--state-dir DIR or GREEDW_STATE_DIR"
 
 
 class Holder(NamedTuple):
-    """The process that took a lock last."""
+    """The process that last acquired a lock."""
 
     process: str
     host: str
@@ -45,12 +48,12 @@ class Holder(NamedTuple):
 
     @classmethod
     def here(cls) -> Self:
-        """Return this process."""
+        """Return the holder record of this process."""
         return cls(str(os.getpid()), socket.gethostname(), _place())
 
     @classmethod
     def read(cls, descriptor: int, directory: Path) -> Self:
-        """Return who is named in the files of a lock."""
+        """Read the holder from the lock files."""
         process = os.fsdecode(os.pread(descriptor, _BYTES_MAX, 0)).strip() or "unknown"
         with contextlib.suppress(OSError):
             lines = os.fsdecode((directory / HOST).read_bytes()).split("\n")
@@ -59,10 +62,10 @@ class Holder(NamedTuple):
         return cls(process, "", "")
 
     def write(self, descriptor: int, directory: Path) -> None:
-        """Name this process in the files of a lock that it holds."""
+        """Record this process in the lock files. The caller must hold the lock."""
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{self.process}\n".encode(), 0)
-        with contextlib.suppress(OSError):  # a full disk: it only helps to explain
+        with contextlib.suppress(OSError):  # the disk may be full; the file is diagnostic only
             opened = os.open(directory / HOST, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             with os.fdopen(opened, "wb") as file:
                 give_to_owner(opened, directory)
@@ -71,36 +74,39 @@ class Holder(NamedTuple):
 
     @property
     def is_elsewhere(self) -> bool:
-        """Tell whether its process id means nothing here."""
+        """Whether the holder runs on another machine or in another PID namespace."""
         return bool(self.place) and self.place != _place()
 
     def refusal(self, directory: Path) -> StateDirError:
-        """Return the error of whoever wants the directory, too."""
+        """Return the error for a process that finds the directory locked by this holder."""
         in_use = f"the state directory {directory} is in use by process {self.process}"
         if not self.is_elsewhere:
             return StateDirInUseError(
                 in_use,
-                hint="stop that one first, or give this node a directory of its own: "
-                "--state-dir DIR",
+                hint=(
+                    "stop that process first, or give this node its own directory: --state-dir DIR"
+                ),
             )
         also = "also called " if self.host == socket.gethostname() else ""
         return StateDirError(
             f"{in_use} on another machine or in another container, {also}{self.host}",
-            hint=f"both see the same folder, as with homes on NFS, and each node needs one of its "
-            f"own: {_OWN}, best on a local disk",
+            hint=(
+                "both use the same directory, as with home directories on NFS, but each node "
+                f"needs its own: {_OWN}, preferably on a local disk"
+            ),
         )
 
 
 def take_lock(directory: Path) -> int:
-    """Take a directory's lock, and return the descriptor that holds it.
+    """Acquire a directory's lock, and return the file descriptor that holds it.
 
     Raises:
-        StateDirInUseError: another process of this machine holds it.
-        StateDirError: one of another machine does, or it cannot be taken.
+        StateDirInUseError: another process on this machine holds the lock.
+        StateDirError: a process on another machine holds the lock, or locking failed.
     """
     path = directory / LOCK
     try:
-        # Not inherited by the worker: the lock must end with this process, however it ends.
+        # O_CLOEXEC: the worker must not inherit the lock, which has to end with this process.
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise StateDirError(
@@ -114,7 +120,7 @@ def take_lock(directory: Path) -> int:
     except OSError as error:
         os.close(descriptor)
         hint = (
-            f"its file system knows no locks; choose a directory on a local disk: {_OWN}"
+            f"its file system does not support locks; choose a directory on a local disk: {_OWN}"
             if error.errno in _NOT_SUPPORTED
             else f"check the file system, or choose another directory: {_OWN}"
         )
@@ -126,9 +132,9 @@ def take_lock(directory: Path) -> int:
 
 
 def holder_elsewhere(directory: Path) -> StateDirError | None:
-    """Return why no daemon can serve a directory here: another machine's holds the lock.
+    """Return an error if a process on another machine holds the lock, else None.
 
-    None if that is not so. It takes a second to be sure.
+    Confirming a remote holder takes one second.
     """
     try:
         descriptor = os.open(directory / LOCK, os.O_RDONLY | os.O_CLOEXEC)
@@ -149,7 +155,7 @@ def holder_elsewhere(directory: Path) -> StateDirError | None:
 
 
 def _wait_for(descriptor: int, directory: Path, kind: int = fcntl.LOCK_EX) -> None:
-    """Take the lock, or raise who holds it; another machine is named when that is sure."""
+    """Acquire the lock or raise an error that names the holder; retry if it seems remote."""
     deadline_s = time.monotonic() + _SURE_S
     while True:
         try:
@@ -164,9 +170,9 @@ def _wait_for(descriptor: int, directory: Path, kind: int = fcntl.LOCK_EX) -> No
 
 
 def _place() -> str:
-    """Return what tells the process ids here from those of other machines and containers."""
+    """Return an id of this PID namespace that is unique across machines and containers."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:  # without /proc: then the host's name must do
+    except OSError:  # without /proc, fall back to the host name
         return socket.gethostname()

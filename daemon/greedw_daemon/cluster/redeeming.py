@@ -1,4 +1,4 @@
-"""The inviter's half of a join: a newcomer proves its invitation and gets a certificate."""
+"""The inviter's side of a join: verify the invitation proof and issue a certificate."""
 
 import hmac
 import os
@@ -28,7 +28,7 @@ NONCE_BYTES: Final = 16
 
 
 class Registrar:
-    """Answers newcomers for one node: who proves an invitation is signed into the cluster."""
+    """Handles join requests, and certifies nodes that prove they have a valid invitation."""
 
     def __init__(self, directory: StateDir, invites: InviteBook, feed: EventFeed) -> None:
         self._directory = directory
@@ -41,10 +41,10 @@ class Registrar:
         stream: HandshakeStream,
         accepted: Callable[[Credentials | None], JoinAccepted],
     ) -> None:
-        """Read the proof that a newcomer has an invitation, and take it or say why not.
+        """Challenge a joining node to prove its invitation, then accept or refuse it.
 
         Raises:
-            PeerError: what comes is no such message.
+            PeerError: the peer did not send a valid join request.
         """
         challenge = os.urandom(NONCE_BYTES)
         stream.write(JoinChallenge(challenge))
@@ -73,11 +73,11 @@ class Registrar:
     def _judge(
         self, hello: Hello, request: JoinRequest, challenge: bytes, *, is_secured: bool
     ) -> Refused | None:
-        """Use the invitation up, or say why not: before anything is signed."""
-        from greedw_daemon.security.certificates import id_of_key  # noqa: PLC0415 - as elsewhere
+        """Redeem the invitation or return the refusal. Must run before anything is signed."""
+        from greedw_daemon.security.certificates import id_of_key  # noqa: PLC0415 - slow import
 
         if id_of_key(request.public_key) != hello.member.node:
-            return Refused(RefusalCode.IDENTITY, "its node id does not belong to its key")
+            return Refused(RefusalCode.IDENTITY, "its node id does not match its key")
 
         def is_proof(secret_hash: bytes) -> bool:
             expected = prove(
@@ -94,7 +94,7 @@ class Registrar:
         return self._invites.redeem(request.token_id, hello.member.node, now_s, is_proof=is_proof)
 
     def _certify(self, request: JoinRequest) -> Credentials | None:
-        from greedw_daemon.security.certificates import certify  # noqa: PLC0415 - as elsewhere
+        from greedw_daemon.security.certificates import certify  # noqa: PLC0415 - slow import
 
         authority = self._directory.authority()
         if authority is None:

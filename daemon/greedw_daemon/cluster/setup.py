@@ -1,4 +1,4 @@
-"""Founding and joining a cluster: what is written to the state directory, daemon running or not."""
+"""Founding and joining a cluster by writing the state directory, with or without a daemon."""
 
 import os
 from typing import Any
@@ -14,14 +14,14 @@ from greedw_p2p.wire.messages import Credentials, JoinAccepted
 
 
 def found_cluster(directory: StateDir, cluster_name: str) -> dict[str, Any]:
-    """Make a new cluster with this node as its first member.
+    """Create a cluster with this node as its first member.
 
     Raises:
-        DaemonError: the name cannot be used as it is, or the node is in a cluster already.
+        DaemonError: the name is invalid, or the node is already in a cluster.
     """
     name = _checked_name(cluster_name)
     _check_free(directory, "init")
-    from greedw_daemon.security import certificates  # noqa: PLC0415 - as elsewhere
+    from greedw_daemon.security import certificates  # noqa: PLC0415 - slow import
 
     authority_key = certificates.make_key()
     own_key = certificates.public_key_of(directory.node_key())
@@ -50,34 +50,35 @@ async def join_cluster(
     *,
     planned_host: str | None = None,
 ) -> dict[str, Any]:
-    """Redeem an invitation and remember the cluster.
+    """Redeem an invitation and store the cluster record.
 
     Args:
-        directory: of a node that is in no cluster.
-        token: what the inviter printed.
-        address: where this node's daemon listens.
+        directory: the state directory of a node that is not in a cluster.
+        token: the token printed by the inviter.
+        address: the listen address of this node's daemon.
         guard: see ``redeem``.
-        planned_host: where a daemon will listen that does not run yet.
+        planned_host: the host that the daemon will listen on, if it is not running yet.
 
     Raises:
-        DaemonError: see ``read_token``, ``check_way_back`` and ``redeem``; or the node is in a
-            cluster already.
+        DaemonError: the node is already in a cluster; see also ``read_token``, ``check_way_back``
+            and ``redeem``.
     """
     invitation = read_token(token)
     record = directory.cluster()
     if record is not None and record.cluster == invitation.cluster:
         raise DaemonError(
-            f"{directory.path} belongs to that cluster, {record.name}, already",
+            f"{directory.path} already belongs to that cluster, {record.name}",
             hint="nothing to do; see greedw status",
             exit_code=Exit.INCOMPATIBLE,
         )
     _check_free(directory, "join")
     check_way_back(planned_host or address.host, invitation, is_running=planned_host is None)
-    # A life of its own, because it speaks: what is said now must not be said by two lives.
+    # The join sends messages, so it needs its own incarnation: an incarnation number is never
+    # reused.
     me = Member(
         directory.identity.node, directory.next_incarnation(), directory.identity.name, address
     )
-    from greedw_daemon.security.certificates import public_key_of  # noqa: PLC0415 - as elsewhere
+    from greedw_daemon.security.certificates import public_key_of  # noqa: PLC0415 - slow import
 
     accepted = await redeem(invitation, me, public_key_of(directory.node_key()), guard)
     record = _record_of(accepted, me.id)
@@ -87,12 +88,12 @@ async def join_cluster(
 
 
 def _checked_name(name: str) -> str:
-    """Return the name if it can stand in any line and column as it is; nothing is changed."""
+    """Return the name unchanged if it is safe to print in any log line or table column."""
     cleaned = clean_name(name)
     if cleaned != name or not name:
-        hint = "one or more letters, digits, and . _ + -, 64 at most"
+        hint = "use 1 to 64 letters, digits, and . _ + -"
         raise DaemonError(
-            f"{name!r} cannot be the name of a cluster",
+            f"{name!r} is not a valid cluster name",
             hint=f"{hint}; for instance {cleaned}" if cleaned else hint,
             exit_code=Exit.WRONG_USAGE,
         )
@@ -114,9 +115,9 @@ def _check_free(directory: StateDir, command: str) -> None:
     record = directory.cluster()
     if record is not None:
         raise DaemonError(
-            f"the node in {directory.path} belongs to the cluster {record.name} already, "
-            f"so it cannot {command}",
-            hint="greedw leave takes it out; or use another directory: --state-dir DIR",
+            f"the node in {directory.path} already belongs to the cluster {record.name}, so it "
+            f"cannot {command}",
+            hint="run greedw leave first, or use another directory: --state-dir DIR",
             exit_code=Exit.INCOMPATIBLE,
         )
 

@@ -1,31 +1,31 @@
-"""The state directory: who this node is, which life it is in, and what it must not forget.
+"""The state directory: this node's identity, incarnation number and durable state.
 
-Files, all 0600 in a directory 0700::
+The directory has mode 0700 and its files have mode 0600::
 
-    lock            held by the one process that uses the directory; holds its id
-    lock.host       where that process runs (module ``lock``)
+    lock            held by the one process that uses the directory; contains its process id
+    lock.host       where that process runs (``lock.py``)
     identity.json   node id and name
-    address.json    where the node was told to listen last (``last_start``)
-    node.key        the private key that the node id is made of
-    incarnation     the number of the newest life
-    cluster.json    the cluster this node founded or was invited to, and whom to dial first
-    node.crt        this node's certificate of that cluster
-    ca.crt, ca.key  the cluster's authority, which every member has: each may invite
-    agreement       the durable part of the agreement (effect Persist), with a checksum
-    reserve         room for the two files above, should the disk be full (``state_files``)
-    history         jobs that this node has seen, with their audit trails, with a checksum
-    invites.json    invitations given out: hashes of their secrets, uses left, expiry
+    address.json    the listen address given at the last start (``last_start.py``)
+    node.key        the private key from which the node id is derived
+    incarnation     the latest incarnation number
+    cluster.json    the cluster that this node founded or joined, and its initial contacts
+    node.crt        this node's certificate for that cluster
+    ca.crt, ca.key  the cluster's CA; every member has the key, so that each can invite
+    agreement       durable consensus state (the ``Persist`` effect), with a checksum
+    reserve         space for the incarnation and consensus files (``state_files.py``)
+    history         the jobs that this node has seen and their audit trails, with a checksum
+    invites.json    issued invitations: hashes of their secrets, remaining uses, expiry
     evicted.json    nodes that were evicted from the cluster
-    consent.json    whose programs may run here (``consent``)
-    events.jsonl    what has happened, for the event feed (``events.record``)
-    web.secret      in the address of the page of ``greedw web``; web.pem is its certificate
+    consent.json    permission to run other members' programs (``configuration.consent``)
+    events.jsonl    the event feed's history (``events.record``)
+    web.secret      the secret in the URL of ``greedw web``; web.pem is its certificate
     control.sock    the control socket of the running daemon
-    checkpoints     states of jobs (package ``checkpoints``)
-    data            data of jobs that came from other members (``jobs.data_store``)
-    programs        programs of users that these jobs train, by digest (``jobs.programs``)
+    checkpoints     job checkpoints (package ``checkpoints``)
+    data            job data fetched from other members (``jobs.data_store``)
+    programs        the user programs of these jobs, by digest (``jobs.programs``)
 
-A file is replaced as a whole: written beside, synced, renamed, and the directory synced. So at
-every instant each file is its old or its new self.
+Files are replaced atomically: write a temporary file, sync it, rename it, and sync the directory. A
+crash therefore leaves either the old or the new content.
 """
 
 import hashlib
@@ -80,20 +80,20 @@ AUTHORITY_KEY: Final = "ca.key"
 _IN_A_NEW_ONE: Final = frozenset(
     {LOCK, HOST, NODE_KEY, f".{NODE_KEY}.new", f".{IDENTITY}.new", "lost+found"}
 )
-"""What may be there before a node's identity: left by one that was killed, or of an empty disk."""
+"""Names allowed in a directory without an identity: leftovers of a killed start, and lost+found."""
 
 _KEY_END: Final = b"-----END PRIVATE KEY-----"
-_NO_KEY: Final = "it holds no private key"
+_NO_KEY: Final = "it contains no private key"
 _AGREEMENT_MAGIC: Final = b"gWagree2"
 _HISTORY_MAGIC: Final = b"gWhistor"
 
 
 TTL_S_MAX: Final = 30 * 86_400
-"""The longest that an invitation holds."""
+"""Maximum validity period of an invitation."""
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Who this node is, for as long as the directory exists."""
+    """This node's id and name. The id is fixed for the lifetime of the directory."""
 
     schema: int
     node: NodeIdField
@@ -112,10 +112,11 @@ class ClusterRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An invitation as its inviter keeps it. ``redeemed_by`` may ask again without a further use.
+    """An invitation as stored by the inviter.
 
-    ``secret_hash`` and ``token_id`` are hexadecimal; ``expires_s`` is the wall clock's, because it
-    must hold across a restart; ``ttl_s`` is how long it was to hold when it was made.
+    Nodes in ``redeemed_by`` may retry without consuming another use. ``secret_hash`` and
+    ``token_id`` are hexadecimal. ``expires_s`` is wall-clock time, because it must stay valid
+    across a restart. ``ttl_s`` is the validity period at creation.
     """
 
     token_id: str
@@ -135,7 +136,7 @@ class Invites(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EvictedNodes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Nodes that may not come back."""
+    """Nodes that may not rejoin the cluster."""
 
     schema: int
     nodes: tuple[NodeIdField, ...]
@@ -145,7 +146,7 @@ StructT = TypeVar("StructT", bound=msgspec.Struct)
 
 
 class StateDir:
-    """A state directory that this process holds the lock of."""
+    """An open state directory, locked by this process."""
 
     def __init__(self, path: Path, lock_fd: int, identity: Identity) -> None:
         self.path = path
@@ -155,13 +156,13 @@ class StateDir:
 
     @classmethod
     def open(cls, path: Path, *, name: str | None = None) -> Self:
-        """Create or check the directory, lock it, and read or make the node's identity.
+        """Create or check the directory, lock it, and read or create the node's identity.
 
-        ``name`` renames the node; without it a new node is named after its host.
+        ``name`` renames the node; without it, a new node is named after its host.
 
         Raises:
-            StateDirInUseError: another process uses it.
-            StateDirError: it cannot be used; the message says why.
+            StateDirInUseError: another process is using the directory.
+            StateDirError: the directory is unusable; the message gives the reason.
         """
         path = path.expanduser().absolute()
         _prepare_directory(path)
@@ -173,7 +174,7 @@ class StateDir:
             raise
 
     def close(self) -> None:
-        """Let the directory go; what is in it stays."""
+        """Release the lock. The directory's content is kept."""
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
             self._lock_fd = -1
@@ -185,9 +186,9 @@ class StateDir:
         self.close()
 
     def next_incarnation(self) -> Incarnation:
-        """Raise the number of this node's life, on disk, and return it.
+        """Durably increment the incarnation number and return it.
 
-        Call it before the first message of that life leaves.
+        Must be called before the new incarnation sends its first message.
         """
         last = 0
         data = self._read(INCARNATION)
@@ -201,11 +202,11 @@ class StateDir:
         return Incarnation(last + 1)
 
     def cluster(self) -> ClusterRecord | None:
-        """Return the cluster this node belongs to, None if it is in none."""
+        """Return the record of this node's cluster, or None if it is not in a cluster."""
         return self._read_json(CLUSTER, ClusterRecord)
 
     def write_cluster(self, record: ClusterRecord, credentials: Credentials | None) -> None:
-        """Remember the cluster, and nothing of one before."""
+        """Store the cluster record and credentials, replacing those of any previous cluster."""
         self._remove(AGREEMENT)
         written = {
             CERTIFICATE: credentials and credentials.certificate,
@@ -220,9 +221,9 @@ class StateDir:
         self._write_json(CLUSTER, record)
 
     def forget_cluster(self) -> None:
-        """Forget the cluster; the node keeps its identity and its number of lives."""
-        # The record last: a crash in between leaves a node that knows its cluster and asks to be
-        # let in again, not one that remembers votes of a cluster it has forgotten.
+        """Delete the cluster's state. The node keeps its identity and incarnation number."""
+        # Remove the cluster record last. A crash in between then leaves a node that knows its
+        # cluster and asks to rejoin, never one that has votes but no cluster record.
         for name in (
             CONSENT, INVITES, EVICTED, AGREEMENT, AUTHORITY_KEY, AUTHORITY, CERTIFICATE, CLUSTER,
         ):  # fmt: skip
@@ -236,18 +237,18 @@ class StateDir:
         return key
 
     def authority(self) -> tuple[bytes, bytes] | None:
-        """Return certificate and key of the cluster's authority, as PEM; None if it gave none."""
+        """Return the cluster CA's certificate and key as PEM, or None if either is missing."""
         certificate, key = self._read(AUTHORITY), self._read_key(AUTHORITY_KEY)
         return None if certificate is None or key is None else (certificate, key)
 
     def check_keys(self) -> None:
-        """Look whether the keys are whole, which nothing may need for weeks.
+        """Detect truncated key files early, since a key may go unused for weeks.
 
-        That needs no cryptography, which takes a third of a second to load; whoever uses a key
-        finds out whether it holds.
+        This check avoids importing ``cryptography``, which takes 0.3 s. Keys are fully validated
+        when they are used.
 
         Raises:
-            StateDirError: one is cut short.
+            StateDirError: a key file is truncated.
         """
         for name in (NODE_KEY, AUTHORITY_KEY):
             key = self._read(name)
@@ -255,24 +256,24 @@ class StateDir:
                 raise damaged(self.path / name, _NO_KEY)
 
     def agreement(self) -> Durable | None:
-        """Return what was persisted of the agreement, None if nothing was."""
+        """Return the durable consensus state, or None if none was persisted."""
         return self._read_record(AGREEMENT, _AGREEMENT_MAGIC, Durable)
 
     def write_agreement(self, agreement: Durable) -> None:
-        """Persist the durable part of the agreement; on return it is on the disk, full or not."""
+        """Durably write the consensus state, using the reserve if the disk is full."""
         data = _record(_AGREEMENT_MAGIC, agreement)
         self._reserve.write_file(self.path / AGREEMENT, data)
 
     def history(self) -> JobHistory | None:
-        """Return what this node remembers of jobs, None if nothing was written."""
+        """Return the job history, or None if none was written."""
         return self._read_record(HISTORY, _HISTORY_MAGIC, JobHistory)
 
     def write_history(self, history: JobHistory) -> None:
-        """Replace what this node remembers of jobs; on return it is on the disk."""
+        """Durably replace the job history."""
         self._write(HISTORY, _record(_HISTORY_MAGIC, history))
 
     def invites(self) -> tuple[Invite, ...]:
-        """Return the invitations that were given out."""
+        """Return the issued invitations."""
         found = self._read_json(INVITES, Invites)
         return () if found is None else found.invites
 
@@ -286,7 +287,7 @@ class StateDir:
         return () if found is None else found.nodes
 
     def write_evicted(self, nodes: tuple[NodeId, ...]) -> None:
-        """Replace them."""
+        """Replace the list of evicted nodes."""
         self._write_json(EVICTED, EvictedNodes(SCHEMA, nodes))
 
     def _read_record(self, name: str, magic: bytes, kind: type[RecordT]) -> RecordT | None:
@@ -312,7 +313,7 @@ class StateDir:
         return read_file(self.path / name)
 
     def _read_key(self, name: str) -> bytes | None:
-        from greedw_daemon.security.certificates import public_key_of  # noqa: PLC0415 - as below
+        from greedw_daemon.security.certificates import public_key_of  # noqa: PLC0415 - slow import
 
         key = self._read(name)
         try:
@@ -335,17 +336,17 @@ class StateDir:
 
 
 def default_name() -> str:
-    """Return what a node is called without ``--name``: the host's name, cleaned."""
+    """Return the node name to use without ``--name``: the sanitized short host name."""
     return clean_name(socket.gethostname().split(".")[0]) or "node"
 
 
 def clean_name(text: str) -> str:
-    """Return ``text`` without what would break a line, a column or a terminal."""
+    """Return ``text`` without characters that would break a line, a column or a terminal."""
     return re.sub(r"[^\w.+-]+", "-", text).strip("-")[:NAME_CHARS_MAX]
 
 
 def _prepare_directory(path: Path) -> None:
-    """Make the directory, or check that the one that is there can be ours; then close it."""
+    """Create the directory or check that the existing one is usable, and set mode 0700."""
     try:
         path.mkdir(mode=0o700, parents=True)
     except FileExistsError:
@@ -366,8 +367,9 @@ def _prepare_directory(path: Path) -> None:
         )
     if found.st_mode & stat.S_ISVTX:
         raise StateDirError(
-            f"{path} is shared with others (sticky); a state directory holds secrets",
-            hint=f"choose a directory of its own: --state-dir {path / 'greedw'}",
+            f"{path} is shared with other users (sticky bit), but a state directory contains "
+            "secrets",
+            hint=f"choose a dedicated directory: --state-dir {path / 'greedw'}",
         )
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
         raise StateDirError(
@@ -375,9 +377,9 @@ def _prepare_directory(path: Path) -> None:
         )
     names = set(os.listdir(path))
     if IDENTITY not in names and names - _IN_A_NEW_ONE:
-        # Closing it would lock out whoever else uses it: /srv, or somebody's home.
+        # Mode 0700 would lock out the other users of a directory such as /srv or a home directory.
         raise StateDirError(
-            f"{path} is not empty, and is no node's state directory",
+            f"{path} is not empty and is not a node's state directory",
             hint=f"choose a new or an empty directory: --state-dir {path / 'greedw'}",
         )
     if stat.S_IMODE(found.st_mode) != 0o700:
@@ -385,12 +387,12 @@ def _prepare_directory(path: Path) -> None:
             path.chmod(0o700)
         except OSError as error:
             raise StateDirError(
-                f"cannot close the state directory {path} to others: {error.strerror}"
+                f"cannot restrict the permissions of the state directory {path}: {error.strerror}"
             ) from error
 
 
 def _identity(path: Path, name: str | None) -> Identity:
-    """Read the node's identity, or make it; rename the node if asked to."""
+    """Read or create the node's identity, and rename the node if ``name`` is given."""
     file = path / IDENTITY
     data = read_file(file)
     identity = None if data is None else _parse_json(file, data, Identity)
@@ -405,8 +407,8 @@ def _identity(path: Path, name: str | None) -> Identity:
 
 
 def _make_node(path: Path) -> NodeId:
-    """Make the node's key, and return the id that follows from it."""
-    # Not at the top: commands that need no key should not wait for a third of a second.
+    """Generate and store the node's key, and return the node id derived from it."""
+    # Imported lazily: the import takes 0.3 s, and many commands need no key.
     from greedw_daemon.security.certificates import id_of_key, make_key, public_key_of  # noqa: PLC0415
 
     key = make_key()
@@ -426,7 +428,7 @@ def _format_json(value: msgspec.Struct) -> bytes:
 
 
 def _record(magic: bytes, record: Record) -> bytes:
-    """Return a record as it is in a file."""
+    """Serialize a record in the file format: magic, checksum, packed body."""
     body = pack(record)
     return magic + _checksum(body) + body
 

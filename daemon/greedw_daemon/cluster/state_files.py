@@ -1,7 +1,7 @@
-"""The files of a state directory: replaced as a whole, and written on a full disk if they must be.
+"""Atomic file replacement in the state directory, with reserved space for a full disk.
 
-A file is written beside, synced and renamed, and the directory synced. So at every instant it is
-its old or its new self.
+A temporary file is written, synced and renamed, and then the directory is synced. A crash therefore
+leaves either the old or the new content.
 """
 
 import contextlib
@@ -13,42 +13,42 @@ from typing import Final
 from greedw_p2p.errors import StateDirError
 
 _FILE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""No file of ours comes near it; what is larger is not read into memory."""
+"""Size limit for reading a file into memory, far above the size of any valid state file."""
 
 _DAMAGED_HINT: Final = (
-    "use a new state directory and join again as a new node; an older copy of the file would make"
-    " this one forget what it has promised the others"
+    "use a new state directory and rejoin as a new node; restoring an older copy of the file "
+    "would make this node forget its consensus promises"
 )
 
 RESERVE: Final = "reserve"
 RESERVE_BYTES: Final = 256 * 1024
-"""Enough for any file that is written with it."""
+"""Size of the reserve: enough for any file that is written through it."""
 
 
 class Reserve:
-    """Room on the disk for what a node cannot go on without: the number of its life, its votes."""
+    """Disk space reserved for essential writes: the incarnation number and consensus votes."""
 
     def __init__(self, directory: Path) -> None:
-        """Only remember where it is; ``fill`` makes it."""
+        """Store the reserve file's path; ``fill`` creates the file."""
         self._path = directory / RESERVE
 
     def fill(self) -> None:
-        """Take what is missing of the room, or what there is of it."""
+        """Grow the reserve file to its full size, or as far as the free space allows."""
         with contextlib.suppress(OSError):
             descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             with os.fdopen(descriptor, "wb", buffering=0) as file:
                 give_to_owner(descriptor, self._path.parent)
                 missing = RESERVE_BYTES - file.seek(0, os.SEEK_END)
                 while missing > 0:
-                    # Random: some file systems give no room to zeros.
+                    # Random bytes, because some file systems allocate no space for zeros.
                     missing -= file.write(os.urandom(min(missing, 4096)))
                 os.fsync(descriptor)
 
     def write_file(self, path: Path, data: bytes) -> None:
-        """Replace a file; on a full disk, in the place of the reserve.
+        """Replace a file, releasing the reserve to make space if the disk is full.
 
         Raises:
-            StateDirError: it cannot be written all the same.
+            StateDirError: the write failed nevertheless.
         """
         try:
             write_file(path, data)
@@ -59,7 +59,7 @@ class Reserve:
                 self._path.unlink()
                 sync_directory(path.parent)
             write_file(path, data)
-            self.fill()  # with the room of the file that was replaced, before anybody else has it
+            self.fill()  # claim the replaced file's space before another process does
 
 
 def _is_full(error: StateDirError) -> bool:
@@ -68,10 +68,10 @@ def _is_full(error: StateDirError) -> bool:
 
 
 def read_file(path: Path) -> bytes | None:
-    """Return what a file holds, None if there is none.
+    """Return a file's content, or None if it does not exist.
 
     Raises:
-        StateDirError: it cannot be read, or is far too large for one of ours.
+        StateDirError: the file is unreadable or exceeds the size limit.
     """
     try:
         with path.open("rb") as file:
@@ -86,7 +86,7 @@ def read_file(path: Path) -> bytes | None:
 
 
 def write_file(path: Path, data: bytes) -> None:
-    """Replace a file so that a crash at any instant leaves the old one or the new one."""
+    """Replace a file atomically, so that a crash leaves either the old or the new content."""
     beside = path.with_name(f".{path.name}.new")
     try:
         descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -107,14 +107,14 @@ def write_file(path: Path, data: bytes) -> None:
 
 
 def give_to_owner(descriptor: int, directory: Path) -> None:
-    """Let a file that root makes belong to the directory's user, whose daemon must read it."""
+    """As root, give a file to the directory's owner, whose daemon must be able to read it."""
     if os.geteuid() == 0:
         owner = directory.stat()
         os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable."""
+    """Sync a directory's entries to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -123,5 +123,5 @@ def sync_directory(path: Path) -> None:
 
 
 def damaged(path: Path, reason: str) -> StateDirError:
-    """Return the error of a file that is not as it was written."""
+    """Return the error for a corrupt file."""
     return StateDirError(f"{path} is damaged: {reason}", hint=_DAMAGED_HINT)

@@ -1,1 +1,1 @@
-"""What greedwd can be told, and where: options, the environment, files."""
+"""The settings of greedwd and their sources: options, environment variables and files."""

@@ -1,7 +1,7 @@
-"""Whose programs run on this machine, as its owner has said for good.
+"""Persistent permission to run other members' programs on this machine.
 
-An option, a variable or a file of settings says it first. What is kept here belongs to the cluster
-that the node is in, and is forgotten with it.
+An option, an environment variable or a settings file takes precedence. The stored permission
+applies to the node's current cluster and is deleted when the node leaves it.
 """
 
 from collections.abc import Mapping
@@ -23,7 +23,7 @@ log = get_logger()
 
 
 class WhosePrograms(StrEnum):
-    """Whose programs a machine runs: those that were started on it, or also other members'."""
+    """Programs that a machine runs: only those started on it, or also other members'."""
 
     OWN = "own"
     MEMBERS = "members"
@@ -35,9 +35,9 @@ class _Consent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def recalled_consent(directory: Path, told: Mapping[str, Told]) -> dict[str, Told]:
-    """Return what the owner has said for good, unless a setting says it.
+    """Return the stored permission as a setting, unless the setting is already given.
 
-    Of a damaged file nothing is left, and so nothing is allowed.
+    A damaged file grants no permission.
     """
     if SETTING in told:
         return {}
@@ -49,19 +49,19 @@ def recalled_consent(directory: Path, told: Mapping[str, Told]) -> dict[str, Tol
         programs = msgspec.json.decode(data, type=_Consent).programs
     except StateDirError as error:
         if isinstance(error.__cause__, PermissionError | NotADirectoryError):
-            return {}  # it is no node of this user's
+            return {}  # the node does not belong to this user
         raise
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         log.warning(
             "consent lost, so no other member's programs run here",
             reason=f"{path} is damaged: {error}",
-            hint="say it again: greedw join --programs",
+            hint="grant the permission again: greedw join --programs",
         )
         return {}
     return {SETTING: Told(programs, str(path), f"{path}: {SETTING}")}
 
 
 def write_consent(directory: Path, *, allowed: bool) -> None:
-    """Keep whether other members' programs may run here; on return it is on the disk."""
+    """Durably store whether other members' programs may run on this machine."""
     programs = WhosePrograms.MEMBERS if allowed else WhosePrograms.OWN
     write_file(directory / CONSENT, msgspec.json.encode(_Consent(SCHEMA, programs)) + b"\n")

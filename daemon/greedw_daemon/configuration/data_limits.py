@@ -1,17 +1,17 @@
-"""What a machine's owner gives for the data of jobs."""
+"""Limits that a machine's owner sets for job data."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class DataLimits:
-    """What this machine's owner gives for data that other members have."""
+    """Limits on job data that this machine fetches from other members."""
 
     accepted_bytes: int
-    """The most for one job."""
+    """Maximum size of one job's data."""
 
     free_bytes: int
-    """What must stay free on the disk."""
+    """Disk space that must stay free."""
 
     kept_s: int
-    """How long data is kept that no job uses."""
+    """Retention time for data that no job uses."""

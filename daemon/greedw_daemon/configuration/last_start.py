@@ -1,8 +1,8 @@
-"""What a node was told of its address when it started last, so that it comes back there.
+"""The address that a node was given at its last start, stored so that a restart reuses it.
 
-An option lasts as long as the process. A member that is started again without it would be on
-loopback, where nobody finds it. A file of settings is read each time and needs no memory; without
-its line, the default holds again.
+An option applies to one process only. A member restarted without the option would listen on
+loopback, where no peer can reach it. Values from a settings file are not stored, because the file
+is read at every start and removing its line must restore the default.
 """
 
 from collections.abc import Mapping
@@ -23,7 +23,7 @@ log = get_logger()
 
 
 class LastAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What was told, in the words of the settings; None where nobody needs to remember it."""
+    """The stored settings as raw strings; None where a value need not be stored."""
 
     schema: int
     listen: str | None
@@ -36,17 +36,17 @@ _NOTHING: Final = LastAddress(SCHEMA, None, None)
 def recalled(
     directory: Path, told: Mapping[str, Told], environment: Mapping[str, str]
 ) -> dict[str, Told]:
-    """Return what a node knows of its last start that nobody tells it now.
+    """Return the stored name and addresses for the settings that are not given.
 
-    Who may not read the directory learns nothing: it is no node of theirs.
+    A user who cannot read the directory gets no values, since the node is not theirs.
 
     Raises:
-        ConfigError: the file is damaged, and the address is not told.
+        ConfigError: the address file is needed and is damaged.
     """
     found = _name(directory) if "name" not in told else {}
     listen = told.get("listen")
     if listen is not None and not _stays(listen, environment):
-        return found  # and what peers were told belongs to the address before
+        return found  # the stored advertised address belongs to the old listen address
     last = _last_address(directory)
     for name, text in (("listen", last.listen), ("advertise", last.advertise)):
         if text is not None and name not in told:
@@ -58,7 +58,7 @@ def recalled(
 def remember(
     directory: Path, told: Mapping[str, Told | None], environment: Mapping[str, str]
 ) -> None:
-    """Keep what the next start would not be told again, if the disk has room for it."""
+    """Store the addresses that the next start would not get from a file. Failure is logged."""
     texts = (
         None if said is None or said.origin == DEFAULT or _stays(said, environment) else said.text
         for said in (told["listen"], told["advertise"])
@@ -69,12 +69,12 @@ def remember(
         before = read_file(path)
         if before != data and (before is not None or address != _NOTHING):
             write_file(path, data)
-    except StateDirError as error:  # which is no reason for a member to stay away
+    except StateDirError as error:  # not a reason to keep a member out of its cluster
         log.warning("address not remembered for the next start", reason=str(error), hint=error.hint)
 
 
 def _stays(said: Told, environment: Mapping[str, str]) -> bool:
-    """Tell whether a file says it that every start reads."""
+    """Return whether the value comes from a settings file that every start reads."""
     return said.written is not None and not environment.get(CONFIG_VARIABLE)
 
 
@@ -86,12 +86,12 @@ def _last_address(directory: Path) -> LastAddress:
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigError(
             f"{path} is damaged: {error}",
-            hint="say where to listen, as in greedwd --listen 0.0.0.0, and it is written anew",
+            hint="specify the listen address, as in greedwd --listen 0.0.0.0, to rewrite the file",
         ) from error
 
 
 def _name(directory: Path) -> dict[str, Told]:
-    """Return the node's name; whoever opens the directory says what is wrong with the file."""
+    """Return the stored node name. Errors in the file are left for ``StateDir`` to report."""
     path = directory / IDENTITY
     try:
         data = _read(path)

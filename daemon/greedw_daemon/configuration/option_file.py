@@ -1,4 +1,4 @@
-"""Files that say what options would: TOML, a line each, under the option's name without dashes."""
+"""Option files: flat TOML, where each key is an option's name without the leading dashes."""
 
 import difflib
 import re
@@ -11,31 +11,31 @@ from greedw_p2p.data.lines import text_in
 from greedw_p2p.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 64 * 1024
-"""Far more than any list of options; a data set given by mistake is not read."""
+"""Size limit, far above any list of options, so that a data set given by mistake is not read."""
 
 _FORM_HINT: Final = (
-    'a line says one thing, as in: kind = "text-cnn"; texts are in straight quotes, and numbers'
-    " have a point"
+    'write one option per line, as in: kind = "text-cnn"; use straight quotes for strings and a '
+    "decimal point for numbers"
 )
 
 
 class OptionFile:
-    """What one file says, and where in it."""
+    """The values in one option file, and the lines on which they appear."""
 
     def __init__(self, path: Path, known: Sequence[str]) -> None:
-        """Read the file; ``known`` are the names that may be in it.
+        """Read the file; ``known`` lists the allowed keys.
 
         Raises:
-            ConfigError: it cannot be read, is no TOML, or has names that are not known.
+            ConfigError: the file is unreadable, is not valid TOML, or has unknown keys.
         """
         self.path = path
         self._text = _text(path)
         try:
             self.values: dict[str, Any] = tomllib.loads(self._text)
         except tomllib.TOMLDecodeError as error:
-            raise ConfigError(f"{path} is no TOML: {error}", hint=_FORM_HINT) from error
+            raise ConfigError(f"{path} is not valid TOML: {error}", hint=_FORM_HINT) from error
         strange = [
-            f"{self.place_of(name)}: there is no {name!r}; {_advice(name, value, known)}"
+            f"{self.place_of(name)}: unknown key {name!r}; {_advice(name, value, known)}"
             for name, value in self.values.items()
             if name not in known
         ]
@@ -43,7 +43,7 @@ class OptionFile:
             raise ConfigError("\n".join(strange))
 
     def place_of(self, name: str) -> str:
-        """Return the file and the line that ``name`` is in, as compilers write it."""
+        """Return the location of the key ``name`` as ``file:line``."""
         key = re.compile(rf"""\s*\[*["']?{re.escape(name)}["']?\s*[].=]""")
         lines = enumerate(self._text.split("\n"), 1)
         return f"{self.path}:{next((number for number, line in lines if key.match(line)), 1)}"
@@ -54,7 +54,7 @@ def _text(path: Path) -> str:
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
         if len(content) > FILE_BYTES_MAX:
-            raise ConfigError(f"{path} is far too large for a file of options")
+            raise ConfigError(f"{path} is far too large for an option file")
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
     return text_in(content, path, [])
@@ -62,6 +62,6 @@ def _text(path: Path) -> str:
 
 def _advice(name: str, value: object, known: Iterable[str]) -> str:
     if isinstance(value, dict):
-        return f"there are: {', '.join(known)}; and no sections, so leave that line out"
+        return f"valid keys: {', '.join(known)}; sections are not supported, so remove that line"
     nearest = difflib.get_close_matches(name.replace("_", "-"), known, n=1)
-    return f"did you mean {nearest[0]!r}?" if nearest else f"there are: {', '.join(known)}"
+    return f"did you mean {nearest[0]!r}?" if nearest else f"valid keys: {', '.join(known)}"

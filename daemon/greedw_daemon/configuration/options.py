@@ -1,4 +1,4 @@
-"""The command line of ``greedwd``, made of its settings."""
+"""The command line of ``greedwd``, generated from its settings."""
 
 import argparse
 import os
@@ -17,18 +17,18 @@ from greedw_daemon.configuration.sources import SYSTEM_FILE, Told, user_file, va
 
 _EPILOG: Final = """\
 Each option can also be set by an environment variable ({variables}), or in a file, as in
-log-level = 'debug'. Options win over variables, these over {user}, and that over {system}.
-GREEDW_CONFIG names a file to read instead of both. A node that is told no address listens where it
-did last time. greedw config show --origin shows what is in force, and why.
+log-level = 'debug'. Precedence, highest first: options, variables, {user}, {system}.
+GREEDW_CONFIG names a file to read instead of both. If no address is configured, the node listens
+where it did last time. greedw config show --origin shows the effective values and their origins.
 
-signals: SIGTERM and SIGINT leave the cluster after the current round and end the daemon; a second
-one ends it at once. If the daemon was started on a terminal, SIGHUP does the same, because closing
-the terminal sends it; to keep running, start it with nohup or setsid, or as a service. Otherwise
-SIGHUP reads the settings again: {reloadable} change at once, and the log names those that need a
-restart.
+signals: on SIGTERM or SIGINT, the daemon leaves the cluster after the current round and exits; a
+second signal stops it immediately. If the daemon was started on a terminal, SIGHUP does the same,
+because closing the terminal sends it; to keep running, start it with nohup or setsid, or as a
+service. Otherwise SIGHUP reloads the settings: {reloadable} take effect immediately, and the log
+lists the changes that need a restart.
 
-exit codes: 0 ended as asked; 1 failed (the port is in use, or an internal error); 2 wrong usage;
-78 a setting or the state directory must be changed first, so restarting does not help.
+exit codes: 0 stopped on request; 1 failed (the port is in use, or an internal error); 2 wrong
+usage; 78 a setting or the state directory must be changed first, so restarting does not help.
 """
 _WIDTH: Final = 100
 
@@ -36,10 +36,10 @@ _WIDTH: Final = 100
 def parse_settings(
     arguments: Sequence[str] | None = None, environment: Mapping[str, str] = os.environ
 ) -> Settings:
-    """Return the settings that ``told_to_daemon`` tells.
+    """Return the validated settings from options, environment variables and files.
 
     Raises:
-        ConfigError: a value or a file cannot be used.
+        ConfigError: a value or a file is invalid.
     """
     return read_settings(told_to_daemon(arguments, environment))
 
@@ -47,10 +47,10 @@ def parse_settings(
 def told_to_daemon(
     arguments: Sequence[str] | None = None, environment: Mapping[str, str] = os.environ
 ) -> dict[str, Told | None]:
-    """Read options, environment and files.
+    """Collect the raw settings from options, environment variables and files.
 
     Raises:
-        ConfigError: a file cannot be used; argparse itself ends the process on unknown options.
+        ConfigError: a file is invalid. On unknown options, argparse exits the process.
     """
     options = vars(_parser().parse_args(arguments))
     given = {name: text for name, text in options.items() if text is not None}
@@ -60,7 +60,7 @@ def told_to_daemon(
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="greedwd",
-        description="The daemon of greedw: one per machine, together they train one model.",
+        description="The greedw daemon. Run one per machine to train a model across the machines.",
         epilog=_epilog(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

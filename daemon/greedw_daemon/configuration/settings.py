@@ -1,7 +1,8 @@
-"""The settings of ``greedwd``, each with all that there is to say about it.
+"""The settings of ``greedwd``, each with its parser, help text and default.
 
-A new one is one more field of ``Settings``. Its option, its variable, its name in ``greedw.toml``
-and its line in ``greedw config show`` follow from it; ``docs/configuration.md`` must tell of it.
+To add a setting, add a field to ``Settings``. Its option, environment variable, key in
+``greedw.toml`` and row in ``greedw config show`` are derived from the field. It must also be
+documented in ``docs/configuration.md``.
 """
 
 import os
@@ -47,37 +48,37 @@ _SWITCH: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What a setting takes, and how people are told of it."""
+    """Parser, help text and default of one setting."""
 
     read: Callable[[Told], Any]
-    """Turns what was told into the value, or raises ConfigError."""
+    """Parser that converts the raw value, or raises ``ConfigError``."""
 
     help: str
     metavar: str = ""
-    """What stands for the value in the help; an option without one is a switch."""
+    """Placeholder for the value in the help. An option without one is a boolean flag."""
 
     default: str | None = None
-    """As it would be told; None where there is no value without being told."""
+    """Default as a raw string; None if the setting has no default."""
 
     reloads: bool = False
-    """Whether a daemon that runs takes up a new value at SIGHUP."""
+    """Whether a running daemon applies a new value on SIGHUP."""
 
 
 def directory_named(text: str, subject: str) -> Path:
-    """Return the folder that somebody names, with the home that a leading ``~`` stands for.
+    """Parse a directory path given by the user, expanding a leading ``~``.
 
     Raises:
-        ConfigError: the text is empty, which would mean whatever folder the process is in; or there
-            is no such home.
+        ConfigError: the text is empty, which would select the working directory, or the home
+            directory is unknown.
     """
     if not text.strip():
-        raise ConfigError(f"{subject} is empty", hint="name a folder, or leave the setting out")
+        raise ConfigError(f"{subject} is empty", hint="specify a directory, or omit the setting")
     try:
         return Path(text).expanduser()
     except RuntimeError:
         raise ConfigError(
-            f"{subject} {text!r} begins with a home that this machine does not know",
-            hint="check the user's name after ~, or write the whole path",
+            f"{subject} {text!r} starts with a home directory that is unknown on this machine",
+            hint="check the user name after ~, or use an absolute path",
         ) from None
 
 
@@ -106,8 +107,8 @@ def _switch(told: Told) -> bool:
 def _name(told: Told) -> str:
     if not told.text or clean_name(told.text) != told.text:
         raise ConfigError(
-            f"{told.subject} {told.text!r} cannot be a node's name",
-            hint="one or more letters, digits, and . _ + -, 64 at most",
+            f"{told.subject} {told.text!r} is not a valid node name",
+            hint="use 1 to 64 letters, digits, and . _ + -",
         )
     return told.text
 
@@ -126,7 +127,7 @@ def _whole(least: int, most: int, beside: str = "") -> Callable[[Told], int]:
     def read(told: Told) -> int:
         text = told.text
         if not text.isascii() or not text.isdigit() or not least <= int(text) <= most:
-            words = f"no whole number from {least} to {most}{beside}"
+            words = f"not an integer from {least} to {most}{beside}"
             raise ConfigError(f"{told.subject} {text!r} is {words}")
         return int(text)
 
@@ -134,7 +135,7 @@ def _whole(least: int, most: int, beside: str = "") -> Callable[[Told], int]:
 
 
 def _whole_or_auto(least: int, most: int, auto: Callable[[], int]) -> Callable[[Told], int]:
-    whole = _whole(least, most, f", nor {AUTO}")
+    whole = _whole(least, most, f" or {AUTO}")
 
     def read(told: Told) -> int:
         return auto() if told.text.lower() == AUTO else whole(told)
@@ -152,14 +153,14 @@ def _size(told: Told) -> int:
 def _device(told: Told) -> str:
     if not re.fullmatch(rf"{AUTO}|cpu|cuda(:\d{{1,3}})?", told.text):
         raise ConfigError(
-            f"{told.subject} {told.text!r} is no device",
-            hint="auto, cpu, or a GPU by its number, as in cuda:0",
+            f"{told.subject} {told.text!r} is not a valid device",
+            hint="use auto, cpu, or a GPU index, as in cuda:0",
         )
     return told.text
 
 
 def _python(told: Told) -> str:
-    # Not resolved: in a virtual environment it is a link, and its place says which one.
+    # Do not resolve symlinks: the location of the link selects the virtual environment.
     return str(Path.cwd() / told.folder / directory_named(told.text, told.subject))
 
 
@@ -168,7 +169,7 @@ def _share(told: Told) -> int:
         return parse_percent(told.text)
     except ValueError:
         raise ConfigError(
-            f"{told.subject} {told.text!r} is no number from 0 to 1", hint="0.5 is half"
+            f"{told.subject} {told.text!r} is not a number from 0 to 1", hint="0.5 is half"
         ) from None
 
 
@@ -177,14 +178,15 @@ def _hours(told: Told) -> tuple[Hours, ...]:
         return parse_hours(told.text)
     except ValueError:
         raise ConfigError(
-            f"{told.subject} {told.text!r} are no hours with a share from 0 to 1 each",
-            hint="as in '08:00-18:00 = 0.25, 18:00-22:00 = 0.5'",
+            f"{told.subject} {told.text!r} is not a list of time ranges, each with a share from 0 "
+            "to 1",
+            hint="for example '08:00-18:00 = 0.25, 18:00-22:00 = 0.5'",
         ) from None
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """How one daemon runs."""
+    """The validated settings of one daemon."""
 
     state_dir: Annotated[
         Path,
@@ -199,8 +201,8 @@ class Settings:
         tuple[str, int],
         Setting(
             _listen,
-            "numeric address (or localhost) and TCP port to listen on; port 0 chooses one, and "
-            "keeps it across restarts if it is free",
+            "numeric address (or localhost) and TCP port to listen on; port 0 picks a free port "
+            "and reuses it after a restart if it is still free",
             "HOST:PORT",
             f"127.0.0.1:{DEFAULT_PORT}",
         ),
@@ -209,7 +211,7 @@ class Settings:
         str | None,
         Setting(
             _advertised,
-            "address to give to peers, if it differs from the one listened on",
+            "address to advertise to peers, if it differs from the listen address",
             "HOST:PORT",
         ),
     ]
@@ -217,18 +219,18 @@ class Settings:
         bool,
         Setting(
             _switch,
-            "speak plain TCP with other machines: no encryption, and anybody can join",
+            "use plain TCP between machines: no encryption, and anyone can join",
             default="false",
         ),
     ]
     name: Annotated[
-        str | None, Setting(_name, "name of this node (default: the host's name)", "NAME")
+        str | None, Setting(_name, "name of this node (default: the host name)", "NAME")
     ]
     log_format: Annotated[
         str,
         Setting(
             _one_of(FORMATS),
-            "auto: coloured on a terminal, key=value elsewhere",
+            "log format; auto: colored on a terminal, key=value otherwise",
             "|".join(FORMATS),
             "auto",
             reloads=True,
@@ -248,7 +250,7 @@ class Settings:
         int,
         Setting(
             _whole(1, KEPT_MAX),
-            "how many of a job's checkpoints stay on this machine's disk",
+            "number of checkpoints per job to keep on this machine",
             "N",
             str(CHECKPOINTS_KEPT),
             reloads=True,
@@ -258,7 +260,7 @@ class Settings:
         int,
         Setting(
             _size,
-            "the most data that this machine fetches from other members for one job; 0 is none",
+            "maximum amount of data to fetch from other members for one job; 0 disables fetching",
             "SIZE",
             "50GB",
             reloads=True,
@@ -268,7 +270,7 @@ class Settings:
         int,
         Setting(
             _size,
-            "disk space that such data leaves free",
+            "disk space to leave free when fetching data from other members",
             "SIZE",
             "5GB",
             reloads=True,
@@ -278,7 +280,7 @@ class Settings:
         int,
         Setting(
             _whole(0, DAYS_MAX),
-            "how many days such data is kept that no job uses",
+            "number of days to keep fetched data that no job uses",
             "DAYS",
             "30",
             reloads=True,
@@ -288,20 +290,20 @@ class Settings:
         int,
         Setting(
             _whole_or_auto(1, THREADS_MAX, lambda: 0),
-            "how many threads a job computes with; auto: one for each core that greedwd may use, "
-            "one less from four cores on, 16 at most",
+            "number of compute threads per job; auto: one per core available to greedwd, minus "
+            "one with four or more cores, at most 16",
             "N",
             AUTO,
         ),
     ]
-    """0 is ``auto``."""
+    """0 means ``auto``."""
 
     loaders: Annotated[
         int,
         Setting(
             _whole_or_auto(0, LOADERS_MAX, lambda: max(processors() // 2, 2)),
-            "how many processes may read a program's samples ahead, where that takes long; auto: "
-            "half as many as there are processors, and two at least",
+            "maximum number of processes that prefetch a program's samples when loading is slow; "
+            "auto: half the number of processors, at least 2",
             "N",
             AUTO,
         ),
@@ -310,7 +312,7 @@ class Settings:
         str,
         Setting(
             _device,
-            "where programs compute: cpu, cuda:0; auto takes the first GPU that PyTorch finds",
+            "device for programs, such as cpu or cuda:0; auto: the first GPU that PyTorch finds",
             "DEVICE",
             AUTO,
         ),
@@ -319,8 +321,8 @@ class Settings:
         str | None,
         Setting(
             _python,
-            "interpreter that runs programs, in whose environment this version of greedw is "
-            "installed, too (default: the one that runs greedwd)",
+            "Python interpreter for programs; its environment must contain the same version of "
+            "greedw (default: the interpreter that runs greedwd)",
             "FILE",
         ),
     ]
@@ -328,8 +330,8 @@ class Settings:
         str,
         Setting(
             _one_of([choice.value for choice in WhosePrograms]),
-            "whose programs run here: own, those started on this machine; members, also those "
-            "that other members start",
+            "which programs may run on this machine; own: only those started on it; members: also "
+            "those started by other members",
             "|".join(WhosePrograms),
             WhosePrograms.OWN.value,
             reloads=True,
@@ -339,7 +341,8 @@ class Settings:
         tuple[str, int] | None,
         Setting(
             _listen,
-            "serve metrics for Prometheus there, as in 127.0.0.1:9746 (default: nowhere)",
+            "address on which to serve Prometheus metrics, such as 127.0.0.1:9746 (default: "
+            "disabled)",
             "HOST:PORT",
         ),
     ]
@@ -347,7 +350,7 @@ class Settings:
         int,
         Setting(
             _share,
-            "part of this machine's speed that greedw may use: 1 is all, 0 pauses",
+            "fraction of this machine's compute capacity that greedw may use; 1 is all, 0 pauses",
             "SHARE",
             "1",
             reloads=True,
@@ -357,7 +360,7 @@ class Settings:
         tuple[Hours, ...] | None,
         Setting(
             _hours,
-            "hours of the day with a different share, as in '08:00-18:00 = 0.25'",
+            "times of day with a different share, such as '08:00-18:00 = 0.25'",
             "HOURS",
             reloads=True,
         ),
@@ -366,7 +369,7 @@ class Settings:
         int | None,
         Setting(
             _share,
-            "pause while other programs use more than this part of the processors (default: never)",
+            "pause while other processes use more than this fraction of the CPU (default: never)",
             "LOAD",
             reloads=True,
         ),
@@ -374,18 +377,18 @@ class Settings:
 
     @property
     def data_limits(self) -> DataLimits:
-        """What is given for data that other members have."""
+        """Limits on data fetched from other members."""
         return DataLimits(self.accept_data, self.free_disk, DAY_S * self.keep_data)
 
     @property
     def equipment(self) -> Equipment:
-        """What programs get of this machine."""
+        """Worker resources that programs may use on this machine."""
         return Equipment(self.loaders, self.device, self.python)
 
 
 @cache
 def all_settings() -> Mapping[str, Setting]:
-    """Return the settings by their names for people: ``keep-checkpoints``."""
+    """Return the setting definitions by user-facing name, such as ``keep-checkpoints``."""
     hints = get_type_hints(Settings, include_extras=True)
     return {field.replace("_", "-"): hint.__metadata__[0] for field, hint in hints.items()}
 
@@ -393,10 +396,10 @@ def all_settings() -> Mapping[str, Setting]:
 def told_settings(
     options: Mapping[str, str], environment: Mapping[str, str] = os.environ
 ) -> dict[str, Told | None]:
-    """Return what holds for each setting and who said it, None where nobody did.
+    """Return each setting's effective raw value and origin; None if unset without a default.
 
     Raises:
-        ConfigError: a file cannot be used.
+        ConfigError: a file is invalid.
     """
     told = gather(list(all_settings()), options, environment)
     told |= _recalled(told, environment)
@@ -409,7 +412,7 @@ def told_settings(
 def _recalled(told: Mapping[str, Told], environment: Mapping[str, str]) -> dict[str, Told]:
     try:
         directory = _directory(told.get("state-dir") or _default("state-dir"))
-    except ConfigError:  # read_settings tells of it, together with all others
+    except ConfigError:  # ``read_settings`` reports this error together with the others
         return {}
     return recalled(directory, told, environment) | recalled_consent(directory, told)
 
@@ -421,10 +424,10 @@ def _default(name: str) -> Told:
 
 
 def read_settings(told: Mapping[str, Told | None]) -> Settings:
-    """Check what was told, and return it as values.
+    """Validate the raw settings and convert them to typed values.
 
     Raises:
-        ConfigError: values cannot be used; it names each.
+        ConfigError: some values are invalid; the message lists all of them.
     """
     values: dict[str, Any] = {}
     wrong: list[ConfigError] = []
@@ -439,34 +442,36 @@ def read_settings(told: Mapping[str, Told | None]) -> Settings:
     settings = Settings(**values)
     host, told_host = settings.listen[0], host_for_peers(settings)
     if is_loopback(told_host) and not is_loopback(host) and not settings.insecure:
-        # Whoever dials loopback speaks plain TCP, and must not get that from other machines.
+        # Peers use plain TCP for a loopback address, and plain TCP must not be accepted from other
+        # machines.
         raise ConfigError(
-            f"listening on {host}, but telling peers {told_host}, which is this machine alone",
-            hint="leave --advertise out, or listen on 127.0.0.1, too",
+            f"listening on {host} but advertising {told_host}, which is reachable only from this "
+            "machine",
+            hint="omit --advertise, or also listen on 127.0.0.1",
         )
     return settings
 
 
 def host_for_peers(settings: Settings) -> str:
-    """Return the host that peers will be told; an unspecified one stands for any but loopback."""
+    """Return the host to advertise; an unspecified address means any non-loopback one."""
     if settings.advertise is None:
         return settings.listen[0]
     return parse_listen(settings.advertise, "--advertise")[0]
 
 
 def _together(errors: Sequence[ConfigError]) -> ConfigError:
-    """Return one error that says what several say."""
+    """Combine several errors into one."""
     if len(errors) == 1:
         return errors[0]
     told = [f"{error} ({error.hint})" if error.hint else str(error) for error in errors]
-    return ConfigError("\n".join((f"{len(errors)} settings cannot be used", *told)))
+    return ConfigError("\n".join((f"{len(errors)} settings are invalid", *told)))
 
 
 def default_state_dir(environment: Mapping[str, str] = os.environ) -> Path:
-    """Return where a node lives unless an option says otherwise.
+    """Return the state directory to use when no option specifies one.
 
     Raises:
-        ConfigError: a file of settings cannot be used.
+        ConfigError: a settings file is invalid.
     """
     told = gather(list(all_settings()), {}, environment).get("state-dir")
     return _directory(told or _default("state-dir"))

@@ -1,8 +1,7 @@
-"""Where settings are told: by an option, the environment, the user's file, the system's file.
+"""Sources of settings, by precedence: options, environment, user file, system file.
 
-The first of these that says something wins. Both files are called ``greedw.toml``; GREEDW_CONFIG
-names one that is read instead of them. What a node remembers of its last start comes after them
-(``configuration/last_start.py``).
+Both files are named ``greedw.toml``; GREEDW_CONFIG names a file that is read instead of them.
+Values stored at the node's last start have lower precedence than all of these (``last_start.py``).
 """
 
 import difflib
@@ -24,34 +23,34 @@ _NO_SETTINGS: Final = frozenset({
     CONFIG_VARIABLE, "GREEDW_DIE_WITH_PARENT", "GREEDW_FUZZ", "GREEDW_HARNESS", "GREEDW_LAB",
     "GREEDW_LAB_DIR", "GREEDW_TEST_WORKER_FAULT",
 })  # fmt: skip
-"""What else greedw, its lab and its tests say by the environment."""
+"""Environment variables of greedw, its lab and its tests that are not settings."""
 
 SYSTEM_FILE: Final = Path("/etc/greedw/greedw.toml")
 
 DEFAULT: Final = "default"
-"""The origin of what nobody has said."""
+"""Origin of a value that was not configured."""
 
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What was said of a setting, not checked yet."""
+    """The unvalidated value of a setting, with its origin."""
 
     text: str
     origin: str
-    """Who said it: ``--listen``, ``GREEDW_LISTEN``, a file and its line, or ``DEFAULT``."""
+    """Source of the value: ``--listen``, ``GREEDW_LISTEN``, a file and line, or ``DEFAULT``."""
 
     subject: str
-    """What a complaint about it begins with."""
+    """Prefix of error messages about the value."""
 
     folder: Path = Path()
-    """Where a relative path begins."""
+    """Base directory for relative paths."""
 
     written: str | float | None = None
-    """What a file has, which tells true from "true"; None where all that is said is text."""
+    """Typed TOML value, which distinguishes true from "true"; None for text-only sources."""
 
 
 def described(told: Mapping[str, Told | None]) -> dict[str, dict[str, str | None]]:
-    """Return settings as plain values."""
+    """Return each setting's value and origin as JSON-compatible data."""
     return {
         name: {"value": None, "origin": DEFAULT}
         if said is None
@@ -63,47 +62,47 @@ def described(told: Mapping[str, Told | None]) -> dict[str, dict[str, str | None
 async def answer_settings(
     told: Mapping[str, Told | None], arguments: dict[str, Any]
 ) -> dict[str, Any]:
-    """Answer the call ``settings``: what the daemon was told when it started."""
+    """Handle the ``settings`` call: return the daemon's raw settings and their origins."""
     del arguments
     return {"settings": described(told)}
 
 
 def user_folder(find: Callable[..., str]) -> Path:
-    """Return a folder of this user's for greedw; ``find`` is a function of platformdirs.
+    """Return a per-user greedw directory; ``find`` is a platformdirs function.
 
-    In a container a process may belong to a user whom the system does not know, and who has no
-    home. The root of all files stands for it then, in its children too, as with HOME of Docker.
+    In a container, a process may run as a user with no passwd entry and no home directory. HOME is
+    then set to ``/``, as Docker does, and child processes inherit it.
     """
     with suppress(RuntimeError):
         found = Path(find("greedw", appauthor=False))
-        if found.parts[0] != "~":  # as older versions of platformdirs leave it
+        if found.parts[0] != "~":  # older versions of platformdirs leave ~ unexpanded
             return found
     os.environ["HOME"] = "/"
     return Path(find("greedw", appauthor=False))
 
 
 def user_file() -> Path:
-    """Return where the user's own file is, if there is one."""
+    """Return the path of the user's settings file, which may not exist."""
     return user_folder(platformdirs.user_config_dir) / "greedw.toml"
 
 
 def files_read(environment: Mapping[str, str]) -> list[Path]:
-    """Return the files that have a say, the strongest first; one named by a variable must exist."""
+    """Return the settings files, highest precedence first. GREEDW_CONFIG's file must exist."""
     if chosen := environment.get(CONFIG_VARIABLE, ""):
         return [Path(chosen)]
     return [path for path in (user_file(), SYSTEM_FILE) if _exists(path)]
 
 
 def variable_of(name: str) -> str:
-    """Return the environment's name for a setting."""
+    """Return the name of a setting's environment variable."""
     return _PREFIX + name.upper().replace("-", "_")
 
 
 def strange_variables(names: Sequence[str], environment: Mapping[str, str]) -> Iterator[str]:
-    """Say which variables look like greedw's and are read by nobody.
+    """Yield a warning for each GREEDW_ variable that greedw does not read.
 
-    They are no errors: the environment also has what others make up, as Kubernetes does from the
-    name of a service.
+    These are not errors, because other software also defines variables: Kubernetes derives them
+    from service names.
     """
     known = _NO_SETTINGS.union(map(variable_of, names))
     for variable, text in environment.items():
@@ -116,10 +115,10 @@ def strange_variables(names: Sequence[str], environment: Mapping[str, str]) -> I
 def gather(
     names: Sequence[str], options: Mapping[str, str], environment: Mapping[str, str]
 ) -> dict[str, Told]:
-    """Return what is told of each setting that anybody speaks of. An empty variable says nothing.
+    """Return the raw values of all configured settings. Empty variables are ignored.
 
     Raises:
-        ConfigError: a file cannot be used.
+        ConfigError: a file is invalid.
     """
     told: dict[str, Told] = {}
     for path in reversed(files_read(environment)):
@@ -139,8 +138,8 @@ def _file(path: Path, names: Sequence[str]) -> dict[str, Told]:
     for name, value in file.values.items():
         origin = file.place_of(name)
         subject = f"{origin}: {name}"
-        if not isinstance(value, str | int | float):  # true and false are whole numbers to Python
-            raise ConfigError(f"{subject} takes a text, a number, true or false")
+        if not isinstance(value, str | int | float):  # bool is a subclass of int
+            raise ConfigError(f"{subject} takes a string, a number, true or false")
         text = str(value).lower() if isinstance(value, bool) else str(value)
         told[name] = Told(text, origin, subject, path.absolute().parent, value)
     return told
@@ -149,5 +148,5 @@ def _file(path: Path, names: Sequence[str]) -> dict[str, Told]:
 def _exists(path: Path) -> bool:
     try:
         return path.exists()
-    except OSError:  # the home of another user: nothing in it is meant for this process
+    except OSError:  # another user's home directory, which does not apply to this process
         return False

@@ -1,1 +1,1 @@
-"""The control socket: how commands on this machine talk to the daemon."""
+"""The control socket, through which local commands communicate with the daemon."""

@@ -1,4 +1,4 @@
-"""Reading the arguments of a command's call."""
+"""Validation of the arguments of control calls."""
 
 from typing import Any, cast
 
@@ -6,28 +6,26 @@ from greedw_p2p.errors import DaemonError, Exit
 
 
 def whole_number(arguments: dict[str, Any], name: str, default: int) -> int:
-    """Return a whole number that a call gives, or the default.
+    """Return an integer argument of a call, or the default if it is absent.
 
     Raises:
-        DaemonError: it is something else.
+        DaemonError: the argument is not an integer.
     """
     value = arguments.get(name, default)
     if not isinstance(value, int) or isinstance(value, bool):
-        raise DaemonError(
-            f"{name} must be a whole number, not {value!r}", exit_code=Exit.WRONG_USAGE
-        )
+        raise DaemonError(f"{name} must be an integer, not {value!r}", exit_code=Exit.WRONG_USAGE)
     return value
 
 
 def texts(arguments: dict[str, Any], name: str) -> tuple[str, ...]:
-    """Return the texts of a list that a call gives, none if it gives no list.
+    """Return a list argument of a call as strings; empty if it is absent.
 
     Raises:
-        DaemonError: it is something else.
+        DaemonError: the argument is not a list.
     """
     value: object = arguments.get(name, [])
     if not isinstance(value, list):
         raise DaemonError(
-            f"{name} must be a list of texts, not {value!r}", exit_code=Exit.WRONG_USAGE
+            f"{name} must be a list of strings, not {value!r}", exit_code=Exit.WRONG_USAGE
         )
     return tuple(str(text) for text in cast("list[object]", value))

@@ -1,4 +1,4 @@
-"""How commands reach a daemon: calls on its control socket; and what they do without a daemon."""
+"""Control socket client for commands, and the operations that work without a daemon."""
 
 import asyncio
 import contextlib
@@ -22,34 +22,34 @@ from greedw_p2p.errors import DaemonError, Exit, StateDirError, StateDirInUseErr
 
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 STARTING_S: Final = 20.0
-"""How long a command waits for a daemon that was started and does not listen yet."""
+"""Maximum wait for a daemon that has been started but is not listening yet."""
 
 PREPARED_S: Final = 60.0
-"""How long a command that wanted to prepare a directory waits for a daemon that took it first."""
+"""Response timeout when a daemon locked the directory that a command was about to prepare."""
 
 _BEGINNINGS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
-"""Calls that are answered when a job is in the log: until then only this daemon holds it."""
+"""Job submissions. They return once the job is in the log; until then only this daemon has it."""
 
 STARTING: Final = "starting"
-"""The call that is answered before the daemon is ready, with what it is doing."""
+"""The call that reports startup progress; it is served before the daemon is ready."""
 
 _ASK_S: Final = 1.0
 _LOOK_S: Final = 0.05
 
 
 class ControlClient:
-    """Makes calls to the daemon of a state directory, one connection per call."""
+    """Calls the daemon of a state directory, using one connection per call."""
 
     def __init__(
         self, state_dir: Path, timeout_s: float, *, starting_s: float = STARTING_S
     ) -> None:
-        """Note where to call, and how long an answer and a daemon that starts may take."""
+        """Set the state directory, the response timeout and the wait for a starting daemon."""
         self._state_dir = state_dir.expanduser().absolute()
         self._timeout_s = timeout_s
         self._starting_s = starting_s
 
     def is_running(self) -> bool:
-        """Tell whether a daemon listens on the control socket; wait for one that is starting."""
+        """Return whether a daemon is listening on the socket; wait if one is starting."""
         try:
             with self._connect():
                 return True
@@ -62,7 +62,7 @@ class ControlClient:
         """Make a call and return its result.
 
         Raises:
-            DaemonError: the daemon does not run, does not answer in time, or says that it failed.
+            DaemonError: the daemon is not running, does not respond in time, or reports an error.
         """
         request = json.dumps({"call": name, "args": arguments}).encode() + b"\n"
         with self._connect() as connection:
@@ -76,7 +76,7 @@ class ControlClient:
         return _result_of(answer)
 
     def starting(self) -> str:
-        """Return what a daemon is doing that is not ready yet; empty if it is, or does not say."""
+        """Return the daemon's startup progress; empty if it is ready or does not respond."""
         try:
             return str(ControlClient(self._state_dir, _ASK_S, starting_s=0).call(STARTING)["text"])
         except DaemonError:
@@ -93,10 +93,10 @@ class ControlClient:
 
     @contextlib.contextmanager
     def _connect(self) -> Generator[socket.socket]:
-        """Connect, and if a daemon is starting wait until it listens.
+        """Connect, waiting for a starting daemon to begin listening.
 
         Raises:
-            DaemonError: no daemon runs (exit 3), or it cannot be talked to.
+            DaemonError: no daemon is running (exit code 3), or the connection failed.
         """
         deadline_s = time.monotonic() + self._starting_s
         may_come = None if self._starting_s > 0 else False
@@ -115,15 +115,15 @@ class ControlClient:
                 else:
                     yield connection
                     return
-            # Only now, as it means to look at all processes; and before the next attempt: one that
-            # begins to listen in between is found all the same.
+            # Check only after a failed attempt, because this scans all processes. One more attempt
+            # always follows, so a daemon that starts listening in between is still found.
             may_come = is_starting(self._state_dir)
             if may_come:
                 time.sleep(_LOOK_S)
 
     @contextlib.contextmanager
     def _connect_now(self) -> Generator[socket.socket]:
-        """Connect to the control socket, however long the directory's path is."""
+        """Connect to the control socket once, regardless of the length of its path."""
         with contextlib.ExitStack() as stack:
             try:
                 directory = os.open(self._state_dir, os.O_DIRECTORY | os.O_CLOEXEC)
@@ -132,7 +132,7 @@ class ControlClient:
                     socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
                 )
                 connection.settimeout(self._timeout_s)
-                # A socket's path may have 107 bytes; this one is short whatever the directory is.
+                # Socket paths are limited to 107 bytes; the /proc/self/fd path is always short.
                 connection.connect(f"/proc/self/fd/{directory}/{CONTROL_SOCKET}")
             except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
                 raise DaemonError(
@@ -142,7 +142,8 @@ class ControlClient:
                 ) from None
             except PermissionError as error:
                 raise DaemonError(
-                    f"may not talk to the daemon of {self._state_dir}: {error.strerror}",
+                    f"not permitted to connect to the daemon of {self._state_dir}: "
+                    f"{error.strerror}",
                     hint="run the command as the user that the daemon runs as",
                     exit_code=Exit.REFUSED,
                 ) from error
@@ -157,12 +158,12 @@ class ControlClient:
 def prepare_init(
     state_dir: Path, cluster_name: str, *, name: str | None = None, programs: bool | None = None
 ) -> dict[str, Any]:
-    """Found a cluster in a directory whose daemon does not run; by a daemon that just came.
+    """Found a cluster without a daemon, or delegate to a daemon that has just started.
 
-    ``programs`` tells whether other members' may run here; None leaves it open.
+    ``programs`` sets whether other members' programs may run here; None leaves it unchanged.
 
     Raises:
-        DaemonError: the directory cannot be used, or belongs to a cluster already.
+        DaemonError: the directory is unusable or already belongs to a cluster.
     """
     try:
         with _opened(state_dir, name) as directory:
@@ -176,19 +177,19 @@ def prepare_init(
 def prepare_join(
     state_dir: Path, token: str, *, name: str | None = None, programs: bool | None = None
 ) -> dict[str, Any]:
-    """Redeem an invitation for a directory whose daemon does not run; by one that just came.
+    """Join a cluster without a daemon, or delegate to a daemon that has just started.
 
-    ``programs`` tells whether other members' may run here; None leaves it open.
+    ``programs`` sets whether other members' programs may run here; None leaves it unchanged.
 
     Raises:
-        DaemonError: the directory cannot be used or belongs to a cluster already, or the
-            invitation is mistyped, refused, or cannot be redeemed; or the others could not dial
-            a daemon with these settings.
+        DaemonError: the directory is unusable or already belongs to a cluster; the invitation is
+            mistyped, refused or cannot be redeemed; or peers could not connect to a daemon with
+            these settings.
     """
     try:
         with _opened(state_dir, name) as directory:
             settings = read_settings(told_settings({"state-dir": str(state_dir)}))
-            # What secures connections as the daemon's would be.
+            # Use the same transport security as the daemon would.
             guard = Guard(insecure=settings.insecure)
             host = host_for_peers(settings)
             joining = join_cluster(directory, token, UNKNOWN_ADDRESS, guard, planned_host=host)
@@ -200,10 +201,10 @@ def prepare_join(
 
 
 def prepare_consent(state_dir: Path, *, programs: bool) -> dict[str, Any]:
-    """Keep whether other members' programs may run on a node whose daemon does not run.
+    """Store the permission for other members' programs while no daemon is running.
 
     Raises:
-        DaemonError: the directory cannot be used.
+        DaemonError: the directory is unusable.
     """
     try:
         with _opened(state_dir, None) as directory:
@@ -213,7 +214,7 @@ def prepare_consent(state_dir: Path, *, programs: bool) -> dict[str, Any]:
         return _leave_to_daemon(state_dir, error, "consent", programs=programs)
 
 
-def _keep_consent(directory: StateDir, programs: bool | None) -> None:  # noqa: FBT001 - as told
+def _keep_consent(directory: StateDir, programs: bool | None) -> None:  # noqa: FBT001 - an option
     if programs is not None:
         write_consent(directory.path, allowed=programs)
 
@@ -221,7 +222,7 @@ def _keep_consent(directory: StateDir, programs: bool | None) -> None:  # noqa: 
 def _leave_to_daemon(
     state_dir: Path, error: StateDirInUseError, call: str, /, **arguments: object
 ) -> dict[str, Any]:
-    """Make the call of the daemon that holds the directory, where it is a daemon that does."""
+    """Forward the call to the daemon that holds the lock; fail if the holder is no daemon."""
     try:
         client = ControlClient(state_dir, PREPARED_S, starting_s=STARTING_S)
         return client.call(call, **arguments)
@@ -250,28 +251,30 @@ def _read_line(connection: socket.socket, call: str) -> bytes:
             raise _hung_up(call)
         data += piece
         if len(data) > ANSWER_BYTES_MAX:
-            raise DaemonError("the daemon's answer is far too long")
+            raise DaemonError("the daemon's response is far too long")
     return bytes(data)
 
 
 def _hint_on_silence(call: str) -> str:
-    """Return what to do when a call was not answered; it says nothing to ask the same again."""
+    """Return the hint for a timed-out call, without suggesting the command that just failed."""
     if call in {"status", "topology", "events"}:
-        return "the daemon or this machine is overloaded or stopped: look at its log (greedw logs)"
-    return "look at its log; greedw status shows what it waits for"
+        return "the daemon or this machine is overloaded or stopped: check the log (greedw logs)"
+    return "check the daemon's log; greedw status shows what it is waiting for"
 
 
 def _hung_up(call: str) -> DaemonError:
     if call in _BEGINNINGS:
         return DaemonError(
-            "the daemon of this machine ended before it could tell whether the job has begun",
-            hint="unless greedw jobs on another member shows it, start the job again: there, or "
-            "here once greedwd runs; the daemon's log says why it ended",
+            "the local daemon exited before it could confirm that the job had started",
+            hint=(
+                "check greedw jobs on another member. If the job is not listed, start it again "
+                "there, or here once greedwd is running. The daemon's log shows why it exited"
+            ),
             exit_code=Exit.NOT_RUNNING,
         )
     return DaemonError(
-        "the daemon hung up before it answered",
-        hint="look at its log: greedw logs",
+        "the daemon closed the connection before responding",
+        hint="check its log: greedw logs",
         exit_code=Exit.NOT_RUNNING,
     )
 
@@ -287,7 +290,7 @@ def _result_of(line: bytes) -> dict[str, Any]:
         )
     except (ValueError, KeyError, TypeError) as error:
         raise DaemonError(
-            "the daemon's answer cannot be read",
+            "the daemon's response cannot be parsed",
             hint="it probably runs another version of greedw: restart greedwd",
             exit_code=Exit.INCOMPATIBLE,
         ) from error

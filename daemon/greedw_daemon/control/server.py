@@ -1,7 +1,7 @@
-"""The control socket: requests of commands on this machine, one JSON object per line.
+"""The control socket server: requests from local commands, one JSON object per line.
 
-Each connection is served by its own task and each request answered in its order; a slow one
-(``train`` loads data and compiles) holds up only its own connection.
+Each connection has its own task, which answers requests in order. A slow request (``train`` loads
+data and compiles) blocks only its own connection.
 """
 
 import asyncio
@@ -23,12 +23,15 @@ LINE_BYTES_MAX: Final = 64 * 1024
 CONNECTIONS_MAX: Final = 64
 ROOT: Final = 0
 IDLE_S: Final = 60.0
-"""A connection that sends no request for so long is closed."""
+"""Idle time after which a connection is closed."""
 
 WRITE_S: Final = 10.0
 ALIVE_S: Final = 100.0
-"""How often a call that may take hours, such as one that waits for a job's data, gives a sign of
-life: a blank before its answer. A command waits longer than that for the next byte."""
+"""Keepalive interval of calls that may take hours, such as waiting for a job's data.
+
+The server sends a space before the response at this interval. A command's read timeout must be
+longer.
+"""
 
 _PEER_CREDENTIALS: Final = struct.Struct("3i")  # pid, uid, gid: struct ucred
 
@@ -43,7 +46,7 @@ class ControlServer:
     def __init__(
         self, directory: Path, handler: Handler, *, abandonable: Collection[str] = ()
     ) -> None:
-        """Serve calls by ``handler``; those named ``abandonable`` end with their connection."""
+        """Dispatch calls to ``handler``; cancel ``abandonable`` calls if the client closes."""
         self._path = directory / CONTROL_SOCKET
         self._handler = handler
         self._abandonable = abandonable
@@ -52,17 +55,17 @@ class ControlServer:
         self._file: tuple[int, int] | None = None
 
     async def open(self) -> None:
-        """Listen; the caller holds the directory's lock, so a socket that is there is stale.
+        """Start listening. The caller holds the directory lock, so any existing socket is stale.
 
         Raises:
-            StateDirError: the socket cannot be made there.
+            StateDirError: the socket cannot be created.
         """
         try:
             listening = _bind(self._path)
             self._file = _identity_of(self._path)
         except OSError as error:
             raise StateDirError(
-                f"cannot make the control socket {self._path}: {error.strerror}",
+                f"cannot create the control socket {self._path}: {error.strerror}",
                 hint=_advice(),
             ) from error
         self._server = await asyncio.start_unix_server(
@@ -70,16 +73,16 @@ class ControlServer:
         )
 
     async def close(self) -> None:
-        """Stop serving and remove the socket. Requests under way are cancelled."""
+        """Stop serving, cancel the requests in progress, and remove the socket."""
         if self._server is not None:
             self._server.close()
             self._server = None
-            if self.is_in_place():  # and not another's, in a directory that replaced ours
+            if self.is_in_place():  # the directory may have been replaced by another daemon's
                 self._path.unlink(missing_ok=True)
         await self._tasks.close()
 
     def is_in_place(self) -> bool:
-        """Tell whether the socket in the directory still is the one that is served."""
+        """Return whether the socket file in the directory is still the one being served."""
         return self._file is not None and _identity_of(self._path) == self._file
 
     def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -98,13 +101,13 @@ class ControlServer:
         upcoming = asyncio.ensure_future(reader.readline())
         try:
             while line := await _within(IDLE_S, upcoming):
-                # Read on meanwhile: the end of the connection must be noticed during a call.
+                # Keep reading during the call to detect a closed connection.
                 upcoming = asyncio.ensure_future(reader.readline())
                 writer.write(await self._answer(line, upcoming, writer))
                 async with asyncio.timeout(WRITE_S):
                     await writer.drain()
         except TimeoutError:
-            pass  # idle, or it does not read its answer
+            pass  # the client is idle or is not reading its response
         except ValueError:
             writer.write(
                 _failure(DaemonError("the request is too long", exit_code=Exit.WRONG_USAGE))
@@ -127,13 +130,12 @@ class ControlServer:
         except ConnectionAbortedError:
             raise
         except Exception as error:
-            # A bug of ours: it is in the log with its trace, and whoever asked must not be left
-            # without an answer.
+            # An internal error: log the traceback, and still send the client a response.
             log.exception("call failed")
             return _failure(
                 DaemonError(
                     f"internal error of the daemon: {error!r}",
-                    hint="its log has the details; please report it",
+                    hint="the daemon's log has the details; please report this bug",
                 )
             )
         return json.dumps({"ok": True, "result": result}).encode() + b"\n"
@@ -145,7 +147,7 @@ class ControlServer:
         upcoming: "asyncio.Future[bytes]",
         writer: asyncio.StreamWriter,
     ) -> dict[str, Any]:
-        """Make the call; give it up if it may be given up and the connection ends."""
+        """Run the call, and cancel it if it is abandonable and the connection closes."""
         call = asyncio.ensure_future(self._handler(name, arguments))
         try:
             if name in self._abandonable:
@@ -167,7 +169,7 @@ async def _within(limit_s: float, reading: "asyncio.Future[bytes]") -> bytes:
 
 
 def _has_ended(reading: "asyncio.Future[bytes]") -> bool:
-    """Tell whether a connection was closed, by what reading on gave."""
+    """Return whether the pending read shows that the connection was closed."""
     if not reading.done():
         return False
     return reading.cancelled() or reading.exception() is not None or not reading.result()
@@ -192,7 +194,7 @@ def _failure(error: GreedwError) -> bytes:
 
 
 def _uid_of(writer: asyncio.StreamWriter) -> int:
-    """Return the user at the other end, as the kernel knows it."""
+    """Return the peer's user id, as reported by the kernel."""
     connection: Any = writer.get_extra_info("socket")
     data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
     return int(_PEER_CREDENTIALS.unpack(data)[1])
@@ -211,12 +213,12 @@ def _advice() -> str:
 
 
 def _bind(path: Path) -> socket.socket:
-    """Bind the socket, 0600 from its first moment, however long the path is."""
+    """Bind the socket with mode 0600 from the start, regardless of the length of its path."""
     directory = os.open(path.parent, os.O_DIRECTORY | os.O_CLOEXEC)
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     try:
         path.unlink(missing_ok=True)
-        # On Linux the socket file takes the mode of the socket itself.
+        # On Linux, the socket file inherits the mode of the socket.
         os.fchmod(listening.fileno(), 0o600)
         listening.bind(f"/proc/self/fd/{directory}/{path.name}")
     except OSError:

@@ -1,7 +1,7 @@
-"""Whether a daemon is about to serve a directory: it loads code first, which takes a while.
+"""Detection of a daemon that has been started but is still importing its code.
 
-A script starts ``greedwd`` in the background and goes on at once. The command after it must not
-take the daemon for one that does not run.
+A script may start ``greedwd`` in the background and immediately run a command. That command must
+not conclude that no daemon is running.
 """
 
 import contextlib
@@ -19,14 +19,14 @@ _PROGRAMS: Final = frozenset({"greedwd", "greedw_daemon"})
 
 
 def is_starting(directory: Path) -> bool:
-    """Tell whether a process holds the directory's lock, or a ``greedwd`` for it was started."""
+    """Return whether the directory is locked or a ``greedwd`` process exists for it."""
     return _is_locked(directory) or any(
         _is_daemon_of(process, directory) for process in Path("/proc").glob("[0-9]*")
     )
 
 
 def _is_locked(directory: Path) -> bool:
-    """Try the lock, for an instant and shared; a daemon that meets that tries again."""
+    """Test the lock by briefly taking it shared; a daemon that collides with this retries."""
     try:
         descriptor = os.open(directory / LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -41,8 +41,8 @@ def _is_locked(directory: Path) -> bool:
 
 
 def _is_daemon_of(process: Path, directory: Path) -> bool:
-    """Tell whether a process is a ``greedwd`` for the directory, even before it takes the lock."""
-    # It ended meanwhile, is another user's, or ends soon of a file that it cannot use.
+    """Return whether a process is a ``greedwd`` for the directory, even before it locks it."""
+    # The process may have exited, belong to another user, or be about to fail on an invalid file.
     with contextlib.suppress(OSError, ConfigError):
         arguments = process.joinpath("cmdline").read_bytes().decode(errors="replace").split("\0")
         if not any(os.path.basename(a) in _PROGRAMS for a in arguments):

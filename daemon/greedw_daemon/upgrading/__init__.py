@@ -1,1 +1,1 @@
-"""Going over to another greedw: what is installed, whether it starts, and the restart of all."""
+"""Upgrades: detect a newly installed build, test that it starts, and restart the cluster."""

@@ -1,4 +1,4 @@
-"""``greedw upgrade``: what each machine has installed, and whether all may restart together."""
+"""``greedw upgrade``: check each machine's installed build and coordinate the restart."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -19,23 +19,23 @@ _PACE_S: Final = 0.5
 
 
 class Readiness(StrEnum):
-    """How far a machine is on the way to what is installed here."""
+    """A machine's readiness for the target build, which is the one installed on this machine."""
 
     READY = "ready"
-    """It is installed there too, and starts."""
+    """The target build is installed and starts."""
 
     OTHER = "other"
-    """Another build is installed there: mostly the old one."""
+    """A different build is installed, usually the old one."""
 
     BROKEN = "broken"
-    """It is installed there, and does not start."""
+    """The target build is installed but does not start."""
 
     SILENT = "silent"
-    """It is not connected, or does not answer."""
+    """The machine is not connected or does not respond."""
 
 
 class MemberBuild(msgspec.Struct, frozen=True):
-    """One member, as the command shows it."""
+    """One member's builds and readiness, as shown by the command."""
 
     node: NodeId
     name: str
@@ -46,27 +46,27 @@ class MemberBuild(msgspec.Struct, frozen=True):
 
 
 class Prospect(msgspec.Struct, frozen=True):
-    """What is to be run, and how far each member is."""
+    """The target build and each member's readiness for it."""
 
     target: str
     machines: tuple[MemberBuild, ...]
 
     @property
     def is_news(self) -> bool:
-        """Tell whether anybody who answers runs something else."""
+        """Whether any responding member runs a build other than the target."""
         return any(machine.running not in {"", self.target} for machine in self.machines)
 
     def of(self, readiness: Readiness) -> list[MemberBuild]:
-        """Return the machines that are so far."""
+        """Return the machines with the given readiness."""
         return [machine for machine in self.machines if machine.readiness is readiness]
 
 
 def look_ahead(
     config: Config, own: NodeId, trials: Mapping[NodeId, Trial | None], names: Mapping[NodeId, str]
 ) -> Prospect:
-    """Compare what the members have installed with what this machine has."""
+    """Compare each member's installed build with the one on this machine."""
     here = trials[own]
-    assert here is not None, "this machine answers itself"
+    assert here is not None, "the local trial always has a result"
     machines: list[MemberBuild] = []
     for node in config.nodes:
         trial = trials.get(node)
@@ -87,10 +87,10 @@ def look_ahead(
 def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
     """Require that the installed version starts on every machine that is not left out.
 
-    A damaged installation has another digest, so it counts as another build that fails.
+    A damaged installation has a different digest, so it counts as a different build that fails.
 
     Raises:
-        DaemonError: it does not start somewhere.
+        DaemonError: the installed version does not start on some machine.
     """
     failed = [machine for machine in prospect.machines if machine.failure]
     broken = prospect.of(Readiness.BROKEN) if leave_out else failed
@@ -101,16 +101,19 @@ def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
         causes = "\n".join(f"{', '.join(names[failure])}: {failure}" for failure in names)
         raise DaemonError(
             f"the installed greedw does not start everywhere, so nothing was restarted.\n{causes}",
-            hint="install it anew there, or the old version everywhere; the running daemons go on",
+            hint=(
+                "reinstall it there, or install the old version everywhere; the running daemons "
+                "are unaffected"
+            ),
             exit_code=Exit.INCOMPATIBLE,
         )
 
 
 def check(prospect: Prospect, config: Config, *, leave_out: bool) -> None:
-    """Refuse an upgrade that would lose the quorum, or leave a machine out unasked.
+    """Refuse an upgrade that would lose the quorum, or omit a machine without ``leave_out``.
 
     Raises:
-        DaemonError: a machine is not ready, and which one, and what to do there.
+        DaemonError: a machine is not ready; the error names it and says what to do.
     """
     check_trials(prospect, leave_out=leave_out)
     others = prospect.of(Readiness.OTHER)
@@ -118,23 +121,27 @@ def check(prospect: Prospect, config: Config, *, leave_out: bool) -> None:
         told = ", ".join(f"{machine.name} has {machine.installed}" for machine in others)
         raise DaemonError(
             f"greedw {prospect.target} is installed here, but not everywhere: {told}",
-            hint="install it there too; or go on without those machines, which wait until they are "
-            "upgraded: greedw upgrade --leave-out",
+            hint=(
+                "install it there too, or continue without those machines, which then wait until "
+                "they are upgraded: greedw upgrade --leave-out"
+            ),
             exit_code=Exit.INCOMPATIBLE,
         )
     ready = {machine.node for machine in prospect.of(Readiness.READY)}
     if not config.is_quorum(member.id for member in config.members if member.node in ready):
         named = ", ".join(m.name for m in prospect.machines if m.node not in ready)
         raise DaemonError(
-            f"those that are ready could not go on without the others: {named}",
-            hint="greedw needs more than half of the members: upgrade more machines first, and see "
-            "that they are up (greedw status)",
+            f"the machines that are ready would have no quorum without: {named}",
+            hint=(
+                "greedw needs more than half of the members: upgrade more machines first, and "
+                "check that they are up (greedw status)"
+            ),
             exit_code=Exit.INCOMPATIBLE,
         )
 
 
 class ClusterUpgrade:
-    """Has all members of this node's cluster restart after the same entry, as installed."""
+    """Restarts all members of the cluster into the installed build after the same entry."""
 
     def __init__(
         self,
@@ -145,7 +152,7 @@ class ClusterUpgrade:
         peers: Callable[[], tuple[Member, ...]],
         name_of: Callable[[NodeId], str],
     ) -> None:
-        """``peers`` returns who is connected."""
+        """Set up the upgrade; ``peers`` returns the connected members."""
         self._node = node
         self._me = me
         self._upgrader = upgrader
@@ -153,10 +160,10 @@ class ClusterUpgrade:
         self._name_of = name_of
 
     async def look(self) -> Prospect:
-        """Have every member try what is installed there; that may take minutes.
+        """Run a trial start of the installed build on every member, which may take minutes.
 
         Raises:
-            DaemonError: this node is no member.
+            DaemonError: this node is not a member.
         """
         here, others = await asyncio.gather(
             self._upgrader.own(), self._upgrader.look(self._peers())
@@ -166,10 +173,10 @@ class ClusterUpgrade:
         return look_ahead(config, self._me.node, {**others, self._me.node: here}, names)
 
     async def restart(self, prospect: Prospect, *, leave_out: bool) -> EntryIndex:
-        """Have those who are ready restart, and return after which entry.
+        """Schedule a restart of the ready members, and return the entry that it follows.
 
         Raises:
-            DaemonError: somebody is not ready; nobody restarts.
+            DaemonError: a member is not ready, so no member restarts.
         """
         config = self._ledger().config
         if not leave_out:
@@ -183,22 +190,25 @@ class ClusterUpgrade:
         return after
 
     def _check_that_all_were_asked(self, prospect: Prospect) -> None:
-        """Leave nobody behind who is up, but cannot connect with this very machine."""
+        """Refuse to leave out a member that is alive but unreachable from this machine."""
         members = self._node.status(monotonic_us()).members
         up = {member.id for member in members if member.state == "alive"}
         named = ", ".join(m.name for m in prospect.of(Readiness.SILENT) if m.node in up)
         if named:
             raise DaemonError(
-                f"{named}: up, but this machine got no answer from there, so nothing was restarted",
-                hint="run greedw upgrade on a machine that all others can dial; or go on without "
-                "those: greedw upgrade --leave-out",
+                f"{named}: up, but no response reached this machine, so nothing was restarted",
+                hint=(
+                    "run greedw upgrade on a machine that all others can connect to, or continue "
+                    "without those machines: greedw upgrade --leave-out"
+                ),
                 exit_code=Exit.INCOMPATIBLE,
             )
 
     async def _entries_ahead(self) -> int:
-        """Return in how many entries the word will be everywhere: as many as a second has.
+        """Return the lead, in entries, that the restart message needs to reach every member.
 
-        With slow rounds that is the one in progress; without a job none has to be waited for.
+        The lead is the entry in progress plus one second's worth of entries, or 0 if no job is
+        running.
         """
         ledger = self._ledger()
         if ledger.running_job is None:
@@ -211,8 +221,12 @@ class ClusterUpgrade:
         ledger = self._node.ledger
         if ledger is None or self._me.id not in ledger.config:
             raise DaemonError(
-                "this node is no member of its cluster now, so it cannot speak for the others",
-                hint="restart greedwd here alone, or run the command on a member (greedw status)",
+                "this node is not currently a member of its cluster, so it cannot upgrade the "
+                "others",
+                hint=(
+                    "restart greedwd on this machine only, or run the command on a member (greedw "
+                    "status)"
+                ),
                 exit_code=Exit.INCOMPATIBLE,
             )
         return ledger

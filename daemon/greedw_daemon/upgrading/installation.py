@@ -1,8 +1,9 @@
-"""What is installed on this machine, which need not be what this process runs.
+"""The build installed on this machine, which may differ from the build that is running.
 
-A package manager replaces the files below a running daemon. What the daemon has loaded goes on, but
-what it loads later, a worker above all, would be of another version and fail in strange ways. So it
-remembers the digest of its own code, and looks again before it begins anything.
+A package manager can replace the files of a running daemon. Code that is already loaded keeps
+working, but code loaded later, especially a worker, would be of another version and fail
+unpredictably. The daemon therefore records the digest of its own code and checks it before starting
+anything.
 """
 
 import contextlib
@@ -21,21 +22,21 @@ from greedw_p2p.node.status import Concern
 DISTRIBUTION: Final = "greedw-p2p"
 
 RESTART_HINT: Final = (
-    "restart greedwd on this machine; or let all machines restart together: greedw upgrade"
+    "restart greedwd on this machine, or restart all machines together: greedw upgrade"
 )
 
 _PACKAGES: Final = ("greedw_p2p", "greedw_daemon")
 _DIGEST_BYTES: Final = 4
 
 _FRESH_S: Final = 2.0
-"""People are told by a look of up to this age: who follows a job asks four times a second."""
+"""Cache lifetime of the check for health warnings; following a job polls four times a second."""
 
 
 class Installation:
-    """The code that this process was started from, and what has become of it on the disk."""
+    """The build that this process runs, and whether the installed files still match it."""
 
     def __init__(self) -> None:
-        """Note what is installed now: right after the start that is what runs."""
+        """Record the installed build, which right after startup is the running build."""
         self._folders = _folders()
         self._stamp = _stamp(self._folders)
         self._is_changed = False
@@ -44,7 +45,7 @@ class Installation:
         """The build that this process runs."""
 
     def has_changed(self) -> bool:
-        """Tell whether other code is installed than this process runs; it costs milliseconds."""
+        """Return whether the installed code differs from the running code; takes milliseconds."""
         self._fresh_until_s = time.monotonic() + _FRESH_S
         try:
             stamp = _stamp(self._folders)
@@ -52,27 +53,27 @@ class Installation:
                 self._is_changed = installed_build() != self.running
                 self._stamp = stamp
         except OSError:
-            pass  # no descriptor is left, say: whoever needs one will tell
+            pass  # out of file descriptors, for example; other code will report that
         return self._is_changed
 
     def check(self) -> None:
-        """Let nothing begin that would load other code than this process runs.
+        """Refuse to start anything that would load a different build than the running one.
 
         Raises:
-            DaemonError: greedw was replaced since this daemon started.
+            DaemonError: greedw was replaced after this daemon started.
         """
         if self.has_changed():
             raise DaemonError(self.refusal(), hint=RESTART_HINT, exit_code=Exit.INCOMPATIBLE)
 
     def refusal(self) -> str:
-        """Say why no job can begin here now."""
+        """Return the message that explains why no job can start on this machine."""
         return (
-            f"greedw was replaced on this machine since its daemon started: {installed_build()} is "
-            f"installed, {self.running} runs; restart greedwd there"
+            f"greedw was replaced on this machine since its daemon started: {installed_build()} "
+            f"is installed, but {self.running} is running; restart greedwd there"
         )
 
     def concerns(self) -> tuple[Concern, ...]:
-        """Return what people should know of it."""
+        """Return a health warning if the installed build is not the running one."""
         is_fresh = time.monotonic() < self._fresh_until_s
         if not (self._is_changed if is_fresh else self.has_changed()):
             return ()
@@ -82,12 +83,12 @@ class Installation:
 
 @cache
 def installation_of_process() -> Installation:
-    """Return what this process was started from; the daemon asks for it first of all."""
+    """Return this process's ``Installation``. The daemon must call this early in startup."""
     return Installation()
 
 
 def installed_build() -> str:
-    """Return version and digest of the code that is installed now."""
+    """Return the version and digest of the currently installed code."""
     return f"{_version()} ({_digest(_folders())})"
 
 
@@ -98,7 +99,7 @@ def _folders() -> tuple[Path, ...]:
 def _version() -> str:
     try:
         return version(DISTRIBUTION)
-    except PackageNotFoundError:  # between the removal of the old one and the new one
+    except PackageNotFoundError:  # the old version is removed and the new one is not installed yet
         return "none"
 
 
@@ -108,14 +109,14 @@ def _folder_of(package: str) -> Path | None:
 
 
 def _files(folders: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
-    """Return the files of the code, by their names below the packages' folder, in their order."""
+    """Return the packages' source files with their relative paths, sorted by path."""
     found: list[tuple[str, os.DirEntry[str]]] = []
     waiting = [(folder.name, str(folder)) for folder in folders]
     while waiting:
         name, folder = waiting.pop()
         try:
             entries = list(os.scandir(folder))
-        except FileNotFoundError:  # it is being replaced just now
+        except FileNotFoundError:  # the directory is being replaced
             continue
         for entry in entries:
             if entry.name.endswith(".py"):
@@ -126,7 +127,7 @@ def _files(folders: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
 
 
 def _stamp(folders: tuple[Path, ...]) -> int:
-    """Return a number that changes when a file is replaced, without reading any."""
+    """Return a hash of file metadata, which changes when a file is replaced."""
     seen = hashlib.blake2b(digest_size=8)
     for name, entry in _files(folders):
         with contextlib.suppress(OSError):
@@ -136,7 +137,7 @@ def _stamp(folders: tuple[Path, ...]) -> int:
 
 
 def _digest(folders: tuple[Path, ...]) -> str:
-    """Return a digest of the code, the same on every machine that has the same."""
+    """Return a digest of the source code, identical on all machines with the same build."""
     seen = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     for name, entry in _files(folders):
         with contextlib.suppress(OSError):

@@ -1,13 +1,14 @@
-"""Going over to what is installed: trials here and on peers, and the word to restart.
+"""Switching to the installed build: trial starts on this node and its peers, and the restart.
 
 Rules:
 
-1. Nothing is restarted before the installed build has been started once on that machine, beside the
-   daemon that runs: what does not start is found out while all still works.
-2. A peer tries when it is asked; one trial at a time serves whoever asks meanwhile.
-3. A machine that was left behind by the others restarts by itself once their version is installed
-   there; a build that does not start is tried once.
-4. The word to restart names an entry. Who has committed it ends its life there (``node/rebirth``).
+1. A machine restarts only after the installed build has started once there, next to the running
+   daemon. A broken build is thus detected while everything still works.
+2. A peer runs a trial on request. Concurrent requests share one trial.
+3. A machine that missed an upgrade restarts automatically once the cluster's version is installed
+   on it. A build that does not start is tried only once.
+4. The restart message names an entry. A node ends its incarnation once it has committed that entry
+   (``node/rebirth``).
 """
 
 import asyncio
@@ -34,7 +35,7 @@ from greedw_p2p.wire.messages import (
 )
 
 TRIAL_S: Final = 240.0
-"""All kernels are compiled anew, on a busy machine and with little of its time."""
+"""Trial timeout: enough to recompile all kernels with a small CPU share on a busy machine."""
 
 ANSWER_S: Final = TRIAL_S + 10.0
 ASK_AGAIN_S: Final = 5.0
@@ -45,7 +46,7 @@ log = get_logger()
 
 
 class Trial(msgspec.Struct, frozen=True):
-    """What a machine runs, what is installed there, and why that does not start, if so."""
+    """A machine's running and installed builds, and the error if the latter does not start."""
 
     running: str
     installed: str
@@ -53,7 +54,7 @@ class Trial(msgspec.Struct, frozen=True):
 
 
 class Upgrader:
-    """Tries what is installed, and passes the word to restart on."""
+    """Runs trial starts of the installed build, and sends and handles restart messages."""
 
     def __init__(
         self,
@@ -64,9 +65,10 @@ class Upgrader:
         start: "Callable[[tuple[str, ...]], Awaitable[str]] | None" = None,
         answer_s: float = ANSWER_S,
     ) -> None:
-        """``restart`` ends this node's life after an entry.
+        """Set up the upgrader; ``restart`` ends this node's incarnation after a given entry.
 
-        ``kinds`` returns which jobs run, and ``start`` starts what is installed, ready for them.
+        ``kinds`` returns the kinds of the running jobs. ``start`` runs a trial of the installed
+        build that prepares it for those kinds.
         """
         self._send = send
         self._restart = restart
@@ -78,14 +80,14 @@ class Upgrader:
         self._answering: set[tuple[MemberId, int]] = set()
         self._trial: asyncio.Task[Trial] | None = None
         self._started: set[str] = set()
-        """Builds that have started here, so that they need not be tried again."""
+        """Builds that passed a trial on this machine and need no further one."""
         self._followed = ""
-        """The build that this node has tried by itself, to follow the others."""
+        """The last build that this node tried automatically, to follow an upgraded cluster."""
 
         self._tasks = TaskSet()
 
     async def look(self, peers: Iterable[Member]) -> dict[NodeId, Trial | None]:
-        """Have all of them try what is installed there; None for who does not answer."""
+        """Request a trial from each peer; the result is None for peers that do not respond."""
         self._asked += 1
         loop, number = asyncio.get_running_loop(), self._asked
         waiting = {(peer.id, number): loop.create_future() for peer in peers}
@@ -96,7 +98,7 @@ class Upgrader:
                 left_s = deadline_s - loop.time()
                 if left_s <= 0:
                     break
-                for peer, _ in open_ones:  # again and again: a connection may have broken
+                for peer, _ in open_ones:  # resend, because a connection may have broken
                     self._send(peer, TryInstalled(number), b"")
                 answers = [waiting[key] for key in open_ones]
                 await asyncio.wait(answers, timeout=min(left_s, ASK_AGAIN_S))
@@ -109,13 +111,13 @@ class Upgrader:
         }
 
     async def own(self) -> Trial:
-        """Try what is installed on this machine."""
+        """Run a trial of the build installed on this machine, or join the one in progress."""
         if self._trial is None or self._trial.done():
             self._trial = asyncio.get_running_loop().create_task(self._try(), name="trial")
         return await asyncio.shield(self._trial)
 
     def follow(self) -> None:
-        """Restart this node alone, if something else is installed by now, and starts."""
+        """Restart only this node, if a different build is installed and passes a trial."""
         if installation_of_process().has_changed():
             build = installed_build()
             if build != self._followed:
@@ -129,13 +131,13 @@ class Upgrader:
             self._restart(EntryIndex(0))
 
     def restart_all(self, members: Iterable[MemberId], after: EntryIndex) -> None:
-        """Have members and this node restart after an entry."""
+        """Make the given members and this node restart after an entry."""
         for member in members:
             self._send(member, RestartAfter(after), b"")
         self._restart(after)
 
     def received(self, sender: Member | None, message: UpgradeMessage) -> None:
-        """Do what a peer asks for, or take its answer in; None is one that has gone meanwhile."""
+        """Handle a peer's request or response. ``sender`` is None if the peer has disconnected."""
         if sender is None:
             return
         match message:
@@ -153,7 +155,7 @@ class Upgrader:
                 self._restart(index)
 
     async def close(self) -> None:
-        """End what is under way."""
+        """Cancel the trial and the tasks in progress."""
         if self._trial is not None:
             self._trial.cancel()
             await asyncio.wait((self._trial,))
@@ -181,7 +183,7 @@ class Upgrader:
 
 
 async def start_installed(kinds: tuple[str, ...] = ()) -> str:
-    """Start what is installed, as a trial; return why that fails, empty if it does not."""
+    """Run a trial start of the installed build; return the error, or "" on success."""
     try:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -193,13 +195,13 @@ async def start_installed(kinds: tuple[str, ...] = ()) -> str:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )
-    except OSError as error:  # the interpreter was replaced, too, or there is no memory
+    except OSError as error:  # the interpreter was also replaced, or memory is exhausted
         return f"{sys.executable} cannot be started: {error.strerror}"
     try:
         async with asyncio.timeout(TRIAL_S):
             out, err = await process.communicate()
     except TimeoutError:
-        return f"it has not started within {TRIAL_S:.0f} s"
+        return f"it did not start within {TRIAL_S:.0f} s"
     finally:
         if process.returncode is None:
             process.kill()
@@ -212,9 +214,9 @@ async def start_installed(kinds: tuple[str, ...] = ()) -> str:
 
 
 def _path_option() -> tuple[str, ...]:
-    """Have the trial find its code where this process has, and nowhere else.
+    """Return the interpreter options that give the trial this process's import path.
 
-    ``-m`` looks in the working directory first. That is right only where the daemon did, too.
+    ``-m`` searches the working directory first, which is correct only if the daemon does too.
     """
     try:
         return () if str(Path.cwd()) in sys.path else ("-P",)
