@@ -103,7 +103,7 @@ class PeerWatch:
     """The time at which the peer responded again after it was suspected or unverified."""
 
     def late_us(self, spacing: int) -> int:
-        """Return the silence after which it is late, with a heartbeat every ``spacing`` ticks."""
+        """Return the silence after which the peer is late; ``spacing`` is in ticks."""
         ticks = spacing + LATE_TICKS
         return ticks * TICK_US + min(self.round_trip.limit_us, SUSPECT_US_LEAST)
 

@@ -30,27 +30,26 @@ from greedw_p2p.view import Percent
 class Heartbeat(Record, frozen=True):
     """A node's status, sent to all known nodes each tick, or every few ticks in a large cluster.
 
-    Attributes:
-        committed: the index of the newest committed entry.
-        entry_id: the digest of that entry.
-        state: the digest of the job state after that entry; empty until it is computed.
-        capable: whether the sender can take part in the next round of the running job: it has a
-            worker, and has that state or is about to.
-        deaf: the nodes that the sender receives no heartbeats from.
-        newcomers: the nodes that have asked the sender for admission.
-        hears_quorum: whether the sender reaches a quorum of its config in both directions.
-        wants_in: whether the sender requests admission.
-        leaving: whether the sender requests removal.
-        progress: increases while the sender's worker computes or its transfers advance, which
-            distinguishes a slow node from a stalled one.
-        pace_us: the minimum interval between rounds while the sender catches up; otherwise 0.
-        sent_us: the sender's clock.
-        echo_us: the newest ``sent_us`` that the sender got from the receiver.
-        held_us: the time since the sender got that heartbeat.
-        round_us: the sender's time for one round of the running job, 0 if unknown. It is needed in
-            single-node mode, where the other members send no round reports.
-        allowed_percent: the percentage of the sender's speed that its host allows it to use.
-        free_mib: the memory available to a job on the sender, 0 if unknown.
+    - ``committed``, ``entry_id``: the index and digest of the newest committed entry.
+    - ``state``: the digest of the job state after that entry; empty until it is computed.
+    - ``capable``: whether the sender can take part in the next round of the running job: it has a
+      worker, and has that state or is about to.
+    - ``deaf``: the nodes that the sender receives no heartbeats from.
+    - ``newcomers``: the nodes that have asked the sender for admission.
+    - ``hears_quorum``: whether the sender reaches a quorum of its config in both directions.
+    - ``wants_in``, ``leaving``: whether the sender requests admission or removal.
+    - ``progress``: increases while the sender's worker computes or its transfers advance, which
+      distinguishes a slow node from a stalled one.
+    - ``pace_us``: the minimum interval between rounds while the sender catches up; otherwise 0.
+    - ``sent_us``: the sender's clock.
+    - ``echo_us``: the newest ``sent_us`` that the sender got from the receiver.
+    - ``held_us``: the time since the sender got that heartbeat.
+    - ``round_us``: the sender's time for one round of the running job, 0 if unknown.
+    - ``allowed_percent``: the percentage of the sender's speed that its host allows it to use.
+    - ``free_mib``: the memory available to a job on the sender, 0 if unknown.
+
+    ``round_us`` and ``allowed_percent`` are needed in single-node mode, where no round report shows
+    the sender's speed.
     """
 
     committed: EntryIndexField

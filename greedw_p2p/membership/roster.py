@@ -3,9 +3,9 @@
 The merge rules follow SWIM (Das et al., DSN 2002):
 
 1. Of two updates about one node, the one about the later incarnation wins.
-2. For one incarnation, LEFT is final. Between ALIVE and SUSPECT, the update with the higher
-   ``word`` wins, and SUSPECT wins a tie.
-3. Only a node itself increments its ``word``, to refute a suspicion about it.
+2. For one incarnation, LEFT is final. Between ALIVE and SUSPECT, the update with the higher version
+   wins, and SUSPECT wins a tie.
+3. Only a node itself increments its version, to refute a suspicion about it.
 """
 
 from greedw_p2p.config import Member
@@ -54,7 +54,7 @@ class Roster:
         self._learn(Rumour(member, self._word_of(member), Liveness.ALIVE))
 
     def declare(self, member: Member, liveness: Liveness) -> None:
-        """Gossip the liveness of another node, at its current ``word``."""
+        """Gossip the liveness of another node, at its current version."""
         self._learn(Rumour(member, self._word_of(member), liveness))
 
     def rumour_of(self, node: NodeId) -> Rumour | None:
@@ -103,7 +103,7 @@ class Roster:
         return True
 
     def _refute(self, rumour: Rumour) -> None:
-        """Refute a suspicion about this incarnation by gossiping a higher ``word``."""
+        """Refute a suspicion about this incarnation by gossiping a higher version."""
         mine = self._rumours[self._me.node]
         if rumour.member.incarnation != self._me.incarnation:
             return

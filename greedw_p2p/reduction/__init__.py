@@ -1,1 +1,1 @@
-"""Buckets, chunks, and the state machine of one attempt's all-reduce."""
+"""The all-reduce of one attempt: gradient layout (buckets, chunks) and the state machine."""

@@ -1,58 +1,58 @@
-"""The all-reduce of one stripe of one attempt at one node, as a state machine that moves no bytes.
+"""The state machine of the all-reduce for one stripe of one attempt at one node; it does no I/O.
 
 Rules
 -----
 
-1. Whatever decides that a chunk may be summed, sent, or called final is in this file. The shell
-   receives bytes, tells what has arrived, and carries the actions out in order, each before the
-   next event.
-2. Sums go up one tree and the result comes down another, which may be the same. Both have the same
-   root and all nodes; where a node stands in one says nothing of its place in the other: it may sum
-   for children and have none to send the result to, or the other way round.
-3. The machine knows places, not names: child 0, child 1, ... of the tree up, its parent, and how
-   many children of the tree down there are. The caller sorts the children, and sums are added in
-   that order, own part first, so the bits of a result depend on the tree up and on nothing else:
-   not on arrival order, not on timing.
-4. All or nothing: chunk c is summed when the own chunk c and that of every child are there, and is
-   never touched again on its way up. A partial sum is never sent.
-5. Each edge of each tree carries one known sequence: chunk 0, 1, ..., n - 1, then one closing
-   summary. So an event needs no chunk number, and a peer that deviates is found by the shell,
-   which compares what a frame says with what is due here.
-6. A peer's fault raises ``PeerError`` and the machine must not be used again. A wrong call of the
-   shell is an ``assert``.
+1. This module makes every decision to sum, send or finalize a chunk. The daemon receives the bytes,
+   reports each arrival as an event, and executes the returned actions in order before the next
+   event.
+2. Partial sums go up the *reduce tree* and the result comes down the *broadcast tree*. The two may
+   be the same. Both have the same root and span all nodes, but a node's positions in them are
+   independent: it may have children in one and none in the other.
+3. The state machine knows positions, not node ids: its children in the reduce tree by index, its
+   parent, and the number of its children in the broadcast tree. The caller sorts the children, and
+   chunks are added in that order, starting with the local chunk. The bits of a result therefore
+   depend only on the reduce tree, not on arrival order or timing.
+4. Chunk c is summed only when the local chunk c and chunk c of every child are present, and this
+   node does not modify it afterward. An incomplete sum is never sent.
+5. Each edge of each tree carries a fixed sequence: chunks 0, 1, ..., n - 1, then one summary.
+   Events therefore need no chunk number. The daemon detects a peer that deviates by comparing each
+   frame with the chunk expected here.
+6. A protocol violation by a peer raises ``PeerError``, after which the state machine must not be
+   used. Misuse by the daemon fails an ``assert``.
 
 Theory of operation
 -------------------
 
-Four counters say everything about the bytes; each only grows::
+Four monotonically increasing counters describe the progress::
 
-    own_ready                     chunks that this node's worker has finished
-    arrived[i]                    chunks that child i has delivered
-    summed                        chunks summed and sent up: <= own_ready and <= every arrived[i]
-    returned                      chunks of the result here: <= summed, and = summed at the root
+    own_ready     chunks that this node's worker has finished
+    arrived[i]    chunks that child i has delivered
+    summed        chunks summed and sent up: <= own_ready and <= every arrived[i]
+    returned      result chunks available here: <= summed, and = summed at the root
 
-A leaf of the tree up sums nothing: it sends its own chunks as they are. Whoever is not the root
-sums and sends only while ``summed < returned + window``. That one rule bounds the memory of all
-trees: no node can have more than ``window`` chunks summed, queued or on the way, in either
-direction, so no edge needs credits. Where both trees are the same, it is the leaves alone that it
-ever stops. It stops nobody for ever: take the least chunk that some node has not summed. All before
-it were summed by all, so their results come down to everybody, and no window is less than one.
+A leaf of the reduce tree sends its local chunks unchanged. A non-root node sums and sends only
+while ``summed < returned + window``. This sliding window bounds the memory of all trees: no node
+has more than ``window`` chunks summed, queued or in flight in either direction, so no edge needs
+credit-based flow control. If both trees are the same, the window only ever blocks leaves. It cannot
+deadlock: consider the lowest chunk that some node has not summed. Every node has summed all earlier
+chunks, so their results reach every node, and every window is at least one chunk.
 
-An inner node sums chunk c where its result will be. That is safe by causality: result c cannot come
-down before this node's sum of c has gone up.
+An inner node sums chunk c in the buffer that will receive its result. This is safe by causality:
+result c cannot arrive before this node's sum of c has been sent.
 
-A child's chunks wait in ``receive_slots`` slots, chunk c in slot c modulo their number, from
-arrival until they are summed. ``can_take`` tells whether the next one has a slot; ``ResumeChild``
-says that it has one again. Where the result comes from the same node, and on the same connection,
-as a child's chunks do, a chunk that has no slot yet holds up results behind it, but never one that
-it waits for: who sent chunk c had result c - window before, and passed it on first (the order of
-``_take_result``), so nothing that comes later can open a window here.
+A child's chunks wait in ``receive_slots`` slots from arrival until they are summed; chunk c uses
+slot c modulo the slot count. ``can_take`` returns whether the next chunk has a free slot, and
+``ResumeChild`` signals that a slot is free again. If the result and a child's chunks arrive on the
+same connection, a chunk without a slot blocks the results behind it, but never a result that it
+depends on. The sender of chunk c already had result c - window and forwarded it first (see the
+order in ``_take_result``), so no later frame is needed to open this node's window.
 
-When all own figures and all children's summaries are there and the last sum has been sent, the
-node closes the way up with the merged figures. The root closes the way down instead: first it
-checks that the participants it was given are exactly those whose parts were summed, each once, and
-that their work units are exactly those of the round, without overlap or hole (``parts``). A result
-that passed holds every sample once, or there is no result.
+Once the local metrics and all children's summaries are present and the last sum has been sent, a
+non-root node sends a summary with the merged metrics to its parent. The root instead sends the
+summary down the broadcast tree, after two checks (``parts``): the sum contains exactly the given
+participants, each once, and their work units cover the round without overlaps or gaps. A result
+therefore contains every sample exactly once, or there is no result.
 """
 
 from enum import StrEnum
@@ -66,9 +66,10 @@ from greedw_p2p.reduction.parts import Part, Tally, check_parts, check_round, me
 
 
 class Shape(msgspec.Struct, frozen=True, gc=False):
-    """What a node must know of a stripe: its places, the pieces, and what must come together.
+    """One node's parameters for a stripe: tree positions, chunk counts and expected inputs.
 
-    ``children`` are those of the tree up, ``down_children`` those of the tree down.
+    ``children`` counts the children in the reduce tree, and ``down_children`` those in the
+    broadcast tree.
     """
 
     chunks: int
@@ -93,36 +94,36 @@ class Shape(msgspec.Struct, frozen=True, gc=False):
 
 
 class OwnChunksReady(msgspec.Struct, frozen=True, gc=False):
-    """The first ``count`` chunks of the own sum are final."""
+    """The first ``count`` chunks of the local gradient are final."""
 
     count: int
 
 
 class OwnFinished(msgspec.Struct, frozen=True, gc=False):
-    """The own computation has ended; all its chunks were ready before."""
+    """The local computation has finished; all its chunks were already reported as ready."""
 
     part: Part
 
 
 class ChildChunkArrived(msgspec.Struct, frozen=True, gc=False):
-    """The child's next chunk is whole in its slot."""
+    """The child's next chunk has been fully received into its slot."""
 
     child: int
 
 
 class ChildFinished(msgspec.Struct, frozen=True, gc=False):
-    """The child closed the way up."""
+    """The child sent its summary, which ends its reduce phase."""
 
     child: int
     part: Part
 
 
 class ResultChunkArrived(msgspec.Struct, frozen=True, gc=False):
-    """The next chunk of the result is whole in its place."""
+    """The next chunk of the result has been fully received into the result buffer."""
 
 
 class ResultFinished(msgspec.Struct, frozen=True, gc=False):
-    """The parent closed the way down, and the digest of the result is the one it named."""
+    """The parent sent its summary, and the result's digest matches the one in the summary."""
 
     figures: Tally
 
@@ -141,11 +142,11 @@ Event = (
 
 
 class Reduce(msgspec.Struct, frozen=True, gc=False):
-    """Sum the chunks [first, stop), and send each on before the next one is touched.
+    """Sum the chunks [first, stop), sending each one before starting the next.
 
-    Chunk of the result = own chunk + child 0's + child 1's + ...; a leaf of the tree up has nothing
-    to add. The root divides each, and sends it to every child of the tree down; everybody else
-    sends it to the parent of the tree up.
+    Each output chunk is the local chunk + child 0's + child 1's + ...; a leaf of the reduce tree
+    has nothing to add. The root normalizes each chunk and sends it to its children in the broadcast
+    tree. Every other node sends it to its parent in the reduce tree.
     """
 
     first: int
@@ -153,31 +154,34 @@ class Reduce(msgspec.Struct, frozen=True, gc=False):
 
 
 class SendDown(msgspec.Struct, frozen=True, gc=False):
-    """Send a chunk of the result that came from the parent to every child of the tree down."""
+    """Forward a result chunk from the parent to every child in the broadcast tree."""
 
     chunk: int
 
 
 class ResumeChild(msgspec.Struct, frozen=True, gc=False):
-    """A slot is free for a child whose slots were all taken."""
+    """Resume reading from a child whose slots were all full and that has a free slot again."""
 
     child: int
 
 
 class CloseUp(msgspec.Struct, frozen=True, gc=False):
-    """Close the way up with the subtree's part."""
+    """Send the subtree's summary to the parent, ending the reduce phase."""
 
     part: Part
 
 
 class CloseDown(msgspec.Struct, frozen=True, gc=False):
-    """Close the way down, to every child of that tree: the result came to ``figures``."""
+    """Send the summary with the round's ``figures`` to every child in the broadcast tree."""
 
     figures: Tally
 
 
 class Finish(msgspec.Struct, frozen=True, gc=False):
-    """The result is whole here. ``part`` is the whole round at the root, None elsewhere."""
+    """The result is complete.
+
+    ``part`` covers the whole round at the root, and is None elsewhere.
+    """
 
     figures: Tally
     part: Part | None
@@ -186,11 +190,11 @@ class Finish(msgspec.Struct, frozen=True, gc=False):
 Action = Reduce | SendDown | ResumeChild | CloseUp | CloseDown | Finish
 
 
-# -- what it waits for, for people ---------------------------------------------------------------
+# -- wait state, for diagnostics -----------------------------------------------------------------
 
 
 class AttemptPhase(StrEnum):
-    """What an attempt is doing."""
+    """The current phase of an attempt."""
 
     COMPUTE = "compute"
     REDUCE = "reduce"
@@ -199,10 +203,10 @@ class AttemptPhase(StrEnum):
 
 
 class Waiting(msgspec.Struct, frozen=True, gc=False):
-    """What comes next: ``chunk`` (None: the closing summary) from ``children`` or the parent.
+    """The awaited input: ``chunk`` (None for the summary) from ``children`` or the parent.
 
-    In COMPUTE this node's own worker is waited for; ``children``, of the tree up, are those who are
-    behind too.
+    In COMPUTE, the node waits for its own worker, and ``children`` lists the children in the reduce
+    tree that are also behind.
     """
 
     phase: AttemptPhase
@@ -226,29 +230,29 @@ class StripeAttempt:
 
     @property
     def is_finished(self) -> bool:
-        """Tell whether the result is whole and checked."""
+        """Whether the result is complete and verified."""
         return self._finished
 
     @property
     def next_result(self) -> int:
-        """The chunk of the result that comes next; all below this one are here."""
+        """The index of the next result chunk; all earlier ones have arrived."""
         return self._returned
 
     @property
     def sent_up(self) -> int:
-        """Chunks that may be on their way up: all below this one."""
+        """The number of chunks released for sending up the reduce tree."""
         return self._summed
 
     def next_of(self, child: int) -> int:
-        """Return the chunk that is due from ``child``; the number of chunks after the last."""
+        """Return the next chunk expected from ``child``; after the last, the chunk count."""
         return self._arrived[child]
 
     def can_take(self, child: int) -> bool:
-        """Tell whether the next chunk of ``child`` has a free slot."""
+        """Return whether the next chunk of ``child`` has a free slot."""
         return self._arrived[child] - self._summed < self._shape.receive_slots
 
     def waiting(self) -> Waiting:
-        """Tell what comes next, as a value that the shell can put into words."""
+        """Return the input that the attempt is waiting for, for status messages."""
         if self._finished:
             return Waiting(AttemptPhase.FINISHED, None, ())
         if self._summed < self._shape.chunks:
@@ -262,11 +266,11 @@ class StripeAttempt:
         return Waiting(AttemptPhase.BROADCAST, due, ())
 
     def handle(self, event: Event) -> list[Action]:
-        """Apply one event and return what the shell must do, in order.
+        """Apply one event and return the actions that the daemon must execute, in order.
 
         Raises:
-            ContributionError: the parts that came together are not those of the round.
-            PeerError: a peer sent what cannot come at this point.
+            ContributionError: the combined contributions do not match the round.
+            PeerError: a peer sent a message that is invalid at this point.
         """
         assert not self._finished, f"{event} after the end of the attempt"
         match event:
@@ -274,7 +278,7 @@ class StripeAttempt:
                 assert self.can_take(child), "a child was read although its slots were full"
                 arrived = self._arrived[child]
                 if arrived >= self._shape.chunks:
-                    raise PeerError(f"sent a chunk after all {arrived}")
+                    raise PeerError(f"sent an extra chunk after all {arrived} chunks")
                 self._arrived[child] = arrived + 1
             case ResultChunkArrived():
                 return self._take_result()
@@ -282,10 +286,12 @@ class StripeAttempt:
                 assert self._own_ready <= count <= self._shape.chunks
                 self._own_ready = count
             case OwnFinished(part):
-                assert self._own_part is None, "the own computation ended twice"
-                assert self._own_ready == self._shape.chunks, "ended before its last chunk"
+                assert self._own_part is None, "the local computation finished twice"
+                assert self._own_ready == self._shape.chunks, (
+                    "the local computation finished before its last chunk"
+                )
                 self._own_part = part
-                if any(self._child_parts):  # by itself it is what the caller made it
+                if any(self._child_parts):  # the local part alone is trusted
                     self._check_parts()
             case ChildFinished(child, part):
                 self._take_summary(child, part)
@@ -294,17 +300,17 @@ class StripeAttempt:
         return self._advance()
 
     def _waiting_for_chunk(self, chunk: int) -> Waiting:
-        """Tell why ``chunk`` cannot go up yet."""
+        """Return the reason why ``chunk`` cannot be sent up yet."""
         if not self._shape.is_root and chunk >= self._returned + self._shape.window_chunks:
             return Waiting(AttemptPhase.BROADCAST, self._returned, ())
         behind = tuple(i for i, count in enumerate(self._arrived) if count <= chunk)
         if self._own_ready <= chunk:
             return Waiting(AttemptPhase.COMPUTE, chunk, behind)
-        assert behind, "nothing is missing, so the chunk should be on its way"
+        assert behind, "no input is missing, so the chunk should have been sent"
         return Waiting(AttemptPhase.REDUCE, chunk, behind)
 
     def _advance(self) -> list[Action]:
-        """Do all that the counters allow now."""
+        """Return all actions that the counters currently allow."""
         shape = self._shape
         limit = min(self._own_ready, *self._arrived) if self._arrived else self._own_ready
         if not shape.is_root:
@@ -323,7 +329,7 @@ class StripeAttempt:
         return actions
 
     def _close_up(self, actions: list[Action]) -> None:
-        """Send the merged figures after the last sum; at the root, end the attempt."""
+        """Send the merged summary after the last chunk; at the root, finish the attempt."""
         shape = self._shape
         if self._up_closed:
             return
@@ -343,7 +349,7 @@ class StripeAttempt:
         self._finished = True
 
     def _take_result(self) -> list[Action]:
-        """Pass a chunk of the result on first, and then send what the window allows by now."""
+        """Forward a result chunk first, then send the sums that the advanced window allows."""
         assert not self._shape.is_root
         if self._returned >= self._summed:
             raise PeerError(f"chunk {self._returned} of the result came before it was summed here")
@@ -353,25 +359,25 @@ class StripeAttempt:
         return passed + self._advance()
 
     def _take_summary(self, child: int, part: Part) -> None:
-        """Take a child's figures; they close its way up."""
+        """Record a child's summary, which ends its reduce phase."""
         if self._child_parts[child] is not None:
-            raise PeerError("closed its way up twice")
+            raise PeerError("sent its summary twice")
         missing = self._shape.chunks - self._arrived[child]
         if missing:
-            raise PeerError(f"closed its way up with {missing} chunks missing")
+            raise PeerError(f"sent its summary with {missing} chunks missing")
         self._child_parts[child] = part
         self._check_parts(blamed=child)
 
     def _end(self, figures: Tally) -> list[Action]:
-        """Take the parent's closing summary and pass it on."""
+        """Forward the parent's summary and finish the attempt."""
         assert not self._shape.is_root
         if not self._up_closed or self._returned < self._shape.chunks:
-            raise PeerError("the result was closed before it was whole")
+            raise PeerError("the result summary came before the result was complete")
         self._finished = True
         passed: list[Action] = [CloseDown(figures)] if self._shape.down_children else []
         return [*passed, Finish(figures, None)]
 
     def _check_parts(self, blamed: int | None = None) -> None:
-        """Refuse strangers and doubles as soon as they show, where it is known who sent them."""
+        """Reject non-participants and duplicates early, while the faulty child is known."""
         parts = [part for part in (self._own_part, *self._child_parts) if part is not None]
         check_parts(parts, self._shape.participants, blamed)

@@ -1,9 +1,9 @@
-"""The names of states and results: digests of their bytes, not against malice, but fast.
+"""Fast, non-cryptographic digests that identify states and results.
 
-A result is cut in blocks of fixed size, each is hashed by itself, and the digest is the hash of
-their hashes in order. So it can be computed while the result comes in, stripe by stripe and in any
-order of the stripes, each block while its bytes are still in the cache; and whoever has the whole
-result finds the same.
+A result is split into fixed-size blocks that are hashed separately, and its digest is the hash of
+the block hashes in order. The digest can therefore be computed while the result arrives, in any
+order of the stripes, with each block hashed while it is still in the CPU cache. Hashing the
+complete result gives the same digest.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,11 +19,11 @@ from greedw_p2p.reduction.layout import ELEMENT_BYTES, StripePart
 BLOCK_BYTES: Final = 256 * KIB
 
 Pieces: TypeAlias = tuple[tuple[int, int], ...]
-"""Parts of a result that are hashed at once: [start, stop) in bytes."""
+"""Byte ranges [start, stop) of a result, each of which is hashed in one call."""
 
 
 def blocks_of(content: memoryview) -> Iterator[memoryview]:
-    """Return the blocks of some bytes in order; the last may be shorter."""
+    """Yield the blocks of ``content`` in order; the last may be shorter."""
     for start in range(0, len(content), BLOCK_BYTES):
         yield content[start : start + BLOCK_BYTES]
 
@@ -34,26 +34,27 @@ def block_digest(block: memoryview) -> bytes:
 
 
 def joined_digest(digests: Iterable[bytes]) -> ContentDigest:
-    """Return the digest of all blocks from those of each, in order; empty where there are none."""
+    """Combine block digests, in order, into one digest; empty if there are no blocks."""
     joined = b"".join(digests)
     return ContentDigest(xxhash.xxh3_128_digest(joined)) if joined else NO_CONTENT
 
 
 def content_digest(content: memoryview) -> ContentDigest:
-    """Return the digest of a whole result."""
+    """Return the digest of a complete result."""
     return joined_digest(map(block_digest, blocks_of(content)))
 
 
 def state_digest(state: bytes | bytearray | memoryview) -> StateDigest:
-    """Return the digest that nodes compare after every round; empty where there is no state."""
+    """Return the state digest that nodes compare after every round; empty if there is no state."""
     return StateDigest(xxhash.xxh3_128_digest(state)) if len(state) else NO_STATE
 
 
 class ContentHash:
-    """The digests of a result and of each of its stripes, taken as their bytes become final.
+    """Incremental digests of a result and of each of its stripes, updated as bytes become final.
 
-    A stripe's digest is that of its pieces: a block, or as much of one as is the stripe's, without
-    gaps. So where there is one stripe, it is that of the result.
+    A stripe's digest combines the digests of its pieces. A piece is a block, or a contiguous part
+    of a block that belongs to the stripe. With a single stripe, the stripe's digest equals the
+    result's.
     """
 
     def __init__(self, content: memoryview, parts: Sequence[StripePart]) -> None:
@@ -63,12 +64,12 @@ class ContentHash:
         self.stripes = tuple(StripeHash(self, _pieces(part)) for part in parts)
 
     def digest(self) -> ContentDigest:
-        """Return the digest of the result, which is whole."""
-        assert not any(self._missing), "the result is not whole"
+        """Return the digest of the result, which must be complete."""
+        assert not any(self._missing), "the result is incomplete"
         return joined_digest(self._blocks)
 
     def hash_piece(self, start: int, stop: int) -> bytes:
-        """Hash a piece, and its block if that is whole now: once where both are the same."""
+        """Hash a piece, and its block if now complete; a whole-block piece is hashed once."""
         block = start // BLOCK_BYTES
         self._missing[block] -= stop - start
         found = block_digest(self._content[start:stop])
@@ -80,17 +81,17 @@ class ContentHash:
 
 
 class StripeHash:
-    """The digest of one stripe, taken piece by piece in the order in which its chunks travel."""
+    """The incremental digest of one stripe, computed piece by piece in transmission order."""
 
     def __init__(self, whole: ContentHash, pieces: Pieces) -> None:
         self._whole = whole
         self._pieces = pieces
         self._digests: list[bytes] = []
         self._missing = _length(pieces[0]) if pieces else 0
-        """Bytes of the next piece that are not final."""
+        """Bytes of the next piece that are not yet final."""
 
     def made_final(self, nbytes: int) -> None:
-        """Take note that the next so many bytes of the stripe are what they will be."""
+        """Record that the next ``nbytes`` of the stripe are final, and hash complete pieces."""
         self._missing -= nbytes
         while self._missing <= 0 and len(self._digests) < len(self._pieces):
             self._digests.append(self._whole.hash_piece(*self._pieces[len(self._digests)]))
@@ -99,8 +100,8 @@ class StripeHash:
                 self._missing += _length(self._pieces[done])
 
     def digest(self) -> ContentDigest:
-        """Return the digest of the stripe, which is whole."""
-        assert len(self._digests) == len(self._pieces), "the stripe is not whole"
+        """Return the digest of the stripe, which must be complete."""
+        assert len(self._digests) == len(self._pieces), "the stripe is incomplete"
         return joined_digest(self._digests)
 
 
@@ -110,9 +111,9 @@ def _length(piece: tuple[int, int]) -> int:
 
 @lru_cache(STRIPES_MAX)
 def _pieces(part: StripePart) -> Pieces:
-    """Cut a stripe at the boundaries of blocks, and where it does not go on in memory.
+    """Split a stripe at block boundaries and wherever it is not contiguous in memory.
 
-    The next attempt has mostly the same stripes.
+    The result is cached because consecutive attempts usually have the same stripes.
     """
     return tuple(_cut_runs(part))
 

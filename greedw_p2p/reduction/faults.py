@@ -15,10 +15,10 @@ from greedw_p2p.limits import NAME_CHARS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.record import Record
 
 NOT_FINITE: Final = "the gradients were not finite"
-"""The cause of an unusable result for which the job gives no other."""
+"""The default cause of an unusable result, if the job reports none."""
 
 MACHINES_NAMED_MAX: Final = 8
-"""Names that a message lists. One more is stored, to show that there are others."""
+"""Maximum number of machines named in a message. One more is stored to detect overflow."""
 
 _LOCATION: Final = re.compile(r"^round \d+$|\bsamples? \d")
 
@@ -47,7 +47,7 @@ class Fault(Record, frozen=True):
 
     @property
     def is_numeric(self) -> bool:
-        """Whether a value was not finite. An exception's text has a colon, whatever it says."""
+        """Whether the cause is a non-finite value; an exception's text always has a colon."""
         return "not finite" in self.cause and ": " not in self.cause
 
     def merged(self, other: "Fault") -> "Fault":

@@ -1,13 +1,14 @@
-"""How a gradient is cut: one flat vector, in buckets, among stripes, in chunks.
+"""Gradient layout: one flat vector, divided into buckets, stripes and chunks.
 
-Everything is counted as if elements were float32. An int64 takes the place of two, and a line
-(``kernels.lines``) that of 16. No boundary separates them: all are multiples of ``ALIGNMENT``, as
-chunks are whole cache lines.
+All sizes are counted in float32 elements. An int64 occupies two elements, and a quantization block
+(``kernels.lines``) occupies 16. No boundary splits either: bucket and stripe boundaries are
+multiples of ``ALIGNMENT``, and chunks are whole cache lines.
 
-A bucket is what backward finishes at once. Buckets travel in the order in which it does, which need
-not be that in which they lie in memory. A stripe is a run of every bucket, and is summed on its
-own, along trees of its own. A chunk is the slice that travels and is summed as one. Chunks never
-straddle buckets: a chunk can leave as soon as its bucket is ready, whatever comes after it.
+A *bucket* is a range that the backward pass finishes at one time. Buckets are sent in the order in
+which they finish, which may differ from their order in memory. A *stripe* consists of one range of
+every bucket and is reduced independently, along its own trees. A *chunk* is the unit of
+transmission and summation. Chunks never span buckets, so a chunk can be sent as soon as its bucket
+is ready.
 """
 
 from collections.abc import Sequence
@@ -23,15 +24,14 @@ ELEMENT_BYTES: Final = 4
 """Bytes of a float32."""
 
 ALIGNMENT: Final = 16
-"""Elements: every bucket is a multiple of it, and so is every stripe's part of it, so that each
-starts on a cache line of its own."""
+"""Alignment in elements of buckets and of their stripe parts; each starts on a cache line."""
 
 
 class ElementKind(StrEnum):
-    """What a vector consists of, and so how vectors are added.
+    """The element type of a vector, which determines how vectors are added.
 
-    A sum of floats is divided by the round's samples before the result goes out, and so is one of
-    lines, which stand for floats; integers are not.
+    Sums of floats, including quantized floats, are divided by the round's sample count before the
+    result is broadcast. Sums of integers are not.
     """
 
     FLOAT32 = "float32"
@@ -40,9 +40,10 @@ class ElementKind(StrEnum):
 
 
 class ChunkSpan(msgspec.Struct, frozen=True, gc=False):
-    """A chunk of a stripe: its index among the stripe's chunks, its bucket, its number in there.
+    """One chunk of a stripe: the elements [start, stop) of the flat vector.
 
-    Its elements are [start, stop) of the flat vector.
+    ``index`` is its position among the stripe's chunks, and ``number`` its position within
+    ``bucket``.
     """
 
     index: int
@@ -58,7 +59,7 @@ class ChunkSpan(msgspec.Struct, frozen=True, gc=False):
 
 
 class ElementRun(msgspec.Struct, frozen=True, gc=False):
-    """The elements [start, stop) of the flat vector, all of one bucket."""
+    """The elements [start, stop) of the flat vector, all within one bucket."""
 
     bucket: int
     start: int
@@ -66,23 +67,23 @@ class ElementRun(msgspec.Struct, frozen=True, gc=False):
 
 
 class StripePart(msgspec.Struct, frozen=True, gc=False):
-    """What one stripe carries: a run of each bucket, in the order in which they travel.
+    """The elements of one stripe: a range of each bucket, in transmission order.
 
-    Of small buckets it may have none.
+    A stripe may have no range of a small bucket.
     """
 
     runs: tuple[ElementRun, ...]
 
     @property
     def elements(self) -> int:
-        """Elements of the stripe."""
+        """The number of elements in the stripe."""
         return sum(run.stop - run.start for run in self.runs)
 
     def chunks(self, chunk_bytes: int) -> tuple[ChunkSpan, ...]:
-        """Return all chunks in order, of ``chunk_bytes`` each but for the last of a bucket.
+        """Return all chunks in order; each has ``chunk_bytes``, except the last of a bucket.
 
         Raises:
-            ValueError: if a chunk would hold no whole element.
+            ValueError: ``chunk_bytes`` is smaller than one element.
         """
         step = chunk_bytes // ELEMENT_BYTES
         if step < 1:
@@ -97,10 +98,10 @@ class StripePart(msgspec.Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True)
 class BucketLayout:
-    """The elements of each bucket, as they lie in memory; empty where nothing is summed.
+    """The element count of each bucket in memory order; empty if the job reduces nothing.
 
-    ``order`` has the numbers of the buckets as backward finishes them, and as they travel; where it
-    is empty, that is how they lie.
+    ``order`` lists the bucket numbers in the order in which the backward pass finishes them, which
+    is the transmission order. If it is empty, the memory order applies.
     """
 
     buckets: tuple[int, ...]
@@ -115,49 +116,49 @@ class BucketLayout:
                     f" {ALIGNMENT} up"
                 )
         if self.order and sorted(self.order) != list(range(len(self.buckets))):
-            raise ValueError(f"{self.order} is no order of {len(self.buckets)} buckets")
+            raise ValueError(f"{self.order} is not an order of {len(self.buckets)} buckets")
 
     @property
     def sequence(self) -> tuple[int, ...]:
-        """The numbers of all buckets in the order in which they become final, and travel."""
+        """The bucket numbers in the order in which the buckets become final and are sent."""
         return self.order or tuple(range(len(self.buckets)))
 
     @property
     def places(self) -> tuple[int, ...]:
-        """The place of each bucket, by number, among those that travel."""
+        """The position of each bucket in the transmission order, indexed by bucket number."""
         return tuple(map(self.sequence.index, range(len(self.buckets))))
 
     @property
     def elements(self) -> int:
-        """Elements of the flat vector."""
+        """The number of elements in the flat vector."""
         return sum(self.buckets)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the flat vector."""
+        """The size of the flat vector in bytes."""
         return self.elements * ELEMENT_BYTES
 
     def offset_of(self, bucket: int) -> int:
-        """Return the first element of ``bucket`` within the flat vector."""
+        """Return the offset in elements of ``bucket`` within the flat vector."""
         return sum(self.buckets[:bucket])
 
     def slice_of(self, bucket: int) -> slice:
-        """Return where the elements of ``bucket`` lie within the flat vector."""
+        """Return the slice of the flat vector that holds ``bucket``."""
         start = self.offset_of(bucket)
         return slice(start, start + self.buckets[bucket])
 
     def divided(self, weights: Sequence[int]) -> tuple[StripePart, ...]:
-        """Divide every bucket among as many stripes as there are weights, in proportion to them.
+        """Split every bucket into one stripe per weight, in proportion to the weights.
 
-        Boundaries are rounded down to the alignment, so every node finds the same ones, and a
-        bucket of few elements may have none for some of the stripes.
+        Boundaries are rounded down to ``ALIGNMENT``, identically on every node. Some stripes may
+        therefore get no part of a small bucket.
         """
         return _divided(self, tuple(weights))
 
 
 @lru_cache(8)
 def _divided(layout: BucketLayout, weights: tuple[int, ...]) -> tuple[StripePart, ...]:
-    """Divide a layout; each attempt asks for it, and the plan seldom changes."""
+    """Split a layout into stripes; cached because the plan rarely changes between attempts."""
     assert weights
     assert min(weights) >= 1
     bounds = (0, *accumulate(weights))

@@ -1,8 +1,8 @@
-"""Whose work is in a sum: parts, how they join, and what must be true of them.
+"""The contributions and metrics that accompany a partial sum, and their validation.
 
-A participant's work is one run of units, or several where it took over those of participants that
-dropped out. One without any units still names itself, with an empty run: that its figures are in
-the sum must show, too.
+A participant contributes one range of work units, or several if it took over units from
+participants that dropped out. A participant without units is listed with an empty range, which
+shows that its metrics are included in the sum.
 """
 
 import math
@@ -16,7 +16,10 @@ from greedw_p2p.ids import Counter, MemberId
 from greedw_p2p.record import Record
 
 FAULT_CHARS_MAX: Final = 300
-"""Enough for sample numbers and an exception's first line. The machine's log has the rest."""
+"""Maximum fault length: enough for sample numbers and an exception's first line.
+
+The full error is in the machine's log.
+"""
 
 FaultText = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
 
@@ -29,7 +32,7 @@ class UnitRun(Record, frozen=True):
 
 
 class Contribution(Record, frozen=True):
-    """One participant's part in a sum: the units [start, start + units) of the round."""
+    """One participant's contribution to a sum: the units [start, start + units) of the round."""
 
     member: MemberId
     start: Counter
@@ -37,16 +40,16 @@ class Contribution(Record, frozen=True):
 
 
 class Tally(Record, frozen=True):
-    """What units came to, beside their gradients: sums over their samples.
+    """Training metrics of a set of work units, summed over their samples.
 
-    ``loss_sum`` is NaN or infinite where the state or the samples gave a loss that is; nothing
-    replaces it by a number. Floats are added in the order of the tree, and the root's figure is
-    what counts. ``correct`` counts samples whose most likely class is the right one.
+    ``loss_sum`` is NaN or infinite if the state or the samples produced such a loss; it is never
+    replaced by a finite number. Floats are added in tree order, and the root's value is
+    authoritative. ``correct`` counts the samples whose most likely class is the true one.
 
     ``weight`` is the sum of the weights that a program's loss returned, or 0 if it returns none.
     ``skipped`` counts the samples that are missing from ``loss_sum``: those of local steps that
     were not taken, and held-out samples whose loss is not finite. ``fault`` names the first cause
-    of skipped samples or of a loss that is not finite, if the job knows it.
+    of skipped samples or of a non-finite loss, if the job knows it.
     """
 
     samples: Counter
@@ -58,7 +61,7 @@ class Tally(Record, frozen=True):
 
     @property
     def mean_loss(self) -> float:
-        """The loss per unit of weight, or else per sample that was not skipped."""
+        """The loss per unit of weight or, without weights, per sample that was not skipped."""
         return self.loss_sum / (self.weight or max(self.samples - self.skipped, 1))
 
     @property
@@ -68,10 +71,10 @@ class Tally(Record, frozen=True):
         return is_finite and (self.skipped < self.samples or not self.skipped)
 
     def sendable(self) -> "Tally":
-        """Return the tally with a fault of at most ``FAULT_CHARS_MAX`` bytes of valid UTF-8.
+        """Return a copy whose fault is at most ``FAULT_CHARS_MAX`` bytes of valid UTF-8.
 
-        An exception may quote a file name that is not UTF-8, and a frame's limit is in bytes. A
-        traceback is cut between lines: half a line of source would be a wrong quotation.
+        An exception may quote a file name that is not UTF-8, and frame limits are in bytes. A
+        traceback is truncated between lines, because half a source line would be misleading.
         """
         if not self.fault:
             return self
@@ -82,7 +85,7 @@ class Tally(Record, frozen=True):
         return msgspec.structs.replace(self, fault=encoded.decode(errors="ignore"))
 
     def plus(self, other: "Tally") -> "Tally":
-        """Return the sum, ``self`` first."""
+        """Return the sum of both, with ``self`` as the first operand."""
         return Tally(
             self.samples + other.samples,
             self.loss_sum + other.loss_sum,
@@ -94,21 +97,21 @@ class Tally(Record, frozen=True):
 
 
 class Evaluation(Record, frozen=True):
-    """What the held-out samples came to after so many rounds: one node has scored them all."""
+    """Held-out metrics after ``rounds_done`` rounds; a single node evaluated all samples."""
 
     rounds_done: Counter
     tally: Tally
 
 
 class Part(msgspec.Struct, frozen=True, gc=False):
-    """Whose work a sum holds, and its figures: at least one run of every member in it."""
+    """The contributions in a partial sum, at least one per member, and their metrics."""
 
     contributions: tuple[Contribution, ...]
     figures: Tally
 
 
 def merge(parts: Iterable[Part]) -> Part:
-    """Add the figures in order, and join the contributions."""
+    """Add the parts' metrics in order and concatenate their contributions."""
     first, *others = parts
     contributions, figures = first.contributions, first.figures
     for part in others:
@@ -118,26 +121,28 @@ def merge(parts: Iterable[Part]) -> Part:
 
 
 def _in_order(contributions: Iterable[Contribution]) -> list[Contribution]:
-    """Return those that have units, by where these begin."""
+    """Return the non-empty contributions, sorted by their first unit."""
     return sorted([r for r in contributions if r.units], key=lambda r: (r.start, r.units, r.member))
 
 
 def check_parts(
     parts: Sequence[Part], participants: Sequence[MemberId], blamed: int | None
 ) -> None:
-    """Refuse strangers, members that are in two parts, and units that are in the sum twice.
+    """Reject non-participants, members that are in two parts, and duplicate units.
 
     Raises:
-        ContributionError: naming ``blamed``, the child whose part was the last to come.
+        ContributionError: with ``blamed``, the child whose part arrived last.
     """
     allowed = frozenset(participants)
     seen: set[MemberId] = set()
     for part in parts:
-        # In the order of the runs, so that every node names the same fault.
+        # Check in contribution order, so that every node reports the same fault.
         members = [r.member for r in part.contributions]
         for member in members:
             if member not in allowed:
-                raise ContributionError(f"{_name(member)} takes no part in this round", blamed)
+                raise ContributionError(
+                    f"{_name(member)} is not a participant of this round", blamed
+                )
             if member in seen:
                 raise ContributionError(f"{_name(member)} is in the sum twice", blamed)
         seen.update(members)
@@ -147,10 +152,10 @@ def check_parts(
 def check_round(
     contributions: tuple[Contribution, ...], participants: tuple[MemberId, ...], total_units: int
 ) -> None:
-    """Check that every participant is in the sum, and every unit; none is in it twice by now.
+    """Check that the sum covers every participant and unit; duplicates are already rejected.
 
     Raises:
-        ContributionError: somebody is missing, or units are.
+        ContributionError: a participant or a unit is missing.
     """
     present = {r.member for r in contributions}
     absent = [member for member in participants if member not in present]
@@ -160,8 +165,8 @@ def check_round(
     for r in _in_order(contributions):
         if r.start != covered:
             raise ContributionError(
-                f"the units leave a hole at {covered}: {_name(r.member)} computed"
-                f" [{r.start}, {r.start + r.units}), all before it reach {covered}",
+                f"the units leave a gap at {covered}: {_name(r.member)} computed [{r.start}, "
+                f"{r.start + r.units}), the preceding units end at {covered}",
                 None,
             )
         covered += r.units
@@ -170,7 +175,7 @@ def check_round(
 
 
 def _check_overlaps(contributions: list[Contribution], blamed: int | None) -> None:
-    """Refuse units that are in the sum twice, and an empty run beside others of its member."""
+    """Reject duplicate units, and an empty range from a member that has other ranges."""
     members = [r.member for r in contributions]
     for r in contributions:
         if not r.units and members.count(r.member) > 1:
@@ -179,13 +184,13 @@ def _check_overlaps(contributions: list[Contribution], blamed: int | None) -> No
     for r in _in_order(contributions):
         if r.start < reached:
             raise ContributionError(
-                f"the units overlap at {r.start}: {_name(r.member)} computed"
-                f" [{r.start}, {r.start + r.units}), all before it reach {reached}",
+                f"the units overlap at {r.start}: {_name(r.member)} computed [{r.start}, "
+                f"{r.start + r.units}), the preceding units end at {reached}",
                 blamed,
             )
         reached = r.start + r.units
 
 
 def _name(member: MemberId) -> str:
-    """Return a life of a node in a form for messages."""
+    """Format a member as ``node/incarnation`` for error messages."""
     return f"{member.node[:8]}/{member.incarnation}"

@@ -1,1 +1,1 @@
-"""A slow machine on a slow link, where there is neither: what the daemons of a lab are told of."""
+"""Emulation of slow machines and slow links for the daemons of a lab."""

@@ -1,8 +1,8 @@
-"""The conditions of a lab: what each node can send, receive and compute, in memory shared by all.
+"""The emulated conditions of a lab: each node's bandwidth and slowdown, in shared memory.
 
-One small file, mapped by every daemon and worker of the lab and by whoever changes it, so that a
-change holds at once and no message has to tell of it. The token buckets' states are there as well:
-what a node receives is limited altogether, and its senders are processes of their own.
+Every daemon and worker of the lab maps one small file, as does any command that changes it, so a
+change takes effect immediately without a message. The file also holds the token buckets' states,
+because a node's download limit is shared by senders in separate processes.
 """
 
 import fcntl
@@ -25,10 +25,10 @@ from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.limits import KIB
 
 VARIABLE: Final = "GREEDW_LAB"
-"""Tells a process of a lab which node it belongs to, and where the file is: ``lab-3:/path``."""
+"""The environment variable with a lab process's node name and the file's path: ``lab-3:/path``."""
 
 MBIT: Final = 125_000
-"""Bytes per second."""
+"""One Mbit/s in bytes per second."""
 
 PERMILLE: Final = 1000
 
@@ -37,20 +37,23 @@ MBIT_MAX: Final = 10_000.0
 SLOWDOWN_MAX: Final = 1000.0
 
 PIECE_NS: Final = 4_000_000
-"""Pieces take about so long at the rate: several connections share a link in turns of that."""
+"""Target transmission time of one piece; connections share a link in time slices of this length."""
 
 PIECE_BYTES_MIN: Final = 2 * KIB
 PIECE_BYTES_MAX: Final = 64 * KIB
 BURST_PIECES: Final = 2
-"""A burst must outlast a late timer, or the rate is not reached on a busy machine."""
+"""Burst size in pieces. It must cover a late timer, or a busy host misses the target bandwidth."""
 
 ALONE_WAIT_S: Final = 20.0
 ALONE_TRY_S: Final = 0.005
-"""A process measures for less than a second, but it may be stopped just then."""
+"""Timeout and poll interval for the measurement lock.
+
+A measurement takes less than a second, but the process that holds the lock may be stopped.
+"""
 
 _NAME_BYTES: Final = 64
 _WORDS: Final = 24
-"""Of 8 bytes, for each node: eight for the name, then the fields."""
+"""8-byte words per node: eight for the name, followed by the fields."""
 
 
 class _Field(IntEnum):
@@ -68,28 +71,28 @@ class _Field(IntEnum):
 
 
 def job_number(job: str) -> int:
-    """Return what stands for a job's id where its cost is kept."""
+    """Return the 64-bit hash of a job id, under which the job's cost is stored."""
     return xxhash.xxh3_64_intdigest(job.encode())
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConditions:
-    """What one node can do; a rate of 0 is no limit."""
+    """One node's emulated bandwidth and slowdown; a bandwidth of 0 means unlimited."""
 
     up_mbit: float = 0.0
     down_mbit: float = 0.0
     slowdown: float = 1.0
-    """How many times longer than on this machine any computation of its workers takes."""
+    """The factor by which the node's workers compute more slowly than the host."""
 
 
 class Conditions:
-    """The file, mapped."""
+    """The memory-mapped conditions file of a lab."""
 
     def __init__(self, path: Path) -> None:
-        """Map a file that ``create`` has made.
+        """Map a file that was made by ``create``.
 
         Raises:
-            DaemonError: there is none, or it is something else.
+            DaemonError: the file cannot be opened or mapped.
         """
         self.path = path
         try:
@@ -100,7 +103,7 @@ class Conditions:
             raise DaemonError(
                 f"the conditions of the lab cannot be read: {path}: {error}"
             ) from error
-        # Whole words are read and written at once by the processor.
+        # The processor reads and writes aligned words atomically.
         self._words = memoryview(self._memory).cast("Q")
         names = [
             self._memory[start : start + _NAME_BYTES].rstrip(b"\0").decode()
@@ -110,7 +113,7 @@ class Conditions:
 
     @classmethod
     def create(cls, path: Path, nodes: Mapping[str, NodeConditions]) -> Self:
-        """Make the file, for nodes by name."""
+        """Create and map the file with the given conditions by node name."""
         records = (name.encode().ljust(_WORDS * 8, b"\0") for name in nodes)
         path.write_bytes(b"".join(records))
         conditions = cls(path)
@@ -120,23 +123,23 @@ class Conditions:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The nodes, in order."""
+        """The node names, in file order."""
         return tuple(self._numbers)
 
     def of(self, name: str) -> NodeConditions:
-        """Return what holds for a node now."""
+        """Return a node's current conditions."""
         up, down = self._word(name, _Field.UP), self._word(name, _Field.DOWN)
         slowdown = self._word(name, _Field.SLOWDOWN)
         return NodeConditions(up / MBIT, down / MBIT, slowdown / PERMILLE)
 
     def set(self, name: str, node: NodeConditions) -> None:
-        """Let other conditions hold for a node, from now on."""
+        """Set a node's conditions; they take effect immediately."""
         self._set_word(name, _Field.UP, round(node.up_mbit * MBIT))
         self._set_word(name, _Field.DOWN, round(node.down_mbit * MBIT))
         self._set_word(name, _Field.SLOWDOWN, round(node.slowdown * PERMILLE))
 
     def set_cost(self, name: str, job: int, cost: JobCost) -> None:
-        """Keep what a node has found a job to cost."""
+        """Store a node's measurement of a job's cost."""
         self._set_word(name, _Field.JOB, 0)
         self._set_word(name, _Field.SAMPLE_NS, round(cost.sample_ns))
         self._set_word(name, _Field.FIXED_NS, round(cost.fixed_ns))
@@ -144,9 +147,9 @@ class Conditions:
         self._set_word(name, _Field.JOB, job)
 
     def cost_of(self, job: int) -> JobCost:
-        """Return the least that any node has found a job to cost, of each figure.
+        """Return the minimum of each cost component over all nodes that measured the job.
 
-        All are on the same host, so who found more was disturbed.
+        All nodes run on the same host, so a higher measurement is due to interference.
         """
         fields = _Field.SAMPLE_NS, _Field.FIXED_NS, _Field.APPLY_NS
         found = [
@@ -157,9 +160,10 @@ class Conditions:
         return JobCost(*map(min, zip(*found, strict=True)))
 
     def round_ns(self, name: str, job: int, found_ns: int) -> int:
-        """Return what a round of a job costs, as the first node has found that asked.
+        """Return a job's round time as measured by the first node that called this method.
 
-        If each told its own, equal machines would seem to differ as the host's load changes.
+        With per-node measurements, identical machines would appear to differ as the host's load
+        changes.
         """
         for other in self._numbers:
             if self._word(other, _Field.ROUND_JOB) == job:
@@ -169,15 +173,15 @@ class Conditions:
         return found_ns
 
     def piece_bytes(self, source: str, target: str) -> int:
-        """Return how much to send at a time from one node to another; 0 where nothing limits it."""
+        """Return the piece size for sending from ``source`` to ``target``; 0 if unlimited."""
         rates = self._word(source, _Field.UP), self._word(target, _Field.DOWN)
         return min((_piece_bytes(rate) for rate in rates if rate), default=0)
 
     def take(self, source: str, target: str, nbytes: int, now_ns: int) -> int | None:
-        """Take a piece's tokens at both its ends; return when it may pass.
+        """Take a piece's tokens at both ends and return the time at which it may be sent.
 
-        None: another process is at the buckets in this moment. Waiting for it here could last, as
-        it may have been stopped.
+        Return None if another process holds the lock of the token buckets. This call does not
+        block, because that process may be stopped.
         """
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -193,9 +197,9 @@ class Conditions:
 
     @contextmanager
     def alone(self) -> Generator[None]:
-        """Measure while no other process of the lab measures; who waits for long does not wait on.
+        """Hold the lab-wide measurement lock, or proceed without it after ``ALONE_WAIT_S``.
 
-        This lock and that of the buckets are of two kinds, and do not know of each other.
+        This ``lockf`` lock is independent of the ``flock`` lock that guards the token buckets.
         """
         until = time.monotonic() + ALONE_WAIT_S
         while not self._lock() and time.monotonic() < until:
@@ -216,7 +220,7 @@ class Conditions:
         bytes_per_s = self._word(name, rate)
         if not bytes_per_s:
             return now_ns
-        # The rate may have been lowered since the piece was cut.
+        # The bandwidth may have been lowered since the piece's size was chosen.
         burst = max(BURST_PIECES * _piece_bytes(bytes_per_s), nbytes)
         taken = _bucket(bytes_per_s, burst).take(self._word(name, state), nbytes, now_ns)
         self._set_word(name, state, taken.full_ns)
@@ -231,35 +235,35 @@ class Conditions:
 
 @dataclass(frozen=True, slots=True)
 class LabPlace:
-    """The node of a lab that this process belongs to."""
+    """The lab node that this process belongs to."""
 
     node: str
     conditions: Conditions
 
     @property
     def slowdown(self) -> float:
-        """How many times longer computations take here."""
+        """The node's current compute slowdown factor."""
         return self.conditions.of(self.node).slowdown
 
 
 @cache
 def place_of_process() -> LabPlace | None:
-    """Return this process's place in a lab, None outside of one.
+    """Return the lab node of this process, or None outside a lab.
 
     Raises:
-        DaemonError: the lab's file is gone.
+        DaemonError: the lab's conditions file is missing.
     """
     node, _, path = os.environ.get(VARIABLE, "").partition(":")
     return LabPlace(node, Conditions(Path(path))) if node else None
 
 
 def slowdown_of_process() -> float:
-    """Return how many times longer this node's computations take than elsewhere on this machine."""
+    """Return this process's emulated compute slowdown factor; 1 outside a lab."""
     place = place_of_process()
     return 1.0 if place is None else place.slowdown
 
 
-# These are asked thousands of times a second, and seldom for another rate.
+# Cached: both are called thousands of times per second, and the bandwidth rarely changes.
 
 _bucket = lru_cache(TokenBucket)
 

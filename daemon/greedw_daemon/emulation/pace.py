@@ -1,14 +1,14 @@
-"""A slow processor: after each piece of real work a thread waits, in proportion to what it takes.
+"""Emulation of a slow CPU: a thread sleeps after each piece of work, in proportion to its cost.
 
-Nothing is left out and nothing is computed twice: a computation that takes 10 ms here takes 40 ms
-at a slowdown of 4.
+All work is done exactly once: a computation that takes 10 ms on the host takes 40 ms at a slowdown
+of 4.
 
-The nodes of a lab share the host's cores and caches, and so the same samples take now more and now
-less time. On slow machines of their own they would not, and slowed down twenty times, a few
-milliseconds of that would look like a machine whose speed changes with every round. So samples are
-slowed down by what they cost when the job was loaded, and each node timed them again and again: the
-least that any node has found counts for all. So is applying a result. Other work is slowed down by
-the processor time that it takes, not by time on the clock.
+The nodes of a lab share the host's cores and caches, so the time for the same samples varies, which
+it would not on separate slow machines. At a slowdown of 20, a few milliseconds of jitter would look
+like a machine whose speed changes every round. The delays for computing samples and for applying a
+result are therefore based on the cost measured when the job was loaded: each node times the work
+repeatedly, and the minimum over all nodes is used. Other work is delayed in proportion to its CPU
+time, not its wall-clock time.
 """
 
 import time
@@ -18,18 +18,21 @@ from greedw_daemon.emulation.conditions import LabPlace, job_number
 from greedw_p2p.jobs.cost import JobCost
 
 SLEEP_NS_MIN: Final = 500_000
-"""Shorter waits are put together: each ends some 60 us late."""
+"""Shorter sleeps are accumulated, because each sleep overshoots by about 60 us."""
 
 LATE_NS_MAX: Final = 100_000
-"""No more than this is made up for by other work: after a wait that ended 3 ms late on a busy host,
-a machine would seem three times as fast for a round, and get most of the next one."""
+"""Maximum oversleep that is credited to the next piece of work.
+
+Otherwise, after a sleep that ended 3 ms late on a busy host, a machine would appear three times as
+fast for one round and get most of the next round's samples.
+"""
 
 
 class EmulatedPace:
-    """Keeps one thread at the pace of a slower machine."""
+    """Throttles one thread to the speed of a slower machine."""
 
     def __init__(self, place: LabPlace) -> None:
-        """Begin now, in this place of a lab."""
+        """Start throttling the calling thread for the given lab node."""
         self._place = place
         self._job = 0
         self._worked_ns = time.thread_time_ns()
@@ -38,12 +41,12 @@ class EmulatedPace:
         self._passed_ns = 0.0
         self._samples_ns = 0
         self._strain = 1.0
-        """How many times longer than expected the last samples took."""
+        """The ratio of actual to expected CPU time of the last samples, at least 1."""
 
     def load(self, job: str, cost: JobCost | None) -> None:
-        """Go on with a job, and let the other nodes of the lab know what it was found to cost.
+        """Switch to a job and share its measured cost with the other nodes of the lab.
 
-        Where no node has found that, it is slowed down by what it takes.
+        If no node has measured the cost, delays are based on the actual CPU time.
         """
         self._job = job_number(job)
         if cost is not None:
@@ -53,41 +56,41 @@ class EmulatedPace:
         return self._place.conditions.cost_of(self._job)
 
     def begin(self) -> None:
-        """Work begins: what this thread did before does not count."""
+        """Start a piece of work; the thread's earlier CPU time is not counted."""
         self._owed_ns = max(self._owed_ns, -LATE_NS_MAX)
         self._worked_ns = time.thread_time_ns()
 
     def begin_samples(self, samples: int) -> None:
-        """Begin computing so many samples; ``computed`` ends that unless it is called off."""
+        """Start computing ``samples`` samples; call ``computed`` at the end unless canceled."""
         cost = self._cost()
         self._expected_ns = cost.of(samples) if cost.sample_ns else 0
         self._passed_ns, self._samples_ns = 0.0, 0
         self.begin()
 
     def keep(self) -> None:
-        """Wait for as long as the work since the last call would take longer elsewhere."""
+        """Sleep for the extra time that the slower machine needs for the latest work."""
         self._wait_for(self._since_ns())
 
     def keep_applying(self, part: float) -> None:
-        """Do so after applying this part of a result, from 0 to 1."""
+        """Sleep after applying the fraction ``part`` (0 to 1) of a result."""
         worked_ns = self._since_ns()
         apply_ns = self._cost().apply_ns
         self._wait_for(part * apply_ns if apply_ns else worked_ns)
 
     def keep_computing(self) -> None:
-        """Do so in the middle of a computation of samples."""
+        """Sleep for the progress so far in a computation of samples."""
         self._samples_ns += self._since_ns()
         self._pass(self._samples_ns / self._strain)
 
     def computed(self) -> None:
-        """Wait for the rest at the end of a computation of samples."""
+        """Sleep for the remaining cost at the end of a computation of samples."""
         self._samples_ns += self._since_ns()
         if self._expected_ns:
             self._strain = max(self._samples_ns / self._expected_ns, 1.0)
         self._pass(self._expected_ns or self._samples_ns)
 
     def _pass(self, until_ns: float) -> None:
-        """Wait for what of the samples' cost has not been waited for until now."""
+        """Sleep for the samples' cost up to ``until_ns`` that has not been charged yet."""
         until_ns = min(until_ns, self._expected_ns or until_ns)
         passed_ns, self._passed_ns = self._passed_ns, max(until_ns, self._passed_ns)
         self._wait_for(self._passed_ns - passed_ns)
@@ -98,11 +101,11 @@ class EmulatedPace:
         return worked_ns
 
     def _wait_for(self, work_ns: float) -> None:
-        """Wait for as long as so much work would take longer elsewhere."""
+        """Sleep for the extra time that ``work_ns`` of work takes on the slower machine."""
         self._owed_ns += work_ns * (self._place.slowdown - 1)
         if self._owed_ns >= SLEEP_NS_MIN:
             began_ns = time.monotonic_ns()
             time.sleep(self._owed_ns / 1e9)
-            # A wait that lasted too long is made up for by the next one.
+            # Oversleep is subtracted from the next sleep.
             self._owed_ns -= time.monotonic_ns() - began_ns
         self._worked_ns = time.thread_time_ns()

@@ -1,6 +1,6 @@
-"""A job as a slower machine would compute it: the same results, later.
+"""Job wrappers that emulate a slower machine: the results are the same but take longer.
 
-A worker of a lab puts this around its job when it opens it, and needs to know no more of the lab.
+A lab's worker wraps its job when it opens the job, and needs no other knowledge of the lab.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,14 +14,17 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import Tally
 
 SCORED_AT_ONCE: Final = 64
-"""Held-out samples between two waits. All at once would take a core from the other nodes for long,
-and what is measured with that would be the host. A few dozen take no longer each than hundreds."""
+"""Number of held-out samples evaluated between two sleeps.
+
+Evaluating all in one call would occupy a core for a long time and distort the other nodes'
+measurements. The time per sample is the same for a few dozen as for hundreds.
+"""
 
 
 def slowed(job: Job, spec: JobSpec, place: LabPlace, cost: JobCost | None) -> Job:
-    """Return the job as slow as this place of a lab is, from now on and whenever that changes.
+    """Wrap a job so that it follows the lab node's slowdown, including later changes.
 
-    ``cost`` is what the job was found to cost here, None where it was not timed.
+    ``cost`` is the job's cost as measured on this node, or None if it was not measured.
     """
     pace = EmulatedPace(place)
     pace.load(spec.id, cost)
@@ -33,25 +36,25 @@ def slowed(job: Job, spec: JobSpec, place: LabPlace, cost: JobCost | None) -> Jo
 
 
 class SlowJob:
-    """Implements :class:`greedw_p2p.jobs.job.Job` around another one."""
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.Job`."""
 
     def __init__(self, job: Job, pace: EmulatedPace, grain: int) -> None:
-        """Keep ``job`` at ``pace``; its held-out samples are scored in multiples of ``grain``."""
+        """Throttle ``job`` with ``pace``; evaluate samples in multiples of ``grain``."""
         self._job = job
         self._pace = pace
         self._scored = -(-SCORED_AT_ONCE // grain) * grain
 
     @property
     def layout(self) -> JobLayout:
-        """The sizes of sums and state."""
+        """The sizes of the gradient and the state."""
         return self._job.layout
 
     def warm(self) -> None:
-        """Compile as fast as this machine can: a lab is to be there soon."""
+        """Compile at full speed, so that a lab starts quickly."""
         self._job.warm()
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write the state before the first round, as fast as this machine can."""
+        """Write the initial state at full speed."""
         self._job.initial_state(state)
 
     def compute(
@@ -64,7 +67,7 @@ class SlowJob:
         gradient: Gradient,
         ready: Callable[[int], None],
     ) -> Tally:
-        """Compute a share, each bucket of which is ready when the slower machine would have it."""
+        """Compute a share; report each bucket as ready when the slower machine would."""
         self._pace.begin_samples(count)
         found = self._job.compute(
             state, round_number, start, count, gradient=gradient, ready=self._in_time(ready)
@@ -75,13 +78,13 @@ class SlowJob:
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
-        """Write the state after a round."""
+        """Apply a round's result and write the new state."""
         self._pace.begin()
         self._job.apply(state, round_number, result, new_state)
         self._pace.keep_applying(1.0)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
-        """Score held-out samples, a few at a time."""
+        """Evaluate held-out samples in small batches."""
         self._pace.begin()
         found = Tally(0, 0.0, 0)
         for first, size in self._scored_at_once(start, count):
@@ -95,7 +98,7 @@ class SlowJob:
             yield first, min(self._scored, stop - first)
 
     def _in_time(self, tell: Callable[[int], None]) -> Callable[[int], None]:
-        """Return what tells of a bucket once the samples' work so far has taken its time."""
+        """Wrap a bucket callback so that it first sleeps for the work done so far."""
 
         def told(bucket: int) -> None:
             self._pace.keep_computing()
@@ -105,14 +108,14 @@ class SlowJob:
 
 
 def _is_there(bucket: int) -> None:
-    """Let a bucket of the state be read: nobody said that it may be missing."""
+    """Do nothing: the default ``needs`` callback, for a state that is already complete."""
 
 
 class SlowEarlyJob(SlowJob):
-    """Implements :class:`greedw_p2p.jobs.job.EarlyJob` around another one."""
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
 
     def __init__(self, job: EarlyJob, pace: EmulatedPace, grain: int) -> None:
-        """Keep ``job`` at ``pace``."""
+        """Throttle ``job`` with ``pace``."""
         super().__init__(job, pace, grain)
         self._early_job = job
 
@@ -124,7 +127,7 @@ class SlowEarlyJob(SlowJob):
         new_state: StateBytes,
         bucket: int,
     ) -> None:
-        """Write one bucket of the state after a round, perhaps in the middle of ``compute``."""
+        """Write one bucket of the new state; this may be called during ``compute``."""
         self._pace.begin()
         self._early_job.apply_bucket(state, round_number, result, new_state, bucket)
         layout = self.layout.gradient
@@ -141,7 +144,7 @@ class SlowEarlyJob(SlowJob):
         ready: Callable[[int], None],
         needs: Callable[[int], None] = _is_there,
     ) -> Tally:
-        """Compute a share that also needs each bucket only when the slower machine would."""
+        """Compute a share; request each state bucket only when the slower machine would."""
         self._pace.begin_samples(count)
         found = self._early_job.compute(
             state,
@@ -157,15 +160,15 @@ class SlowEarlyJob(SlowJob):
 
 
 class SlowWalkingJob(SlowJob):
-    """Implements :class:`greedw_p2p.jobs.job.WalkingJob` around another one."""
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.WalkingJob`."""
 
     def __init__(self, job: WalkingJob, pace: EmulatedPace, grain: int) -> None:
-        """Keep ``job`` at ``pace``."""
+        """Throttle ``job`` with ``pace``."""
         super().__init__(job, pace, grain)
         self._walking_job = job
 
     def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
-        """Begin a share each step of which takes as long as on the slower machine."""
+        """Start a share in which each local step takes as long as on the slower machine."""
 
         def done() -> None:
             self._pace.keep_computing()

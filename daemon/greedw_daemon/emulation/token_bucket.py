@@ -1,12 +1,12 @@
-"""A token bucket without a clock: a rate, a burst, and a time as its whole state.
+"""A token bucket that reads no clock and whose entire state is one timestamp.
 
-Tokens come at the rate and are taken by bytes; a full bucket holds a burst of them. Instead of how
-many there are, the state is when the bucket will be full again: one number, which may lie in memory
-that several processes share (the virtual scheduling form of the generic cell rate algorithm, ITU-T
-I.371).
+Tokens accrue at a fixed rate, each byte consumes one, and a full bucket holds one burst. Instead of
+the token count, the state is the time at which the bucket will be full again. This single number
+can be stored in memory shared by several processes (the virtual scheduling form of the generic cell
+rate algorithm, ITU-T I.371).
 
-Whoever takes is given a time, in the order of asking, and nobody is ever turned away: so a small
-message behind large ones waits for those before it, and for no more.
+Requests are never rejected; each gets a send time in FIFO order. A small message behind large ones
+therefore waits only for the messages ahead of it.
 """
 
 from dataclasses import dataclass
@@ -16,26 +16,26 @@ SECOND_NS: Final = 1_000_000_000
 
 
 class Taken(NamedTuple):
-    """What came of taking tokens; times in nanoseconds."""
+    """The result of taking tokens; times are in nanoseconds."""
 
     full_ns: int
-    """When the bucket will be full again: its new state."""
+    """The time at which the bucket will be full again: its new state."""
 
     due_ns: int
-    """When the bytes may pass; never before they were asked for."""
+    """The time at which the bytes may be sent; never before the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class TokenBucket:
-    """Lets at most ``bytes_per_s * t / 1e9 + burst_bytes`` pass in any ``t`` nanoseconds."""
+    """Admits at most ``bytes_per_s * t / 1e9 + burst_bytes`` bytes in any ``t`` nanoseconds."""
 
     bytes_per_s: int
     burst_bytes: int
 
     def take(self, full_ns: int, nbytes: int, now_ns: int) -> Taken:
-        """Take tokens for ``nbytes``, at most a burst, from a bucket in the state ``full_ns``."""
+        """Take tokens for ``nbytes`` (at most one burst) from a bucket in state ``full_ns``."""
         assert 0 < nbytes <= self.burst_bytes
-        # Rounded so that bytes pass late by a nanosecond rather than early.
+        # Round so that bytes are sent a nanosecond late rather than early.
         cost_ns = -(-nbytes * SECOND_NS // self.bytes_per_s)
         burst_ns = self.burst_bytes * SECOND_NS // self.bytes_per_s
         new_full_ns = max(full_ns, now_ns) + cost_ns

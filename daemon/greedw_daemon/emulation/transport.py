@@ -1,9 +1,10 @@
-"""A transport that stands for a slow link: bytes wait here as they would in a network card.
+"""An asyncio transport that emulates a slow link by queuing writes, as a network card would.
 
-It sits between a protocol and the transport of its socket, in a lab only. What is written waits for
-the tokens of both ends, piece by piece, and then goes to the kernel; reading is not touched. Behind
-a real link the kernel would be busy all that time. As it is not, this transport tells in its place
-what a link does to a connection (``tcp_info``), so that links are measured in a lab as anywhere.
+In a lab, it sits between a protocol and the socket's transport. Written data waits, piece by piece,
+for tokens at both ends before it goes to the kernel; reads are unaffected. On a real link, the
+kernel would report the connection as busy during that time. This transport therefore synthesizes
+those statistics (``tcp_info``), so that link estimation works the same in a lab as on a real
+network.
 """
 
 import asyncio
@@ -19,19 +20,24 @@ from greedw_daemon.system.tcp_info import TcpInfo, read_tcp_info
 Data: TypeAlias = bytes | bytearray | memoryview
 
 AGAIN_S: Final = 0.001
-"""Pause before another look at buckets that are in use, or at a receiver that does not read. The
-event loop's timers know no shorter one."""
+"""Retry delay if the token buckets are locked or the receiver is not reading.
+
+This is the resolution of the event loop's timers.
+"""
 
 LATE_NS_MAX: Final = 200_000_000
-"""For so long a network card goes on with what waits while this process has no core: pieces that
-were due meanwhile pass at once. Else links of a busy lab were slower than told, and measured so."""
+"""Maximum time for which the emulated link keeps sending while this process is descheduled.
+
+Pieces that were scheduled in that time are sent immediately afterward. Otherwise the links of a
+busy lab would be slower than configured, and would be measured as such.
+"""
 
 _MS_NS: Final = 1_000_000
 _US_NS: Final = 1000
 
 
 def link_to(peer: str, transport: asyncio.Transport) -> asyncio.Transport:
-    """Return the transport to a peer: the same, or in a lab one that stands for the link to it."""
+    """Return ``transport``, wrapped in link emulation if this node and ``peer`` are in a lab."""
     place = place_of_process()
     if place is None or peer not in place.conditions.names:
         return transport
@@ -39,7 +45,7 @@ def link_to(peer: str, transport: asyncio.Transport) -> asyncio.Transport:
 
 
 class SlowTransport(asyncio.Transport):
-    """Writes at the pace of the way from one node of a lab to another."""
+    """A transport that limits writes to the bandwidth of the path between two lab nodes."""
 
     def __init__(self, inner: asyncio.Transport, place: LabPlace, peer: str) -> None:
         super().__init__()
@@ -51,10 +57,10 @@ class SlowTransport(asyncio.Transport):
         self._queued_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
         self._taken: tuple[memoryview, int] | None = None
-        """The piece that has tokens, and the time at which it may pass."""
+        """The piece whose tokens are reserved, and the time at which it may be sent."""
 
         self._next_ns: int | None = None
-        """From when on the next piece could have asked for tokens; None while nothing waits."""
+        """The earliest time at which the next piece could have requested tokens; None if idle."""
 
         self._is_closing = False
         self._ends_writing = False
@@ -63,11 +69,11 @@ class SlowTransport(asyncio.Transport):
     # -- writing ------------------------------------------------------------------------------
 
     def write(self, data: Data) -> None:
-        """Queue bytes; they are not copied."""
+        """Queue bytes without copying them."""
         self.writelines((data,))
 
     def writelines(self, list_of_data: Iterable[Data]) -> None:
-        """Queue several runs of bytes; they are not copied."""
+        """Queue several buffers without copying them."""
         if self.is_closing() or self._ends_writing:
             return
         for data in list_of_data:
@@ -78,29 +84,29 @@ class SlowTransport(asyncio.Transport):
             self._send_on()
 
     def write_eof(self) -> None:
-        """Close the writing half after what is queued."""
+        """Close the write end after the queued data has been sent."""
         self._ends_writing = True
         self._finish_if_empty()
 
     def can_write_eof(self) -> bool:
-        """Tell that the writing half can be closed."""
+        """Return whether the write end can be closed."""
         return self._inner.can_write_eof()
 
     def get_write_buffer_size(self) -> int:
-        """Return how many bytes wait, here and below."""
+        """Return the number of bytes buffered in this transport and the inner one."""
         return self._queued_bytes + self._inner.get_write_buffer_size()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Pass it on: protocols are paused by what waits below."""
+        """Set the limits on the inner transport, whose buffer alone pauses the protocol."""
         self._inner.set_write_buffer_limits(high, low)
 
     def _send_on(self) -> None:
-        """Pass on what is due, and come again for the rest."""
+        """Send the pieces whose time has come, and set a timer for the rest."""
         self._timer = None
         while self._queue and not self._inner.is_closing():
             now_ns = time.monotonic_ns()
             if self._inner.get_write_buffer_size():
-                # The receiver does not read: that is no fault of the link.
+                # The receiver is not reading, so this wait does not count as link busy time.
                 self._link.stopped(now_ns)
                 self._next_ns = None
                 self._timer = self._loop.call_later(AGAIN_S, self._send_on)
@@ -112,7 +118,8 @@ class SlowTransport(asyncio.Transport):
                 self._timer = self._loop.call_later(wait_ms / 1000, self._send_on)
                 return
             self._pass_on(*taken)
-        # This process may be late: a network card would have been done when the last piece was due.
+        # This process may be late; a network card would have finished at the last piece's scheduled
+        # time.
         self._link.stopped(self._next_ns or time.monotonic_ns())
         self._next_ns = None
         if self._inner.is_closing():
@@ -120,7 +127,7 @@ class SlowTransport(asyncio.Transport):
         self._finish_if_empty()
 
     def _take_piece(self, now_ns: int) -> tuple[memoryview, int] | None:
-        """Take tokens for the next piece; None if that must be tried again."""
+        """Reserve tokens for the next piece; return None if the caller must retry."""
         size = self._conditions.piece_bytes(*self._way)
         piece = self._queue[0][: size or None]
         asked_ns = max(self._next_ns or now_ns, now_ns - LATE_NS_MAX)
@@ -153,77 +160,77 @@ class SlowTransport(asyncio.Transport):
         elif self._ends_writing:
             self._inner.write_eof()
 
-    # -- the rest -----------------------------------------------------------------------------
+    # -- other transport methods --------------------------------------------------------------
 
     def is_closing(self) -> bool:
-        """Tell whether nothing more can be written."""
+        """Return whether the transport is closing or closed."""
         return self._is_closing or self._inner.is_closing()
 
     def close(self) -> None:
-        """Close after what is queued."""
+        """Close the transport after the queued data has been sent."""
         self._is_closing = True
         self._finish_if_empty()
 
     def abort(self) -> None:
-        """Close at once."""
+        """Close the transport immediately and discard the queued data."""
         self._is_closing = True
         self._drop_queue()
         self._inner.abort()
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Let another protocol take what comes in."""
+        """Set the protocol that receives incoming data."""
         self._inner.set_protocol(protocol)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """Return the protocol that takes what comes in."""
+        """Return the protocol that receives incoming data."""
         return self._inner.get_protocol()
 
     def is_reading(self) -> bool:
-        """Tell whether what comes in is read."""
+        """Return whether the transport is receiving data."""
         return self._inner.is_reading()
 
     def pause_reading(self) -> None:
-        """Read nothing for now."""
+        """Pause receiving data."""
         self._inner.pause_reading()
 
     def resume_reading(self) -> None:
-        """Read again."""
+        """Resume receiving data."""
         self._inner.resume_reading()
 
-    def get_extra_info(self, name: str, default: Any = None) -> Any:  # noqa: ANN401 - as asyncio's
-        """Return ``tcp_info`` as it would be behind a link, and all else as it is."""
+    def get_extra_info(self, name: str, default: Any = None) -> Any:  # noqa: ANN401 - asyncio's type
+        """Return ``tcp_info`` adjusted for the emulated link; other values are unchanged."""
         if name != "tcp_info":
             return self._inner.get_extra_info(name, default)
         if self._taken is not None and self._taken[1] <= time.monotonic_ns():
-            # Its timer is late, as this process had no core: a network card would have gone on.
+            # The timer is late because this process was descheduled; catch up with the link.
             if self._timer is not None:
                 self._timer.cancel()
             self._send_on()
         sock = self._inner.get_extra_info("socket")
-        told = None if sock is None else read_tcp_info(sock)  # it may have been closed just now
+        told = None if sock is None else read_tcp_info(sock)  # the socket may have just closed
         return default if told is None else self._link.seen_by_kernel(told, time.monotonic_ns())
 
 
 class _Link:
-    """What a kernel would know of the link, had it been one: how long and how fast bytes waited."""
+    """The busy time and delivery rate that the kernel would report if the link were real."""
 
     def __init__(self) -> None:
         self._busy_ns = 0
         self._held_ns: int | None = None
-        """Since when bytes wait for the link."""
+        """The time since which bytes have been waiting for the link; None if it is idle."""
 
         self._first_ns = 0
         self._last_ns = 0
         self._passed_bytes = 0
-        """Between the first and the last that passed of those which waited."""
+        """Bytes sent after the first piece of the latest busy period."""
 
     def held(self, now_ns: int) -> None:
-        """Take note that bytes wait for the link."""
+        """Record that bytes are waiting for the link."""
         if self._held_ns is None:
             self._held_ns, self._first_ns, self._passed_bytes = now_ns, 0, 0
 
     def passed(self, nbytes: int, now_ns: int) -> None:
-        """Count bytes that have passed; before any had to wait, they were a burst."""
+        """Count sent bytes; those sent before any had to wait are a burst and are ignored."""
         if self._held_ns is None:
             return
         if not self._first_ns:
@@ -233,13 +240,13 @@ class _Link:
         self._last_ns = now_ns
 
     def stopped(self, now_ns: int) -> None:
-        """Take note that nothing waits for the link any more."""
+        """Record that no more bytes are waiting for the link."""
         if self._held_ns is not None:
             self._busy_ns += max(now_ns - self._held_ns, 0)
             self._held_ns = None
 
     def seen_by_kernel(self, told: TcpInfo, now_ns: int) -> TcpInfo:
-        """Return the kernel's figures, corrected by what the link has done."""
+        """Return the kernel's statistics with the emulated busy time and delivery rate."""
         waiting_ns = 0 if self._held_ns is None else now_ns - self._held_ns
         elapsed_ns = self._last_ns - self._first_ns if self._passed_bytes else 0
         rate = self._passed_bytes * SECOND_NS // elapsed_ns if elapsed_ns else 0

@@ -1,1 +1,1 @@
-"""The event feed: what happens at this node, numbered, for whoever follows."""
+"""The event feed: this node's events with sequence numbers, for clients to read or follow."""

@@ -1,4 +1,4 @@
-"""The call ``events``: what has happened since a number, or as soon as something does."""
+"""The ``events`` control call: long-polls for the events after a sequence number."""
 
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -8,21 +8,21 @@ from greedw_daemon.system.clock import boot_time_s
 from greedw_p2p.errors import DaemonError, Exit
 
 WAIT_S_MAX: Final = 30.0
-"""A call that waits ends by then without an event; the command asks again."""
+"""Maximum wait of one call; it then returns no events, and the client calls again."""
 
 ROUTINE: Final = frozenset({"shares changed", "tree changed"})
-"""Events that say nothing new beside the tree and the shares as they are."""
+"""Events that add nothing to a display of the current tree and shares."""
 
 
 async def answer_events(feed: EventFeed, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the events after the number ``since`` of the feed ``feed``.
+    """Return the events after sequence number ``since``, waiting up to ``wait_s`` seconds.
 
-    Without a number, the newest ``last`` ones. A number of another feed, from before a restart of
-    the daemon, means nothing here: then the answer begins with the first event since, and
-    ``restarted`` says so. It waits up to ``wait_s`` seconds for an event.
+    Without ``since``, return the newest ``last`` events. If the argument ``feed`` is the id of a
+    feed from before a daemon restart, its sequence numbers are invalid: the response then starts
+    with the first event after the restart and sets ``restarted``.
 
     Raises:
-        DaemonError: an argument is of another kind.
+        DaemonError: a numeric argument is not a non-negative integer.
     """
     since = _number(arguments, "since", None)
     wait_s = _number(arguments, "wait_s", 0) or 0
@@ -34,7 +34,7 @@ async def answer_events(feed: EventFeed, arguments: dict[str, Any]) -> dict[str,
     restarted = asked != feed.id
     if restarted:
         since = feed.begun
-    # A number that is still to come is waited for like the next one.
+    # Treat a sequence number in the future as a request for the next event.
     page = await feed.wait_after(min(since, newest), min(float(wait_s), WAIT_S_MAX))
     return {
         "feed": page.feed,
@@ -46,7 +46,7 @@ async def answer_events(feed: EventFeed, arguments: dict[str, Any]) -> dict[str,
 
 
 def last_event(feed: EventFeed) -> dict[str, Any] | None:
-    """Return the newest event worth a line, as plain values, with its age; None without one."""
+    """Return the newest non-routine event and its age as plain values, or None."""
     event = next((event for event in feed.newest_first() if event.event not in ROUTINE), None)
     if event is None:
         return None
@@ -70,6 +70,6 @@ def _number(arguments: dict[str, Any], name: str, default: int | None) -> int | 
         return None
     if isinstance(value, bool) or not isinstance(value, int) or value < 0:
         raise DaemonError(
-            f"{name} must be a whole number from 0, not {value!r}", exit_code=Exit.WRONG_USAGE
+            f"{name} must be a non-negative integer, not {value!r}", exit_code=Exit.WRONG_USAGE
         )
     return value

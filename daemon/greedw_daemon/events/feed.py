@@ -1,9 +1,9 @@
-"""The event feed: everything worth telling, logged, numbered and kept for those who follow.
+"""The event feed: logs notable events, numbers them and retains them for clients.
 
-Numbers never skip. With a state directory, those of a process follow the ones that its predecessor
-has written there; what that had no time to write, others knew by the same numbers. So the feed's id
-tells one process's numbers from another's. Times are the wall clock's and for people only: it may
-jump, the numbers do not.
+Sequence numbers have no gaps. With a state directory, a process continues from the last number that
+its predecessor wrote to disk. Clients may have seen later events that were never written, so
+numbers can be reused; the feed's id distinguishes one process's numbers from another's. Timestamps
+come from the wall clock, which may jump, and are for display only.
 """
 
 import asyncio
@@ -21,19 +21,20 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.node.effects import Severity
 
 EVENTS_KEPT: Final = 10_000
-"""Newest events that are kept: days of an ordinary cluster, a few MB."""
+"""Number of recent events that are retained: a few MB, or days for a typical cluster."""
 
 ANSWER_EVENTS_MAX: Final = 500
-"""Events of one answer; whoever wants more asks again."""
+"""Maximum number of events per response; the client calls again for more."""
 
 log = get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class FeedEvent:
-    """Something that happened: a past-tense phrase and its figures.
+    """One event: a past-tense phrase and its fields.
 
-    ``boot_s`` is since the machine was started, for its age: the wall clock may be set meanwhile.
+    ``boot_s`` is the time since the machine booted. It is used for the event's age, because the
+    wall clock may be adjusted.
     """
 
     sequence: int
@@ -46,7 +47,7 @@ class FeedEvent:
 
 @dataclass(frozen=True, slots=True)
 class EventPage:
-    """A run of events. ``dropped`` is how many before it were asked for and are kept no more."""
+    """Consecutive events; ``dropped`` counts requested earlier events that were discarded."""
 
     feed: str
     newest: int
@@ -55,9 +56,10 @@ class EventPage:
 
 
 class EventFeed:
-    """Keeps the newest events, also across restarts if it has a state directory.
+    """Retains the newest events, across restarts if it has a state directory.
 
-    All in one event loop. ``begun`` is the number of the last event before this process.
+    It must be used from a single event loop. ``begun`` is the sequence number of the last event
+    before this process started.
     """
 
     def __init__(
@@ -78,7 +80,7 @@ class EventFeed:
         self._waiting: set[asyncio.Future[None]] = set()
 
     def note(self, severity: Severity, event: str, /, **fields: Field) -> None:
-        """Log something; keep it, and wake those who wait, unless it is only for debugging."""
+        """Log an event; unless it is debug-level, also store it and wake waiting clients."""
         log.log(int(severity), event, **fields)
         if severity < Severity.INFO:
             return
@@ -93,16 +95,16 @@ class EventFeed:
                 waiter.set_result(None)
 
     def close(self) -> None:
-        """Wait until all is on the disk that belongs there."""
+        """Wait until all pending events are written to disk."""
         if self._record is not None:
             self._record.close()
 
     def newest_first(self) -> Iterator[FeedEvent]:
-        """Yield the events that are kept, the newest first."""
+        """Yield the retained events, newest first."""
         return reversed(self._events)
 
     def after(self, sequence: int, limit: int = ANSWER_EVENTS_MAX) -> EventPage:
-        """Return the events that follow a number, the oldest first."""
+        """Return the events after ``sequence``, oldest first."""
         oldest = self._newest - len(self._events) + 1
         first = max(sequence + 1, oldest)
         start = first - oldest
@@ -111,7 +113,7 @@ class EventFeed:
         return EventPage(self.id, self._newest, dropped, tuple(events))
 
     async def wait_after(self, sequence: int, limit_s: float) -> EventPage:
-        """Return the events that follow a number as soon as there is one, or when time is up."""
+        """Return the events after ``sequence``, waiting up to ``limit_s`` for the first one."""
         if self._newest <= sequence and limit_s > 0:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting.add(waiter)
@@ -122,7 +124,7 @@ class EventFeed:
         return self.after(sequence)
 
     def _remember(self, before: Sequence[RecordedEvent]) -> None:
-        """Take in what earlier processes have written, numbered so that none is missing."""
+        """Load the events of earlier processes, renumbered so that there are no gaps."""
         if not before:
             return
         self._newest = max(before[-1].sequence, len(before))

@@ -1,7 +1,7 @@
-"""The events on the disk: what happened in the night is still known after the daemon was restarted.
+"""The on-disk event log, which preserves events across daemon restarts.
 
-A line of JSON each, in ``events.jsonl`` in the state directory. A file that grows beyond
-``FILE_BYTES_MAX`` is moved to ``events.old.jsonl``, in the place of the one before.
+Each event is one JSON line in ``events.jsonl`` in the state directory. A file that grows beyond
+``FILE_BYTES_MAX`` is rotated to ``events.old.jsonl``, replacing the previous one.
 """
 
 import contextlib
@@ -27,7 +27,7 @@ log = get_logger()
 
 
 class RecordedEvent(msgspec.Struct, frozen=True):
-    """An event as a line has it; ``time`` in seconds since 1970."""
+    """One line of the event log; ``time`` is in seconds since the Unix epoch."""
 
     sequence: int
     time: float
@@ -40,10 +40,10 @@ _EVENT: Final = msgspec.json.Decoder(RecordedEvent)
 
 
 class EventRecord:
-    """Writes events in a thread of its own: a slow disk holds up no heartbeat."""
+    """Writes events in a background thread, so that a slow disk does not delay heartbeats."""
 
     def __init__(self, state_dir: Path, *, waiting_max: int) -> None:
-        """Note where; of events that wait for a slow disk the oldest are lost."""
+        """Set up the writer; beyond ``waiting_max`` pending events, the oldest are dropped."""
         self._path = state_dir / FILE
         self._waiting: deque[RecordedEvent] = deque(maxlen=waiting_max)
         self._is_due = False
@@ -51,7 +51,7 @@ class EventRecord:
         self._thread = ThreadPoolExecutor(1, "write events")
 
     def read(self, newest: int) -> Sequence[RecordedEvent]:
-        """Return so many of the newest ones; a damaged line is left out."""
+        """Return the last ``newest`` events, skipping corrupt lines."""
         lines: deque[bytes] = deque(maxlen=newest)
         for path in (self._path.with_name(OLD_FILE), self._path):
             with contextlib.suppress(OSError), path.open("rb") as file:
@@ -59,18 +59,18 @@ class EventRecord:
         return list(_decoded(lines))
 
     def write(self, event: RecordedEvent) -> None:
-        """Have an event written soon."""
+        """Queue an event for the writer thread."""
         self._waiting.append(event)
         if not self._is_due:
             self._is_due = True
             self._thread.submit(self._write)
 
     def close(self) -> None:
-        """Wait until all is written."""
+        """Wait until all queued events are written."""
         self._thread.shutdown()
 
     def _write(self) -> None:
-        self._is_due = False  # what comes from now on may come too late for this turn
+        self._is_due = False  # later events may miss this batch, so they schedule another
         events = [self._waiting.popleft() for _ in range(len(self._waiting))]
         try:
             with contextlib.suppress(FileNotFoundError):
@@ -81,7 +81,7 @@ class EventRecord:
                 file.write(b"".join(msgspec.json.encode(event) + b"\n" for event in events))
             self._is_failing = False
         except OSError as error:
-            # Once: a disk that is full stays so.
+            # Warn only once, because a failure such as a full disk usually persists.
             if not self._is_failing:
                 log.warning("events not written", path=str(self._path), reason=str(error))
             self._is_failing = True

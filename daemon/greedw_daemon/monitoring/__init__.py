@@ -1,1 +1,1 @@
-"""Metrics for Prometheus: another view of the daemon's status and events."""
+"""Prometheus metrics, derived from the daemon's status and events."""

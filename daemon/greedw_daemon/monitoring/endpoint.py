@@ -1,8 +1,8 @@
-"""Where Prometheus scrapes the metrics.
+"""The HTTP endpoint that Prometheus scrapes.
 
-The daemon hands over the status that it makes for itself anyhow, every two seconds. A scrape reads
-the newest one in a thread of its own: the event loop does nothing for it, so no scrape delays a
-round. How old the status is, is a metric, too: a loop that stands still shows.
+Every two seconds, the daemon passes in the status that it builds anyway. A scrape reads the newest
+status in a separate thread and does not involve the event loop, so it never delays a round. The age
+of the status is also a metric, which reveals a stalled event loop.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError
 
 IDLE_S: Final = 5.0
-"""A connection that asks for nothing is closed after this."""
+"""A connection that sends no request is closed after this time."""
 
 log = get_logger()
 
@@ -42,14 +42,14 @@ class _Server(ThreadingMixIn, WSGIServer):
     daemon_threads = True
 
     def server_bind(self) -> None:
-        """Bind without asking the name server, which may be out of reach."""
+        """Bind without a DNS lookup, because the name server may be unreachable."""
         TCPServer.server_bind(self)
         host, port = self.server_address[:2]
         self.server_name, self.server_port = str(host), int(port)
         self.setup_environ()
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Say little: somebody hung up, or asked for nothing."""
+        """Log at debug level only: the client disconnected or sent no request."""
         del request
         log.debug("scrape failed", client=str(client_address), reason=str(sys.exception()))
 
@@ -61,12 +61,12 @@ class _ServerOfIpv6(_Server):
 class _Handler(WSGIRequestHandler):
     timeout = IDLE_S
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base's name
-        """Say nothing: a scrape every few seconds is no news."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - inherited name
+        """Suppress the access log, which would get a line for every scrape."""
 
 
 class MetricsEndpoint(Collector):
-    """Serves what it was shown last."""
+    """Serves the metrics of the most recent status."""
 
     def __init__(self, feed: EventFeed, *, clock_s: Callable[[], float] = time.monotonic) -> None:
         self.registry = CollectorRegistry()
@@ -81,9 +81,9 @@ class MetricsEndpoint(Collector):
         self._server: WSGIServer | None = None
 
     def show(self, status: Mapping[str, Any] | None, tasks: int) -> None:
-        """Take the newest status, which nobody may change any more; None while there is none.
+        """Publish the newest status, or None if there is none; it must not be mutated later.
 
-        ``tasks`` is how many the event loop has.
+        ``tasks`` is the number of tasks in the event loop.
         """
         for event in self._feed.after(self._counted, EVENTS_KEPT).events:
             self._counted = event.sequence
@@ -92,15 +92,15 @@ class MetricsEndpoint(Collector):
         self._seen = Seen(status, dict(self._events), self._worker_losses, tasks, self._clock_s())
 
     async def open(self, host: str, port: int) -> Address:
-        """Serve from now on, and return where.
+        """Start serving and return the listening address.
 
         Raises:
             DaemonError: the address cannot be listened on.
         """
-        # In a thread: the base class looks the host's name up, which may take long.
+        # Use a thread: binding resolves the host name, which may be slow.
         server = await asyncio.to_thread(self._make_server, host, port)
         self._server = server
-        # Looks for the end twenty times a second.
+        # Poll for shutdown every 50 ms.
         serving = threading.Thread(
             target=server.serve_forever, args=(0.05,), name="metrics", daemon=True
         )
@@ -117,11 +117,12 @@ class MetricsEndpoint(Collector):
             server.server_close()
 
     def collect(self) -> Iterable[Family]:
-        """Return all metrics, in the thread of a scrape."""
+        """Yield all metrics; runs in the scrape's thread."""
         seen = self._seen
         yield GaugeMetricFamily(
             "greedw_status_age_seconds",
-            "Age of what the other metrics show; above some seconds, the daemon hangs.",
+            "Age of the status behind the other metrics; over a few seconds means a stalled "
+            "daemon.",
             value=self._clock_s() - seen.at_s,
         )
         info = GaugeMetricFamily("greedw_build_info", "Always 1.", labels=["version"])
@@ -150,7 +151,7 @@ class MetricsEndpoint(Collector):
         return server
 
     def _answer(self, _: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
-        """Answer a request, whatever it asks for: there is nothing else here."""
+        """Respond to any request with the metrics, regardless of its path."""
         text = generate_latest(self.registry)
         start("200 OK", [("Content-Type", CONTENT_TYPE_LATEST)])
         return [text]

@@ -1,8 +1,8 @@
-"""Every metric that the daemon has: its name, what it tells, and where in the status that is.
+"""The daemon's metrics: the name, help text and source in the status of each.
 
-Names begin with ``greedw_``, units are base units (seconds, bytes, ratios), counters end with
-``_total``. Every series is there from the start, so that a rule never meets one that is missing:
-what is not known yet is NaN. ``docs/metrics.md`` lists them; a test compares.
+Names start with ``greedw_``, values use base units (seconds, bytes, ratios), and counters end with
+``_total``. Every series exists from startup, so that alerting rules never see a missing one;
+unknown values are NaN. ``docs/metrics.md`` lists the metrics, and a test checks that list.
 """
 
 from collections.abc import Callable, Mapping
@@ -24,7 +24,7 @@ _S_PER_MS: Final = 1e-3
 
 
 class MetricKind(StrEnum):
-    """What Prometheus may do with a metric."""
+    """The Prometheus metric type."""
 
     GAUGE = "gauge"
     COUNTER = "counter"
@@ -32,10 +32,11 @@ class MetricKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What is known at one moment. ``status`` is the daemon's own, None while it is in no cluster.
+    """A snapshot of the inputs of all metrics.
 
-    ``events`` counts those of the feed by severity, ``worker_losses`` those that tell of one;
-    ``tasks`` are those of the event loop.
+    ``status`` is the daemon's status, or None while it is in no cluster. ``events`` counts the
+    feed's events by severity, and ``worker_losses`` counts the ``WORKER_LOST`` events. ``tasks`` is
+    the number of tasks in the event loop.
     """
 
     status: Mapping[str, Any] | None = None
@@ -43,16 +44,16 @@ class Seen:
     worker_losses: int = 0
     tasks: int = 0
     at_s: float = 0.0
-    """On the monotonic clock."""
+    """The time of the snapshot on the monotonic clock."""
 
 
 Values = Mapping[str, float]
-"""By the label's value; a metric without a label has one, under the empty text."""
+"""Values by label value; an unlabeled metric has one value, under the empty string."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One metric; its name is without the ``_total`` of a counter."""
+    """The definition of one metric; ``name`` omits a counter's ``_total`` suffix."""
 
     name: str
     kind: MetricKind
@@ -62,7 +63,7 @@ class Metric:
 
     @property
     def full_name(self) -> str:
-        """As it is queried."""
+        """The name as used in queries, with a counter's ``_total`` suffix."""
         return f"{self.name}_total" if self.kind is MetricKind.COUNTER else self.name
 
 
@@ -76,7 +77,7 @@ def _of_status(
 
 
 def _of_job(read: Callable[[Mapping[str, Any]], float | None]) -> Callable[[Seen], Values]:
-    """Read the job that runs or ran last; NaN without one, or while it has no such figure."""
+    """Return a reader for the newest job; it gives NaN if there is no job or no value."""
 
     def value(status: Mapping[str, Any]) -> float:
         found = read(status["jobs"][-1]) if status["jobs"] else None
@@ -95,7 +96,7 @@ def _members(seen: Seen) -> Values:
 
 
 def _phases(seen: Seen) -> Values:
-    """Return the three phases of a round, which follow each other."""
+    """Return the total seconds in each of the three consecutive phases of a round."""
     if seen.status is None:
         return dict.fromkeys(("compute", "wait", "transfer"), 0.0)
     told = seen.status["totals"]
@@ -132,13 +133,13 @@ METRICS: Final = (
     Metric(
         "greedw_quorum_members",
         MetricKind.GAUGE,
-        "Members that must be reachable for work to go on.",
+        "Members that must be reachable for the cluster to make progress.",
         _of_status(lambda status: status["quorum"], 0),
     ),
     Metric(
         "greedw_frozen",
         MetricKind.GAUGE,
-        "1 while this node hears no quorum, so that nothing is decided here.",
+        "1 while this node cannot reach a quorum and therefore decides nothing.",
         _of_status(lambda status: status["state"] == NodeState.FROZEN, 0),
     ),
     Metric(
@@ -150,13 +151,13 @@ METRICS: Final = (
     Metric(
         "greedw_job_running",
         MetricKind.GAUGE,
-        "1 while a job runs, 0 also while it waits.",
+        "1 while a job runs; 0 otherwise, including while it waits.",
         _of_status(lambda s: bool(s["jobs"]) and s["jobs"][-1]["state"] == "running", 0),
     ),
     Metric(
         "greedw_job_round",
         MetricKind.GAUGE,
-        "Rounds done of the newest job.",
+        "Completed rounds of the newest job.",
         _of_job(lambda job: job["round"]),
     ),
     Metric(
@@ -186,20 +187,20 @@ METRICS: Final = (
     Metric(
         "greedw_samples",
         MetricKind.COUNTER,
-        "Samples in these rounds, computed by all nodes together.",
+        "Samples in the decided rounds, summed over all nodes.",
         _total("samples"),
     ),
     Metric(
         "greedw_phase_seconds",
         MetricKind.COUNTER,
-        "Time that rounds and evaluations took here: computing, waiting for others, transferring.",
+        "Time this node spent in rounds and evaluations: computing, waiting, transferring.",
         _phases,
         label="phase",
     ),
     Metric(
         "greedw_sent_bytes",
         MetricKind.COUNTER,
-        "Bytes of sums and results that this node sent.",
+        "Bytes of partial sums and results that this node sent.",
         _total("sent_bytes"),
     ),
     Metric(
@@ -223,15 +224,15 @@ METRICS: Final = (
     Metric(
         "greedw_events",
         MetricKind.COUNTER,
-        "Events, as greedw events lists them.",
+        "Events in the event feed, as listed by greedw events.",
         lambda seen: {severity: seen.events.get(severity, 0) for severity in SEVERITIES},
         label="severity",
     ),
     Metric(
         "greedw_tasks",
         MetricKind.GAUGE,
-        "Tasks of the daemon's event loop.",
+        "Tasks in the daemon's event loop.",
         lambda seen: {"": seen.tasks},
     ),
 )
-"""In the order in which they are shown."""
+"""All metrics, in exposition order."""

@@ -1,4 +1,4 @@
-"""Whether there are metrics: without them nobody waits for their library, or holds its memory."""
+"""Optional metrics: the Prometheus client is imported only if enabled, to save time and memory."""
 
 import asyncio
 from collections.abc import Mapping
@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 
 class Metrics:
-    """The metrics of one daemon, off until they are opened."""
+    """The metrics endpoint of one daemon; disabled until ``open`` is called."""
 
     def __init__(self, feed: EventFeed) -> None:
         self._feed = feed
         self._endpoint: MetricsEndpoint | None = None
 
     async def open(self, host: str, port: int) -> Address:
-        """Serve them at a host and a port, and return the address.
+        """Start serving metrics at ``host`` and ``port``, and return the listening address.
 
         Raises:
             DaemonError: the address cannot be listened on.
@@ -32,7 +32,7 @@ class Metrics:
         return address
 
     def show(self, status: Mapping[str, Any] | None) -> None:
-        """Take the newest status, None while the daemon is in no cluster."""
+        """Publish the newest status, or None while the daemon is in no cluster."""
         if self._endpoint is not None:
             self._endpoint.show(status, len(asyncio.all_tasks()))
 
