@@ -5,7 +5,7 @@ from typing import Final
 
 from greedw_daemon.jobs.order import AllReduceOrder, JobOrder, PageRankOrder
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.kinds import ALLREDUCE, PAGERANK, training_kinds
+from greedw_p2p.jobs.kinds import ALLREDUCE, PAGERANK, WEIGHTED_PAGERANK, training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import finite, fixed_point, lines, pagerank, summation
@@ -25,7 +25,8 @@ def warm(kinds: Iterable[str]) -> None:
     summation.warm()
     prediction.warm()
     finite.warm()
-    for kind in kinds:
+    # The embedded graph has no weights, so a weighted job is prepared as an unweighted one.
+    for kind in (PAGERANK if one == WEIGHTED_PAGERANK else one for one in kinds):
         if kind == PAGERANK:
             pagerank.warm()
         elif kind != ALLREDUCE:
