@@ -1,1 +1,1 @@
-"""Commands that show how the cluster is, and change nothing."""
+"""Read-only commands that show the state of the cluster."""

@@ -1,4 +1,4 @@
-"""Events in words: one line each, for people."""
+"""Human-readable text for the daemon's events."""
 
 import contextlib
 import re
@@ -16,114 +16,122 @@ _WORKER: Final = re.compile(r"\b(?:the )?worker of job [\w-]+ (failed: )?")
 _PLACE: Final = re.compile(r"\b(round [\d,]+: samples? [\d, ]+(?:and [\d,]+ more)?): (.+)")
 
 _SENTENCES: Final = {
-    "address changed": "this machine was at {before}, and is at {now} now",
-    "attempt broken": "the attempt at entry {entry} broke, {link}: {reason} ({phase})",
-    "attempt repeated": "{by} tries entry {entry} again, {who}",
-    "ballot started": "this machine tries entry {entry} (ballot {ballot})",
-    "caught up": "this machine has caught up at entry {entry}",
-    "checkpoint failed": "no checkpoint of job {job} at round {round:,}: {reason}",
-    "checkpoint written": "the checkpoint of job {job} at round {round:,} is written",
-    "copied identity refused": "refused a copy of another node: {reason}",
-    "daemon started": "the daemon of greedw {version} started, listening on {listening}",
-    "daemon restarts": "the daemon restarts, with what is installed now",
+    "address changed": "the address of this machine changed from {before} to {now}",
+    "attempt broken": "attempt at entry {entry} aborted, {link}: {reason} ({phase})",
+    "attempt repeated": "{by} is retrying entry {entry} {who}",
+    "ballot started": "this machine started ballot {ballot} for entry {entry}",
+    "caught up": "this machine caught up at entry {entry}",
+    "checkpoint failed": "could not write the checkpoint of job {job} at round {round:,}: {reason}",
+    "checkpoint written": "wrote the checkpoint of job {job} at round {round:,}",
+    "copied identity refused": "rejected a copy of another node: {reason}",
+    "daemon started": "daemon started (greedw {version}), listening on {listening}",
+    "daemon restarts": "the daemon is restarting with the installed version",
     "data fetched": "fetched the data of job {job} from {source}: {size} in {seconds:.1f} s",
-    "data missing here": "this machine lacks the data of job {job}, and fetches it: {reason}",
+    "data missing here": "this machine is fetching the missing data of job {job}: {reason}",
     "data not fetched": "could not fetch the data of job {job} from {peer}: {reason}",
-    "damaged checkpoint skipped": "passed over a damaged checkpoint: {reason}",
-    "entry taken over": "{by} takes entry {entry} over from {leader}",
-    "entry refused": "refused entry {entry} of {peer}: {reason}",
-    "eviction asked for": "an operator asks that {member} be removed",
-    "fell behind": "this machine fell behind at entry {entry}, and catches up",
+    "damaged checkpoint skipped": "skipped a corrupt checkpoint: {reason}",
+    "entry taken over": "{by} is taking over entry {entry} from leader {leader}",
+    "entry refused": "rejected entry {entry} from {peer}: {reason}",
+    "eviction asked for": "an operator requested the eviction of {member}",
+    "fell behind": "this machine fell behind at entry {entry} and is catching up",
     "frozen": "frozen: {reachable} of {members} members reachable, {needed} needed",
-    "history differs": "{peer} has another entry {entry} than this machine: this node stops",
-    "history forced apart": "{peer} follows another history: {reason}",
-    "identity met elsewhere": "this node also runs at {address}: {reason}",
-    "identity refused": "refused at {peer}: {reason}",
-    "invitation could not be used up": "an invitation was refused, because it could not be noted "
-    "as used: {reason}",
-    "invitation refused": "refused the invitation of {peer} at {address}: {reason}",
-    "invitation redeemed": "{peer} showed an invitation",
+    "history differs": "{peer} has a conflicting log entry {entry}; this node is stopping",
+    "history forced apart": "{peer} has a different history: {reason}",
+    "identity met elsewhere": "this node is also running at {address}: {reason}",
+    "identity refused": "identity conflict at {peer}: {reason}",
+    "invitation could not be used up": (
+        "rejected an invitation that could not be recorded as used: {reason}"
+    ),
+    "invitation refused": "rejected an invitation from {peer} at {address}: {reason}",
+    "invitation redeemed": "{peer} redeemed an invitation",
     "job failed": "job {job} failed after round {round:,}: {reason}",
     "job finished": "job {job} finished after round {round:,}",
-    "job goes on": "job {job} goes on",
-    "job is loaded after all": "job {job} is loaded on this machine after all",
-    "job paused": "job {job} is paused after round {round:,}: {reason}",
+    "job goes on": "job {job} is running again",
+    "job is loaded after all": "job {job} loaded on this machine after an earlier failure",
+    "job paused": "job {job} paused after round {round:,}: {reason}",
     "job started": "job {job} started, {rounds:,} rounds on {members} members",
-    "job trained": "job {job} is trained after round {round:,}; the others still get the result",
-    "job waits": "job {job} waits: {reason}",
+    "job trained": "job {job} completed training after round {round:,}; replicating the result",
+    "job waits": "job {job} is waiting: {reason}",
     "job refused here": "this machine cannot run job {job}: {reason}",
     "job stopped": "job {job} stopped after round {round:,}: {reason}",
-    "last state fetched": "fetched the last state of job {job} from {source} in {seconds:.1f} s",
-    "last state missing": "the last state of job {job} is missing here: {reason}",
-    "leave given up": "this node stays a member, its leave was given up: {reason}",
-    "result replaced": "the end of job {job} was trained again, to other bits: export it anew",
+    "last state fetched": "fetched the final state of job {job} from {source} in {seconds:.1f} s",
+    "last state missing": "this machine lacks the final state of job {job}: {reason}",
+    "leave given up": "this node could not leave and remains a member: {reason}",
+    "result replaced": (
+        "the last rounds of job {job} were retrained with a different result; export it again"
+    ),
     "result not handed over": "only this machine has the result of job {job}: {reason}",
     "leaving": "this node is leaving",
     "left the cluster": "this node left the cluster {cluster}",
-    "leader changed": "{leader} leads after {before}: {reason}",
-    "lineage begun": "the cluster began anew with {members} members at entry {entry} ({reason})",
-    "lineage followed": "joined those who began the cluster anew, at entry {entry} ({reason})",
-    "link down": "the link {link} is down; {peer} is reached by way of {through}",
-    "member admitted": "{member} became a member ({members} now)",
+    "leader changed": "leader changed from {before} to {leader}: {reason}",
+    "lineage begun": "the cluster recovered with {members} members at entry {entry} ({reason})",
+    "lineage followed": "joined the recovered cluster at entry {entry} ({reason})",
+    "link down": "the link {link} is down; {peer} is reachable through {through}",
+    "member admitted": "{member} joined the cluster ({members} members)",
     "member cannot compute": "{peer} cannot compute: {reason}",
-    "member lacks data": "{peer} lacks the data of job {job}: {size} are sent to it",
-    "member removed": "{member} is no member any more ({members} left): {reason}",
-    "member replaced": "{member} came back as a new life: {reason}",
-    "members left out": "members left out: {members}",
-    "node began a new life": "this node begins a new life: {reason}",
-    "node started": "this node began life {incarnation} in the cluster {cluster}",
-    "old history lives": "{peer} follows another history: {reason}",
-    "other history met": "{peer} follows another history: {reason}",
-    "peer connected": "connected with {peer} at {address}",
-    "peer heard again": "{peer} is heard again",
+    "member lacks data": "{peer} lacks the data of job {job}; sending {size}",
+    "member removed": "{member} was removed from the cluster ({members} remaining): {reason}",
+    "member replaced": "{member} rejoined as a new incarnation: {reason}",
+    "members left out": "members dropped in recovery: {members}",
+    "node began a new life": "this node is restarting as a new incarnation: {reason}",
+    "node started": "this node started incarnation {incarnation} in cluster {cluster}",
+    "old history lives": "{peer} has a different history: {reason}",
+    "other history met": "{peer} has a different history: {reason}",
+    "peer connected": "connected to {peer} at {address}",
+    "peer heard again": "{peer} is reachable again",
     "peer left": "{peer} left",
-    "peer lost": "lost {peer}: {reason} ({phase})",
-    "quorum back": "a quorum of the {members} members is back",
-    "recovery begun": "the nodes that are here choose how to go on ({reason})",
-    "recovery given up": "the choice how to go on was given up: {reason}",
-    "replica diverged": "the state here differs from that of the others: {reason}",
-    "replicas differ": "{peer} has another state at entry {entry}",
+    "peer lost": "lost the connection to {peer}: {reason} ({phase})",
+    "quorum back": "quorum restored in the cluster of {members} members",
+    "recovery begun": "cluster recovery started ({reason})",
+    "recovery given up": "cluster recovery aborted: {reason}",
+    "replica diverged": "the replica on this machine diverged: {reason}",
+    "replicas differ": "the replica on {peer} differs at entry {entry}",
     "result not fetched": "could not fetch the result of entry {entry} from {peer}: {reason}",
     "round passed over": "{reason}",
-    "speed not plausible": "{member} says that a round of {units} samples took {busy_us} µs; "
-    "that cannot be, and the nearest speed that can is taken",
-    "shares changed": "shares are {shares}: {reason}",
-    "state file lost": "{file} is gone, and cannot be written back: {reason}",
-    "state files lost, written back": "files were removed from {at}, and written back: {files}",
-    "state given up": "the state at entry {entry} is given up: {reason}",
-    "state not stored before it is gone on from": "this machine goes on with a state that it could "
-    "not write: {reason}",
-    "state installed": "took the state at entry {entry} over from {source} in {seconds:.1f} s",
+    "speed not plausible": (
+        "{member} reported an implausible time of {busy_us} µs for {units} samples; its "
+        "throughput was clamped"
+    ),
+    "shares changed": "shares changed to {shares}: {reason}",
+    "state file lost": "{file} is missing and could not be restored: {reason}",
+    "state files lost, written back": "restored files that were deleted from {at}: {files}",
+    "state given up": "discarded the state at entry {entry}: {reason}",
+    "state not stored before it is gone on from": (
+        "recovery continues from a state that this machine could not write to disk: {reason}"
+    ),
+    "state installed": "installed the state at entry {entry} from {source} in {seconds:.1f} s",
     "state not fetched": "could not fetch the state from {peer}: {reason}",
-    "tree changed": "the plan is {plan}, the first {tree}: {reason}",
-    "version differs": "{peer} is up, and {reason} than this machine",
-    "votes given up": "this node begins a new life, so that those who are here can go on",
-    "votes not given up": "this node cannot begin a new life: {reason}",
+    "tree changed": "plan changed to {plan}, first tree {tree}: {reason}",
+    "version differs": "{peer} is up, but {reason} than this machine",
+    "votes given up": (
+        "this node is restarting as a new incarnation so that the cluster can recover"
+    ),
+    "votes not given up": "this node cannot restart as a new incarnation: {reason}",
     "worker failed": "the worker of job {job} failed: {reason}",
-    "worker lost": "the worker of job {job} is started again: {reason}",
-    "woke up": "this machine woke up after standing still for {seconds} s",
+    "worker lost": "restarting the worker of job {job}: {reason}",
+    "woke up": "this machine was suspended or stalled for {seconds} s",
 }
-"""Known events as sentences; their fields are those that the node gives them."""
+"""Format string for each known event. The placeholders are the event's fields."""
 
 _PLAIN: Final = {
-    "attempt broken": "a round broke off, {link}: {reason}",
-    "attempt repeated": "a round is done again {who}",
-    "caught up": "this machine has caught up",
+    "attempt broken": "a round was aborted, {link}: {reason}",
+    "attempt repeated": "retrying a round {who}",
+    "caught up": "this machine caught up",
     "daemon started": "greedw {version} started on this machine",
-    "entry refused": "refused what {peer} wanted to add to the history: {reason}",
-    "entry taken over": "{by} leads the round in the place of {leader}",
-    "fell behind": "this machine fell behind, and catches up",
-    "history differs": "{peer} has another history than this machine: this node stops",
-    "lineage begun": "the cluster began anew with {members} members ({reason})",
-    "lineage followed": "joined those who began the cluster anew ({reason})",
-    "member replaced": "{member} is back after a restart",
-    "node started": "this machine takes part in the cluster {cluster}",
-    "peer lost": "lost the connection with {peer}: {reason}",
+    "entry refused": "rejected a proposal from {peer}: {reason}",
+    "entry taken over": "{by} is taking over the round from {leader}",
+    "fell behind": "this machine fell behind and is catching up",
+    "history differs": "{peer} has a conflicting history; this node is stopping",
+    "lineage begun": "the cluster recovered with {members} members ({reason})",
+    "lineage followed": "joined the recovered cluster ({reason})",
+    "member replaced": "{member} rejoined after a restart",
+    "node started": "this machine started in cluster {cluster}",
+    "peer lost": "lost the connection to {peer}: {reason}",
     "result not fetched": "could not fetch the result of a round from {peer}: {reason}",
-    "state given up": "the state here is given up: {reason}",
-    "state installed": "took the state over from {source} in {seconds:.1f} s",
+    "state given up": "discarded the local state: {reason}",
+    "state installed": "installed the state from {source} in {seconds:.1f} s",
 }
-"""The same without what only the log's readers need: entries, attempts, lives, phases."""
+"""Brief variants without protocol details: entries, attempts, incarnations and phases."""
 
 DETAILS: Final = frozenset(
     {
@@ -143,11 +151,11 @@ DETAILS: Final = frozenset(
         "votes given up",
     }
 )
-"""How the cluster gets its work done: whoever wants to know asks for it."""
+"""Low-level events, which brief listings and the dashboard omit."""
 
 
 class Event(msgspec.Struct, frozen=True):
-    """One event as the daemon tells it."""
+    """An event as the daemon reports it."""
 
     sequence: int
     time: str
@@ -157,21 +165,22 @@ class Event(msgspec.Struct, frozen=True):
 
 
 def sentence(event: str, fields: Mapping[str, Field]) -> str:
-    """Return what happened; an event without a sentence of its own is told with its fields."""
+    """Return an event's full text, or its name and fields if it has no format string."""
     form = _SENTENCES.get(event)
     if form is not None:
         try:
             return _in_singular(form.format_map(_with_cause_first(fields)))
-        except (KeyError, ValueError):  # another version's event of that name
+        except (KeyError, ValueError):  # another greedw version sends different fields
             pass
     listed = ", ".join(f"{n} {value}" for n, value in fields.items() if value not in ("", None))
     return f"{event} ({listed})" if listed else event
 
 
 def _with_cause_first(fields: Mapping[str, Field]) -> Mapping[str, Field]:
-    """Return the fields with a reason that begins with its cause.
+    """Return the fields with the reason rewritten to start with its cause.
 
-    A reason also serves outside events, so it names the member and the job, as the sentence does.
+    Reasons are also used outside events, so they name the member and the job. The event's text
+    already names both.
     """
     reason = fields.get("reason")
     if not isinstance(reason, str):
@@ -183,21 +192,23 @@ def _with_cause_first(fields: Mapping[str, Field]) -> Mapping[str, Field]:
 
 
 def _in_singular(text: str) -> str:
-    """Return a sentence without "1 members"."""
+    """Replace "1 members" and "1 rounds" with the singular."""
     return _ONE.sub(r"1 \1", text)
 
 
 def plainly(event: str, fields: Mapping[str, Field]) -> str:
-    """Return what happened, for who does not know how greedw works."""
+    """Return an event's text without protocol details."""
     form = _PLAIN.get(event)
     if form is not None:
-        with contextlib.suppress(KeyError, ValueError):  # another version's event of that name
+        with contextlib.suppress(
+            KeyError, ValueError
+        ):  # another greedw version sends different fields
             return _in_singular(form.format_map(fields))
     return sentence(event, fields)
 
 
 def line(event: Event, tell: Callable[[str, Mapping[str, Field]], str] = sentence) -> str:
-    """Return an event with its local time and number. Further lines of its text are indented."""
+    """Format an event with its local time and number, indenting continuation lines."""
     when = datetime.fromisoformat(event.time).astimezone()
     mark = "" if event.severity == "info" else f"{event.severity}: "
     head = f"{when:%Y-%m-%d %H:%M:%S}  {event.sequence:>6}  "

@@ -1,4 +1,4 @@
-"""``events``: what has happened at this node, and what happens."""
+"""``greedw events``: list or follow this node's events."""
 
 import time
 from typing import Annotated, Any, Final
@@ -15,15 +15,15 @@ from greedw_p2p.errors import DaemonError, Exit
 
 SCHEMA: Final = 1
 WAIT_S: Final = 20
-"""How long one call waits at the daemon for an event; then the next call follows."""
+"""Maximum time that one long-poll call waits for an event."""
 
 SHOWN_BEFORE_FOLLOWING: Final = 10
 AGAIN_S: Final = 0.3
-"""Pause between two looks whether a daemon that stopped has come back."""
+"""Interval between reconnection attempts while the daemon is down."""
 
 
 class _Page(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``events``."""
+    """The daemon's reply to the ``events`` call."""
 
     feed: str
     newest: int
@@ -36,7 +36,7 @@ def events(
     context: typer.Context,
     *,
     follow_it: Annotated[
-        bool, typer.Option("--follow", help="Keep showing new events, until Ctrl-C.")
+        bool, typer.Option("--follow", help="Keep printing new events until Ctrl-C.")
     ] = False,
     since: Annotated[
         int | None,
@@ -44,8 +44,10 @@ def events(
             min=0,
             metavar="N",
             show_default=False,
-            help="Only events after number N. Default: all that are kept (the newest 10,000); "
-            f"with --follow, the newest {SHOWN_BEFORE_FOLLOWING}.",
+            help=(
+                "Show only events after number N. Default: all retained events (the latest "
+                f"10,000); with --follow, the latest {SHOWN_BEFORE_FOLLOWING}."
+            ),
         ),
     ] = None,
     everything: Annotated[
@@ -53,8 +55,10 @@ def events(
         typer.Option(
             "--all/--brief",
             show_default=False,
-            help="With each change of shares, trees and leaders, and each attempt at a round; or"
-            " without. Default: all with --follow and --json, else brief.",
+            help=(
+                "Include or omit low-level events, such as retried rounds and changes of shares, "
+                "trees and leaders. Default: --all with --follow or --json, otherwise --brief."
+            ),
         ),
     ] = None,
     as_json: Annotated[
@@ -62,12 +66,14 @@ def events(
     ] = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List what has happened: machines that come and go, jobs, pauses, failures.
+    """List events: membership changes, jobs, pauses and failures.
 
-    Events are numbered from 1 since the daemon started.
+    Numbering restarts at 1 when the daemon starts.
     """
     if as_json and everything is False:
-        raise typer.BadParameter("programs get all events", param_hint="--brief")
+        raise typer.BadParameter(
+            "cannot be used with --json, which prints all events", param_hint="--brief"
+        )
     client = connect(context, state_dir, QUICK_S + WAIT_S)
     is_brief = not follow_it if everything is None else not everything
     printer = _JsonPrinter() if as_json else _BriefPrinter() if is_brief else _TextPrinter()
@@ -83,58 +89,58 @@ def events(
     except KeyboardInterrupt:
         raise typer.Exit(Exit.INTERRUPTED) from None
     except BrokenPipeError:
-        stop_writing()  # whoever read has seen enough
+        stop_writing()  # the reader closed the pipe
 
 
 class _TextPrinter:
-    """Events for people, on stdout; what is missing, on stderr beside them."""
+    """Prints events as text on standard output, and notices of gaps on standard error."""
 
     def event(self, event: event_text.Event) -> None:
-        """Show an event."""
+        """Print an event."""
         print_line(event_text.line(event))
 
     def gap(self, count: int) -> None:
-        """Say that events are kept no more."""
-        explain(f"({count:,} older events are not kept any more)")
+        """Report how many events the daemon has discarded."""
+        explain(f"({count:,} older events were discarded)")
 
     def interruption(self, reason: str) -> None:
-        """Say that events may be missing, or are numbered anew."""
+        """Report a daemon stop or restart: events may be missing, and numbering restarts."""
         explain(f"-- {reason} --")
 
 
 class _BriefPrinter(_TextPrinter):
-    """Only what people care about, in plain words."""
+    """Prints events without protocol details and omits low-level events."""
 
     def __init__(self) -> None:
         self._left_out = 0
 
     def event(self, event: event_text.Event) -> None:
-        """Show an event, unless it is a detail."""
+        """Print an event unless it is low-level."""
         if event.event in event_text.DETAILS:
             self._left_out += 1
         else:
             print_line(event_text.line(event, event_text.plainly))
 
     def end(self) -> None:
-        """Say that there is more."""
+        """Report how many events were omitted."""
         if self._left_out:
-            details = figures.plural(self._left_out, "detail")
-            explain(f"({details} left out, such as new shares: greedw events --all)")
+            details = figures.plural(self._left_out, "low-level event")
+            explain(f"({details} omitted, such as share changes; see greedw events --all)")
 
 
 class _JsonPrinter:
-    """Events for programs: one object per line, gaps and breaks among them."""
+    """Prints events, gaps and interruptions as one JSON object per line."""
 
     def event(self, event: event_text.Event) -> None:
-        """Write an event."""
+        """Print an event."""
         self._write(msgspec.to_builtins(event))
 
     def gap(self, count: int) -> None:
-        """Write how many events are missing here."""
+        """Print the number of events that are missing at this position."""
         self._write({"dropped": count})
 
     def interruption(self, reason: str) -> None:
-        """Write that the numbers begin anew, or that nothing is known of a while."""
+        """Print a marker for a daemon stop or restart."""
         self._write({"break": reason})
 
     @staticmethod
@@ -143,7 +149,7 @@ class _JsonPrinter:
 
 
 class _Follower:
-    """Reads the daemon's feed from one number on."""
+    """Reads the daemon's event feed from a sequence number onward."""
 
     def __init__(self, client: ControlClient, printer: _TextPrinter | _JsonPrinter) -> None:
         self._client = client
@@ -153,10 +159,10 @@ class _Follower:
         self._is_away = False
 
     def begin(self, since: int | None, *, last: int | None) -> None:
-        """Print the first events of what is kept.
+        """Print the first batch of retained events.
 
         Raises:
-            DaemonError: no daemon runs, or it is another version.
+            DaemonError: the daemon is not running or has an incompatible version.
         """
         arguments: dict[str, int] = {} if since is None else {"since": since}
         if since is None and last is not None:
@@ -164,11 +170,11 @@ class _Follower:
         self._feed = self._ask(arguments).feed
 
     def go_on(self) -> bool:
-        """Print more of what is kept; False when that was all."""
+        """Print the next batch of retained events, and return whether there were any."""
         return bool(self._ask({"since": self._since}).events)
 
     def wait(self) -> None:
-        """Print what happens next; bridge a restart of the daemon, and say so."""
+        """Wait for new events and print them. Report a daemon stop once and keep retrying."""
         try:
             self._ask({"since": self._since, "wait_s": WAIT_S})
         except DaemonError as error:
@@ -176,14 +182,14 @@ class _Follower:
                 raise
             if not self._is_away:
                 self._is_away = True
-                self._printer.interruption("the daemon has stopped; waiting for it to come back")
+                self._printer.interruption("the daemon stopped; waiting for it to restart")
             time.sleep(AGAIN_S)
 
     def _ask(self, arguments: dict[str, int]) -> _Page:
         page = convert(self._client.call("events", feed=self._feed, **arguments), _Page)
         if page.restarted:
             self._feed = page.feed
-            self._printer.interruption("the daemon was started anew; numbers begin with 1 again")
+            self._printer.interruption("the daemon restarted; event numbers restart at 1")
         self._is_away = False
         if page.dropped:
             self._printer.gap(page.dropped)

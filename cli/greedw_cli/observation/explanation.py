@@ -1,4 +1,4 @@
-"""``topology --explain`` in words and tables."""
+"""Text and tables of ``greedw topology --explain``."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -29,18 +29,18 @@ from greedw_p2p.plan.trees.shape import in_words
 _PLACES_SHOWN: Final = 5
 
 _SOURCES: Final = {
-    "probe": "probes sent for nothing else",
-    "traffic": "transfers that it held back itself",
-    "at least": "transfers that something else held back: it may be faster",
-    "best pair": "the best of the node's own links",
-    "shared": "another pair between the same sites",
-    "assumed": "not measured yet: as good as what is known",
-    "processor": "faster than the machines, which are the limit",
+    "probe": "measured with dedicated probes",
+    "traffic": "measured on transfers that this link or node limited",
+    "at least": "measured on transfers with another bottleneck; the true bandwidth may be higher",
+    "best pair": "the bandwidth of the node's fastest link",
+    "shared": "measured on another pair of nodes between the same sites",
+    "assumed": "not measured yet; assumed to match the known links",
+    "processor": "limited by the machines' processors, not by the link",
 }
 
 
 def print_explanation(answer: ExplanationStatus) -> None:
-    """Print why the plan is as it is."""
+    """Print the plan, its link loads and the alternatives."""
     for line in summary(answer):
         print_line(line)
     if answer.node is None:
@@ -50,7 +50,7 @@ def print_explanation(answer: ExplanationStatus) -> None:
     stripes = len(answer.plan.stripes)
     tables = [hop_table(answer.hops, stripes), load_table(answer.loads)]
     if answer.places:
-        tables.append(_alternative_table(f"{answer.node} elsewhere", _shown(answer), answer.plan))
+        tables.append(_alternative_table(f"{answer.node} moved", _shown(answer), answer.plan))
     tables.append(_alternative_table("plan", answer.alternatives, answer.plan))
     for table in tables:
         if table.row_count:
@@ -62,22 +62,22 @@ def print_explanation(answer: ExplanationStatus) -> None:
 
 
 def summary(answer: ExplanationStatus) -> list[str]:
-    """Return what there is to say first: what it is, how long it takes, what limits it."""
+    """Return the opening lines: the plan, its predicted time, bottleneck and lower bound."""
     plan = answer.plan
     size = figures.size(answer.nbytes)
-    what = f"{size} (a middling size, no job runs)" if answer.is_idle else f"the {size} of a round"
+    what = f"{size} (default size, no job is running)" if answer.is_idle else f"{size} per round"
     kind = in_words(plan.form, len(plan.stripes))
     rooted = f", rooted at {plan.stripes[0].root}" if len(plan.stripes) == 1 else ""
-    time = f"{figures.millis(plan.predicted_ms)} by prediction for {what}"
+    time = f"{figures.millis(plan.predicted_ms)} for {what}"
     ratio = times_bound(plan.predicted_ms, plan)
-    lines = [f"The plan is {kind}{rooted}: {time}, {ratio} the bound."]
+    lines = [f"Plan: {kind}{rooted}. Predicted all-reduce time: {time}, {ratio} the lower bound."]
     if answer.node is not None:
         lines.insert(0, _role(answer.node, plan) + _standing(answer.loads[0], answer.members))
     return [*lines, what_limits(plan.limit), bound_in_words(plan, answer.members)]
 
 
 def _role(node: str, plan: PlanStatus) -> str:
-    """Say where a node is in the trees."""
+    """Describe a node's position in the trees."""
     first = plan.stripes[0]
     if len(plan.stripes) > 1:
         roots = sum(stripe.root == node for stripe in plan.stripes)
@@ -85,31 +85,31 @@ def _role(node: str, plan: PlanStatus) -> str:
             node not in {*stripe.up.values(), *stripe.down.values()} for stripe in plan.stripes
         )
         inner = len(plan.stripes) - roots - leaves
-        places = [f"the root of {roots}"] * (roots > 0) + [f"in the middle of {inner}"] * (
+        places = [f"the root of {roots}"] * (roots > 0) + [f"an inner node of {inner}"] * (
             inner > 0
         )
         places += [f"a leaf of {leaves}"] * (leaves > 0)
         return f"{node} is {figures.listing(places)} of {len(plan.stripes)} stripes."
     below = [child for child, parent in first.up.items() if parent == node]
     if node == first.root:
-        return f"{node} is the root, above {figures.listing(below) or 'nobody'}."
+        return f"{node} is the root and the parent of {figures.listing(below) or 'no other node'}."
     if not below:
-        return f"{node} is a leaf below {first.up[node]}."
-    return f"{node} is below {first.up[node]} and above {figures.listing(below)}."
+        return f"{node} is a leaf under {first.up[node]}."
+    return f"{node} is a child of {first.up[node]} and the parent of {figures.listing(below)}."
 
 
 def _standing(load: LoadStatus, members: int) -> str:
-    """Say how a node's own rates compare with the others'."""
+    """Describe a node's bandwidth and its rank among the members."""
     up, down = figures.rate(load.up.mbit), figures.rate(load.down.mbit)
-    rates = f" It sends {up} and receives {down}"
+    rates = f" Bandwidth: {up} up, {down} down"
     if load.place == 1 and members > 1:
-        return f"{rates}: none is slower."
-    return f"{rates}: {load.place - 1} of {members} are slower."
+        return f"{rates}, the lowest in the cluster."
+    return f"{rates}; slower members: {load.place - 1} of {members}."
 
 
 def hop_table(hops: Sequence[HopStatus], stripes: int) -> Table:
-    """Return who sends to whom, the busiest first."""
-    table = _table(("from", "to"), ("rate", "measured by", "age", "latency", "carries", "busy"))
+    """Return a table of the plan's directed links, busiest first."""
+    table = _table(("from", "to"), ("bandwidth", "source", "age", "latency", "volume", "busy"))
     if stripes > 1:
         table.add_column("stripes", justify="right")
     for hop in sorted(hops, key=lambda hop: (-round(hop.percent), hop.sender, hop.receiver)):
@@ -120,8 +120,8 @@ def hop_table(hops: Sequence[HopStatus], stripes: int) -> Table:
 
 
 def load_table(loads: Sequence[LoadStatus]) -> Table:
-    """Return what each node can do and does."""
-    columns = ("up", "measured by", "age", "sends", "busy")
+    """Return a table of each node's bandwidth and load in both directions."""
+    columns = ("up", "source", "age", "sends", "busy")
     table = _table(("node",), (*columns, "down", *columns[1:3], "receives", "busy"))
     for load in loads:
         table.add_row(
@@ -137,29 +137,27 @@ def load_table(loads: Sequence[LoadStatus]) -> Table:
 
 
 def notes(answer: ExplanationStatus) -> list[str]:
-    """Return what the words in the tables mean, as far as they occur."""
+    """Return the legend for the terms that occur in the tables."""
     rates = [hop.rate for hop in answer.hops]
     rates += [rate for load in answer.loads for rate in (load.up, load.down)]
     used = {rate.source for rate in rates}
     lines = [f"{source}: {text}" for source, text in _SOURCES.items() if source in used]
     if any(rate.age_ms is not None for rate in rates):
-        lines.append(
-            "age: of what this node measured since then, of others' since it was told here"
-        )
-    lines.append("carries, sends, receives: how many times what is summed")
-    lines.append("busy: of the time of what limits the plan")
+        lines.append("age: time since this node measured the value or received it from a peer")
+    lines.append("volume, sends, receives: data transferred, as a multiple of the payload")
+    lines.append("busy: transfer time, relative to the bottleneck's")
     return [*lines, *_why_not_faster(answer)]
 
 
 def _why_not_faster(answer: ExplanationStatus) -> list[str]:
-    """Say why another plan that is predicted to be faster is not in force, if there is one."""
+    """Explain why a plan that is predicted to be faster is not in use, if there is one."""
     fastest, now_ms = answer.alternatives[0], answer.plan.predicted_ms
     if fastest.is_in_force:
         return []
     if answer.style is not PlanStyle.AUTO:
-        return [f"The job asks for {answer.style}; the other plans are there to compare."]
+        return [f"The job requests the {answer.style} plan; the others are shown for comparison."]
     if now_ms - fastest.predicted_ms < now_ms * GAIN_PERCENT / 100:
-        return [f"The plan stays until another one is at least {GAIN_PERCENT} % faster."]
+        return [f"The plan changes only if another is at least {GAIN_PERCENT} % faster."]
     return []
 
 
@@ -170,11 +168,11 @@ def _shown(answer: ExplanationStatus) -> tuple[AlternativeStatus, ...]:
 def _alternative_table(
     title: str, alternatives: Iterable[AlternativeStatus], plan: PlanStatus
 ) -> Table:
-    table = _table((title,), ("stripes", "predicted", "to the bound"))
-    table.add_column("limited by")
+    table = _table((title,), ("stripes", "predicted", "vs. bound"))
+    table.add_column("bottleneck")
     for other in alternatives:
         table.add_row(
-            f"{other.plan} (in force)" if other.is_in_force else other.plan,
+            f"{other.plan} (current)" if other.is_in_force else other.plan,
             str(other.stripes),
             figures.millis(other.predicted_ms),
             times_bound(other.predicted_ms, plan),
@@ -201,7 +199,7 @@ def _rate(rate: RateStatus) -> tuple[str, str, str]:
 
 
 def _ranges(numbers: Sequence[int], count: int) -> str:
-    """Return stripes from 1 as runs: "all", "1-3, 7"."""
+    """Format stripe indices as ranges numbered from 1: "all", "1-3, 7"."""
     if len(numbers) == count:
         return "all"
     runs: list[list[int]] = []

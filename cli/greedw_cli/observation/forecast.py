@@ -1,4 +1,4 @@
-"""``plan``: what rounds take, or would if machines left, came, or had other links."""
+"""``greedw plan``: predict round times for the current or a hypothetical cluster."""
 
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Final
@@ -31,8 +31,10 @@ def plan(
         typer.Option(
             metavar="SPEED:MBIT",
             show_default=False,
-            help="Predict with another machine: its speed as a multiple of the median member's, "
-            "and its rate each way in Mbit/s.",
+            help=(
+                "Predict with an additional machine: its throughput as a multiple of the median "
+                "member's, and its bandwidth in Mbit/s in each direction."
+            ),
         ),
     ] = None,
     rate: Annotated[
@@ -40,15 +42,15 @@ def plan(
         typer.Option(
             metavar="NODE:MBIT",
             show_default=False,
-            help="Predict with another rate of this member, in Mbit/s each way.",
+            help="Predict with a different bandwidth for this member, in Mbit/s in each direction.",
         ),
     ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Show the plan, or predict how long rounds would take with other machines or links.
+    """Show the plan, or predict round times with different machines or links.
 
-    Nothing is changed. Each option may be given several times.
+    The cluster is not changed. Each option can be repeated.
     """
     told = (("drop", without), ("add", add), ("rate", rate))
     changes = [f"{what}={value}" for what, values in told for value in values or ()]
@@ -60,7 +62,7 @@ def plan(
 
 
 def print_forecast(answer: ForecastStatus) -> None:
-    """Print the plan that would follow, or the present one."""
+    """Print the predicted plan, or the current one if no changes were given."""
     print_line(headline(answer))
     print_line("")
     for line in draw_plan(answer.after):
@@ -78,30 +80,30 @@ def print_forecast(answer: ForecastStatus) -> None:
 
 
 def headline(answer: ForecastStatus) -> str:
-    """Return what would come of it, in one sentence."""
+    """Return one sentence with the hypothetical changes and the resulting plan."""
     what = " and ".join(_in_words(change) for change in answer.changes)
     kind = in_words(answer.after.form, len(answer.after.stripes))
     if not answer.changes:
         return f"The plan is {kind}:"
     if answer.is_kept:
-        stay = f"If {what}, the plan would stay as it is, {kind}"
-        return f"{stay}: none would be {GAIN_PERCENT} % faster."
+        stay = f"If {what}, the plan would remain {kind}"
+        return f"{stay}: no other plan would be {GAIN_PERCENT} % faster."
     return f"If {what}, the plan would be {kind}:"
 
 
 def figures_table(answer: ForecastStatus) -> Table:
-    """Return what is expected now and then."""
+    """Return a table of the predicted times before and after the changes."""
     before, after = answer.before, answer.after
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
-    for name in ("computing", "summing", "bound"):
+    for name in ("compute", "all-reduce", "lower bound"):
         table.add_column(name, justify="right")
-    table.add_column("summing is limited by")
+    table.add_column("bottleneck")
     rows = [("now", before, before.predicted_ms, limit_in_words(before.limit))]
     if answer.kept_ms is not None and not answer.is_kept:
-        rows.append(("then, with the plan as it is", after, answer.kept_ms, ""))
+        rows.append(("after, same plan", after, answer.kept_ms, ""))
     if answer.changes:
-        rows.append(("then", after, after.predicted_ms, limit_in_words(after.limit)))
+        rows.append(("after", after, after.predicted_ms, limit_in_words(after.limit)))
     for name, about, summing_ms, limit in rows:
         computing = figures.millis(about.compute_ms) if about.compute_ms else "-"
         bound = figures.millis(about.bound_ms)
@@ -110,42 +112,46 @@ def figures_table(answer: ForecastStatus) -> Table:
 
 
 def round_in_words(answer: ForecastStatus) -> str:
-    """Say what a round would take, where it is known what computing takes."""
+    """Describe the predicted round time, if the compute time is known."""
     if not answer.before.compute_ms:
-        return "What computing takes is known while a job runs."
+        return "Compute time is known only while a job is running."
     now, then = (figures.millis(plan.round_ms) for plan in (answer.before, answer.after))
     if not answer.changes:
-        return f"A round takes {now} at most; what overlaps is saved."
-    return f"A round would take {then} at most, now {now}; what overlaps is saved."
+        return f"Round time: at most {now}, less if compute and all-reduce overlap."
+    return f"Round time: at most {then} (now {now}), less if compute and all-reduce overlap."
 
 
 def alone_in_words(alone_ms: Mapping[str, float]) -> str:
-    """Say what a round takes the fastest members that train alone."""
+    """List the round times of the fastest members in single-node mode."""
     fastest = sorted(alone_ms, key=lambda name: (alone_ms[name], name))[:_ALONE_SHOWN]
-    told = (f"{name} {figures.millis(alone_ms[name])}" for name in fastest)
-    return f"Alone a round takes {figures.listing(list(told))}."
+    told = (f"{figures.millis(alone_ms[name])} on {name}" for name in fastest)
+    return f"Round time in single-node mode: {figures.listing(list(told))}."
 
 
 def edges_in_words(answer: ForecastStatus) -> list[str]:
-    """Return which pairs would be connected that are not, and the other way round."""
+    """List the edges that would be added and removed, and the payload size assumed."""
     lines = [
         f"{title:<8} {_listed(pairs)}"
         for title, pairs in (("added", answer.added), ("removed", answer.removed))
         if pairs
     ]
     size = figures.size(answer.nbytes)
-    rounds = f"for {size}, a middling size" if answer.is_idle else f"for rounds of {size}"
+    rounds = (
+        f"for the default payload of {size}"
+        if answer.is_idle
+        else f"for a payload of {size} per round"
+    )
     if not answer.changes:
         return [f"All times are {rounds}."]
     return [*(lines or ["No edge would change."]), f"All times are {rounds}. Nothing was changed."]
 
 
 def newcomers_in_words(dialling_only: Sequence[str]) -> str:
-    """Say why machines that are added have no link to some members."""
+    """Explain why added machines have no link to some members."""
     named = figures.listing(dialling_only[:_PAIRS_SHOWN])
     more = len(dialling_only) - _PAIRS_SHOWN
     others = f" and {more} more" if more > 0 else ""
-    return f"A new machine counts as one that can only dial others, as {named}{others} can."
+    return f"Added machines are assumed to accept no inbound connections, like {named}{others}."
 
 
 def _in_words(change: str) -> str:
@@ -154,9 +160,9 @@ def _in_words(change: str) -> str:
         return f"{rest} left"
     if what == "add":
         speed, _, mbit = rest.partition(":")
-        return f"a machine of speed {speed} with {mbit} Mbit/s came"
+        return f"a machine with relative speed {speed} and {mbit} Mbit/s joined"
     node, _, mbit = rest.rpartition(":")
-    return f"{node} had {mbit} Mbit/s each way"
+    return f"{node} had {mbit} Mbit/s in each direction"
 
 
 def _listed(pairs: Sequence[tuple[str, str]]) -> str:

@@ -1,4 +1,4 @@
-"""A row for each member, and by which column the rows are sorted: ``top`` and ``status -v``."""
+"""The sortable member table of ``greedw top`` and ``greedw status -v``."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -14,34 +14,34 @@ from greedw_p2p.node.status import MemberStatus
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A column; ``key`` is a letter of its title that sorts by it."""
+    """A table column. ``key`` is the letter of its title that sorts by it in ``top``."""
 
     title: str
     key: str
     cell: Callable[[MemberStatus], str]
     order: Callable[[MemberStatus], float | str]
-    """Figures come the largest first, texts by the alphabet."""
+    """Sort key. By default numbers sort in descending order and text in ascending order."""
 
     @property
     def is_figure(self) -> bool:
-        """Whether largest first is what people want."""
+        """Whether the column is numeric, and so right-aligned and sorted in descending order."""
         return self.title not in {"node", "state", "address"}
 
 
 def _state(member: MemberStatus) -> str:
     word = member.state if member.state != "alive" else "leader" if member.is_leader else "alive"
     if member.left_out:
-        word += ", left out"
+        word += ", excluded"
     elif member.rests:
-        word += ", rests"
+        word += ", standby"
     elif member.state == "alive" and not member.can_compute:
         word += f", {figures.plural(member.behind, 'entry')} behind"
-    return f"{word}, dials out only" if member.dials_only else word
+    return f"{word}, outbound only" if member.dials_only else word
 
 
 def _heard(member: MemberStatus) -> str:
     if member.is_self:
-        return "here"
+        return "local"
     return "never" if member.heard_ms is None else figures.ago(member.heard_ms)
 
 
@@ -60,7 +60,7 @@ COLUMNS: Final = (
     Column("wait", "w", lambda m: figures.millis(m.wait_ms), lambda m: m.wait_ms),
     Column("sent", "e", lambda m: figures.size(m.sent_bytes), lambda m: m.sent_bytes),
     Column("allowed", "d", lambda m: f"{m.allowed_percent} %", lambda m: m.allowed_percent),
-    Column("heard", "r", _heard, _silence),
+    Column("heartbeat", "r", _heard, _silence),
     Column("address", "a", lambda m: m.address, lambda m: m.address),
 )
 _GAP: Final = 2
@@ -73,7 +73,7 @@ assert all(column.key in column.title for column in COLUMNS)
 def ordered(
     members: Iterable[MemberStatus], by: Column, *, is_reversed: bool = False
 ) -> list[MemberStatus]:
-    """Return the members sorted by a column, those alike by name."""
+    """Return the members sorted by a column, with ties broken by name."""
     named = sorted(members, key=lambda member: member.name)
     return sorted(named, key=by.order, reverse=by.is_figure != is_reversed)
 
@@ -81,10 +81,10 @@ def ordered(
 def node_table(
     members: Sequence[MemberStatus], *, shows_keys: bool = False, width: int | None = None
 ) -> Table:
-    """Return the table, in the order given; with the keys underlined if there are any to press.
+    """Return the member table in the given order, optionally with sort keys underlined.
 
-    Of the columns, the last ones are left out that ``width`` has no room for: figures that are cut
-    would say something else.
+    Trailing columns that do not fit in ``width`` are dropped, because a truncated number would be
+    misleading.
     """
     columns = _fitting(members, width)
     table = Table(box=None, pad_edge=False, padding=(0, _GAP, 0, 0), header_style="bold")
@@ -100,7 +100,7 @@ def node_table(
 
 
 def _fitting(members: Sequence[MemberStatus], width: int | None) -> Sequence[Column]:
-    """Return the first columns that fit, side by side."""
+    """Return the leading columns that fit in ``width``."""
     if width is None:
         return COLUMNS
     widths = [max(len(column.title), *(len(column.cell(m)) for m in members)) for column in COLUMNS]

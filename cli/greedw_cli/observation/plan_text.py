@@ -1,4 +1,4 @@
-"""Plans in text: their trees drawn, what is expected of them, and what limits them."""
+"""Text for all-reduce plans: tree drawings, bottlenecks and lower bounds."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -10,13 +10,13 @@ from greedw_p2p.plan.strain import BoundBy, NetworkPart
 from greedw_p2p.plan.trees.shape import Form
 
 _NAMED_MAX: Final = 4
-"""Nodes of a site that a sentence names."""
+"""Maximum number of a site's nodes that a sentence names."""
 
 
 def draw_trees(
     root: str, up: Mapping[str, str | None], down: Mapping[str, str | None]
 ) -> list[str]:
-    """Return the drawing of a stripe: one tree, or one for each way where they differ."""
+    """Draw a stripe: one tree, or the reduce and broadcast trees if they differ."""
     lines = draw(root, children_of(up))
     if up == down:
         return lines
@@ -24,7 +24,7 @@ def draw_trees(
 
 
 def beside_the_first(form: Form, stripes: int) -> str:
-    """Say how many stripes there are beside the first one, empty where it is the only one."""
+    """Describe the stripes after the first; empty if there is only one stripe."""
     if stripes < 2:
         return ""
     kind = "different trees" if form is Form.MIXED else form.value
@@ -32,7 +32,7 @@ def beside_the_first(form: Form, stripes: int) -> str:
 
 
 def draw_plan(plan: PlanStatus) -> list[str]:
-    """Return a plan as lines: its first stripe, and how many more there are."""
+    """Draw a plan's first stripe, followed by the number of other stripes."""
     first = plan.stripes[0]
     more = beside_the_first(plan.form, len(plan.stripes))
     up: dict[str, str | None] = {first.root: None} | first.up
@@ -41,39 +41,41 @@ def draw_plan(plan: PlanStatus) -> list[str]:
 
 
 def limit_in_words(limit: LimitStatus | None) -> str:
-    """Return what limits a plan, with its rate: short enough for a table."""
+    """Describe a plan's bottleneck and its bandwidth briefly, for a table cell."""
     if limit is None:
         return "nothing"
     return f"{_part(limit, named_max=1)}, {figures.rate(limit.mbit)}, {limit.carries:.2g} x"
 
 
 def what_limits(limit: LimitStatus | None) -> str:
-    """Return a sentence about what limits a plan."""
+    """Describe a plan's bottleneck in a sentence."""
     if limit is None:
-        return "Nothing limits it: there is one node."
-    alike = f" (and {limit.alike} more like it)" if limit.alike else ""
+        return "Bottleneck: none, the cluster has one node."
+    alike = f" (and {limit.alike} more with equal load)" if limit.alike else ""
     taken = (
-        f"{_part(limit, named_max=_NAMED_MAX)}{alike}: {figures.rate(limit.mbit)} for "
-        f"{limit.carries:.2g} x what is summed, {figures.millis(limit.busy_ms)}"
+        f"{_part(limit, named_max=_NAMED_MAX)}{alike}, which carries {limit.carries:.2g} x the "
+        f"payload at {figures.rate(limit.mbit)} in {figures.millis(limit.busy_ms)}"
     )
     if limit.is_deep:
-        return f"Most of the time is the way through the trees. The busiest part is {taken}."
-    return f"The limit is {taken}."
+        return f"Tree depth accounts for most of the time. Highest load: {taken}."
+    return f"Bottleneck: {taken}."
 
 
 def bound_in_words(plan: PlanStatus, members: int) -> str:
-    """Return a sentence about the least time that any plan could take."""
+    """Describe the lower bound on the all-reduce time and its cause."""
     reason = {
-        BoundBy.NODE: "the slowest node must send and receive all of it once",
-        BoundBy.CUT: "all of it must go from some sites to the others and back",
-        BoundBy.FORWARDING: "what some cannot send each other passes through those that all reach",
-        BoundBy.TOGETHER: f"all nodes together must send and receive it {2 * (members - 1)} times",
+        BoundBy.NODE: "the slowest node must send and receive the payload once",
+        BoundBy.CUT: "the payload must cross between sites in both directions",
+        BoundBy.FORWARDING: (
+            "nodes without a direct link must relay through nodes that all can reach"
+        ),
+        BoundBy.TOGETHER: f"the nodes must transfer the payload {2 * (members - 1)} times in total",
     }[plan.bound_by]
-    return f"No plan could be faster than {figures.millis(plan.bound_ms)}: {reason}."
+    return f"Lower bound: {figures.millis(plan.bound_ms)}, because {reason}."
 
 
 def times_bound(predicted_ms: float, plan: PlanStatus) -> str:
-    """Return a time as a multiple of the bound."""
+    """Format a time as a multiple of the lower bound."""
     return f"{predicted_ms / plan.bound_ms:.2f} x" if plan.bound_ms else "-"
 
 

@@ -1,4 +1,4 @@
-"""``status``: how the cluster is, seen from this machine."""
+"""``greedw status``: the state of the cluster as this machine sees it."""
 
 import sys
 import textwrap
@@ -37,29 +37,29 @@ from greedw_p2p.node.telling.explanation import BurdenStatus
 
 HEALTHY: Final = "healthy"
 ENDED_BADLY: Final = frozenset({"failed", "paused"})
-"""Jobs that somebody must look after, however well the cluster is."""
+"""Job states that need the user's attention even if the cluster is healthy."""
 
 _TREE_NODES_MAX: Final = 16
 _TEXT_COLUMNS: Final = 88
-"""Of a text that others wrote, and that may be long."""
+"""Wrap width for text from other components, which may be long."""
 
 _EVENT_LINES_MAX: Final = 8
 _SUMMED: Final = {
     Reduction.FLOAT32: "",
-    Reduction.EXACT: ", summed exactly",
-    Reduction.INT8: ", summed in 8 bits",
+    Reduction.EXACT: ", exact all-reduce",
+    Reduction.INT8: ", int8 all-reduce",
 }
 _NOT_A_MEMBER: Final = frozenset({"joining", "leaving", "left"})
 
 Line = tuple[str, str]
 
 _INSECURE: Final = """\
-this node speaks plain TCP (--insecure): whoever reaches its port can read and change what it sends,
-and can pass for a member. Without that option all connections between machines are encrypted."""
+this node uses plain TCP (--insecure): anyone who can reach its port can read and alter its traffic
+and impersonate a member. Without --insecure, all connections between machines are encrypted."""
 
 _CUT_OFF: Final = f"""\
-other members cannot dial this node, because {ONLY_HERE}. Once those are gone
-that it has dialled itself, it is lost to the rest.
+other members cannot connect to this node: {ONLY_HERE}.
+It will be cut off from the cluster if the peers that it connected to go away.
 {LISTEN_HINT}"""
 
 
@@ -69,16 +69,14 @@ def status(
     as_json: AsJson = False,
     check: Annotated[
         bool,
-        typer.Option(
-            "--check", help="For scripts: exit with code 7 unless the cluster is healthy."
-        ),
+        typer.Option("--check", help="Exit with code 7 unless the cluster is healthy."),
     ] = False,
     verbose: Annotated[
         bool, typer.Option("--verbose", "-v", help="Add a table of the members.")
     ] = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Show how the cluster is, seen from this machine."""
+    """Show the state of the cluster as this machine sees it."""
     client = connect(context, state_dir)
     answer = ask_status(client)
     if answer.get("prepared", True):
@@ -98,11 +96,18 @@ def _print_answer(state_dir: Path, answer: dict[str, Any], *, as_json: bool, ver
         if as_json:
             print_json(answer)
         else:
-            print_line(labelled("unprepared", "this daemon runs, but belongs to no cluster yet"))
+            print_line(
+                labelled(
+                    "unprepared", "the daemon is running, but this node is not in a cluster yet"
+                )
+            )
             concerns = concerns_of(answer)
             for word, text in _concerns(concerns):
                 print_line(labelled(word, text))
-            todo = [*remedies(concerns), "greedw init for a new cluster, or greedw join TOKEN"]
+            todo = [
+                *remedies(concerns),
+                "greedw init creates a cluster, greedw join TOKEN joins one",
+            ]
             print_line(labelled("next", "\n".join(todo)))
         return "unprepared"
     node = convert(answer, NodeSeen)
@@ -114,7 +119,7 @@ def _print_answer(state_dir: Path, answer: dict[str, Any], *, as_json: bool, ver
         for word, text in describe(node, seconds_left(state_dir, newest_job(node)), burden):
             print_line(labelled(word, text))
         if page := whole_or_hidden(state_dir, is_private=sys.stdout.isatty()):
-            print_line(labelled("page", page))
+            print_line(labelled("dashboard", page))
         if verbose and node.members:
             print_line("")
             make_console().print(node_table(node.members))
@@ -122,18 +127,18 @@ def _print_answer(state_dir: Path, answer: dict[str, Any], *, as_json: bool, ver
 
 
 def labelled(word: str, text: str) -> str:
-    """Return a text with a word before it, and its further lines indented alike."""
+    """Prefix a text with a label column, and indent its continuation lines to match."""
     first, *rest = text.splitlines() or [""]
     return "\n".join([f"{word:<11} {first}", *(f"{'':<11} {line}" for line in rest)])
 
 
 def concerns_of(answer: dict[str, Any]) -> tuple[Concern, ...]:
-    """Return what a status says is wrong, of a node in a cluster or in none."""
+    """Return the health warnings in a status reply, with or without a cluster."""
     return msgspec.convert(answer.get("concerns", ()), tuple[Concern, ...])
 
 
 def verdict_of(node: NodeStatus) -> str:
-    """Return in one word how the cluster is."""
+    """Return the one-word summary of the cluster's health."""
     if node.state is not NodeState.MEMBER and node.state is not NodeState.FROZEN:
         return node.state.value
     if node.state is NodeState.FROZEN or not node.hears_quorum:
@@ -158,16 +163,16 @@ def verdict_of(node: NodeStatus) -> str:
 def describe(
     node: NodeSeen, left_s: float | None, burden: BurdenStatus | None = None
 ) -> list[Line]:
-    """Return the lines of the answer: the verdict first, then job, balance, tree, what to do.
+    """Return the labeled status lines: verdict, members, job, balance, tree and advice.
 
-    ``left_s`` is how long the rest of the job takes, as far as anybody can say.
+    ``left_s`` is the job's estimated remaining time, or None if it is unknown.
     """
     verdict = verdict_of(node)
     lines = [(verdict, _headline(node, verdict, left_s))]
     if node.identity_conflict:
         lines.append(("refused", node.identity_conflict))
     if node.apart:
-        lines.append(("apart", _apart(node)))
+        lines.append(("diverged", _apart(node)))
     lines += _concerns(node.concerns)
     lines += _members(node.members)
     lines += _dialling_only(node.members)
@@ -184,7 +189,7 @@ def describe(
                 lines.append(("work", work_text(job.ways, node.members)))
             if job.ways is None or not job.ways.alone:
                 lines += _balance(node, job)
-                if not unwell(node.members):  # rounds are done without whoever is
+                if not unwell(node.members):  # the prediction assumes that all members take part
                     lines += _burden(burden)
     lines += _tree(node.topology, node.jobs)
     lines += _checkpoint(node)
@@ -194,11 +199,13 @@ def describe(
         text = f"{figures.ago(event.age_ms)}: {summary}"
         lines.append(("last event", "\n".join(_wrapped(text)[:_EVENT_LINES_MAX])))
     if node.identity_conflict:
-        lines.append(("next", "do as it says above; the others go on without this process"))
+        lines.append(
+            ("next", "follow the advice above; the cluster continues without this process")
+        )
     elif verdict not in _NOT_A_MEMBER:
         lines.append(("next", advice(node, verdict)))
     elif todo := list(dict.fromkeys([*filter(None, [node.advice]), *remedies(node.concerns)])):
-        lines.append(("next", "\n".join(todo)))  # else it can only wait, the headline says for what
+        lines.append(("next", "\n".join(todo)))  # otherwise the headline gives the reason to wait
     return lines
 
 
@@ -210,13 +217,13 @@ def _headline(node: NodeSeen, verdict: str, left_s: float | None) -> str:
     if verdict == "joining":
         return f'not yet a member of "{node.cluster}"\n{node.pause or "waiting to be admitted"}'
     if verdict in {"leaving", "left"}:
-        return "this node is on its way out of the cluster; the others go on"
+        return "this node is leaving the cluster; the other members continue"
     if total == 1:
         text = "1 member, this machine"
     else:
         text = f"{alive} of {total} members, quorum {node.quorum}"
-    if 2 * node.quorum == total:  # exactly half suffices only with the senior member
-        text += f" with {node.members[0].name}"
+    if 2 * node.quorum == total:  # exactly half is a quorum only with the oldest member
+        text += f" including {node.members[0].name}"
     job = newest_job(node)
     if job is not None and job.state in {"running", "waiting"}:
         text += f", round {job.round:,} of {job.rounds:,}"
@@ -232,25 +239,32 @@ def _headline(node: NodeSeen, verdict: str, left_s: float | None) -> str:
 def _frozen(node: NodeSeen) -> str:
     total = len(node.members)
     here = total - len(_absent(node))
-    text = f"{here} of {total} members reachable, {node.quorum} needed. Nothing is lost"
-    if node.advice:  # it says what is enough, and knows more than shows here
+    text = f"{here} of {total} members reachable, {node.quorum} needed. No work is lost"
+    if node.advice:  # the node's advice has a more precise condition for resuming
         return f"{text}."
-    return f"{text}; work goes on {_what_is_enough(node.members, node.quorum - here)}."
+    return f"{text}; the cluster resumes {_what_is_enough(node.members, node.quorum - here)}."
 
 
 def _absent(node: NodeSeen) -> list[MemberStatus]:
-    """Return who is missing. Where this node's own life is no member, no life needs to be one."""
+    """Return the missing members.
+
+    If this node's incarnation is not a member either, restarted members count as present, because
+    they can take part in recovery.
+    """
     is_in = any(member.is_self for member in node.members)
     return [m for m in unwell(node.members) if is_in or m.state != "restarted"]
 
 
 def _what_is_enough(members: Sequence[MemberStatus], lacking: int) -> str:
-    """Say who must return: as many as lack, or fewer where the senior member breaks the tie."""
+    """Describe which members must return to restore a quorum.
+
+    That is ``lacking`` members, or fewer if the oldest member is among them and breaks the tie.
+    """
     missing = unwell(members)
     senior = members[0] if members else None
     with_senior = (len(members) + 1) // 2 - (len(members) - len(missing))
     if senior is None or senior not in missing or with_senior >= max(lacking, 1):
-        return "when enough of them return" if lacking > 1 else "when one more returns"
+        return "when enough members return" if lacking > 1 else "when one more member returns"
     others = "" if with_senior <= 1 else f" and {figures.plural(with_senior - 1, 'other')}"
     if len(missing) == 1:
         return f"when {senior.name} returns"
@@ -262,30 +276,30 @@ def _apart(node: NodeSeen) -> str:
     named = list(node.apart[:NAMED_MAX])
     if len(node.apart) > NAMED_MAX:
         named.append(f"{len(node.apart) - NAMED_MAX} more")
-    verb = "follows" if len(node.apart) == 1 else "follow"
-    return f"{', '.join(named)} {verb} another history ({node.why_apart})"
+    verb = "has" if len(node.apart) == 1 else "have"
+    return f"{', '.join(named)} {verb} a different history ({node.why_apart})"
 
 
 def _members(members: Sequence[MemberStatus]) -> list[Line]:
-    """Name the members, senior first, and who leads."""
+    """List the members, oldest first, and mark the leader."""
     if not members:
         return []
-    named = [m.name + (" (leads)" if m.is_leader else "") for m in members[:NAMED_MAX]]
+    named = [m.name + (" (leader)" if m.is_leader else "") for m in members[:NAMED_MAX]]
     if len(members) > NAMED_MAX:
         named.append(f"and {len(members) - NAMED_MAX} more")
     return [("members", ", ".join(named))]
 
 
 def _dialling_only(members: Sequence[MemberStatus]) -> list[Line]:
-    """Name those whom nobody can dial: with none of them reachable, new connections fail."""
+    """List the members that accept no inbound connections and so cannot interconnect."""
     behind = [member.name for member in members if member.dials_only]
     if not behind:
         return []
     named = figures.listing(behind[:NAMED_MAX])
     if len(behind) > NAMED_MAX:
         named += f" and {len(behind) - NAMED_MAX} more"
-    verb = "dials" if len(behind) == 1 else "dial"
-    return [("dials out", f"{named} only {verb} out: a router or a firewall lets nobody in there")]
+    verb = "accepts" if len(behind) == 1 else "accept"
+    return [("outbound", f"{named} {verb} no inbound connections (NAT or firewall)")]
 
 
 def _missing(absent: Sequence[MemberStatus]) -> list[Line]:
@@ -300,30 +314,31 @@ def _missing(absent: Sequence[MemberStatus]) -> list[Line]:
 
 
 def condition(member: MemberStatus) -> str:
-    """Say how a member is that work goes on without."""
+    """Describe the state of an unavailable member."""
     if member.state == "indirect":
-        verb = "reaches" if len(member.through) == 1 else "reach"
-        return f"up, for {figures.listing(member.through)} {verb} it; the link from here is down"
+        return (
+            f"up and reachable through {figures.listing(member.through)}; the direct link is down"
+        )
     if member.state == "unknown":
-        return "not heard yet since this machine woke up"
+        return "not seen since this machine woke up"
     if member.state == "other version":
-        return "up, but runs another version of greedw"
+        return "up, but runs a different version of greedw"
     if member.state == "apart":
-        return "up, but follows another history"
+        return "up, but has a different history"
     if member.state == "restarted":
-        return "restarted; on its way back"
+        return "restarted; rejoining"
     return f"{member.state}, {_last_heard(member)}"
 
 
 def _behind(node: NodeSeen) -> list[Line]:
-    """Tell who has to catch up before taking part, this machine first."""
+    """List the members that must catch up before they participate, this machine first."""
     lines = [f"this machine: {node.catching_up}"] if node.catching_up else []
     lines += [
-        f"{member.name} takes no part yet, "
+        f"{member.name} is not participating yet, "
         + (
             f"{figures.plural(member.behind, 'entry')} behind"
             if member.behind
-            else "without a state"
+            else "waiting for the job's state"
         )
         for member in node.members[:NAMED_MAX]
         if member.state == "alive"
@@ -334,16 +349,16 @@ def _behind(node: NodeSeen) -> list[Line]:
 
 
 def _left_out(node: NodeSeen) -> list[Line]:
-    """Tell who takes no part because the job's user said so, this machine first."""
+    """List the members that ``--without`` excludes from the job, this machine first."""
     left_out = sorted((m for m in node.members if m.left_out), key=lambda m: not m.is_self)
     if not left_out:
         return []
     named = ["this machine" if member.is_self else member.name for member in left_out[:NAMED_MAX]]
     if len(left_out) > NAMED_MAX:
         named.append(f"{len(left_out) - NAMED_MAX} more")
-    verb, them = ("takes", "it") if len(left_out) == 1 else ("take", "them")
+    verb, them = ("is", "it") if len(left_out) == 1 else ("are", "them")
     why = f"the job was started without {them} (--without)"
-    return [("left out", f"{figures.listing(named)} {verb} no part: {why}")]
+    return [("excluded", f"{figures.listing(named)} {verb} not participating: {why}")]
 
 
 def _newcomers(newcomers: Sequence[NewcomerStatus]) -> list[Line]:
@@ -351,7 +366,7 @@ def _newcomers(newcomers: Sequence[NewcomerStatus]) -> list[Line]:
         return []
     named = [
         f"{newcomer.name} at {newcomer.address}, {figures.plural(newcomer.behind, 'entry')} behind"
-        + (f", {figures.millis(newcomer.pace_ms)} a round" if newcomer.pace_ms else "")
+        + (f", {figures.millis(newcomer.pace_ms)} per round" if newcomer.pace_ms else "")
         for newcomer in newcomers[:NAMED_MAX]
     ]
     if len(newcomers) > NAMED_MAX:
@@ -367,18 +382,16 @@ def _checkpoint(node: NodeSeen) -> list[Line]:
     if checkpoint.job is not None:
         text = f"round {checkpoint.round:,} of {checkpoint.job}, {figures.ago(checkpoint.age_ms)}"
     if checkpoint.error:
-        text = f"{text}\nnot written since: {checkpoint.error}".strip()
+        text = f"{text}\nlatest write failed: {checkpoint.error}".strip()
     return [("checkpoint", text)] if text else []
 
 
 def _last_heard(member: MemberStatus) -> str:
-    return (
-        "never heard" if member.heard_ms is None else f"last heard {figures.ago(member.heard_ms)}"
-    )
+    return "never seen" if member.heard_ms is None else f"last seen {figures.ago(member.heard_ms)}"
 
 
 def _job_text(job: JobSeen) -> str:
-    # The id of a program's job is the name of its file and a random suffix.
+    # A program job's id is its file name plus a random suffix.
     name = job.id.rpartition("-")[0] if job.kind == PROGRAM else job.kind
     text = f"{name} ({job.id}) {job.state}{_SUMMED[job.reduction]}, {loss_text(job)}"
     if job.accuracy is not None:
@@ -387,7 +400,7 @@ def _job_text(job: JobSeen) -> str:
 
 
 def _balance(node: NodeSeen, job: JobSeen) -> list[Line]:
-    """Tell what the machines do with their time, and who computes longest."""
+    """Show how the members spend their time, and which one has the longest compute time."""
     present = [member for member in node.members if member.state in TAKES_PART]
     measured = [member for member in present if member.compute_ms > 0]
     if len(measured) < 2:
@@ -398,15 +411,15 @@ def _balance(node: NodeSeen, job: JobSeen) -> list[Line]:
             f"{figures.percent(part, 0)} {what}"
             for part, what in (
                 (work.computing, "computing"),
-                (work.transferring, "sending and receiving"),
-                (work.waiting, "waiting for slower machines"),
+                (work.transferring, "communicating"),
+                (work.waiting, "waiting for stragglers"),
             )
         )
         lines.append(parts)
     slowest = max(measured, key=lambda member: (member.compute_ms, member.name))
     lines.append(
-        f"longest computing is {slowest.name} "
-        f"({figures.millis(slowest.compute_ms)}, share {slowest.share} of {job.batch})"
+        f"longest compute time: {slowest.name} ({figures.millis(slowest.compute_ms)}, share "
+        f"{slowest.share} of {job.batch})"
     )
     return [("balance", "\n".join(lines))]
 
@@ -415,8 +428,8 @@ def _burden(burden: BurdenStatus | None) -> list[Line]:
     if burden is None:
         return []
     gain = figures.percent(1 - burden.without_ms / burden.round_ms, 0)
-    text = f"{burden.node} only slows the others: rounds would be {gain} faster without it, by "
-    return [("slowed by", f"{text}prediction\n(greedw plan --without {burden.node})")]
+    text = f"{burden.node} slows the cluster: rounds are predicted to be {gain} faster without it"
+    return [("bottleneck", f"{text}\n(greedw plan --without {burden.node})")]
 
 
 def _tree(in_force: TopologyStatus, jobs: Sequence[JobSeen]) -> list[Line]:
@@ -430,12 +443,12 @@ def _tree(in_force: TopologyStatus, jobs: Sequence[JobSeen]) -> list[Line]:
 
 
 def _concerns(concerns: Iterable[Concern]) -> list[Line]:
-    """Tell what is wrong; what to do about it is said in the end."""
+    """Format health warnings. Their advice goes in the final ``next`` line."""
     return [(concern.subject, "\n".join(_wrapped(concern.text))) for concern in concerns]
 
 
 def _wrapped(text: str) -> list[str]:
-    """Break long lines between words; names of files and hosts stay whole."""
+    """Wrap long lines at spaces only, so that file names and host names stay intact."""
     return [
         part
         for line in text.splitlines()

@@ -1,4 +1,4 @@
-"""``top``: the members, live, sorted by whatever column one asks for."""
+"""``greedw top``: a live, sortable view of the members."""
 
 import math
 import os
@@ -31,25 +31,25 @@ from greedw_p2p.errors import DaemonError, Exit
 
 EVERY_S: Final = 1.0
 QUIT: Final = "q"
-_HELP: Final = "An underlined letter sorts by that column, once more turns it round; q quits."
+_HELP: Final = "Press an underlined letter to sort by that column, again to reverse; q quits."
 _SHOWN: Final = frozenset({"job", "missing", "work", "balance", "loss", "change", "accuracy"})
 _KEY_BYTES: Final = 16
-"""What an arrow key sends, and more: such keys come whole, and mean nothing here."""
+"""Read size that holds a whole escape sequence, so that arrow keys are ignored as a unit."""
 
 
 def top(context: typer.Context, *, state_dir: StateDir = None) -> None:
-    """Show the members live: who computes how much, how long it takes, who waits.
+    """Show a live view of each member's share, compute time and wait time.
 
-    Letters sort, q quits.
+    Press a column's underlined letter to sort, or q to quit.
     """
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise DaemonError(
             "top needs a terminal",
-            hint="greedw status -v prints it once",
+            hint="greedw status -v prints the member table once",
             exit_code=Exit.WRONG_USAGE,
         )
     screen = TopScreen(connect(context, state_dir), chosen_state_dir(context, state_dir))
-    screen.look()  # a daemon that does not run is told before the screen is cleared
+    screen.look()  # report a stopped daemon before the screen is cleared
     try:
         console = make_console()
         with _single_keys(), Live(console=console, screen=True, auto_refresh=False) as live:
@@ -66,7 +66,7 @@ def top(context: typer.Context, *, state_dir: StateDir = None) -> None:
 
 
 class TopScreen:
-    """What is on the screen."""
+    """State and rendering of the ``top`` screen."""
 
     def __init__(self, client: ControlClient, state_dir: Path) -> None:
         self._client = client
@@ -78,36 +78,36 @@ class TopScreen:
         self._is_reversed = False
 
     def look(self) -> None:
-        """Ask the daemon.
+        """Fetch the status from the daemon.
 
         Raises:
-            DaemonError: it does not answer, or is of another version.
+            DaemonError: the daemon does not respond or has an incompatible version.
         """
         self.show(member_status(self._client))
 
     def look_again(self) -> None:
-        """Ask the daemon; keep what was there where it does not answer, and say so."""
+        """Fetch the status. On failure, keep the previous one and display the error."""
         try:
             self.look()
         except DaemonError as error:
             self._trouble = str(error)
 
     def show(self, node: NodeSeen) -> None:
-        """Take a status in."""
+        """Replace the displayed status."""
         self._node, self._trouble = node, ""
         job = newest_job(node)
         if job is not None and job.id != self._history.job:
             self._history = WholeHistory(self._state_dir, job.id)
 
     def press(self, key: str) -> None:
-        """Sort by the column of a key, the other way round if it is that one already."""
+        """Sort by a key's column, or reverse the order if already sorted by that column."""
         column = BY_KEY.get(key)
         if column is not None:
             self._is_reversed = column is self._by and not self._is_reversed
             self._by = column
 
     def render(self, width: int) -> Group:
-        """Return the whole screen, of so many columns."""
+        """Render the screen for a terminal that is ``width`` columns wide."""
         node = self._node
         if node is None:
             return Group(Text(self._trouble))
@@ -129,7 +129,7 @@ class TopScreen:
 
 @contextmanager
 def _single_keys() -> Generator[None]:
-    """Have keys come at once and not be shown; Ctrl-C still interrupts."""
+    """Read keys unbuffered and without echo. Ctrl-C still interrupts."""
     terminal = sys.stdin.fileno()
     before = termios.tcgetattr(terminal)
     tty.setcbreak(terminal)
@@ -140,22 +140,22 @@ def _single_keys() -> Generator[None]:
 
 
 def _pressed(limit_s: float) -> str:
-    """Return the next key, or nothing when the time is up."""
+    """Return the next key press, or an empty string on timeout."""
     ready, _, _ = select.select([sys.stdin], [], [], limit_s)
     if not ready:
         return ""
     pressed = os.read(sys.stdin.fileno(), _KEY_BYTES)
-    return pressed.decode(errors="replace") if pressed else QUIT  # the terminal has gone
+    return pressed.decode(errors="replace") if pressed else QUIT  # end of file: the terminal closed
 
 
 LEVELS: Final = "▁▂▃▄▅▆▇█"
 COLUMNS_MAX: Final = 60
 _LABEL_COLUMNS: Final = 32
-"""What the words and the two figures beside a curve take."""
+"""Columns reserved for a sparkline's label and its first and last values."""
 
 
 def curve_lines(job: JobSeen, jobs: Sequence[JobCurves], width: int) -> list[tuple[str, str]]:
-    """Return a line each for what is learned and for what is measured, as far as there is any."""
+    """Return labeled sparklines of the loss and the accuracy, where there is data."""
     columns = min(COLUMNS_MAX, width - _LABEL_COLUMNS)
     lines = (
         (words_of(job.kind).loss, [each.rounds for each in jobs], figures.loss),
@@ -165,7 +165,7 @@ def curve_lines(job: JobSeen, jobs: Sequence[JobCurves], width: int) -> list[tup
 
 
 def _line(curves: Sequence[Curve], columns: int, tell: Callable[[float], str]) -> str:
-    """Return how a value began, its curve, and how it is now; empty where little is known."""
+    """Return a sparkline between its first and last values; empty with too few points."""
     points = [p for curve in curves for p in curve.points if math.isfinite(p.mean)]
     if len(points) < 2 or columns < 2 or not any(point.total for point in points):
         return ""

@@ -1,4 +1,4 @@
-"""``topology``: the trees in force, and the costs they were built from."""
+"""``greedw topology``: the current all-reduce trees and their link costs."""
 
 from collections.abc import Iterable
 from typing import Annotated, Final
@@ -17,10 +17,10 @@ from greedw_p2p.node.telling.explanation import ExplanationStatus
 from greedw_p2p.plan.choice import IDLE_BYTES
 
 PLANS_S: Final = 60.0
-"""Limit of a call that has the daemon make many plans."""
+"""Timeout for calls in which the daemon computes many plans."""
 
 _RUNNING: Final = "running", "waiting"
-"""States of a job that runs, be it held up or not."""
+"""States of an active job, whether it is stalled or not."""
 
 
 def topology(
@@ -28,7 +28,7 @@ def topology(
     node: Annotated[
         str | None,
         typer.Argument(
-            metavar="[NODE]", show_default=False, help="With --explain: only this node."
+            metavar="[NODE]", show_default=False, help="With --explain, show only this node."
         ),
     ] = None,
     *,
@@ -36,16 +36,15 @@ def topology(
         bool,
         typer.Option(
             "--explain",
-            help="Show each link's cost, where that figure comes from, and why this plan was"
-            " chosen.",
+            help="Show each link's cost, how it was measured, and why this plan was chosen.",
         ),
     ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Draw the trees along which gradients are summed, or explain them."""
+    """Draw or explain the all-reduce trees."""
     if node is not None and not explain:
-        raise typer.BadParameter("goes with --explain only", param_hint="NODE")
+        raise typer.BadParameter("requires --explain", param_hint="NODE")
     client = connect(context, state_dir, PLANS_S if explain else QUICK_S)
     if explain:
         answer = client.call("explain", node=node)
@@ -76,8 +75,8 @@ def _print_topology(tree: TopologyStatus, *, is_idle: bool) -> None:
 
 
 def marked(tree: TopologyStatus) -> TopologyStatus:
-    """Return the tree for people, in which the names tell who cannot be reached."""
-    names = {name: f"{name} (not reachable)" for name in tree.unreachable}
+    """Return the topology with unreachable members marked in their names, for display."""
+    names = {name: f"{name} (unreachable)" for name in tree.unreachable}
 
     def named(edges: tuple[EdgeStatus, ...]) -> tuple[EdgeStatus, ...]:
         return tuple(
@@ -95,7 +94,7 @@ def marked(tree: TopologyStatus) -> TopologyStatus:
 
 
 def drawing(tree: TopologyStatus) -> list[str]:
-    """Return the first stripe's trees as lines, and how many more stripes there are."""
+    """Draw the first stripe's trees, followed by the number of other stripes."""
     if tree.root is None:
         return []
     up, down = _parents(tree.root, tree.edges), _parents(tree.root, tree.down_edges)
@@ -105,12 +104,12 @@ def drawing(tree: TopologyStatus) -> list[str]:
 
 
 def more_stripes(tree: TopologyStatus) -> str:
-    """Say how many stripes there are beside the first one, empty where it is the only one."""
+    """Describe the stripes after the first; empty if there is only one stripe."""
     return beside_the_first(tree.form, tree.stripes)
 
 
 def parents_of(tree: TopologyStatus) -> dict[str, str | None]:
-    """Return each node's parent in the first stripe by name, None for the root."""
+    """Return each node's parent in the first stripe, by name. The root maps to None."""
     return {} if tree.root is None else _parents(tree.root, tree.edges)
 
 
@@ -119,21 +118,22 @@ def _parents(root: str, edges: tuple[EdgeStatus, ...]) -> dict[str, str | None]:
 
 
 def is_idle(jobs: Iterable[JobStatus]) -> bool:
-    """Tell whether no job runs, so that plans are for a middling size."""
+    """Return whether no job is active, in which case plans assume a default payload size."""
     return not any(job.state in _RUNNING for job in jobs)
 
 
 def expectation(tree: TopologyStatus, *, is_idle: bool = False) -> str:
-    """Return in words what the plan expects of the tree, empty where it expects nothing.
+    """Describe the predicted all-reduce time and its lower bound.
 
-    That is so while links are unknown, and where a node is alone. A measured round takes longer: it
-    also computes, and waits for those that compute. If ``is_idle``, there are no rounds.
+    The result is empty while links are unmeasured and in a cluster of one node. A measured round
+    takes longer, because it includes computing and waiting for stragglers. If ``is_idle``, the
+    prediction is for the default payload size.
     """
     if not tree.predicted_ms:
         return ""
-    what = f"to sum {figures.size(IDLE_BYTES)}" if is_idle else "a round"
-    text = f"predicted by the links alone: {figures.millis(tree.predicted_ms)} {what}"
-    return text if tree.bound_ms is None else f"{text}, bound {figures.millis(tree.bound_ms)}"
+    what = f"for {figures.size(IDLE_BYTES)}" if is_idle else "per round"
+    text = f"predicted all-reduce time: {figures.millis(tree.predicted_ms)} {what}"
+    return text if tree.bound_ms is None else f"{text}, lower bound {figures.millis(tree.bound_ms)}"
 
 
 def _measured(tree: TopologyStatus) -> str:
@@ -141,7 +141,7 @@ def _measured(tree: TopologyStatus) -> str:
 
 
 def _edge_lists(tree: TopologyStatus) -> list[tuple[str, tuple[EdgeStatus, ...]]]:
-    """Return the edges to list, each list below a line that says what they are for."""
+    """Return (heading, edges) pairs: one, or two if reduce and broadcast trees differ."""
     if not tree.down_edges:
         return [("", tree.edges)]
     return [("\nup", tree.edges), ("\ndown", tree.down_edges)]

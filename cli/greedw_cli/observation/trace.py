@@ -1,7 +1,7 @@
-"""``trace``: what every node does in some rounds, as a file that Perfetto and Chrome show.
+"""``greedw trace``: record a timeline of a few rounds on all nodes, for Perfetto or Chrome.
 
-The format is Chrome's Trace Event Format: complete events ("X") in microseconds, a process for each
-node and a thread for each thing that it does at a time.
+The file is in Chrome's Trace Event Format: complete events ("X") in microseconds, with one process
+per node and one thread per concurrent activity.
 """
 
 import json
@@ -22,7 +22,7 @@ from greedw_daemon.network.tracing import ROUNDS_MAX, NodeTrace
 from greedw_daemon.spans import Doing
 
 _TRACE_S: Final = 3600.0
-"""Limit of the call: rounds may be slow, and the daemon itself gives up when none begins."""
+"""Timeout of the call. Rounds may be slow, and the daemon has its own idle timeout."""
 
 _WORKER: Final = "worker"
 _SUMS: Final = "sums"
@@ -42,7 +42,7 @@ _WORDS: Final = {
 
 Event = dict[str, Any]
 Arrivals = dict[tuple[str, str, Doing, int, int, int], int]
-"""When a chunk was whole, by sender, receiver, way, entry, stripe and number."""
+"""Arrival time of each chunk, by sender, receiver, direction, entry, stripe and chunk index."""
 
 
 def trace(
@@ -57,7 +57,7 @@ def trace(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Record what every node does when, for https://ui.perfetto.dev or chrome://tracing."""
+    """Record a timeline of all nodes for https://ui.perfetto.dev or chrome://tracing."""
     answer = connect(context, state_dir, _TRACE_S).call("trace", rounds=rounds)
     nodes = msgspec.convert(answer["nodes"], tuple[NodeTrace, ...])
     output.write_text(json.dumps(chrome_trace(nodes)), encoding="utf-8")
@@ -67,11 +67,11 @@ def trace(
         return
     for line in in_words(nodes, told):
         print_line(line)
-    print_line(f"{output} is written: open it in https://ui.perfetto.dev")
+    print_line(f"Wrote {output}; open it in https://ui.perfetto.dev")
 
 
 def chrome_trace(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
-    """Return the whole file."""
+    """Return the trace file's content."""
     names = {node.node: node.name for node in nodes}
     arrivals = _arrivals(nodes)
     first_us = min((span.start_us for node in nodes for span in node.spans), default=0)
@@ -84,7 +84,9 @@ def chrome_trace(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
         "traceEvents": events,
         "displayTimeUnit": "ms",
         "otherData": {
-            "clock": f"that of {nodes[0].name}; the others' were set to it by round trips",
+            "clock": (
+                f"clock of {nodes[0].name}; other nodes' offsets were estimated from round trips"
+            ),
             "nodes": {
                 node.name: {
                     "clock_ahead_us": node.ahead_us,
@@ -99,11 +101,11 @@ def chrome_trace(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
 
 
 def summary(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
-    """Return what the rounds came to: medians in milliseconds, and what went on at once.
+    """Return the median times in milliseconds and the compute/communication overlap.
 
-    ``round_ms`` is from the beginning of a round to that of the next one, ``compute_ms`` the
-    longest computation of a round, with what was done of it before the round began; ``early`` the
-    part of all bytes that came while somebody computed.
+    ``round_ms`` is the time between the starts of consecutive rounds. ``compute_ms`` is a round's
+    longest compute time, including speculative work before the round started. ``early`` is the
+    fraction of bytes that arrived while a node was still computing.
     """
     begins: dict[int, int] = {}
     computed_until: dict[int, int] = {}
@@ -136,25 +138,25 @@ def summary(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
 
 
 def in_words(nodes: Sequence[NodeTrace], told: dict[str, Any]) -> list[str]:
-    """Return the summary as lines, and who is missing."""
-    lines = [f"{figures.plural(told['rounds'], 'round')} of {figures.plural(len(nodes), 'node')}"]
+    """Format the summary, and list the nodes that returned no trace."""
+    lines = [f"{figures.plural(told['rounds'], 'round')} on {figures.plural(len(nodes), 'node')}"]
     if told["round_ms"] is not None and told["compute_ms"] is not None:
         lines[0] += (
-            f": {figures.millis(told['round_ms'])} each, of which the longest computing takes "
+            f": round time {figures.millis(told['round_ms'])}, longest compute time "
             f"{figures.millis(told['compute_ms'])}"
         )
     if told["early"] is not None:
         early = figures.percent(told["early"], 0)
-        lines.append(f"{early} of all bytes had come before the last node had computed its share")
+        lines.append(f"{early} of the bytes arrived before the last node finished computing")
     for node in nodes:
         alone = [span.part for span in node.spans if span.doing is Doing.COMPUTE and span.part]
         if alone:
             trained = figures.plural(sum(alone), "round")
-            times = figures.plural(len(alone), "time")
-            lines.append(f"{node.name} has trained {trained} alone, and told the others {times}")
-    lines += [f"{node.name} is missing: {node.missing}" for node in nodes if node.missing]
+            times = figures.plural(len(alone), "segment")
+            lines.append(f"{node.name} trained {trained} in single-node mode, in {times}")
+    lines += [f"no trace from {node.name}: {node.missing}" for node in nodes if node.missing]
     exact_us = max(node.exact_us for node in nodes)
-    return [*lines, f"clocks agree to {figures.millis(exact_us / 1000)}"]
+    return [*lines, f"clocks aligned to within {figures.millis(exact_us / 1000)}"]
 
 
 def _arrivals(nodes: Iterable[NodeTrace]) -> Arrivals:
@@ -171,13 +173,13 @@ def _arrivals(nodes: Iterable[NodeTrace]) -> Arrivals:
 def _events_of(
     process: int, node: NodeTrace, names: dict[Any, str], arrivals: Arrivals, first_us: int
 ) -> list[Event]:
-    """Return the events of one node, with the names of its tracks."""
+    """Return one node's trace events, including the metadata that names its tracks."""
     threads: dict[str, int] = {}
     free_us: dict[str, int] = {}
     events: list[Event] = []
 
     def note(track: str, name: str, start_us: int, end_us: int, **told: int | str) -> None:
-        # What is on one track cannot overlap: a chunk only begins to leave when the last one has.
+        # Spans on a track must not overlap: a chunk is sent only after the previous one.
         begin_us = max(start_us, free_us.get(track, start_us))
         free_us[track] = max(end_us, begin_us)
         thread = threads.setdefault(track, len(threads) + 1)

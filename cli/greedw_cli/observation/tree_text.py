@@ -1,17 +1,17 @@
-"""Trees in text: drawn over several lines, and as one line for ``greedw status``."""
+"""Text rendering of trees: as a drawing, or on one line for ``greedw status``."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 _DRAWN_DEPTH_MAX: Final = 24
-"""Levels beyond which a drawing is wider than any screen; a list of parents is given instead."""
+"""Maximum depth of a drawing. Deeper trees would not fit a screen and are listed as edges."""
 
 Children = Mapping[str, Sequence[str]]
-"""Names of each node's children; a node that is missing has none."""
+"""Each node's children, by name. Leaves may be absent."""
 
 
 def children_of(parents: Mapping[str, str | None]) -> dict[str, list[str]]:
-    """Turn node -> parent into parent -> children, in the order of the names."""
+    """Invert a node -> parent mapping into parent -> children, sorted by name."""
     children: dict[str, list[str]] = {}
     for node in sorted(parents):
         parent = parents[node]
@@ -21,19 +21,19 @@ def children_of(parents: Mapping[str, str | None]) -> dict[str, list[str]]:
 
 
 def draw(root: str, children: Children) -> list[str]:
-    """Return the lines of a drawing that grows to the right, deep branches first."""
+    """Draw a tree from left to right, deepest branches first."""
     depths = _depths(root, children)
     if depths[root] > _DRAWN_DEPTH_MAX:
-        return [root, *(f"{child} below {node}" for node in children for child in children[node])]
+        return [root, *(f"{child} under {node}" for node in children for child in children[node])]
     return _draw(root, children, depths)
 
 
 def one_line(root: str, children: Children, nodes_max: int) -> str:
-    """Return paths as ``a > b > c, d; a > e``; beyond ``nodes_max`` nodes only the shape."""
+    """Format paths as ``a > b > c, d; a > e``, or only the shape above ``nodes_max`` nodes."""
     depths = _depths(root, children)
     if len(depths) > nodes_max:
         below = len(children.get(root, ()))
-        return f"{root} with {below} below it, {len(depths)} nodes, depth {depths[root]}"
+        return f"root {root} with fan-out {below}, {len(depths)} nodes, depth {depths[root]}"
     return "; ".join(_paths((root,), children))
 
 
@@ -48,7 +48,7 @@ def _paths(path: tuple[str, ...], children: Children) -> list[str]:
 
 
 def _depths(root: str, children: Children) -> dict[str, int]:
-    """Return how many levels each node has below it; iterative, because chains can be long."""
+    """Return the height of each node's subtree. Iterative, because chains can be long."""
     order = [root]
     for node in order:
         order.extend(children.get(node, ()))

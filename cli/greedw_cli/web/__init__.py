@@ -1,1 +1,1 @@
-"""``greedw web``: one page that shows how the training goes."""
+"""``greedw web``: a single-page dashboard of training progress."""

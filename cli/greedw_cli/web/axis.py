@@ -1,4 +1,4 @@
-"""The time under the charts: that of a job and of those it was resumed from, without the pauses."""
+"""The charts' time axis: a job and the jobs it resumed from, with the gaps removed."""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -12,20 +12,21 @@ STEPS_S: Final = (
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400,
     172_800, 345_600, 604_800, 1_209_600, 2_419_200,
 )  # fmt: skip
-"""Each at most 2.5 times the one before, or a job would have one tick, or none, for a while."""
+"""Tick intervals. Each is at most 2.5 times the previous, or some durations would get fewer than
+two ticks."""
 
 DAY_S: Final = 86_400
 
 EDGE_PERCENT: Final = 6.0
-"""Nearer to an edge, or to the tick before, a label has no room."""
+"""Minimum distance of a tick label from an edge or from the previous tick."""
 
 MARK_PERCENT: Final = 1.2
-"""Marks that are nearer to each other than that are one."""
+"""Marks closer together than this distance are merged."""
 
 
 @dataclass(frozen=True, slots=True)
 class Happened:
-    """Something that may show in the curves; ``is_loss`` if a machine was lost."""
+    """An event that may affect the curves. ``is_loss`` is true if a machine was lost."""
 
     at_s: float
     told: str
@@ -34,7 +35,7 @@ class Happened:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Where it is marked, in per cent from the left."""
+    """An event marker. ``place`` is in percent from the left, and ``told`` is the tooltip."""
 
     place: float
     told: str
@@ -43,13 +44,13 @@ class Mark:
 
 @dataclass(frozen=True)
 class Axis:
-    """Times from left to right: one piece for each job, the newest last."""
+    """A time axis made of one (start, end) interval per job, oldest first."""
 
     pieces: Sequence[tuple[float, float]]
 
     @cached_property
     def length_s(self) -> float:
-        """The time that all of it took."""
+        """Total duration of the intervals."""
         return max(sum(end - begin for begin, end in self.pieces), 1e-3)
 
     @cached_property
@@ -57,14 +58,14 @@ class Axis:
         return [0.0, *accumulate(end - begin for begin, end in self.pieces)]
 
     def place(self, at_s: float) -> float:
-        """Return how far from the left a time is, in per cent."""
+        """Return the position of a time, in percent from the left."""
         for (begin, end), start in zip(self.pieces, self._starts, strict=False):
             if at_s <= end:
                 return 100 * (start + max(0.0, at_s - begin)) / self.length_s
         return 100.0
 
     def joints(self) -> list[float]:
-        """Return where a job was resumed, in per cent."""
+        """Return the positions where a job was resumed, in percent from the left."""
         return [100 * start / self.length_s for start in self._starts[1:-1]]
 
     @cached_property
@@ -74,11 +75,11 @@ class Axis:
 
     @property
     def grain(self) -> str:
-        """What tells its ticks apart: the second, the minute or the day."""
+        """Resolution of the tick labels: "second", "minute" or "day"."""
         return "second" if self._step_s < 60 else "minute" if self._step_s < DAY_S else "day"
 
     def ticks(self) -> list[tuple[float, int]]:
-        """Return (place, time) of some full hours, or minutes, or days, by this machine's clock."""
+        """Return (position, time) for ticks at round times in this machine's time zone."""
         step = self._step_s
         found: list[tuple[float, int]] = []
         for begin, end in self.pieces:
@@ -92,7 +93,7 @@ class Axis:
         return found
 
     def marks(self, happened: Iterable[Happened]) -> list[Mark]:
-        """Return what happened in these times; of marks too near to each other one."""
+        """Return markers for the events within the axis, merging those that are close."""
         found: list[Mark] = []
         for each in happened:
             if not any(begin <= each.at_s <= end for begin, end in self.pieces):

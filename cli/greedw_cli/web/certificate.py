@@ -1,4 +1,4 @@
-"""The page's own certificate. Browsers take no Ed25519, so the node's is of no use here."""
+"""The dashboard's self-signed certificate. Browsers reject the node's Ed25519 one."""
 
 import ipaddress
 import socket
@@ -16,16 +16,16 @@ from greedw_daemon.cluster.state_files import write_file
 FILE: Final = "web.pem"
 
 VALID: Final = timedelta(days=820)
-"""Some phones refuse what is valid for longer than 825."""
+"""Validity period. Some phones reject certificates that are valid for over 825 days."""
 
 _NAME_CHARS_MAX: Final = 64
 
 
 def certificate_for(state_dir: Path, host: str) -> tuple[Path, str]:
-    """Return the file with key and certificate, and the fingerprint that a browser shows.
+    """Return the key and certificate file, and the fingerprint that browsers display.
 
-    A new one is made the first time, for another host, and when the old one is not valid any more:
-    then browsers warn again.
+    A certificate is created on first use, when the host changes, and when the old one has expired.
+    Browsers warn again after each replacement.
     """
     path = state_dir / FILE
     found = _read(path)
@@ -35,7 +35,7 @@ def certificate_for(state_dir: Path, host: str) -> tuple[Path, str]:
 
 
 def fingerprint_in(state_dir: Path) -> str:
-    """Return the fingerprint of the certificate there; empty if there is none."""
+    """Return the fingerprint of the state directory's certificate; empty if there is none."""
     found = _read(state_dir / FILE)
     return "" if found is None else _fingerprint(found)
 

@@ -1,4 +1,4 @@
-"""Curves as lines of SVG. The browser stretches them to whatever screen there is."""
+"""Charts as SVG paths, which the browser scales to the screen."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -16,17 +16,17 @@ WIDE: Final = 1000
 
 BINS: Final = 120
 TRAINED_PART: Final = 0.3
-"""A column in which less of the time was trained than that says nothing of the speed."""
+"""Minimum fraction of a bin spent training for the bin to give a throughput estimate."""
 
 UNDISTURBED_PART: Final = 0.05
-"""One in which evaluations took less than that tells it well."""
+"""Maximum fraction of a bin spent evaluating for its throughput to count as accurate."""
 
 Words = Callable[[float], str]
 
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A line over time; ``ticks`` are (how far from above, label), ``told`` is for the ear."""
+    """A time series. ``ticks`` are (offset from the top, label); ``told`` is the alt text."""
 
     title: str
     path: str
@@ -47,10 +47,11 @@ def line_chart(
     newest: float | None = None,
     is_fraction: bool = False,
 ) -> Chart | None:
-    """Draw means, of each job a line. ``newest`` is what is known better than from the curves.
+    """Plot mean values, one line per job.
 
-    The first epoch may take hours, so a single value shows too: as a dash. The scale of a chart
-    that ``is_fraction`` stays between 0 and 1, as long as its values do.
+    ``newest`` overrides the displayed latest value with a more accurate one. A single point is
+    drawn as a dash, because the first epoch may take hours. If ``is_fraction``, the scale is
+    clamped to [0, 1] unless the values exceed that range.
     """
     lines = [line for curve in curves if (line := _finite(curve))]
     values = [point.mean for line in lines for point in line]
@@ -76,10 +77,10 @@ def line_chart(
 
 
 def speed_chart(title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float) -> Chart | None:
-    """Draw what was done per second, ``unit`` for each round; where nothing was, it is 0.
+    """Plot throughput, counting ``unit`` per round. Idle periods show as 0.
 
-    By the numbers of the rounds, because those that this node was not there for have no line. The
-    time of evaluations does not count.
+    Throughput is derived from round numbers, because the log has no lines for rounds that this node
+    missed. Evaluation time is excluded.
     """
     places, rates = [0.0], [0.0]
     for curves, (begin, end) in zip(jobs, axis.pieces, strict=True):
@@ -95,10 +96,10 @@ def speed_chart(title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float) 
         trained = np.diff(edges) - measuring
         is_short = trained < TRAINED_PART * np.diff(edges)
         found = rounds * unit / np.where(is_short, 1, trained)
-        for number in np.flatnonzero(is_short):  # as fast as before
+        for number in np.flatnonzero(is_short):  # repeat the previous bin's value
             found[number] = found[number - 1] if number else 0.0
         undisturbed = found[measuring < UNDISTURBED_PART * np.diff(edges)]
-        if undisturbed.size:  # a few rounds beside an evaluation tell a speed badly
+        if undisturbed.size:  # estimates from a few rounds next to an evaluation are noisy
             found = np.minimum(found, undisturbed.max())
         places += [10 * axis.place(float(at)) for at in edges[1:]]
         rates += [max(0.0, float(rate)) for rate in found]
@@ -114,22 +115,22 @@ def speed_chart(title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float) 
 
 
 def amount(value: float) -> str:
-    """Return a figure of any size, with three digits or all before the point."""
+    """Format a number as an integer from 100 up, and otherwise with two significant digits."""
     return f"{value:,.0f}" if value >= 100 or value == 0 else f"{value:.2g}"
 
 
 def accuracy(value: float) -> str:
-    """Return an accuracy as people know it."""
+    """Format an accuracy as a percentage."""
     return figures.percent(value)
 
 
 def _few(ticks: Sequence[float]) -> Sequence[float]:
-    """Return the lowest and the highest: a low chart has room for two."""
+    """Return the lowest and highest ticks. A short chart has room for only two."""
     return [ticks[0], ticks[-1]] if len(ticks) > 2 else ticks
 
 
 def _short(label: str) -> str:
-    """Return a tick's label without digits that are all 0: 90 %, 0.5, 1e-8."""
+    """Strip redundant zeros from a tick label: 90 %, 0.5, 1e-8."""
     number, space, unit = label.partition(" ")
     digits, power, exponent = number.partition("e")
     digits = digits.rstrip("0").rstrip(".") if "." in digits else digits
@@ -137,7 +138,7 @@ def _short(label: str) -> str:
 
 
 def _finite(curve: Curve) -> list[Point]:
-    """Return the points of a line, without a newest one that is the mean of few, and jumps."""
+    """Return a curve's finite points, without a last one that is too short to be stable."""
     points = [point for point in curve.points if math.isfinite(point.mean)]
     if len(points) > 3 and points[-1].end_s - points[-1].begin_s < curve.span_s / 2:
         points.pop()

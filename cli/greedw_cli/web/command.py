@@ -1,4 +1,4 @@
-"""``web``: serve one page that shows how the training goes."""
+"""``greedw web``: serve the dashboard."""
 
 import os
 import sys
@@ -29,16 +29,17 @@ from greedw_p2p.errors import DaemonError, Exit
 KINDS: Final = {"page.css": "text/css", "page.js": "text/javascript"}
 
 FRESH_S: Final = 1.0
-"""However many look, the daemon is asked once in this time, and never while nobody looks."""
+"""Cache lifetime of the rendered page. The daemon is queried only when a request misses the cache.
+"""
 
 NEAR_S: Final = 20 * 3600.0
-"""Within that, a time needs no day."""
+"""Times within this distance of the present are shown without a day."""
 
 WEEK_S: Final = 6 * 86_400.0
-"""Within that, the day of the week is enough."""
+"""Times within this distance of the present are shown with a weekday instead of a date."""
 
 ANSWER_S: Final = 5.0
-"""Limit of a call: whoever looks is told that the daemon does not answer."""
+"""Timeout for daemon calls, after which the dashboard reports the daemon as unresponsive."""
 
 
 def web(
@@ -49,20 +50,23 @@ def web(
         typer.Option(
             metavar="ADDRESS[:PORT]",
             show_default=False,
-            help="Where to serve the page. Other machines reach it at an address of the network, or"
-            f" 0.0.0.0 for all, always encrypted. Default: 127.0.0.1:{DEFAULT_PORT}.",
+            help=(
+                "Address to serve the dashboard on. For access from other machines, always over "
+                "HTTPS, give a network address, or 0.0.0.0 for all. Default: "
+                f"127.0.0.1:{DEFAULT_PORT}."
+            ),
         ),
     ] = None,
     state_dir: StateDir = None,
 ) -> None:
-    """Serve one page that shows how the training goes, until Ctrl-C.
+    """Serve a dashboard of training progress until Ctrl-C.
 
-    It prints the page's address. Whoever has that can look, and change nothing.
+    Prints the dashboard's URL, which gives read-only access to anyone who has it.
     """
     where = chosen_state_dir(context, state_dir)
     if listen is None and (address := served_at(where)):
         _tell(address, fingerprint_in(where))
-        explain("The page is served there already.")
+        explain("The dashboard is already running at this URL.")
         return
     _refuse_root(where)
     secret = secret_of(where)
@@ -87,23 +91,23 @@ def web(
 
 
 def _tell(address: str, fingerprint: str) -> None:
-    """Print the address; if others reach it, also as a code for phones, and what they compare."""
+    """Print the URL. For HTTPS, add the certificate fingerprint and, on a terminal, a QR code."""
     print_line(address)
     if not address.startswith("https:"):
         return
     if sys.stdout.isatty():
         segno.make(address, error="l").terminal(compact=True)
     explain(
-        "The browser warns once, because greedw has made the certificate itself. "
-        f"Its SHA-256 fingerprint:\n{fingerprint}"
+        "The certificate is self-signed, so the browser will warn once. SHA-256 "
+        f"fingerprint:\n{fingerprint}"
     )
 
 
 class Page:
-    """The page as it is now."""
+    """Renders the dashboard's HTML and caches it."""
 
     def __init__(self, view: PageView) -> None:
-        """Read the template."""
+        """Load the template."""
         templates = jinja2.Environment(
             autoescape=True,  # names and reasons come from other machines
             trim_blocks=True,
@@ -121,7 +125,7 @@ class Page:
         self._made_at_s, self._html = float("-inf"), b""
 
     def __call__(self) -> bytes:
-        """Return it, at most a second old."""
+        """Return the HTML, at most ``FRESH_S`` seconds old."""
         with self._lock:
             if time.monotonic() - self._made_at_s > FRESH_S:
                 self._html = self._template.render(self._view.look()).encode()
@@ -138,22 +142,25 @@ def _server(
         host, port = place[1]
         raise DaemonError(
             f"cannot listen on {host} port {port}: {error.strerror}",
-            hint="name another one: greedw web --listen ADDRESS:PORT; 0 is any free port",
+            hint=(
+                "choose another address with greedw web --listen ADDRESS:PORT; port 0 picks a "
+                "free port"
+            ),
         ) from error
 
 
 def _refuse_root(state_dir: Path) -> None:
-    """Let nobody serve strangers with more rights than the daemon has."""
+    """Refuse to serve network clients with more privileges than the daemon has."""
     if os.geteuid() == 0 and state_dir.exists() and state_dir.stat().st_uid != 0:
         raise DaemonError(
-            "the page is not served by root, as the daemon of this node is another user's",
-            hint="greedw service install --web has systemd serve it as that user",
+            "refusing to serve the dashboard as root, because this node belongs to another user",
+            hint="greedw service install --web serves it as that user under systemd",
             exit_code=Exit.REFUSED,
         )
 
 
 def _clock(at_s: float, grain: str = "minute") -> str:
-    """Return a time here, for browsers without scripts; those with them show it as it is there."""
+    """Format a time in the server's time zone. The page's script replaces it with local time."""
     at = datetime.fromtimestamp(at_s).astimezone()
     if grain == "second":
         return f"{at:%H:%M:%S}"

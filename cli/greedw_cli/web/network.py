@@ -1,4 +1,4 @@
-"""The network as a picture: who computes how much, and which links are in use."""
+"""Layout of the dashboard's network diagram: members' shares and the links in use."""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -8,19 +8,19 @@ from typing import Final
 from greedw_p2p.node.telling.explanation import ExplanationStatus
 
 LABELS_MAX: Final = 10
-"""Links whose rates are written beside them; more could not be read."""
+"""Maximum number of links for which bandwidth labels are drawn. More would be unreadable."""
 
 WIDE: Final = 440
 HIGH: Final = 290
 ROOM_FOR: Final = 12
-"""Machines around the picture as it is; for more it grows."""
+"""Number of machines that fit at the default size. The diagram grows with more."""
 
 NAME_CHARS: Final = 13
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A machine, and its part of the work."""
+    """A machine and its share of the work, from 0 to 1."""
 
     name: str
     share: float
@@ -29,7 +29,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Used:
-    """A link: the rate of its slower way, None if unknown, and how busy it is, from 0 to 1."""
+    """A link's bandwidth in its slower direction (None if unknown) and utilization, 0 to 1."""
 
     mbit: float | None
     busy: float
@@ -37,7 +37,7 @@ class Used:
 
 @dataclass(frozen=True, slots=True)
 class Spot:
-    """Where a machine is drawn, how large, and its name beside it, away from the middle."""
+    """A machine's circle and its label, which is placed away from the diagram's center."""
 
     name: str
     is_here: bool
@@ -51,7 +51,7 @@ class Spot:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A line between two machines; ``label`` is its rate, or empty."""
+    """A line between two machines. ``label`` is its bandwidth, or empty."""
 
     a: Spot
     b: Spot
@@ -63,7 +63,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class NetworkPicture:
-    """All of it."""
+    """The laid-out diagram."""
 
     width: int
     height: int
@@ -72,7 +72,7 @@ class NetworkPicture:
 
 
 def links_of_plan(plan: ExplanationStatus | None) -> dict[frozenset[str], Used]:
-    """Return the links that sums take."""
+    """Return the links that the all-reduce plan uses."""
     found: dict[frozenset[str], Used] = {}
     for hop in () if plan is None else plan.hops:
         ends = frozenset((hop.sender, hop.receiver))
@@ -86,7 +86,7 @@ def links_of_plan(plan: ExplanationStatus | None) -> dict[frozenset[str], Used]:
 def links_of_one(
     plan: ExplanationStatus | None, alone: str, others: Iterable[str]
 ) -> dict[frozenset[str], Used]:
-    """Return the links by which the others follow one that trains alone."""
+    """Return the links over which the other members replicate the solo trainer's state."""
     loads = {load.node: load for load in plan.loads} if plan is not None else {}
     found: dict[frozenset[str], Used] = {}
     for name in others:
@@ -97,7 +97,7 @@ def links_of_one(
 
 
 def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], Used]) -> NetworkPicture:
-    """Place machines on an ellipse, the first one at the top."""
+    """Place the machines on an ellipse, the first at the top."""
     growth = max(1.0, len(machines) / ROOM_FOR)
     width, height = round(WIDE * growth), round(HIGH * growth)
     spots: dict[str, Spot] = {}
@@ -133,6 +133,6 @@ def _link(a: Spot, b: Spot, link: Used, *, has_label: bool) -> Link:
     label = ""
     if has_label and a.is_here and b.is_here and link.mbit is not None:
         label = f"{link.mbit:.2g}" if link.mbit < 10 else f"{link.mbit:,.0f}"
-    # Not in the middle, where lines cross.
+    # Keep the label off the midpoint, where lines cross.
     x, y = (3 * a.x + 2 * b.x) / 5, (3 * a.y + 2 * b.y) / 5 + 4
     return Link(a, b, round(1.5 + 4 * link.busy, 1), label, round(x), round(y))

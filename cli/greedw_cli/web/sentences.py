@@ -1,4 +1,4 @@
-"""How it goes, in plain words: one word, one sentence, and what can be done now."""
+"""The dashboard's text: headline, problems and suggested next steps."""
 
 import re
 from typing import Final, NamedTuple
@@ -18,27 +18,27 @@ _TONES: Final = {
     "frozen": "bad", "failed": "bad", "no daemon": "bad", "no answer": "bad",
     "stopped": "calm", "preparing": "calm", "joining": "calm", "starting": "calm", "new": "calm",
 }  # fmt: skip
-"""What a word's colour is to say; all others are a warning."""
+"""Color class of each headline word. Other words are shown as warnings."""
 
 _ROUTINE: Final = frozenset(
     {
-        "members", "dials out", "left out", "job", "work", "balance", "tree", "checkpoint",
+        "members", "outbound", "excluded", "job", "work", "balance", "tree", "checkpoint",
         "last event", "next", "warning",
     }
 )  # fmt: skip
-"""Lines of ``greedw status`` that say nothing is wrong, or what the page shows elsewhere."""
+"""Labels of ``greedw status`` lines that report no problem or appear elsewhere on the page."""
 
 _LAST_CLAUSE: Final = re.compile(r"(?:(.*)[.;] )?(.*)", re.DOTALL)
 
 _BYTES: Final = {
     Reduction.FLOAT32: "",
-    Reduction.EXACT: "sums are exact",
-    Reduction.INT8: "sums travel in 8 bits",
+    Reduction.EXACT: "exact all-reduce",
+    Reduction.INT8: "int8 all-reduce",
 }
 
 
 class Headline(NamedTuple):
-    """One word with its tone, and one sentence."""
+    """A one-word state, its color class and a summary sentence."""
 
     word: str
     tone: str
@@ -46,67 +46,76 @@ class Headline(NamedTuple):
 
 
 class NextStep(NamedTuple):
-    """Something that can be done now, and the command for it."""
+    """A suggested action and its command."""
 
     what: str
     command: str
 
 
 def headline(word: str, sentence: str) -> Headline:
-    """Return a word with its tone."""
+    """Return a headline with the color class of its word."""
     return Headline(word, _TONES.get(word, "warn"), sentence)
 
 
 def headline_of(node: NodeSeen) -> Headline:
-    """Say how it goes."""
+    """Return the headline for a node's status."""
     verdict, job = verdict_of(node), newest_job(node)
     if verdict in {"joining", "leaving", "left", "frozen"}:
         return headline(verdict, _capital(dict(describe(node, None))[verdict]))
     if verdict == "waiting":
         reason = node.pause or (job.reason if job is not None else "")
-        return headline(verdict, _capital(reason or "somebody must return"))
+        return headline(verdict, _capital(reason or "waiting for a member to return"))
     members, away = len(node.members), len(unwell(node.members))
     machines = figures.plural(members, "machine")
     if job is None:
         here = f"{members - away} of {machines}" if away else machines
         here += " is ready" if members == 1 else " are ready"
-        return headline("ready" if verdict == HEALTHY else verdict, f"{here}. Nothing runs yet.")
+        return headline("ready" if verdict == HEALTHY else verdict, f"{here}. No job is running.")
     if job.state in ENDED:
-        # A cluster is healthy also after a job was stopped; whoever looks here asks for the job.
+        # The cluster is also healthy after a job was stopped, so prefer the job's state.
         word = job.state if verdict in {HEALTHY, job.state} else verdict
         ended = headline(word, _ended(job))
         is_flawed = bool(job.lesson or job.skips)
         return ended._replace(tone="warn") if is_flawed and ended.tone == "good" else ended
     if job.state == "preparing":
-        told = "every machine loads the data and compiles what it computes with"
-        return headline("preparing", f"{name_of(job)} begins: {told}.")
+        told = "the machines are loading data and compiling kernels"
+        return headline("preparing", f"{name_of(job)} is starting: {told}.")
     return headline(verdict, _running(node, job, members - away, machines))
 
 
 def _running(node: NodeSeen, job: JobSeen, here: int, machines: str) -> str:
-    verb, works = ("runs", "computes") if ranks_nodes(job.kind) else ("trains", "trains")
+    verb = "running" if ranks_nodes(job.kind) else "training"
     alone = "" if job.ways is None else job.ways.alone
     if alone and len(node.members) > 1:
-        others = "the other one follows" if len(node.members) == 2 else "the others follow"
-        return f"{alone} {works} {name_of(job)} alone: that is sooner, and {others} with its state."
+        others = (
+            "The other machine replicates"
+            if len(node.members) == 2
+            else "The other machines replicate"
+        )
+        return (
+            f"{name_of(job)} is {verb} in single-node mode on {alone}, which is faster. {others} "
+            "its state."
+        )
     resting = () if job.ways is None else job.ways.resting
     if resting:
-        rests = "rests" if len(resting) == 1 else "rest"
+        rests = "is" if len(resting) == 1 else "are"
         works_on = figures.plural(here - len(resting), "machine")
         told = figures.listing(resting)
-        return f"{name_of(job)} {verb} on {works_on}: {told} {rests}, as that is sooner."
+        return (
+            f"{name_of(job)} is {verb} on {works_on}. {told} {rests} on standby, which is faster."
+        )
     where = machines if here == len(node.members) else f"{here} of {machines}"
     if len(node.members) == 1:
         where = node.name
-    return f"{name_of(job)} {verb} on {where}."
+    return f"{name_of(job)} is {verb} on {where}."
 
 
 def _remedy(job: JobSeen) -> tuple[str, NextStep]:
-    """Return why a job has ended, and how to go on with it, which the reason may say as well."""
+    """Split a job's end reason into its cause and a resume step, with a default step."""
     before, found, after = job.reason.rpartition("greedw resume ")
     # A failed job's reason is a program's error, which must not supply a command.
     if not found or job.state == "failed":
-        return job.reason, NextStep("Go on from the newest checkpoint", f"greedw resume {job.id}")
+        return job.reason, NextStep("Resume from the latest checkpoint", f"greedw resume {job.id}")
     clauses = _LAST_CLAUSE.fullmatch(before.rstrip(": "))
     assert clauses is not None, "the pattern matches any text"
     reason, what = clauses.groups("")
@@ -116,8 +125,8 @@ def _remedy(job: JobSeen) -> tuple[str, NextStep]:
 def _ended(job: JobSeen) -> str:
     if job.state == "finished":
         score = loss_text(job) if job.accuracy is None else score_text(job)
-        but = ", but has learnt nothing" if job.lesson else ""
-        return f"{name_of(job)} is done{but}: {score}."
+        but = ", but the model did not learn" if job.lesson else ""
+        return f"{name_of(job)} finished{but}: {score}."
     after = f"{name_of(job)} {'is' if job.state == 'paused' else 'was'} {job.state}"
     after = f"{name_of(job)} failed" if job.state == "failed" else after
     reason, _ = _remedy(job)
@@ -126,46 +135,46 @@ def _ended(job: JobSeen) -> str:
 
 
 def _is_long(reason: str) -> bool:
-    """Tell whether it is no part of a sentence, such as where a program failed on each machine."""
+    """Return whether a reason has several lines, such as a traceback for each machine."""
     return "\n" in reason
 
 
 def trouble_of(node: NodeSeen, burden: BurdenStatus | None) -> list[tuple[str, str]]:
-    """Return what is wrong, by a word each, and in the end what to do."""
+    """Return labeled descriptions of the current problems, followed by advice."""
     verdict = verdict_of(node)
     lines = describe(node, None, burden)
     found = [(word, text) for word, text in lines[1:] if word not in _ROUTINE]
     job = newest_job(node)
     if job is not None and job.state in ENDED:
         reason, _ = _remedy(job)
-        found += [("why", reason)] if _is_long(reason) else []
+        found += [("reason", reason)] if _is_long(reason) else []
         found += [("result", job.lesson)] if job.lesson else []
     if job is not None:
-        # The page shows the reason of a job only when the job has ended.
+        # The dashboard shows a job's reason only after the job has ended.
         shown = job.reason if job.state in ENDED else ""
         causes = [skip.text for skip in job.skips if skip.cause not in shown]
         found += [("warning", text) for text in (*causes, skipped_text(job)) if text]
     if node.checkpoint is not None and node.checkpoint.error:
-        found.append(("checkpoint", f"not written: {node.checkpoint.error}"))
+        found.append(("checkpoint", f"write failed: {node.checkpoint.error}"))
     if verdict in {"degraded", "frozen", "waiting"}:
         found += [(word, text) for word, text in lines if word == "next"]
     return found
 
 
 def steps_of(node: NodeSeen, *, has_checkpoint: bool = True) -> list[NextStep]:
-    """Return what can be done with a job's result, or with a cluster that has no job.
+    """Return the next steps for an ended job, or for a cluster that has no job.
 
-    A job that ended early has no checkpoint here: then it cannot be resumed or saved.
+    Without a checkpoint on this machine, a job that ended early cannot be resumed or exported.
     """
     job = newest_job(node)
     if not any(member.is_self for member in node.members):
         return []
     if job is None:
         return [
-            NextStep("Train a model that comes with greedw", "greedw train mnist-2nn"),
-            NextStep("or one of your own", "greedw train model.py"),
-            NextStep("Add a machine: here", "greedw invite"),
-            NextStep("and on the new one", "greedw join TOKEN"),
+            NextStep("Train a built-in model", "greedw train mnist-2nn"),
+            NextStep("Train your own model", "greedw train model.py"),
+            NextStep("Invite a machine", "greedw invite"),
+            NextStep("Then, on that machine", "greedw join TOKEN"),
         ]
     if job.state not in ENDED:
         return []
@@ -175,15 +184,11 @@ def steps_of(node: NodeSeen, *, has_checkpoint: bool = True) -> list[NextStep]:
     save = NextStep(what, f"greedw export {job.id} -o {file}")
     if job.state == "finished":
         ask = "greedw predict" if job.kind == PROGRAM else "greedw predict FILE"
-        return [save] if is_ranking else [save, NextStep("Try it on new samples", ask)]
-    steps = (
-        [NextStep("See what the machine's log says", "greedw logs")]
-        if job.state == "failed"
-        else []
-    )
+        return [save] if is_ranking else [save, NextStep("Predict on new samples", ask)]
+    steps = [NextStep("Read this machine's log", "greedw logs")] if job.state == "failed" else []
     if not has_checkpoint or (job.state == "failed" and job.kind == PROGRAM):
-        # What is resumed goes on with the program that it had.
-        what = "Mend the program, and start it again" if job.kind == PROGRAM else "Start it again"
+        # A resumed job runs its original program, so a fix needs a new job.
+        what = "Fix the program and train again" if job.kind == PROGRAM else "Start the job again"
         command = "greedw pagerank FILE" if is_ranking else f"greedw train {job.kind}"
         steps.append(NextStep(what, "greedw train FILE" if job.kind == PROGRAM else command))
     if has_checkpoint:
@@ -193,12 +198,12 @@ def steps_of(node: NodeSeen, *, has_checkpoint: bool = True) -> list[NextStep]:
 
 
 def name_of(job: JobSeen) -> str:
-    """Return what people call a job: its kind, or the file of their program."""
+    """Return a job's display name: its kind, or the file name of its program."""
     return str(job.id).rpartition("-")[0] or job.kind
 
 
 def detail_of(job: JobSeen) -> list[str]:
-    """Return how far a job is, in its own terms."""
+    """Return the progress details: epoch, round and reduction."""
     found: list[str] = []
     is_counted = not words_of(job.kind).ends_when_done
     if is_counted and job.epochs > 1:
@@ -209,7 +214,7 @@ def detail_of(job: JobSeen) -> list[str]:
 
 
 def about(seconds: float) -> str:
-    """Return a time in its two largest units: "3 h 20 min"."""
+    """Format a duration in at most two units: "3 h 20 min"."""
     minutes = round(seconds / 60)
     if seconds < 90:
         return f"{max(1, round(seconds))} s"

@@ -1,4 +1,4 @@
-"""Serves the page, and the two files that belong to it, to whoever knows the secret address."""
+"""HTTP server for the dashboard and its two static files, under a secret URL path."""
 
 import gzip
 import secrets
@@ -17,7 +17,7 @@ from greedw_cli.page_place import Place
 
 CONNECTIONS_MAX: Final = 32
 IDLE_S: Final = 30.0
-"""After so long without a request, or in the middle of one, a connection ends."""
+"""A connection is closed after this much inactivity, between requests or within one."""
 
 HEADERS: Final = {
     "Cache-Control": "no-store",
@@ -31,7 +31,7 @@ HEADERS: Final = {
 
 
 class PageServer(ThreadingHTTPServer):
-    """Serves in plain on this machine, and with TLS where others reach it."""
+    """Serves plain HTTP on loopback, and HTTPS on addresses that other machines can reach."""
 
     daemon_threads = True
     request_queue_size = CONNECTIONS_MAX
@@ -43,7 +43,7 @@ class PageServer(ThreadingHTTPServer):
         page: Callable[[], bytes],
         files: Mapping[str, tuple[str, bytes]],
     ) -> None:
-        """Listen. ``files`` are kind and content by name."""
+        """Bind and listen. ``files`` maps file names to (content type, content)."""
         self.address_family, address = place
         self.secret = secret.encode()
         self.page = page
@@ -52,15 +52,15 @@ class PageServer(ThreadingHTTPServer):
         super().__init__(address, _Handler)
 
     def server_bind(self) -> None:
-        """Bind, and do not look up what this machine is called, which may take long."""
+        """Bind without the base class's host name lookup, which can be slow."""
         TCPServer.server_bind(self)
         self.server_name, self.server_port = str(self.server_address[0]), self.server_address[1]
 
     def encrypt(self, certificate: Path) -> None:
-        """Speak TLS from now on."""
+        """Enable TLS."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate)
-        # In the connection's own thread: one that says nothing must not hold up the others.
+        # Handshake in the connection's thread, so that a silent client cannot block others.
         self.socket = context.wrap_socket(
             self.socket, server_side=True, do_handshake_on_connect=False
         )
@@ -68,7 +68,7 @@ class PageServer(ThreadingHTTPServer):
     def process_request(
         self, request: socket.socket | tuple[bytes, socket.socket], client_address: object
     ) -> None:
-        """Answer in a thread, if there are not too many."""
+        """Handle a connection in a thread, or close it if ``CONNECTIONS_MAX`` are open."""
         if self._room.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
@@ -77,31 +77,31 @@ class PageServer(ThreadingHTTPServer):
     def process_request_thread(
         self, request: socket.socket | tuple[bytes, socket.socket], client_address: object
     ) -> None:
-        """Answer until the connection ends."""
+        """Serve a connection until it closes, then release its slot."""
         try:
             super().process_request_thread(request, client_address)
         finally:
             self._room.release()
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Say nothing where somebody hung up, or spoke no TLS."""
+        """Report errors, except for client disconnects and failed TLS handshakes."""
         if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)  # type: ignore[arg-type]
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Answers GET."""
+    """Handles GET requests."""
 
-    protocol_version = "HTTP/1.1"  # keeps connections, so that TLS is negotiated once
+    protocol_version = "HTTP/1.1"  # keep-alive avoids a TLS handshake per request
     timeout = IDLE_S
 
     def do_GET(self) -> None:
-        """Answer."""
+        """Check the secret in the path, and serve the page or a static file."""
         server = self.server
-        assert isinstance(server, PageServer), "it makes these"
+        assert isinstance(server, PageServer), "only the dashboard's server creates this handler"
         secret, slash, name = self.path[1:].partition("/")
         if not secrets.compare_digest(secret.encode(errors="replace"), server.secret):
-            text = b"Open the whole address that greedw web has printed."
+            text = b"Open the full URL that greedw web printed."
             self._send(HTTPStatus.NOT_FOUND, "text/plain", text)
         elif not slash:
             self._send(HTTPStatus.PERMANENT_REDIRECT, "text/plain", b"", Location=f"{secret}/")
@@ -110,7 +110,7 @@ class _Handler(BaseHTTPRequestHandler):
         elif name == "":
             self._send(HTTPStatus.OK, "text/html; charset=utf-8", server.page())
         else:
-            self._send(HTTPStatus.NOT_FOUND, "text/plain", b"There is nothing here.")
+            self._send(HTTPStatus.NOT_FOUND, "text/plain", b"Not found.")
 
     def _send(self, status: HTTPStatus, kind: str, body: bytes, **more: str) -> None:
         self.send_response(status)
@@ -123,9 +123,9 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base's name
-        """Say nothing: the address is secret."""
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - inherited name
+        """Suppress the access log, because request paths contain the secret."""
 
     def version_string(self) -> str:
-        """Return what the server calls itself."""
+        """Return the value of the Server header."""
         return "greedw"

@@ -1,4 +1,4 @@
-"""What the page shows: from what the daemon tells, and from the job's metrics log."""
+"""The dashboard's template context, built from daemon replies and the job's metrics log."""
 
 import contextlib
 import re
@@ -32,7 +32,7 @@ _LOSSES: Final = frozenset({"frozen", "job waits", "member removed", "peer left"
 _GAINS: Final = frozenset(
     {"job goes on", "member admitted", "member replaced", "peer heard again", "quorum back"}
 )
-"""Events that show in the curves, and are marked there."""
+"""Events that affect the curves and are marked on the charts."""
 
 _THIS_MACHINE: Final = re.compile(r"\bthis (?:machine|node)\b")
 
@@ -40,22 +40,22 @@ EVENTS_KEPT: Final = 1000
 EVENTS_SHOWN: Final = 15
 
 EVENT_CHARS_MAX: Final = 200
-"""A program's error has many lines; of the newest job, they are shown further up."""
+"""Maximum length of an event's text. The latest job's full error appears higher on the page."""
 
 SLOW_S: Final = 30.0
-"""How often it is asked what the daemon must compute: the plan, the audit, who is a burden."""
+"""Refresh interval for the expensive calls: plan, audit and bottleneck member."""
 
 SLOW_ROUND_S: Final = 20.0
-"""Longer ones are told of, as nothing moves meanwhile."""
+"""Round times above this are displayed, because the page would otherwise look stalled."""
 
 Call = Callable[..., dict[str, Any]]
 
 
 class PageView:
-    """Asks the daemon, and remembers what need not be asked again."""
+    """Queries the daemon for the dashboard, and caches events and expensive results."""
 
     def __init__(self, state_dir: Path, client: ControlClient) -> None:
-        """Ask nothing yet."""
+        """Start with empty caches, without contacting the daemon."""
         self._state_dir, self._client = state_dir, client
         self._history = WholeHistory(state_dir, "")
         self._events: list[event_text.Event] = []
@@ -67,7 +67,7 @@ class PageView:
         self._last: dict[str, Any] = {}
 
     def look(self) -> dict[str, Any]:
-        """Return what the template needs; without a daemon the last of it, and why."""
+        """Return the template context, or the previous one with an error headline on failure."""
         try:
             self._last = self._seen() | {"seen_s": time.time()}
         except GreedwError as error:
@@ -75,29 +75,31 @@ class PageView:
         return self._last
 
     def _failure(self, error: GreedwError) -> sentences.Headline:
-        """Say why there is no answer. Not in the error's own words, which name directories."""
+        """Return the headline for a failed call. The error's own text would reveal local paths."""
         if doing := self._client.starting():
             return headline("starting", f"{doing}.")
         if isinstance(error, DaemonError) and error.exit_code == Exit.NOT_RUNNING:
             return headline(
                 "no daemon",
-                "greedwd does not run on this machine. If the others are enough, they go on: "
-                "look at the page of one of them.",
+                "greedwd is not running on this machine. The other members continue if they have "
+                "a quorum; open the dashboard on one of them.",
             )
         if isinstance(error, DaemonError) and error.exit_code == Exit.INCOMPATIBLE:
             return headline(
-                "no answer", "greedwd runs another version of greedw: start greedw web again."
+                "no answer", "greedwd runs a different version of greedw. Restart greedw web."
             )
-        return headline("no answer", "greedwd does not answer: it or this machine is busy.")
+        return headline(
+            "no answer", "greedwd is not responding. The daemon or this machine may be busy."
+        )
 
     def _seen(self) -> dict[str, Any]:
         answer = ask_status(self._client)
         if not answer.get("prepared", True):
             steps = [
-                NextStep("Begin a cluster with this machine", "greedw init"),
-                NextStep("or enter one, with a token of greedw invite there", "greedw join TOKEN"),
+                NextStep("Create a cluster", "greedw init"),
+                NextStep("Or join one, with a token from greedw invite", "greedw join TOKEN"),
             ]
-            told = headline("new", "This machine is in no cluster yet.")
+            told = headline("new", "This node is not in a cluster yet.")
             return {"headline": told, "steps": steps, "version": answer["version"]}
         node = convert(answer, NodeSeen)
         job = newest_job(node)
@@ -121,7 +123,7 @@ class PageView:
         return job is not None and (self._state_dir / DIRECTORY / job.id).exists()
 
     def _progress(self, node: NodeSeen, job: JobSeen) -> dict[str, Any]:
-        """Return how far the job is, and its curves."""
+        """Return the template context for the job's progress and charts."""
         if self._history.job != job.id:
             self._history = WholeHistory(self._state_dir, job.id)
         jobs, left_s = self._history.read_on(node.jobs), seconds_left(self._state_dir, job)
@@ -156,7 +158,7 @@ class PageView:
         }
 
     def _members(self, node: NodeSeen, job: JobSeen | None) -> list[dict[str, Any]]:
-        """Return for each member what it computes, and how its time in a round is spent."""
+        """Return each member's share of the work and the breakdown of its round time."""
         counted = {each.node: each.samples for each in self._audit.nodes} if self._audit else {}
         whole = sum(counted.values())
         shares = _shares(node, job)
@@ -171,7 +173,7 @@ class PageView:
                 "of_job": counted.get(member.id, 0) / whole if whole else None,
                 "times": (
                     ("compute", member.compute_ms / longest),
-                    # Waiting is a part of what is called transfer.
+                    # The reported transfer time includes the wait time.
                     ("transfer", (member.transfer_ms - member.wait_ms) / longest),
                     ("wait", member.wait_ms / longest),
                 ),
@@ -180,7 +182,7 @@ class PageView:
         ]
 
     def _network(self, node: NodeSeen, job: JobSeen | None) -> network.NetworkPicture | None:
-        """Return the picture of who works with whom."""
+        """Return the network diagram, or None with fewer than two members."""
         if len(node.members) < 2:
             return None
         shares = _shares(node, job)
@@ -198,16 +200,16 @@ class PageView:
         burden = self._client.call("burden")["burden"]
         self._burden = msgspec.convert(burden, BurdenStatus | None)
         self._plan = self._audit = None
-        with contextlib.suppress(DaemonError):  # no member now: there is no plan
+        with contextlib.suppress(DaemonError):  # a node that is not a member has no plan
             self._plan = convert(self._client.call("explain"), ExplanationStatus)
         if job is not None and job.state != "preparing":
             with contextlib.suppress(DaemonError):
                 self._audit = convert(self._client.call("audit", job=job.id)["audit"], AuditReport)
 
     def _read_events(self) -> None:
-        """Read on in the feed, and all anew after a restart of the daemon.
+        """Fetch new events, starting over if the daemon has restarted.
 
-        What it had told last is missing here if nobody looked then.
+        Events from just before a restart are missed unless the dashboard was open at the time.
         """
         while True:
             page = self._client.call("events", **self._feed)
@@ -223,7 +225,7 @@ class PageView:
 
 
 def _shares(node: NodeSeen, job: JobSeen | None) -> Mapping[str, float]:
-    """Return who computes how much of a round now, from 0 to 1; all 0 where nothing runs."""
+    """Return each member's current share of a round, from 0 to 1; all 0 without a job."""
     if job is None or job.state in sentences.ENDED:
         return {member.name: 0.0 for member in node.members}
     if job.ways is not None and job.ways.alone:
@@ -241,7 +243,7 @@ def _charts(job: JobSeen, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.
     batch = sum(point.samples for point in rounds) / sum(point.count for point in rounds)
     if words.ends_when_done:
         drawn = [
-            charts.line_chart("Change of the ranks", losses, axis, figures.loss, newest=job.loss),
+            charts.line_chart("Rank change", losses, axis, figures.loss, newest=job.loss),
             charts.speed_chart("Rounds per second", jobs, axis, 1.0),
         ]
     else:
@@ -255,7 +257,7 @@ def _charts(job: JobSeen, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.
                 is_fraction=True,
             )
             if has_accuracy
-            else charts.line_chart("Loss on held-out samples", held_out, axis, figures.loss)
+            else charts.line_chart("Held-out loss", held_out, axis, figures.loss)
         )
         drawn = [
             score,
@@ -266,7 +268,7 @@ def _charts(job: JobSeen, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.
 
 
 def _slow_round_s(curves: JobCurves) -> float | None:
-    """Return how long a round takes, if people could think that nothing moves."""
+    """Return the recent mean round time if it exceeds ``SLOW_ROUND_S``, else None."""
     points = curves.rounds.points[-10:]
     rounds = points[-1].round - points[0].begun
     took_s = points[-1].end_s - points[0].begin_s
@@ -282,7 +284,7 @@ def _time_of(event: event_text.Event) -> float:
 
 
 def _plainly(event: event_text.Event, machine: str) -> str:
-    """Return an event as a sentence that names this machine: the reader may be at another one."""
+    """Return an event's text with "this machine" replaced by its name, for remote viewers."""
     text = event_text.plainly(event.event, event.fields)
     # Fields stay unchanged: a peer's reason may say "this machine" of that peer.
     quoted = [re.escape(f) for f in map(str, event.fields.values()) if _THIS_MACHINE.search(f)]
