@@ -10,9 +10,9 @@ from typing import Final
 
 from greedw_daemon.harness.process import DaemonProcess
 
-# The daemons' clocks are this machine's, so times of different daemons compare.
+# All daemons use this machine's clock, so their timestamps are comparable.
 PACE_ROUNDS: Final = 20
-"""So many of the newest rounds say how long one takes."""
+"""Number of most recent rounds from which the round time is estimated."""
 
 _COMMITTED: Final = re.compile(
     r'timestamp=(\S+) level=debug .*event="entry committed" entry=(\d+) kind=(\w+)'
@@ -21,7 +21,7 @@ _COMMITTED: Final = re.compile(
 
 @dataclass(frozen=True, slots=True, order=True)
 class LoggedCommit:
-    """That a daemon committed an entry; ``at_s`` as ``time.time`` counts."""
+    """A logged commit of an entry. ``at_s`` is on the ``time.time`` scale."""
 
     at_s: float
     entry: int
@@ -29,7 +29,7 @@ class LoggedCommit:
 
 
 def parse_commits(log: str) -> list[LoggedCommit]:
-    """Return the commits that a daemon's log tells of, over all its lives; at level debug only."""
+    """Return the commits of all incarnations in a daemon's log. Requires level debug."""
     return [
         LoggedCommit(datetime.fromisoformat(at).timestamp(), int(entry), kind)
         for at, entry, kind in _COMMITTED.findall(log)
@@ -42,7 +42,7 @@ def commits_of(daemon: DaemonProcess) -> list[LoggedCommit]:
 
 
 def round_s(commits: Iterable[LoggedCommit]) -> float:
-    """Return the median time between two of the newest rounds, without what pauses added.
+    """Return the median interval between recent rounds. The median ignores isolated pauses.
 
     Raises:
         ValueError: fewer than two rounds were committed.
@@ -54,11 +54,11 @@ def round_s(commits: Iterable[LoggedCommit]) -> float:
 
 
 def since(commits: Iterable[LoggedCommit], at_s: float) -> list[LoggedCommit]:
-    """Return the commits after a time."""
+    """Return the commits after ``at_s``."""
     return [commit for commit in commits if commit.at_s > at_s]
 
 
 def longest_pause_s(commits: Sequence[LoggedCommit], begin_s: float, end_s: float) -> float:
-    """Return the longest time without a commit between two times, both ends included."""
+    """Return the longest interval without a commit between ``begin_s`` and ``end_s``."""
     times = [commit.at_s for commit in commits if begin_s < commit.at_s < end_s]
     return max(later - earlier for earlier, later in pairwise([begin_s, *times, end_s]))

@@ -22,20 +22,20 @@ class FaultyNamespaces(NamespaceNetwork):
             self._options.remove("--insecure")
 
     def readdress(self, name: str, number: int) -> None:
-        """Give the named machine another address, 198.18.0.``number``, as DHCP may do."""
+        """Change the named machine's address to 198.18.0.``number``, as DHCP might."""
         device = ["-n", self._namespace(name), "address"]
         run_command("ip", *device, "flush", "dev", "eth0")
         run_command("ip", *device, "add", f"198.18.0.{number}/24", "dev", "eth0")
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Let nothing pass between the groups, silently; inside each, all goes on."""
+        """Silently drop all traffic between the groups. Traffic within a group is unaffected."""
         for group in groups:
             bridge = self._add_bridge()
             for name in group:
                 run_command("ip", "link", "set", self._cable(name), "master", bridge)
 
     def heal(self) -> None:
-        """Let everything pass again; limits stay."""
+        """Remove all partitions. Bandwidth limits stay in place."""
         for name in self._numbers:
             run_command("ip", "link", "set", self._cable(name), "master", self._bridges[0])
         for bridge in self._bridges[1:]:
@@ -43,12 +43,12 @@ class FaultyNamespaces(NamespaceNetwork):
         del self._bridges[1:]
 
     def limit(self, name: str, mbit_per_s: float) -> None:
-        """Limit what the named daemon sends, and what it receives, each; 0 lifts the limit."""
+        """Limit the named daemon's bandwidth in each direction; 0 removes the limit."""
         self.limit_each(name, mbit_per_s, mbit_per_s)
 
 
 def namespaces_are_allowed() -> bool:
-    """Tell whether this machine lets this user make namespaces and shape links, by trying."""
+    """Return whether this user can create namespaces and shape traffic, by trying both."""
     if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("tc") is None:
         return False
     try:

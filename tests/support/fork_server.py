@@ -1,9 +1,9 @@
-"""A process that has loaded our code and forks on request; see ``forked_process``.
+"""A process that preloads greedw's modules and forks on request; see ``forked_process``.
 
-Theory of operation. It has a single thread, so that a fork is a whole copy of it. It does not fork
-children but siblings (CLONE_PARENT): the process that asks is their parent, which gets their exit
-codes and whose death they notice. Each of them has, before it runs anything, a fork server of its
-own, forked as well: a daemon asks that one for its workers.
+The server is single-threaded, so a fork is a complete copy of it. It forks siblings instead of
+children (CLONE_PARENT): the requesting process is their parent, so it receives their exit codes and
+they detect its death. Before it runs its module, each new process forks a fork server of its own,
+which a daemon uses to start its workers.
 """
 
 import atexit
@@ -42,17 +42,17 @@ _CLONE_PARENT: Final = 0x8000
 
 _ARGUMENTS: Final = 45
 _ENVIRONMENT: Final = 47
-"""Where /proc/self/stat says where they are in memory, counted after the program's name."""
+"""Indexes of ``arg_start`` and ``env_start`` in /proc/self/stat, counted after the command name."""
 
 _DESCRIPTORS: Final = 1024
-"""More than a process has open that has just begun."""
+"""Upper bound on the file descriptors that a newly started process has open."""
 
 _CANNOT_FLUSH: Final = 120
-"""Python's own exit code for that."""
+"""The exit code that Python uses if it cannot flush standard output."""
 
 
 def main() -> None:
-    """Load what was named, and serve the process that started this one until it ends."""
+    """Preload the modules named on the command line and serve the parent until it disconnects."""
     channel, modules, libraries, kinds = sys.argv[1:5]
     names = modules.split(",")
     for name in (*names, *filter(None, libraries.split(","))):
@@ -62,7 +62,7 @@ def main() -> None:
     if kinds:
         importlib.import_module("greedw_daemon.warming").warm(kinds.split(","))
     gc.collect()
-    gc.freeze()  # or each process would copy all of it at its first collection
+    gc.freeze()  # otherwise each fork would copy these pages at its first collection
     asked = socket.socket(fileno=int(channel))
     _serve(ForkServer(asked, frozenset(names), read_early(os.environ)))
 
@@ -81,11 +81,11 @@ def _serve(server: ForkServer) -> None:
 
 
 def _fork_sibling() -> int:
-    """Fork as ``os.fork`` does, but a child of this process's parent; -1 where that fails."""
+    """Fork like ``os.fork``, but make the new process a sibling. Return -1 on failure."""
     number = ctypes.c_long(_CLONE[os.uname().machine])
     flags = ctypes.c_long(_CLONE_PARENT | signal.SIGCHLD)
     ctypes.pythonapi.PyOS_BeforeFork()
-    # Not by way of CDLL, which lets go of the interpreter meanwhile.
+    # Use PyDLL, because CDLL would release the GIL during the call.
     pid = int(ctypes.PyDLL(None).syscall(number, flags, *[ctypes.c_long(0)] * 4))
     if pid == 0:
         ctypes.pythonapi.PyOS_AfterFork_Child()
@@ -95,7 +95,7 @@ def _fork_sibling() -> int:
 
 
 def _become(request: Request, server: ForkServer, descriptors: Sequence[int]) -> NoReturn:
-    """Be the process that was asked for, from its first moment to its end."""
+    """Set up the forked process as requested, run its module and exit."""
     try:
         if request.is_session:
             os.setsid()
@@ -111,7 +111,8 @@ def _become(request: Request, server: ForkServer, descriptors: Sequence[int]) ->
         module = _load_main(request.command[3])
         sys.orig_argv[:] = request.command
         sys.argv[:] = [str(module.__file__), *request.command[4:]]
-        # Whoever finds it by its command line may kill it at once: then it has answered already.
+        # Reply before publishing the command line, because a test that finds the process by its
+        # command line may kill it immediately.
         os.write(answer, str(os.getpid()).encode())
         _show(_ARGUMENTS, request.command)
         os.close(answer)
@@ -122,9 +123,10 @@ def _become(request: Request, server: ForkServer, descriptors: Sequence[int]) ->
 
 
 def _place(descriptors: Sequence[int], wanted: Sequence[int]) -> int:
-    """Have what came along under the numbers that are wanted, and nothing else open.
+    """Move the received descriptors to the numbers in ``wanted`` and close all others.
 
-    The first one is returned, under some number; the last one is the working directory.
+    The first received descriptor is the reply pipe, whose new number is returned. The last is the
+    working directory.
     """
     above = max(*descriptors, *wanted) + 1
     answer, *given, place = [fcntl(one, F_DUPFD_CLOEXEC, above) for one in descriptors]
@@ -137,10 +139,10 @@ def _place(descriptors: Sequence[int], wanted: Sequence[int]) -> int:
 
 
 def _show(what: int, texts: Iterable[str]) -> None:
-    """Let /proc tell these texts: a fork is shown with what its first ancestor was started with.
+    """Overwrite the command line or environment in /proc, which a fork inherits unchanged.
 
-    What is left of the room is one more text, of blanks: as thousands of empty ones it would keep
-    busy whoever looks for a daemon.
+    The remaining space is filled with one string of spaces. Padding with NUL bytes would create
+    thousands of empty strings and slow down every search for a daemon.
     """
     fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
     begin, end = int(fields[what]), int(fields[what + 1])
@@ -149,7 +151,7 @@ def _show(what: int, texts: Iterable[str]) -> None:
 
 
 def _fork_own_server(server: ForkServer) -> None:
-    """Let this process fork others as well, from what it is now."""
+    """Fork a new fork server from this process and route ``subprocess.Popen`` through it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     _show(_ARGUMENTS, [sys.executable, "-P", "-m", SERVER_MODULE])
     if os.fork() == 0:
@@ -167,13 +169,13 @@ def _fork_own_server(server: ForkServer) -> None:
 
 
 def _open_streams() -> None:
-    """Open the standard streams as Python does for what they lead to now."""
+    """Reopen the standard streams on the new descriptors, as Python does at startup."""
     is_direct = bool(os.environ.get("PYTHONUNBUFFERED"))
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         usual = getattr(sys, f"__{name}__")
         stream: IO[Any]
         if number and is_direct:
-            raw = open(number, "wb", buffering=0, closefd=False)  # noqa: SIM115 - for good
+            raw = open(number, "wb", buffering=0, closefd=False)  # noqa: SIM115 - stays open
             stream = TextIOWrapper(raw, usual.encoding, usual.errors, write_through=True)
         else:
             mode, buffering = "w" if number else "r", 1 if name == "stderr" else -1
@@ -185,7 +187,7 @@ def _open_streams() -> None:
 
 
 def _load_all(name: str) -> None:
-    """Load a module, and of a package all modules in it."""
+    """Import a module and, if it is a package, its direct submodules."""
     folders = getattr(importlib.import_module(name), "__path__", ())
     for found in pkgutil.iter_modules(folders):
         if not found.name.startswith("__"):
@@ -193,13 +195,13 @@ def _load_all(name: str) -> None:
 
 
 def _load_main(name: str) -> ModuleType:
-    """Return the module that ``python -m`` runs, which has a ``main``."""
+    """Return the module that ``python -m name`` runs. It must define ``main``."""
     is_package = hasattr(sys.modules[name], "__path__")
     return importlib.import_module(f"{name}.__main__" if is_package else name)
 
 
 def _run(module: ModuleType) -> NoReturn:
-    """Run a program and end as Python does; only that it frees no memory, which takes it long."""
+    """Run the module and exit as Python does, but skip the slow interpreter teardown."""
     code: object = 0
     try:
         module.main()

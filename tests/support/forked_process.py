@@ -1,8 +1,8 @@
-"""Processes of ours that are forked instead of started: they cost a tenth of the processor time.
+"""Start greedw processes by forking, which takes a tenth of the CPU time of a normal start.
 
-``ForkedPopen`` is a ``subprocess.Popen``, and the process is a child of the one that asks, with its
-own command line and environment, in /proc as well. Only what is read while modules load would not
-be as after a true start; so where that could differ, there is one.
+``ForkedPopen`` is a ``subprocess.Popen``. The new process is a child of the caller and has its own
+command line and environment, in /proc too. Only state read at import time can differ from a normal
+start, so the process is started normally whenever that state might differ.
 """
 
 import contextlib
@@ -27,20 +27,23 @@ _SERVER_PROGRAM: Final = (
 forked processes import the installed greedw, as started processes do."""
 
 REQUEST_BYTES_MAX: Final = 128 * 1024
-"""A packet of this size passes with the limits that Linux has for buffers."""
+"""Maximum request size. It fits in Linux's default socket buffers."""
 
 DESCRIPTORS_MAX: Final = 64
 END_S: Final = 10.0
 
 _ROOM: Final = "GREEDW_ROOM"
 _ROOM_BYTES: Final = 4 * 1024
-"""How much longer the command line and the environment of a forked process may be, to be shown."""
+"""Padding that reserves space in /proc for a fork's longer command line and environment."""
 
 _THREAD_CAP: Final = "_NUM_THREADS"
 _READ_LATE: Final = frozenset(
     {"COLUMNS", "HOME", "KMP_DUPLICATE_LIB_OK", "LINES", "PWD", "TERM", "TMPDIR"}
 )
-"""Where they differ, a process that was forked is as good. numba itself sets the one of KMP."""
+"""Variables that are not read at import time, so they may differ in a forked process.
+
+numba itself sets ``KMP_DUPLICATE_LIB_OK``.
+"""
 
 _READ_LATE_PREFIXES: Final = ("GREEDW_", "PYTEST_", "XDG_")
 
@@ -54,39 +57,39 @@ _FIRST_PIPE: Final = _GIVEN.index("p2cread")
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What a process is to be: ``descriptors`` are its numbers for those that come along."""
+    """A fork request. ``descriptors`` are the target numbers of the descriptors sent with it."""
 
     command: Sequence[str]
     environment: Mapping[str, str]
     descriptors: Sequence[int]
     group: int
-    """As for ``setpgid``; -1 for that of the parent."""
+    """The process group, as for ``setpgid``; -1 means the parent's group."""
     is_session: bool
 
 
 @dataclass(frozen=True, slots=True)
 class ForkServer:
-    """The way to this process's fork server, and what that has loaded."""
+    """The connection to this process's fork server, and the server's preloaded state."""
 
     channel: socket.socket
     modules: frozenset[str]
-    """Those that it can run as ``python -P -m MODULE`` does."""
+    """Modules that the server can run like ``python -P -m MODULE``."""
     read_early: Mapping[str, str]
-    """Variables that may have had an influence when it loaded them."""
+    """Environment variables that may have affected the import of those modules."""
 
     def can_start(self, command: Sequence[str], environment: Mapping[str, str]) -> bool:
-        """Tell whether a forked process would do the same as one that is started."""
+        """Return whether a forked process would behave like a normally started one."""
         start = [sys.executable, "-P", "-m"]
         is_loaded = list(command[:3]) == start and command[3] in self.modules
         return is_loaded and read_early(environment) == self.read_early
 
     def start(self, request: Request, descriptors: Sequence[int]) -> int:
-        """Return the id of the new process, which is about to run its module.
+        """Fork a process and return its PID just before it runs its module.
 
-        ``descriptors`` are those of the request, and that of the working directory.
+        ``descriptors`` are the request's descriptors, followed by the working directory's.
 
         Raises:
-            OSError: there is none, or it has ended already.
+            OSError: the fork failed, or the process exited during setup.
         """
         told = json.dumps([getattr(request, name) for name in Request.__slots__]).encode()
         answer, end = os.pipe()
@@ -97,12 +100,12 @@ class ForkServer:
         with open(answer, encoding="ascii") as lines:
             text = lines.read()
         if not text:
-            raise OSError(f"no process was forked for {request.command}: see what it printed")
+            raise OSError(f"could not fork {request.command}; see its standard error")
         return int(text)
 
 
 def read_early(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that libraries may read while they load, but for caps of one thread."""
+    """Return the variables that libraries may read at import, except thread limits of 1."""
     return {
         name: text
         for name, text in environment.items()
@@ -115,7 +118,7 @@ def read_early(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def is_fork_server(pid: int) -> bool:
-    """Tell whether a process is one; also where it has ended, and nothing is known of it."""
+    """Return whether a process is a fork server, or has exited and cannot be identified."""
     try:
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
@@ -124,15 +127,16 @@ def is_fork_server(pid: int) -> bool:
 
 
 class ForkedPopen(subprocess.Popen[AnyStr]):
-    """Forks a process where ``server`` can do it, and starts it like any other where not.
+    """A ``Popen`` that forks through ``server`` if possible, and otherwise starts normally.
 
-    Limits, mask and niceness are those of the server, not of the process that asks.
+    A forked process inherits its resource limits, mask and niceness from the server, not from the
+    caller.
     """
 
     server: ClassVar[ForkServer | None] = None
 
     def _execute_child(self, *given: Any) -> None:
-        """Take the place of ``fork`` and ``exec``; Popen itself does all the rest."""
+        """Replace the ``fork`` and ``exec`` step. ``Popen`` does the rest."""
         told: Any = SimpleNamespace(**dict(zip(_GIVEN, given, strict=True)))
         environment = dict(os.environ if told.env is None else told.env)
         server = type(self).server
@@ -167,12 +171,12 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
 def fork_server(
     modules: Sequence[str], libraries: Sequence[str] = (), kinds: Sequence[str] = ()
 ) -> Generator[None]:
-    """Let this process fork for a while what runs these modules, and after it what it could before.
+    """Run a fork server for these modules during the block, then restore the previous one.
 
     Args:
-        modules: their names, as after ``python -m``.
-        libraries: packages to load whole, as they would load parts of themselves late.
-        kinds: kinds of jobs of which the kernels are loaded as well.
+        modules: module names, as for ``python -m``.
+        libraries: packages whose submodules are preloaded too, because they import them lazily.
+        kinds: job kinds whose kernels are preloaded.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     command = [sys.executable, "-P", "-c", _SERVER_PROGRAM, str(theirs.fileno())]

@@ -1,13 +1,12 @@
-"""A relay in front of a daemon's port: it can hold, slow down, delay or cut what peers send.
+"""A TCP relay in front of a daemon that can hold, throttle, delay or cut its traffic.
 
-A daemon advertises its relay's address, so every connection to it comes by here. The relay reads
-the Hello of whoever dials, and so knows the two ends by name; what happens to the bytes from one
-name to another is the business of one ``RelayWay``, whoever dialled. Nothing here needs privileges.
+A daemon advertises its relay's address, so every connection to the daemon passes through the relay.
+The relay reads the dialer's Hello to learn the names of both ends. One ``RelayWay`` controls all
+bytes from one name to another, regardless of which end dialed. No privileges are needed.
 
-- A way that is *held* is silent: bytes on it wait, as do an end of file and a reset, and no
-  connection is opened or closed by it. That is how a link looks whose packets are all lost, and
-  when it is released, what waited comes late.
-- A way that is *cut* resets the connections that use it and refuses new ones.
+- A *held* path is silent: data, end of file and resets all wait, and no connection opens or closes
+  over it. This emulates total packet loss. On release, the waiting data arrives late.
+- A *cut* path resets the connections that use it and refuses new ones.
 """
 
 import asyncio
@@ -25,32 +24,32 @@ from greedw_p2p.wire.framing import PREFIX_BYTES, parse_prefix
 from greedw_p2p.wire.messages import Hello
 
 PIECE_BYTES: Final = 64 * 1024
-"""Read at a time from a link without a limit."""
+"""Read size on a link without a bandwidth limit."""
 
 LIMITED_PIECE_BYTES: Final = 8 * 1024
-"""Read at a time from a limited one: 3 ms at 20 Mbit/s, so that connections share it fairly."""
+"""Read size on a limited link: 3 ms at 20 Mbit/s, so that connections share the link fairly."""
 
 UNDER_WAY_MAX: Final = 64
-"""Pieces that may be on their way on one connection; a longer delay than that allows slows down."""
+"""Maximum reads in flight per connection and direction. With a long delay, this caps throughput."""
 
 SOCKET_BYTES: Final = 256 * 1024
-"""The kernel's buffers: as large as a good link needs, too small to hide a slow one."""
+"""Socket buffer size: large enough for a fast link, too small to hide a slow one."""
 
 LATE_S: Final = 0.01
-"""What a timer that fires late makes up for; else less would get through than a limit says."""
+"""Maximum timer lateness that is compensated, so that throughput reaches the configured limit."""
 
 _RESET: Final = struct.pack("ii", 1, 0)
 
 
 class Limit:
-    """A rate in bytes per second that all who ``take`` from it share; 0 is none."""
+    """A bandwidth limit in bytes per second, shared by all callers of ``take``; 0 is no limit."""
 
     def __init__(self) -> None:
         self.bytes_per_s = 0.0
         self._free_at_s = 0.0
 
     def take(self, size: int, now_s: float) -> float:
-        """Reserve the time for ``size`` bytes; return when the last of them is through."""
+        """Reserve transmission time for ``size`` bytes and return the time at which it ends."""
         if not self.bytes_per_s:
             return now_s
         self._free_at_s = max(now_s - LATE_S, self._free_at_s) + size / self.bytes_per_s
@@ -58,10 +57,10 @@ class Limit:
 
 
 class RelayWay:
-    """What happens to bytes from one daemon to another."""
+    """The one-directional path from one daemon to another, with its faults and limits."""
 
     def __init__(self, *limits: Limit) -> None:
-        """Take the limits of both ends' access links."""
+        """Create a path that is subject to the limits of both ends' access links."""
         self.is_cut = False
         self.delay_s = 0.0
         self._limits = limits
@@ -70,24 +69,24 @@ class RelayWay:
 
     @property
     def piece_bytes(self) -> int:
-        """How much to read at a time."""
+        """The read size in bytes."""
         limited = any(limit.bytes_per_s for limit in self._limits)
         return LIMITED_PIECE_BYTES if limited else PIECE_BYTES
 
     def hold(self) -> None:
-        """Let nothing pass until ``release``."""
+        """Block all traffic until ``release``."""
         self._is_released.clear()
 
     def release(self) -> None:
-        """Let everything pass again, what waited first."""
+        """Unblock the path. Waiting data is delivered first."""
         self._is_released.set()
 
     async def is_released(self) -> None:
-        """Wait while the way is held."""
+        """Wait until the path is not held."""
         await self._is_released.wait()
 
     async def pass_through(self, size: int) -> None:
-        """Wait as long as ``size`` bytes take at the limits, and while the way is held."""
+        """Wait for the transmission time of ``size`` bytes, and then until the path is not held."""
         now_s = asyncio.get_running_loop().time()
         due_s = max((limit.take(size, now_s) for limit in self._limits), default=now_s)
         if due_s > now_s:
@@ -96,7 +95,7 @@ class RelayWay:
 
 
 class _EndFailedError(Exception):
-    """A socket of a connection broke."""
+    """One of a connection's sockets failed."""
 
     def __init__(self, end: int) -> None:
         super().__init__(end)
@@ -104,7 +103,7 @@ class _EndFailedError(Exception):
 
 
 class Connection:
-    """One relayed connection: end 0 dialled, end 1 is the daemon; way n leads from end n."""
+    """A relayed connection. End 0 is the dialer, end 1 the daemon; path n starts at end n."""
 
     def __init__(self, ends: tuple[socket.socket, ...], ways: tuple[RelayWay, RelayWay]) -> None:
         self.ways = ways
@@ -112,9 +111,9 @@ class Connection:
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
-        """Carry bytes both ways until both ends have closed, or one has broken.
+        """Forward data in both directions until both ends have closed or one has failed.
 
-        The sockets stay open: whoever opened them closes them.
+        The caller owns the sockets and closes them.
         """
         try:
             async with asyncio.TaskGroup() as group:
@@ -125,12 +124,12 @@ class Connection:
         except* _EndFailedError as failures:
             failure = failures.exceptions[0]
             assert isinstance(failure, _EndFailedError)
-            # The other end learns of it as it learns of everything: by the way between them.
+            # The reset travels over the same path as data, so it waits while the path is held.
             await self.ways[failure.end].is_released()
             self.end_with_reset()
 
     def end_with_reset(self) -> None:
-        """Let the peers at both ends see a reset when the sockets are closed."""
+        """Make both peers see a reset when the sockets are closed."""
         for end in self._ends:
             _end_with_reset(end)
 
@@ -162,37 +161,37 @@ class Connection:
 
 
 class Relay:
-    """The port in front of one daemon."""
+    """The listening socket in front of one daemon, and its connections."""
 
     def __init__(self, name: str, way: Callable[[str, str], RelayWay]) -> None:
-        """Listen on a loopback port that the system chooses; ``serve`` accepts."""
+        """Listen on an ephemeral loopback port. ``serve`` starts accepting connections."""
         self._name = name
         self._way = way
         self._target: Address | None = None
         self._connections: dict[Connection, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
         self._listening = socket.create_server(("127.0.0.1", 0))
-        _tune(self._listening)  # inherited by what is accepted
+        _tune(self._listening)  # accepted sockets inherit these options
         self._listening.settimeout(0)
         self.address = Address("127.0.0.1", int(self._listening.getsockname()[1]))
 
     def serve(self) -> None:
-        """Accept connections from now on."""
+        """Start accepting connections."""
         self._tasks.start(self._accept(), f"relay of {self._name}")
 
     def lead_to(self, target: Address) -> None:
-        """Name the port that the daemon listens on; after a restart it is another one."""
+        """Set the daemon's listen address, which changes when the daemon restarts."""
         self._target = target
 
     def obey_cuts(self) -> None:
-        """Reset the connections whose way is cut now."""
+        """Reset the connections that use a cut path."""
         for connection, task in self._connections.items():
             if any(way.is_cut for way in connection.ways):
                 connection.end_with_reset()
                 task.cancel()
 
     async def close(self) -> None:
-        """Close the port and all connections."""
+        """Close the listening socket and all connections."""
         await self._tasks.close()
         self._listening.close()
 
@@ -208,7 +207,8 @@ class Relay:
             try:
                 connection = await self._open(dialled, onward)
             except (OSError, PeerError):
-                # Refused, the daemon does not listen, or who dialled is gone or speaks otherwise.
+                # The path is cut, the daemon is not listening, or the dialer disconnected or sent
+                # no valid Hello.
                 _end_with_reset(dialled)
                 return
             task = asyncio.current_task()
@@ -235,7 +235,7 @@ class Relay:
 def _tune(end: socket.socket) -> None:
     for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
         end.setsockopt(socket.SOL_SOCKET, option, SOCKET_BYTES)
-    # Pieces are passed on as they come; holding small ones back would add 40 ms each.
+    # Disable Nagle's algorithm, which would add 40 ms to each small write.
     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
@@ -245,7 +245,7 @@ def _end_with_reset(end: socket.socket) -> None:
 
 
 async def _read_hello(loop: asyncio.AbstractEventLoop, dialled: socket.socket) -> tuple[str, bytes]:
-    """Read the first frame; return the name of who sent it, and the frame."""
+    """Read the Hello frame and return the sender's name and the raw frame."""
     start = await _read_exactly(loop, dialled, PREFIX_BYTES)
     prefix = parse_prefix(start, HANDSHAKE_LIMITS)
     header = await _read_exactly(loop, dialled, prefix.header_bytes)
@@ -259,6 +259,6 @@ async def _read_exactly(loop: asyncio.AbstractEventLoop, source: socket.socket, 
     while len(data) < size:
         more = await loop.sock_recv(source, size - len(data))
         if not more:
-            raise ConnectionResetError("closed before its Hello was whole")
+            raise ConnectionResetError("connection closed before the Hello was complete")
         data += more
     return data

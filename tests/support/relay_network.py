@@ -1,6 +1,6 @@
-"""A network made of relays, one in front of each daemon of a harness; needs no privileges.
+"""A harness network with one relay in front of each daemon. It needs no privileges.
 
-It runs in a thread of its own, so that a test may sleep or wait without stopping traffic.
+The relays run in their own thread, so a test can sleep or block without stopping traffic.
 """
 
 import asyncio
@@ -18,16 +18,16 @@ from greedw_p2p.config import Address
 from tests.support.relay import Limit, Relay, RelayWay
 
 CHANGE_S: Final = 10.0
-"""Limit of a change to take effect: the thread is busy with traffic, never with anything long."""
+"""Timeout for applying a change. The relay thread only forwards traffic and never blocks long."""
 
 ResultT = TypeVar("ResultT")
 
 
 class RelayNetwork:
-    """Relays for daemons by name, and the ways between each two of them."""
+    """A relay for each named daemon, and the paths between every pair of daemons."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        """Begin to relay; ``close`` ends it."""
+        """Start the relays. ``close`` stops them."""
         self._ways: dict[tuple[str, str], RelayWay] = {}
         self._up: dict[str, Limit] = {}
         self._down: dict[str, Limit] = {}
@@ -43,21 +43,21 @@ class RelayNetwork:
         return self._relays[name].address
 
     def before_start(self, daemon: DaemonProcess) -> None:
-        """Let a daemon tell its peers the address of its relay."""
+        """Configure a daemon to advertise its relay's address."""
         daemon.options = ["--advertise", str(self.address_of(daemon.name))]
 
     def after_start(self, name: str, listening: Address) -> None:
-        """Lead to where the named daemon listens; after a start it may be another port."""
+        """Point the relay at the daemon's listen address, which may change on each start."""
         self._change(lambda: self._relays[name].lead_to(listening))
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Let nothing pass between the groups, silently; inside each, all goes on."""
+        """Silently block all traffic between the groups. Traffic within a group is unaffected."""
         for one, other in combinations([list(group) for group in groups], 2):
             self.hold(one, other)
             self.hold(other, one)
 
     def hold(self, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """Let nothing pass from any source to any target, silently; not the other way round."""
+        """Silently block traffic from the sources to the targets, in that direction only."""
         self._each(sources, targets, RelayWay.hold)
 
     def cut(self, sources: Iterable[str], targets: Iterable[str]) -> None:
@@ -70,7 +70,7 @@ class RelayNetwork:
         self._change(self._obey_cuts)
 
     def delay(self, sources: Iterable[str], targets: Iterable[str], seconds: float) -> None:
-        """Let whatever passes from sources to targets take so much longer."""
+        """Add ``seconds`` of latency from the sources to the targets."""
 
         def delay(way: RelayWay) -> None:
             way.delay_s = seconds
@@ -78,7 +78,7 @@ class RelayNetwork:
         self._each(sources, targets, delay)
 
     def limit(self, name: str, mbit_per_s: float) -> None:
-        """Limit what the named daemon sends, and what it receives, each; 0 lifts the limit."""
+        """Limit the named daemon's bandwidth in each direction; 0 removes the limit."""
 
         def change() -> None:
             for limits in (self._up, self._down):
@@ -87,17 +87,17 @@ class RelayNetwork:
         self._change(change)
 
     def heal(self) -> None:
-        """End every partition, hold, cut and delay; limits stay."""
+        """Remove all partitions, holds, cuts and delays. Bandwidth limits stay in place."""
         self._change(self._heal)
 
     def close(self) -> None:
-        """End everything."""
+        """Close all relays and stop the thread."""
         if self._thread.is_alive():
             asyncio.run_coroutine_threadsafe(self._close(), self._loop).result(CHANGE_S)
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join(CHANGE_S)
 
-    # -- in the thread ---------------------------------------------------------------------------
+    # -- called on the relay thread ---------------------------------------------------------------
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -134,7 +134,7 @@ class RelayNetwork:
         for relay in self._relays.values():
             await relay.close()
 
-    # -- from outside ----------------------------------------------------------------------------
+    # -- called from other threads ----------------------------------------------------------------
 
     def _each(
         self, sources: Iterable[str], targets: Iterable[str], change: Callable[[RelayWay], None]
@@ -148,13 +148,13 @@ class RelayNetwork:
         self._change(change_all)
 
     def _change(self, change: Callable[[], ResultT]) -> ResultT:
-        """Make a change in the thread that owns everything, and wait for it."""
+        """Run ``change`` on the relay thread, which owns all state, and wait for its result."""
         done: Future[ResultT] = Future()
 
         def make() -> None:
             try:
                 done.set_result(change())
-            except BaseException as error:  # noqa: BLE001 - raised in the thread that asked
+            except BaseException as error:  # noqa: BLE001 - re-raised in the caller
                 done.set_exception(error)
 
         self._loop.call_soon_threadsafe(make)

@@ -1,4 +1,4 @@
-"""A job of a local cluster, started and followed at each of its daemons."""
+"""Start a training job on a local cluster and track it on each daemon."""
 
 from collections.abc import Iterable
 from functools import partial
@@ -8,7 +8,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 
 TRAIN_S: Final = 60.0
-"""Limit of a job's beginning: workers start, and kernels may have to be compiled."""
+"""Timeout for starting a job, which includes starting workers and compiling kernels."""
 
 ENDED: Final = frozenset({"finished", "paused", "stopped", "failed"})
 _USUAL: Final[dict[str, Any]] = {
@@ -24,7 +24,7 @@ _USUAL: Final[dict[str, Any]] = {
 
 
 class Training:
-    """One job."""
+    """Handle for one training job."""
 
     def __init__(self, cluster: LocalCluster, job_id: str) -> None:
         self.id = job_id
@@ -32,24 +32,24 @@ class Training:
 
     @classmethod
     def start(cls, cluster: LocalCluster, at: DaemonProcess, **changes: object) -> Self:
-        """Start a job on the embedded digits; ``changes`` are to the usual options."""
+        """Start a job on the embedded digits. ``changes`` override the default options."""
         answer = at.call("train", timeout_s=TRAIN_S, **(_USUAL | changes))
         return cls(cluster, str(answer["job"]))
 
     def at(self, daemon: DaemonProcess) -> dict[str, Any] | None:
-        """Return the job as a daemon knows it, or None where it does not."""
+        """Return the job's status on a daemon, or None if the daemon does not list the job."""
         jobs: list[dict[str, Any]] = daemon.call("jobs")["jobs"]
         return next((job for job in jobs if job["id"] == self.id), None)
 
     def round_at(self, daemon: DaemonProcess) -> int:
-        """Return how many rounds a daemon has committed."""
+        """Return the number of rounds that a daemon has committed."""
         job = self.at(daemon)
         return 0 if job is None else int(job["round"])
 
     def wait_for_rounds(
         self, daemons: Iterable[DaemonProcess], more: int, timeout_s: float
     ) -> None:
-        """Wait until each of the daemons has committed so many rounds more than now."""
+        """Wait until each daemon has committed ``more`` additional rounds."""
         wanted = [(daemon, self.round_at(daemon) + more) for daemon in daemons]
         for daemon, number in wanted:
             self._cluster.wait_for(
@@ -62,15 +62,15 @@ class Training:
     def wait_for_end(
         self, daemons: Iterable[DaemonProcess], timeout_s: float
     ) -> dict[str, dict[str, Any]]:
-        """Wait until the job has ended at each of the daemons; return it as each knows it.
+        """Wait until the job has ended on each daemon, and return its status by daemon name.
 
-        Each knows the digest of its own state then, unless the job has failed.
+        Unless the job failed, each status includes the digest of that daemon's state.
         """
         return {
             daemon.name: self._cluster.wait_for(
                 partial(self._ended_at, daemon),
                 timeout_s,
-                f"job {self.id} to end at {daemon.name}",
+                f"job {self.id} to end on {daemon.name}",
                 concerned=daemon,
             )
             for daemon in daemons

@@ -1,1 +1,1 @@
-"""``demo``, ``lab`` and ``simulate``: clusters on this machine alone."""
+"""The ``demo``, ``lab`` and ``simulate`` commands, which run clusters on one machine."""

@@ -1,4 +1,4 @@
-"""``demo``: unequal machines, emulated on this one, train together; one dies and comes back."""
+"""The ``demo`` command: train on emulated machines while one fails and rejoins."""
 
 import time
 from dataclasses import dataclass
@@ -36,26 +36,28 @@ from greedw_p2p.node.status import WaysStatus
 
 _USUAL: Final = DEFAULTS[MNIST_2NN]
 BATCH: Final = 800
-"""More than usual: the fewer rounds, the less of the time is none of computing."""
+"""Larger than the model's default, so that per-round overhead is a small part of the time."""
 
 NODES_MAX: Final = 32
 
 LINKS_S: Final = 3.0
-"""How long the demo waits for all links to be measured; training starts without them as well."""
+"""Maximum wait for all links to be measured. Training starts afterwards in any case."""
 
 STANDSTILL_S: Final = 60.0
-"""Without a new round for so long, the demo gives up: nothing hangs."""
+"""The demo fails if no round completes for this long, so that it cannot hang."""
 
-_END: Final = "the training to end"
-_WHY_SLOW: Final = "it takes longest the first time, when kernels are compiled"
+_END: Final = "training to finish"
+_WHY_SLOW: Final = "the first run is slower because kernels are compiled"
 
 AGREE_S: Final = 30.0
-"""Limit from the end of the job at one daemon to its end at every other."""
+"""Maximum delay between the job finishing on the first daemon and on each other daemon."""
 
 
 def demo(
     *,
-    nodes: Annotated[int, typer.Option(min=1, max=NODES_MAX, help="Number of machines.")] = 4,
+    nodes: Annotated[
+        int, typer.Option(min=1, max=NODES_MAX, help="Number of emulated machines.")
+    ] = 4,
     epochs: jobs.Epochs = _USUAL.epochs,
     batch: jobs.Batch = BATCH,
     seed: jobs.Seed = _USUAL.seed,
@@ -69,12 +71,12 @@ def demo(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train on unequal machines, emulated on this one; one of them dies and comes back."""
+    """Train on emulated machines of unequal speed while one of them fails and rejoins."""
     directory = None if keep is None else _empty_directory(keep)
     names = [f"lab-{number}" for number in range(nodes)]
     work = _Work(epochs=epochs, batch=batch, seed=seed)
     screen = DemoScreen(make_console(stderr=as_json), names)
-    about_logs = "The logs are deleted now; to keep them: greedw demo --keep DIR"
+    about_logs = "The logs were deleted. To keep them, run: greedw demo --keep DIR"
     if directory is not None:
         about_logs = f"All logs are kept in {directory}"
     outcome = with_local_cluster(
@@ -100,7 +102,7 @@ class _Work:
 def _train(cluster: LocalCluster, work: _Work, screen: DemoScreen) -> DemoOutcome:
     names = list(cluster.daemons)
     speeds = Speeds(cluster)
-    start = f"Starting {figures.plural(len(names), 'slow machine')}, emulated on this one ..."
+    start = f"Starting {figures.plural(len(names), 'emulated machine')} on this computer ..."
     with screen.stage(start, why_slow=_WHY_SLOW):
         cluster.start()
     with screen.stage("Forming a cluster ...") as result:
@@ -109,7 +111,7 @@ def _train(cluster: LocalCluster, work: _Work, screen: DemoScreen) -> DemoOutcom
     with screen.stage("Loading data ...", why_slow=_WHY_SLOW):
         job_id = _submit(cluster, work)
         job = cluster.wait_for(
-            partial(_begun, cluster.first, job_id), jobs.PREPARE_S, "the training to begin"
+            partial(_begun, cluster.first, job_id), jobs.PREPARE_S, "training to start"
         )
     screen.say(
         f"Training {job.kind} on {job.samples:,} digits, batch {job.batch:,}, "
@@ -122,7 +124,7 @@ def _submit(cluster: LocalCluster, work: _Work) -> str:
     answer = cluster.call(
         cluster.first,
         "train",
-        "the training to begin",
+        "training to start",
         timeout_s=jobs.PREPARE_S,
         kind=MNIST_2NN,
         data_dir="",
@@ -136,7 +138,7 @@ def _submit(cluster: LocalCluster, work: _Work) -> str:
 
 
 def _wait_for_links(cluster: LocalCluster) -> str:
-    """Give the measuring of links a moment; say how far it came."""
+    """Wait up to ``LINKS_S`` for link measurements and return a summary of their progress."""
     deadline_s = time.monotonic() + LINKS_S
     while True:
         tree = _look(cluster, "the links to be measured").topology
@@ -154,7 +156,7 @@ def _wait_for_links(cluster: LocalCluster) -> str:
 
 
 def _look(cluster: LocalCluster, what: str) -> NodeSeen:
-    """Return the first daemon's status while waiting for ``what``."""
+    """Return the first daemon's status. ``what`` names the awaited event in error messages."""
     return cluster.wait_for(partial(node_of, cluster.first), CALL_S, what)
 
 
@@ -168,9 +170,10 @@ def _begun(daemon: DaemonProcess, job_id: str) -> JobSeen | None:
 
 
 def _watch(cluster: LocalCluster, job_id: str, speeds: Speeds, screen: DemoScreen) -> DemoOutcome:
-    """Show the job until it ends, then ask every daemon for its replica."""
+    """Display the job until it ends, then collect every daemon's replica digest."""
     pace = Pace()
-    # The first daemon is asked how things are; and of two, only that one may go on alone.
+    # Kill the second daemon. The first is polled for status, and in a two-node cluster only the
+    # first (the oldest member) can continue without the other.
     mishap = Mishap(next(islice(cluster.daemons.values(), 1, None), None))
     begin_s = moved_s = time.monotonic()
     last_round = -1
@@ -182,7 +185,9 @@ def _watch(cluster: LocalCluster, job_id: str, speeds: Speeds, screen: DemoScree
             node, now_s = _look(cluster, _END), time.monotonic()
             job = _job_of(node, job_id)
             if job is None:
-                raise DaemonError(f"{cluster.first.name} does not know the job {job_id} any more")
+                raise DaemonError(
+                    f"job {job_id} is missing from the status of {cluster.first.name}"
+                )
             note_pace(pace, job, now_s)
             screen.show(node, job, pace, now_s)
             if job.state in ENDED and not job.handing_over:
@@ -198,7 +203,7 @@ def _watch(cluster: LocalCluster, job_id: str, speeds: Speeds, screen: DemoScree
             _check_moving(cluster, job, now_s - moved_s)
             cluster.pause(POLL_S)
     if job.state != "finished":
-        raise DaemonError(f"the training {job.state}: {job.reason}", hint=cluster.first.log_tail())
+        raise DaemonError(f"training {job.state}: {job.reason}", hint=cluster.first.log_tail())
     return DemoOutcome(
         job=job,
         seconds=now_s - begin_s,
@@ -217,17 +222,17 @@ def _check_moving(cluster: LocalCluster, job: JobSeen, still_s: float) -> None:
     cluster.check_running(_END)
     if still_s > STANDSTILL_S:
         raise DaemonError(
-            f"no round ended for {still_s:.0f} s, the job is {job.state}: {job.reason}",
+            f"no round completed for {still_s:.0f} s; the job is {job.state}: {job.reason}",
             hint=cluster.first.log_tail(),
             exit_code=Exit.UNREACHABLE,
         )
 
 
 def _replicas(cluster: LocalCluster, job_id: str, absent: str | None) -> dict[str, str]:
-    """Return the digest of each daemon's replica, as that daemon itself tells it."""
+    """Return the replica digest that each daemon except ``absent`` reports for itself."""
     return {
         name: cluster.wait_for(
-            partial(_final_digest, daemon, job_id), AGREE_S, f"{name} to have the last round"
+            partial(_final_digest, daemon, job_id), AGREE_S, f"{name} to finish the job"
         )
         for name, daemon in cluster.daemons.items()
         if name != absent
@@ -249,10 +254,13 @@ def _check(outcome: DemoOutcome) -> None:
         raise DaemonError("the replicas differ; this is a bug in greedw, please report it")
     if not outcome.audit.complete:
         raise DaemonError(
-            "not every sample counted once; this is a bug in greedw, please report it"
+            "not every sample was counted exactly once; this is a bug in greedw, please report it"
         )
     if outcome.job.accuracy is None:
-        raise DaemonError("the job ended without an accuracy; this is a bug, please report it")
+        raise DaemonError(
+            "the job finished without reporting an accuracy; this is a bug in greedw, please "
+            "report it"
+        )
 
 
 def _empty_directory(path: Path) -> Path:
@@ -263,5 +271,7 @@ def _empty_directory(path: Path) -> Path:
     except OSError as error:
         raise DaemonError(f"{directory} cannot be used for --keep: {error.strerror}") from error
     if occupied:
-        raise DaemonError(f"{directory} is not empty", hint="Give --keep a new directory.")
+        raise DaemonError(
+            f"{directory} is not empty", hint="Pass a new or empty directory to --keep."
+        )
     return directory

@@ -1,4 +1,4 @@
-"""The machines that the demo emulates: unequal ones, of which one dies and comes back."""
+"""The demo's emulated machines: their speeds, and the failure and restart of one."""
 
 import signal
 import time
@@ -15,32 +15,34 @@ from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.harness.process import DaemonProcess
 
 SPEEDS: Final = (1600, 1280, 800, 400)
-"""Of the machines, again and again, in samples per second. Slow enough that computing is most of a
-round, also where all the daemons share two cores for the rest of it."""
+"""Machine throughputs in samples per second, repeated cyclically for more machines.
+
+They are low enough that computation dominates a round even if all daemons share two cores.
+"""
 
 USUAL_SLOWDOWN: Final = 30.0
-"""Of the fastest machine until this host has found out how long it takes itself for a sample."""
+"""Slowdown of the fastest machine until the host's time per sample has been measured."""
 
 DIES_AFTER: Final = 0.3
-"""Part of the rounds, so that it is seen before how all of them train."""
+"""Fraction of the rounds before the kill, so that the user first sees all machines train."""
 
 RETURN_S: Final = 10.0
-"""A machine dies only if the rest of the training takes so long: it takes some seconds to start."""
+"""Minimum remaining training time for the kill, because a restart takes several seconds."""
 
 DEAD_S: Final = 1.0
-"""From its death to its new start."""
+"""Delay between the kill and the restart."""
 
 
 def speeds_of(names: Sequence[str]) -> dict[str, int]:
-    """Return how many samples each machine computes in a second."""
+    """Return each machine's throughput in samples per second."""
     return dict(zip(names, islice(cycle(SPEEDS), len(names)), strict=True))
 
 
 class Speeds:
-    """Keeps the machines as fast as they are told to be, whatever this host is like."""
+    """Holds the machines at their configured throughput, independent of the host's speed."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        """Prepare machines that have not been started yet. Their links are as fast as this host."""
+        """Set the initial slowdowns. Call before the daemons start. Bandwidth is not limited."""
         self._speeds = speeds_of(list(cluster.daemons))
         usual = {
             name: NodeConditions(slowdown=USUAL_SLOWDOWN * SPEEDS[0] / speed)
@@ -49,9 +51,9 @@ class Speeds:
         self._conditions = set_conditions(cluster, usual)
 
     def keep(self, job_id: str) -> None:
-        """Slow each machine down by what a job's sample takes here, as far as that is known by now.
+        """Recompute the slowdowns from the job's time per sample on this host, if measured.
 
-        A machine that comes back times the job again, and what the quickest found holds for all.
+        A restarted machine measures the job again. The lowest measurement applies to all machines.
         """
         cost = self._conditions.cost_of(job_number(job_id))
         if not cost.sample_ns:
@@ -63,9 +65,10 @@ class Speeds:
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """When a machine died and was back, in seconds since the training began, and after which round.
+    """The times and rounds at which a machine was killed and rejoined.
 
-    It is not back (None) where the training has ended before.
+    Times are seconds since training started. ``back_s`` and ``back_round`` are None if the machine
+    has not rejoined, for example because training finished first.
     """
 
     name: str
@@ -76,10 +79,10 @@ class Outage:
 
 
 class Mishap:
-    """What befalls a machine while the others train; nothing where there is none to spare."""
+    """Kills and restarts one machine during training. Does nothing if given no daemon."""
 
     def __init__(self, daemon: DaemonProcess | None) -> None:
-        """Plan it for this one. The training begins now."""
+        """Schedule the outage of ``daemon``. Call when training starts."""
         self._daemon = daemon
         self._begin_s = time.monotonic()
         self._life = 0
@@ -87,25 +90,25 @@ class Mishap:
 
     @property
     def absent(self) -> str | None:
-        """The machine's name while it takes no part in the training."""
+        """The machine's name from the kill until it has rejoined, otherwise None."""
         outage = self.outage
         return None if outage is None or outage.back_s is not None else outage.name
 
     def go_on(self, node: NodeSeen, job: JobSeen, left_s: float | None) -> str:
-        """Kill the machine, start it again, or note that it is back: whatever it is time for.
+        """Take the next step if its time has come: kill, restart, or record the rejoin.
 
         Args:
-            node: the status of another one.
-            job: the training.
-            left_s: how long it will take yet, as far as that is known.
+            node: status reported by another machine.
+            job: status of the training job.
+            left_s: estimated remaining training time, or None if unknown.
 
         Returns:
-            what has happened, in words; empty where nothing has.
+            A message that describes the step, or an empty string if no step was taken.
         """
         daemon, now_s = self._daemon, time.monotonic() - self._begin_s
         if daemon is None:
             return ""
-        # One that is dead may be no member any more. Back again, it is one in another life.
+        # A killed node may have been evicted. It rejoins with a new incarnation.
         lives = [member for member in node.members if member.name == daemon.name]
         if self.outage is None:
             is_due = job.round >= DIES_AFTER * job.rounds and (left_s or 0) > RETURN_S
@@ -113,13 +116,14 @@ class Mishap:
                 self._life = lives[0].incarnation
                 daemon.signal(signal.SIGKILL)
                 self.outage = Outage(daemon.name, now_s, job.round)
-                return f"{daemon.name} is killed. The others go on."
+                return f"Killed {daemon.name}. Training continues without it."
         elif not daemon.expected_to_run:
             if now_s > self.outage.died_s + DEAD_S and not daemon.is_running():
-                # A signal in the middle of this leaves nothing: the cluster finds whom it started.
+                # A signal during the start leaks no process: the cluster finds its processes by
+                # tag.
                 daemon.start()
-                return f"{daemon.name} is started again."
+                return f"Restarted {daemon.name}."
         elif self.absent and any(m.incarnation != self._life and m.can_compute for m in lives):
             self.outage = replace(self.outage, back_s=now_s, back_round=job.round)
-            return f"{daemon.name} is back and has caught up."
+            return f"{daemon.name} has rejoined and caught up."
         return ""

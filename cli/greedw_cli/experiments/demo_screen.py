@@ -1,4 +1,4 @@
-"""What the demo shows: stages, the live table, the summary, and the same as one JSON object."""
+"""The demo's output: startup stages, the live table, and the summary as text or JSON."""
 
 import contextlib
 import threading
@@ -24,22 +24,24 @@ from greedw_cli.waiting import TOLD_AFTER_S
 from greedw_p2p.log.audit_report import AuditReport
 
 _STAGE_COLUMNS_MAX: Final = 80
-"""Where the times end on a wider screen: not too far from what they belong to."""
+"""Maximum width of a stage line, so that right-aligned times stay close to their text."""
 
 _LEARNED_ACCURACY: Final = 0.5
 _HARDLY_LEARNED: Final = (
-    "The training has diverged or hardly learned: that is no good result. Try more --epochs, "
-    "a --batch of 64 to 1,000, or another --seed."
+    "Accuracy is poor: training diverged or learned little. Try more --epochs, a --batch of 64 to "
+    "1,000, or another --seed."
 )
 
-_TOO_BUSY: Final = "This computer is too busy, or too small, for so many machines at a time."
+_TOO_BUSY: Final = "This computer is too busy or has too few cores to emulate this many machines."
 
 
 @dataclass(frozen=True, slots=True)
 class DemoOutcome:
-    """What came of the demo. ``working`` is the status while rounds ran, ``final`` the last one.
+    """The demo's result.
 
-    ``alone_s`` is how long the fastest machine takes by itself, at the speed that was measured.
+    ``working`` is the last status taken while the job ran, and ``final`` the status after it ended.
+    ``alone_s`` is the estimated training time of the fastest machine alone, from its measured
+    throughput.
     """
 
     job: JobSeen
@@ -51,13 +53,13 @@ class DemoOutcome:
     final: NodeSeen
     speeds: dict[str, int]
     digests: dict[str, str]
-    """Of the machines that were there at the end."""
+    """Replica digests of the machines that were participating at the end."""
 
     audit: AuditReport
 
     @property
     def replicas_identical(self) -> bool:
-        """Tell whether every daemon named one and the same digest."""
+        """Whether every daemon reported the same non-empty digest."""
         return len(set(self.digests.values())) == 1 and all(self.digests.values())
 
     @property
@@ -67,7 +69,7 @@ class DemoOutcome:
 
 
 class DemoScreen:
-    """The console of the demo: a live table on a terminal, plain lines elsewhere."""
+    """The demo's console: a live table on a terminal, plain lines otherwise."""
 
     def __init__(self, console: Console, names: Sequence[str]) -> None:
         self.console = console
@@ -81,9 +83,10 @@ class DemoScreen:
 
     @contextlib.contextmanager
     def stage(self, text: str, *, why_slow: str = "") -> Generator[list[str]]:
-        """Print what is being done, and behind it the result put into the list and the time.
+        """Print a stage's name, then its result and duration when the block ends.
 
-        If that takes long, a further line says ``why_slow`` meanwhile.
+        The caller appends the result to the yielded list. If the stage takes longer than
+        ``TOLD_AFTER_S``, ``why_slow`` is printed on an extra line in the meantime.
         """
         begin_s = time.monotonic()
         result: list[str] = []
@@ -106,7 +109,7 @@ class DemoScreen:
             raise
         timer.cancel()
         if why_slow:
-            timer.join()  # it may be printing
+            timer.join()  # the timer thread may be printing
         rest = " ".join(["", *result])
         took = f"{time.monotonic() - begin_s:.1f} s"
         columns = min(self.console.width, _STAGE_COLUMNS_MAX)
@@ -115,12 +118,12 @@ class DemoScreen:
 
     @contextlib.contextmanager
     def live(self) -> Generator[None]:
-        """Keep the live table on the screen; it is gone at the end, as the summary has another."""
+        """Display the live table during the block. The summary's table replaces it afterwards."""
         with self._reporter:
             yield
 
     def show(self, node: NodeSeen, job: JobSeen, pace: Pace, now_s: float) -> None:
-        """Show the newest status."""
+        """Display the latest status."""
         if job.state == "running" or self._node is None:
             self._node = node
         self._reporter.show(job, pace, now_s)
@@ -130,10 +133,10 @@ class DemoScreen:
 
 
 def print_summary(console: Console, outcome: DemoOutcome, *, kept: Path | None) -> None:
-    """Print how it ended, for people."""
+    """Print the human-readable summary."""
     job = outcome.job
     console.print()
-    # Lines of words are wrapped between them where the terminal is narrow.
+    # Prose lines are word-wrapped on a narrow terminal.
     console.print(Text(_duration(outcome)))
     console.print()
     console.print(_work_table(outcome))
@@ -143,15 +146,19 @@ def print_summary(console: Console, outcome: DemoOutcome, *, kept: Path | None) 
     console.print(Text(f"{score} (not the official test set)."))
     if job.accuracy is not None and job.accuracy < _LEARNED_ACCURACY:
         console.print(Text(_HARDLY_LEARNED, style="yellow"))
-    left = "Nothing was left behind." if kept is None else f"State and logs are kept in {kept}."
+    left = (
+        "All temporary processes and files were removed."
+        if kept is None
+        else f"State and logs are kept in {kept}."
+    )
     console.print(Text(left), soft_wrap=True)
     console.print(
-        Text("Next: greedw init here, greedw invite, and greedw join on another machine.")
+        Text("Next: run greedw init and greedw invite here, then greedw join on another machine.")
     )
 
 
 def _duration(outcome: DemoOutcome) -> str:
-    """Say how long it took, and what it was good for that several machines have trained."""
+    """Return the training time, compared with the estimate for the fastest machine alone."""
     took, alone_s = f"Done in {outcome.seconds:.1f} s.", outcome.alone_s
     if alone_s is None:
         return took
@@ -160,11 +167,11 @@ def _duration(outcome: DemoOutcome) -> str:
 
 
 def _soundness(outcome: DemoOutcome) -> str:
-    """Say whether anything was lost or differs."""
+    """Return the verdict of the sample audit and of the replica comparison."""
     audit, count = outcome.audit, len(outcome.digests)
-    counted = "Each digit counted once in every epoch"
+    counted = "Each digit was counted once per epoch"
     if not audit.complete:
-        counted = f"NOT EVERY DIGIT COUNTED ONCE: {audit.samples:,} of {audit.expected:,}"
+        counted = f"NOT EVERY DIGIT WAS COUNTED ONCE: {audit.samples:,} of {audit.expected:,}"
     if not outcome.replicas_identical:
         return f"{counted}. THE {count} REPLICAS DIFFER."
     if count == 1:
@@ -174,7 +181,7 @@ def _soundness(outcome: DemoOutcome) -> str:
 
 
 def as_json_object(outcome: DemoOutcome) -> dict[str, Any]:
-    """Return the demo's answer for programs."""
+    """Return the object that ``--json`` prints."""
     job, tree = outcome.job, outcome.working.topology
     return {
         "schema": SCHEMA,
@@ -206,7 +213,7 @@ def as_json_object(outcome: DemoOutcome) -> dict[str, Any]:
 
 
 def _shares_table(names: Sequence[str], node: NodeSeen) -> Padding:
-    """Return what each machine does now; one that is dead is no member after a while."""
+    """Return a table of each machine's share and state. An evicted one is shown as failed."""
     members = {member.name: member for member in node.members}
     batch = node.jobs[-1].batch if node.jobs else 0
     table = _table("digits/s", "share")
@@ -220,7 +227,7 @@ def _shares_table(names: Sequence[str], node: NodeSeen) -> Padding:
 
 
 def _work_table(outcome: DemoOutcome) -> Padding:
-    """Return what each machine has computed of the whole, and when one was dead."""
+    """Return a table of the samples that each machine computed, and of the outage."""
     done = {node.name: node.samples for node in outcome.audit.nodes}
     outage = outcome.outage
     table = _table("digits/s", "computed")
@@ -237,12 +244,12 @@ def _work_table(outcome: DemoOutcome) -> Padding:
 def _in_words(outage: Outage) -> str:
     killed = f"killed after {outage.died_s:.1f} s"
     if outage.back_s is None:
-        return f"{killed}, not back before the end"
-    return f"{killed}, back after {outage.back_s:.1f} s"
+        return f"{killed}, did not rejoin before the end"
+    return f"{killed}, rejoined after {outage.back_s:.1f} s"
 
 
 def _table(*figures_of: str) -> Table:
-    """Return an empty table of machines and their figures."""
+    """Return an empty table with a machine column and the given numeric columns."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("machine")
     for name in figures_of:

@@ -1,4 +1,4 @@
-"""Signals that end a command which must clean up: the first one raises, at a moment that can."""
+"""Signal handling for commands that must clean up: raise once, and only at a safe point."""
 
 import contextlib
 import signal
@@ -12,17 +12,17 @@ _Handler = Callable[[int, FrameType | None], Any] | int | None
 
 
 class Interrupted(BaseException):
-    """A signal asks the command to end; like KeyboardInterrupt, it is no ``Exception``."""
+    """Raised on a termination signal. Like KeyboardInterrupt, it is not an ``Exception``."""
 
 
 class Interruptions:
-    """Handles SIGINT, SIGTERM and SIGHUP while it is entered.
+    """Context manager that handles SIGINT, SIGTERM and SIGHUP.
 
-    The first signal raises ``Interrupted`` in the main thread, but never inside ``held`` and never
-    after ``stop_raising``: what has been created is always known to whoever cleans up. The end of
-    each held block raises again, because Python drops what is raised inside a finaliser. Any
-    further signal only calls ``hurry``, so that an impatient second Ctrl-C shortens the clean-up
-    and does not abort it. A SIGHUP that was ignored before (``nohup``) stays so.
+    The first signal raises ``Interrupted`` in the main thread, but never inside ``held`` or after
+    ``stop_raising``, so the cleanup code knows every resource that was created. The exception is
+    raised again at the end of each ``held`` block, because Python discards exceptions raised inside
+    a finalizer. Later signals only call ``hurry``, so a second Ctrl-C shortens the cleanup instead
+    of aborting it. An ignored SIGHUP (``nohup``) stays ignored.
     """
 
     def __init__(self, hurry: Callable[[], None]) -> None:
@@ -45,12 +45,12 @@ class Interruptions:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code that the received signal asks for (130 for Ctrl-C), None without one."""
+        """The exit code for the received signal (130 for Ctrl-C), or None if none was received."""
         return None if self._received is None else 128 + self._received
 
     @contextlib.contextmanager
     def held(self) -> Generator[None]:
-        """Put off raising to the end of the block."""
+        """Defer ``Interrupted`` until the end of the block."""
         self._holds += 1
         try:
             yield
@@ -60,7 +60,7 @@ class Interruptions:
             raise Interrupted
 
     def stop_raising(self) -> None:
-        """Let signals shorten the clean-up from now on, and never break it."""
+        """Disable ``Interrupted``, so that signals can shorten the cleanup but not abort it."""
         self._may_raise = False
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:

@@ -1,4 +1,4 @@
-"""``lab``: unequal machines on slow links, all of them on this one; changed while they run."""
+"""The ``lab`` commands: a local cluster with adjustable emulated speed and bandwidth."""
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -29,7 +29,7 @@ Directory = Annotated[
         metavar="DIR",
         envvar="GREEDW_LAB_DIR",
         show_default=False,
-        help="Directory of the lab's files. Default: one per user.",
+        help="Directory for the lab's files. Default: a per-user directory.",
     ),
 ]
 
@@ -43,7 +43,8 @@ def up(
     profile: Annotated[
         str,
         typer.Option(
-            metavar="FILE|NAME", help=f"What they are like: {', '.join(PROFILES)}, or a file."
+            metavar="FILE|NAME",
+            help=f"Machine speeds and link bandwidths: {', '.join(PROFILES)}, or a profile file.",
         ),
     ] = "heterogeneous-machines",
     slow_all: Annotated[
@@ -52,34 +53,40 @@ def up(
             metavar="FACTOR",
             min=1,
             show_default=False,
-            help="Slow all machines down by this factor, because they share this machine's "
-            "cores. Default: a factor that leaves three quarters of the cores free.",
+            help=(
+                "Slow down all machines by this factor, because they share this computer's cores. "
+                "Default: a factor that leaves three quarters of the cores free."
+            ),
         ),
     ] = None,
     netns: Annotated[
         bool,
         typer.Option(
             "--netns",
-            help="Let the kernel limit links and cores, by network namespaces; needs root.",
+            help=(
+                "Enforce bandwidth and CPU limits in the kernel, with network namespaces and "
+                "cgroups. Requires root."
+            ),
         ),
     ] = False,
     directory: Directory = None,
 ) -> None:
-    """Start daemons on emulated machines and links, and form a cluster of them."""
+    """Start a local cluster of daemons on emulated machines and links."""
     names = [f"lab-{number}" for number in range(nodes)]
     chosen = load_profile(profile)
     if slow_all is None:
         slow_all = slowdown_for_all(chosen.conditions(names))
     order = LabOrder(names=tuple(names), profile=chosen, slow_all=slow_all, netns=netns)
-    with telling(
-        lambda: "the lab's daemons start; they compile their kernels, the first time only"
-    ):
+    with telling(lambda: "the lab's daemons are starting; the first start also compiles kernels"):
         lab = start_lab(order, _place(directory))
     first = lab.directory / names[0]
     machines = "machine" if nodes == 1 else "machines"
     print_line(f"The lab is up: {nodes} {machines}, {chosen.about or profile}.")
     if slow_all > 1:
-        print_line(f"Each is {slow_all:g} times slower than this one, whose cores they share.")
+        print_line(
+            f"All machines are slowed down by a factor of {slow_all:g} because they share this "
+            "computer's cores."
+        )
     print_line(f"Next: export GREEDW_STATE_DIR={first}")
     print_line("      greedw train; greedw lab set 1 --rate 20 --slow 4; greedw lab down")
 
@@ -88,39 +95,49 @@ def change(
     node: Annotated[
         str,
         typer.Argument(
-            metavar="NODE", help="The machine's name or number, as in greedw lab status."
+            metavar="NODE", help="The machine's name or number, as shown by greedw lab status."
         ),
     ],
     *,
     rate: Annotated[
         float | None,
         typer.Option(
-            metavar="MBIT", show_default=False, help="Limit for both directions; 0 is no limit."
+            metavar="MBIT",
+            show_default=False,
+            help="Bandwidth limit in both directions, in Mbit/s; 0 means no limit.",
         ),
     ] = None,
     up_rate: Annotated[
         float | None,
-        typer.Option("--up", metavar="MBIT", show_default=False, help="Limit for what it sends."),
+        typer.Option(
+            "--up", metavar="MBIT", show_default=False, help="Upload bandwidth limit, in Mbit/s."
+        ),
     ] = None,
     down_rate: Annotated[
         float | None,
         typer.Option(
-            "--down", metavar="MBIT", show_default=False, help="Limit for what it receives."
+            "--down",
+            metavar="MBIT",
+            show_default=False,
+            help="Download bandwidth limit, in Mbit/s.",
         ),
     ] = None,
     slow: Annotated[
         float | None,
         typer.Option(
-            metavar="FACTOR", show_default=False, help="How many times as long it takes to compute."
+            metavar="FACTOR", show_default=False, help="Compute slowdown; 2 means half the speed."
         ),
     ] = None,
     directory: Directory = None,
 ) -> None:
-    """Change a machine while it runs. A profile with changing links will change it again."""
+    """Change the bandwidth or speed of a running machine.
+
+    A profile with changing links overwrites the bandwidth at its next change.
+    """
     lab = Lab(_place(directory))
     name = node if node in lab.order.names else f"lab-{node}"
     if name not in lab.order.names:
-        raise typer.BadParameter(f"{node!r} is none of {', '.join(lab.order.names)}")
+        raise typer.BadParameter(f"{node!r} is not one of {', '.join(lab.order.names)}")
     before = lab.node(name)
     both_up, both_down = (before.up_mbit, before.down_mbit) if rate is None else (rate, rate)
     try:
@@ -138,7 +155,7 @@ def change(
 
 
 def status(*, as_json: AsJson = False, directory: Directory = None) -> None:
-    """Show the current limits of each machine, and whether its daemon answers."""
+    """Show each machine's current limits and whether its daemon is reachable."""
     lab = Lab(_place(directory))
     members = _members(lab)
     if as_json:
@@ -169,13 +186,16 @@ def status(*, as_json: AsJson = False, directory: Directory = None) -> None:
         table.add_row(name, _state(member), f"{node.slowdown:g} x", *rates, *work)
     make_console().print(table)
     if lab.order.slow_all > 1:
-        print_line(f"All are {lab.order.slow_all:g} times slower besides, as they share the cores.")
+        print_line(
+            f"All machines are also slowed down by a factor of {lab.order.slow_all:g} because "
+            "they share this computer's cores."
+        )
 
 
 def down(*, directory: Directory = None) -> None:
-    """End all daemons of the lab, and remove its files."""
+    """Stop the lab's daemons and remove its files."""
     Lab(_place(directory)).end()
-    explain("The lab is down. Nothing was left behind.")
+    explain("The lab is down. Its processes and files were removed.")
 
 
 def _place(given: Path | None) -> Path:
@@ -183,7 +203,7 @@ def _place(given: Path | None) -> Path:
 
 
 def _members(lab: Lab) -> dict[str, MemberStatus]:
-    """Return the members as the first daemon that answers knows them."""
+    """Return the members as reported by the first daemon that responds."""
     for name in lab.order.names:
         client = ControlClient(lab.directory / name, _QUICK_S, starting_s=0)
         try:
@@ -203,5 +223,5 @@ def _rate(mbit: float) -> str:
 
 
 def _in_words(node: NodeConditions) -> str:
-    rates = f"sends {_rate(node.up_mbit)}, receives {_rate(node.down_mbit)}"
-    return f"{rates}, computes {node.slowdown:g} times as long"
+    rates = f"upload {_rate(node.up_mbit)}, download {_rate(node.down_mbit)}"
+    return f"{rates}, compute slowdown {node.slowdown:g}x"

@@ -1,7 +1,7 @@
-"""The process that a lab lives in: it starts the daemons, changes their links, and ends them all.
+"""The lab's host process, which starts the daemons, updates their links and stops them.
 
-``greedw lab up`` leaves it in the background. It holds the lock of the lab's directory: whoever
-finds that free knows that the lab is over, however it ended.
+``greedw lab up`` starts the process in the background. It holds a lock in the lab's directory, so a
+free lock means that the lab has stopped, whether cleanly or not.
 """
 
 import contextlib
@@ -31,10 +31,10 @@ from greedw_daemon.harness.lab_profile import LabProfile
 from greedw_p2p.errors import DaemonError, Exit
 
 START_S: Final = 240.0
-"""Limit of a start: many daemons that compile their loops for the first time."""
+"""Startup timeout. It allows for many daemons compiling their kernels for the first time."""
 
 END_S: Final = 30.0
-"""Limit of an end; the daemons have 8 s of that."""
+"""Shutdown timeout, of which the daemons may use 8 s."""
 
 LOG_CHARS: Final = 2000
 _LOOK_S: Final = 0.1
@@ -45,7 +45,7 @@ _READY: Final = "ready"
 
 
 class LabOrder(msgspec.Struct, frozen=True):
-    """What a lab is to be."""
+    """A lab's configuration, stored in its directory."""
 
     names: tuple[str, ...]
     profile: LabProfile
@@ -53,52 +53,54 @@ class LabOrder(msgspec.Struct, frozen=True):
     netns: bool
 
     def conditions(self) -> dict[str, NodeConditions]:
-        """Return what holds for each node in the beginning."""
+        """Return each node's initial conditions."""
         return self.profile.conditions(self.names)
 
     def on_this_machine(self, node: NodeConditions) -> NodeConditions:
-        """Return what must hold here, so that the node is as it is told."""
+        """Convert user-visible conditions to effective ones by applying ``slow_all``."""
         return replace(node, slowdown=node.slowdown * self.slow_all)
 
     def as_told(self, node: NodeConditions) -> NodeConditions:
-        """Return what people told or are told, where this holds here."""
+        """Convert effective conditions to user-visible ones by dividing out ``slow_all``."""
         return replace(node, slowdown=node.slowdown / self.slow_all)
 
 
 class Lab:
-    """A lab that was started, as its commands see it."""
+    """Handle through which commands control a started lab."""
 
     def __init__(self, directory: Path) -> None:
-        """Read what it is.
+        """Read the lab's configuration.
 
         Raises:
-            DaemonError: there is none.
+            DaemonError: the directory contains no lab.
         """
         self.directory = directory
         try:
             self.order = msgspec.json.decode((directory / _ORDER).read_bytes(), type=LabOrder)
         except (OSError, msgspec.MsgspecError) as error:
             raise DaemonError(
-                f"no lab is up in {directory}", hint="greedw lab up", exit_code=Exit.NOT_RUNNING
+                f"no lab is running in {directory}",
+                hint="greedw lab up",
+                exit_code=Exit.NOT_RUNNING,
             ) from error
 
     def is_running(self) -> bool:
-        """Tell whether its process is there."""
+        """Return whether the host process is running."""
         return self._host() is not None
 
     def node(self, name: str) -> NodeConditions:
-        """Return what a node is like now."""
+        """Return a node's current conditions, without the ``slow_all`` factor."""
         return self.order.as_told(self._conditions.of(name))
 
     def set_node(self, name: str, node: NodeConditions) -> None:
-        """Let a node be another one, at once."""
+        """Change a node's conditions with immediate effect."""
         self._conditions.set(name, self.order.on_this_machine(node))
 
     def end(self) -> None:
-        """End it, and remove what it kept.
+        """Stop the lab and remove its directory.
 
         Raises:
-            DaemonError: it does not end.
+            DaemonError: the host process did not exit within ``END_S``.
         """
         deadline_s = time.monotonic() + END_S
         if (host := self._host()) is not None:
@@ -106,8 +108,8 @@ class Lab:
                 os.kill(host, signal.SIGTERM)
         while self.is_running():
             if time.monotonic() > deadline_s:
-                hint = f"its process is {host}; {self.directory / _LOG} may say more"
-                raise DaemonError(f"the lab has not ended within {END_S:.0f} s", hint=hint)
+                hint = f"its process ID is {host}; see {self.directory / _LOG} for details"
+                raise DaemonError(f"the lab did not stop within {END_S:.0f} s", hint=hint)
             time.sleep(_LOOK_S)
         shutil.rmtree(self.directory, ignore_errors=True)
 
@@ -116,28 +118,28 @@ class Lab:
         return Conditions(self.directory / CONDITIONS)
 
     def _host(self) -> int | None:
-        """Return the id of its process, None if that has ended."""
+        """Return the PID of the host process, or None if it is not running."""
         try:
             with (self.directory / _LOCK).open("r+b") as lock:
                 try:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return int(lock.read())
-        except (OSError, ValueError):  # it has not begun, or is being removed
+        except (OSError, ValueError):  # the lab has not started yet or is being removed
             pass
         return None
 
 
 def usual_directory() -> Path:
-    """Return where this user's lab is, unless an option says otherwise."""
+    """Return the current user's default lab directory."""
     return user_folder(platformdirs.user_state_dir) / "lab"
 
 
 def start_lab(order: LabOrder, directory: Path) -> Lab:
-    """Start a lab in the background, and wait until its nodes are one cluster.
+    """Start a lab in the background and wait until its nodes have formed a cluster.
 
     Raises:
-        DaemonError: one is up there, something else is in its place, or it did not start.
+        DaemonError: the directory holds a running lab or other files, or the lab did not start.
     """
     _clear(directory)
     (directory / _ORDER).write_bytes(msgspec.json.encode(order))
@@ -171,7 +173,7 @@ def _wait_until_ready(host: "subprocess.Popen[bytes]", directory: Path) -> None:
 
 
 def host(directory: Annotated[Path, typer.Argument(help="The lab's directory.")]) -> None:
-    """Hold a lab until a signal ends it. Used by greedw lab up."""
+    """Run a lab until a signal stops it. Used internally by greedw lab up."""
     order = Lab(directory).order
     nodes = {name: order.on_this_machine(node) for name, node in order.conditions().items()}
     with (directory / _LOCK).open("w", encoding="ascii") as lock:
@@ -183,7 +185,7 @@ def host(directory: Annotated[Path, typer.Argument(help="The lab's directory.")]
         def work(cluster: LocalCluster) -> None:
             conditions = _begin(cluster, nodes, kernel)
             (directory / _READY).touch()
-            cluster.hurry = True  # all of it goes in the end: nobody needs to take leave
+            cluster.hurry = True  # the whole lab is removed, so skip graceful leaves
             _live(cluster, order, conditions, kernel)
 
         with_local_cluster(order.names, work, directory=directory, network=kernel)
@@ -199,7 +201,7 @@ def _begin(
     cluster.start()
     cluster.form("lab")
     for daemon in cluster.daemons.values():
-        # Export and predict run programs, too, and do not see the daemons' environment.
+        # Export and predict also run programs, but do not see the daemons' environment.
         write_consent(daemon.state_dir, allowed=True)
     return conditions
 
@@ -207,7 +209,7 @@ def _begin(
 def _live(
     cluster: LocalCluster, order: LabOrder, conditions: Conditions, kernel: KernelLab | None
 ) -> None:
-    """Change links when it is time, until a signal comes."""
+    """Apply scheduled and requested changes of conditions until a signal arrives."""
     changes = LinkChanges(order.profile, conditions, time.monotonic())
     while True:
         changes.keep_up(time.monotonic())
@@ -217,13 +219,13 @@ def _live(
 
 
 def _clear(directory: Path) -> None:
-    """Make the directory, or empty it of a lab that is over."""
+    """Create an empty directory, first removing the files of a stopped lab."""
     if (directory / _ORDER).exists():
         lab = Lab(directory)
         if lab.is_running():
             raise DaemonError(
-                f"a lab is up in {directory} already",
-                hint="greedw lab down ends it; --directory takes another place",
+                f"a lab is already running in {directory}",
+                hint="stop it with greedw lab down, or choose another directory with --directory",
                 exit_code=Exit.REFUSED,
             )
         lab.end()
@@ -233,4 +235,7 @@ def _clear(directory: Path) -> None:
     except OSError as error:
         raise DaemonError(f"{directory} cannot be used: {error.strerror}") from error
     if is_occupied:
-        raise DaemonError(f"{directory} has files that are no lab's", hint="name another place")
+        raise DaemonError(
+            f"{directory} contains files that do not belong to a lab",
+            hint="choose another directory with --directory",
+        )

@@ -1,4 +1,4 @@
-"""Commands that start daemons on this machine, work with them, and leave nothing behind."""
+"""Run a command against temporary local daemons, with cleanup on every exit path."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -20,7 +20,7 @@ from greedw_p2p.errors import DaemonError, Exit
 ResultT = TypeVar("ResultT")
 
 _OF_ONE_USER: Final = {variable_of(SETTING): WhosePrograms.MEMBERS.value}
-"""Whoever starts a program at one of these daemons owns the machine of them all."""
+"""Every member may run programs, because all daemons belong to one user on one machine."""
 
 
 def with_local_cluster(
@@ -31,18 +31,18 @@ def with_local_cluster(
     about_logs: str = "",
     network: DaemonNetwork | None = None,
 ) -> ResultT:
-    """Do some work with daemons that are not started yet, and clean up whatever happens.
+    """Call ``work`` with a cluster of unstarted daemons, and clean up however it ends.
 
     Args:
-        names: of the daemons.
-        work: starts them, and returns what comes of it.
-        directory: for state and logs, which stay there; temporary ones if None.
-        about_logs: where the logs are, for whoever reads that something failed.
-        network: by which they reach each other, if not directly; it is closed at the end.
+        names: the daemons' names.
+        work: starts the daemons and returns the result.
+        directory: directory for state and logs, which is kept. If None, a temporary one is used.
+        about_logs: text added to an error's hint that says where the logs are.
+        network: network that connects the daemons, closed at the end. If None, they use loopback.
 
     Raises:
-        DaemonError: the work failed, or something could not be cleaned up.
-        typer.Exit: after a signal, when everything is cleaned up.
+        DaemonError: ``work`` or the cleanup failed.
+        typer.Exit: a signal arrived. Raised after the cleanup.
     """
     interruptions = Interruptions(hurry=lambda: setattr(cluster, "hurry", True))
     cluster = LocalCluster(
@@ -63,7 +63,7 @@ def with_local_cluster(
                 interruptions.stop_raising()
                 cluster.close()
         except Interrupted:
-            # Once more, for a signal that came before the line that stops the raising.
+            # Close again, in case the signal arrived just before ``stop_raising``.
             cluster.close()
         left_behind = cluster.left_behind()
         if interruptions.exit_code is not None:
@@ -75,15 +75,15 @@ def with_local_cluster(
 
 
 def node_of(daemon: DaemonProcess) -> NodeSeen:
-    """Return a daemon's own status."""
+    """Return the status that a daemon reports."""
     return convert(with_losses(daemon.status()), NodeSeen)
 
 
 def _explained(error: DaemonError, cluster: LocalCluster, about_logs: str) -> DaemonError:
-    """Return the error with advice that holds although the daemons end with the command.
+    """Return the error with a log tail as its hint.
 
-    What a daemon itself advises (look at the log, ask ``greedw status``) no one can follow any
-    more.
+    The daemon's own hint (read the log, run ``greedw status``) is useless, because the daemons stop
+    when the command exits.
     """
     if error.exit_code == Exit.WRONG_USAGE:
         return error
@@ -94,4 +94,8 @@ def _explained(error: DaemonError, cluster: LocalCluster, about_logs: str) -> Da
 
 
 def _tidiness(left_behind: Sequence[str]) -> str:
-    return f"Left behind: {', '.join(left_behind)}" if left_behind else "Nothing was left behind."
+    return (
+        f"Not removed: {', '.join(left_behind)}"
+        if left_behind
+        else "All temporary processes and files were removed."
+    )

@@ -1,4 +1,4 @@
-"""``simulate``: whole clusters of real nodes in virtual time, with faults, checked at each step."""
+"""The ``simulate`` command: deterministic simulation of clusters with fault injection."""
 
 import contextlib
 import time
@@ -30,10 +30,10 @@ SCHEMA: Final = 1
 SEEDS: Final = "0:300"
 NODES_MAX: Final = 64
 SHRUNK_MAX: Final = 3
-"""Failing runs whose faults are shrunk; each takes as long as dozens of runs."""
+"""Maximum number of failing runs to shrink. Shrinking one costs as much as dozens of runs."""
 
 SHOWN_MAX: Final = 20
-"""Failing runs that are shown; beyond that they are counted."""
+"""Maximum number of failing runs to print. Further failures are only counted."""
 
 _PROFILE_NAMES: Final = ", ".join(profile.name for profile in PROFILES)
 
@@ -46,7 +46,7 @@ Nodes = Annotated[
         min=1,
         max=NODES_MAX,
         show_default=False,
-        help="Nodes that form each cluster. Default: what the profile says.",
+        help="Number of nodes in each cluster. Default: set by the profile.",
     ),
 ]
 FaultList = Annotated[
@@ -54,8 +54,10 @@ FaultList = Annotated[
     typer.Option(
         metavar="LIST",
         show_default=False,
-        help=f"Only these faults, separated by commas; or all but those with a minus in front: "
-        f"{', '.join(KINDS)}. Or: none. Default: all.",
+        help=(
+            "Comma-separated fault kinds to inject, or to exclude if each has a minus prefix: "
+            f"{', '.join(KINDS)}. Use none for no faults. Default: all."
+        ),
     ),
 ]
 ProfileName = Annotated[
@@ -63,7 +65,10 @@ ProfileName = Annotated[
     typer.Option(
         metavar="NAME",
         show_default=False,
-        help=f"Kind of runs: {_PROFILE_NAMES}. Default: all of these in turn. Or "
+        help=(
+            f"Simulation profile: {_PROFILE_NAMES}. Default: each of these in turn. Also "
+            "available: "
+        )
         + "; or ".join(f"{profile.name}: {profile.what}" for profile in NAMED_ONLY)
         + ".",
     ),
@@ -73,15 +78,23 @@ OnlyNumbers = Annotated[
     typer.Option(
         metavar="LIST",
         show_default=False,
-        help="Of each run's faults only these, by number from 0; or none. For replaying a run.",
+        help=(
+            "Inject only the faults with these indexes (comma-separated, from 0), or none. Used "
+            "to replay a run."
+        ),
     ),
 ]
 PlantAll = Annotated[
-    bool, typer.Option("--mutants", help="Plant known bugs, one by one: each must be found.")
+    bool,
+    typer.Option(
+        "--mutants", help="Inject each known bug in turn and check that the simulator detects it."
+    ),
 ]
 PlantSome = Annotated[
     list[str] | None,
-    typer.Option("--mutant", metavar="NAME", show_default=False, help="Plant only this bug."),
+    typer.Option(
+        "--mutant", metavar="NAME", show_default=False, help="Inject only this known bug."
+    ),
 ]
 Jobs = Annotated[
     int,
@@ -104,10 +117,11 @@ def simulate(
     jobs: Jobs = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Run whole clusters in one process, with faults, and check what must always hold.
+    """Simulate clusters with injected faults and check their invariants.
 
-    Each seed is one run of real nodes in virtual time. For a run that fails, it prints the command
-    that repeats it, and one with as few of its faults as it takes to fail.
+    Each seed is one deterministic run of the real node code in virtual time. For a failing run, it
+    prints a command that replays the run, and another with a minimal set of faults that still
+    fails.
     """
     order = _order(seeds, nodes, faults, profile, only)
     if mutants or mutant:
@@ -131,7 +145,7 @@ def simulate(
 
 
 class _Campaign:
-    """Runs, and keeps what is to be told in the end."""
+    """Runs seeds or mutants and collects the results for the final report."""
 
     def __init__(self, jobs: int, *, as_json: bool) -> None:
         self._jobs = jobs
@@ -143,12 +157,12 @@ class _Campaign:
 
     @property
     def has_failed(self) -> bool:
-        """Tell whether a run failed, or a mutant was not found."""
+        """Whether a run failed or a mutant survived."""
         survived = any(kill.seeds is None for kill in (self._kills or {}).values())
         return survived or self._totals.violations + self._totals.stalls > 0
 
     def run(self, order: CampaignOrder) -> None:
-        """Run the seeds of an order."""
+        """Run every seed of ``order``."""
         console = make_console(stderr=True)
         with (
             Pool(self._jobs) as pool,
@@ -163,13 +177,13 @@ class _Campaign:
     def _tell_of(
         self, order: CampaignOrder, outcome: RunOutcome, progress: SimulationProgress
     ) -> None:
-        """Tell of a failed run at once, and then of what it takes: that may be interrupted."""
+        """Report a failed run immediately, then shrink it, since shrinking may be interrupted."""
         shrinks = len(self._failures) < SHRUNK_MAX and order.only is None
         failure = explain_failure(order, outcome, shrinks=False)
         self._failures.append(failure)
         self._print(_failure_lines(failure), progress)
         if shrinks:
-            progress.say(f"seed {outcome.seed} failed; looking for what it takes")
+            progress.say(f"seed {outcome.seed} failed; minimizing its faults")
             failure = self._failures[-1] = explain_failure(order, outcome, shrinks=True)
             self._print(_shrunk_lines(failure), progress)
 
@@ -180,7 +194,7 @@ class _Campaign:
                 print_line(line)
 
     def hunt(self, names: tuple[str, ...]) -> None:
-        """Plant mutants."""
+        """Check whether the simulator detects each of the named mutants."""
         self._kills = {}
         with Pool(self._jobs) as pool:
             for kill in pool.map(_hunt, None, names):
@@ -191,14 +205,14 @@ class _Campaign:
                     print_line(_kill_line(kill))
 
     def report(self) -> None:
-        """Tell what it came to."""
+        """Print the final report."""
         seconds = time.monotonic() - self._begun_s
         if self._as_json:
             print_json(self._answer(seconds))
         elif self._kills is not None:
             found = sum(kill.seeds is not None for kill in self._kills.values())
             total = figures.plural(len(self._kills), "mutant")
-            print_line(f"{found:,} of {total} found in {figures.duration(seconds)}")
+            print_line(f"{found:,} of {total} detected in {figures.duration(seconds)}")
         else:
             for line in summary_lines(self._totals, seconds):
                 print_line(line)
@@ -236,7 +250,7 @@ class _Campaign:
 
 
 def summary_lines(totals: CampaignTotals, seconds: float) -> list[str]:
-    """Return what many runs came to, in words."""
+    """Return the human-readable summary of the runs."""
     profiles = ", ".join(f"{name} {count:,}" for name, count in sorted(totals.profiles.items()))
     hours = totals.virtual_us / 3.6e9
     done = (
@@ -245,8 +259,8 @@ def summary_lines(totals: CampaignTotals, seconds: float) -> list[str]:
         f"{totals.recoveries:,} recoveries, {hours:.1f} h of virtual time"
     )
     frozen = (
-        f"in {figures.plural(totals.frozen, 'run')} too few nodes were left up to go on; of those "
-        "only safety was asked"
+        f"{figures.plural(totals.frozen, 'run')} ended with too few nodes up to make progress "
+        "(checked for safety only)"
     )
     violations = figures.plural(totals.violations, "violation")
     stalls = figures.plural(totals.stalls, "stall")
@@ -260,19 +274,19 @@ def _hunt(_order: None, name: str) -> Kill:
 def _kill_line(kill: Kill) -> str:
     if kill.seeds is None:
         return f"{kill.mutant}: SURVIVED"
-    return f"{kill.mutant}: found after {figures.plural(kill.seeds, 'seed')} ({kill.fault})"
+    return f"{kill.mutant}: detected after {figures.plural(kill.seeds, 'seed')} ({kill.fault})"
 
 
 def _failure_lines(failure: Failure) -> list[str]:
     kind = "stall" if failure.stalled else "violation"
     return [
         f"seed {failure.seed} ({failure.profile}): {kind}: {failure.fault}",
-        f"  repeat: {failure.replay}",
+        f"  replay: {failure.replay}",
     ]
 
 
 def _shrunk_lines(failure: Failure) -> list[str]:
-    return [f"  enough: {failure.shrunk}", *(f"    {fault}" for fault in failure.faults)]
+    return [f"  minimized: {failure.shrunk}", *(f"    {fault}" for fault in failure.faults)]
 
 
 # -- options --------------------------------------------------------------------------------------
@@ -284,7 +298,7 @@ def _order(
     first, stop = _seed_range(seeds)
     if profile is not None and profile_named(profile) is None:
         names = ", ".join((_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY)))
-        raise typer.BadParameter(f"{profile!r} is none of {names}", param_hint="--profile")
+        raise typer.BadParameter(f"{profile!r} is not one of {names}", param_hint="--profile")
     return CampaignOrder(first, stop, profile or "", nodes, _kinds(faults), _numbers(only))
 
 
@@ -295,7 +309,7 @@ def _seed_range(text: str) -> tuple[int, int]:
     if not colon and first.isdecimal() and int(first) < 2**31 - 1:
         return int(first), int(first) + 1
     raise typer.BadParameter(
-        f"{text!r} is not A:B with whole numbers, A below B", param_hint="--seeds"
+        f"{text!r} is not a range A:B of integers with 0 <= A < B", param_hint="--seeds"
     )
 
 
@@ -306,12 +320,14 @@ def _kinds(text: str | None) -> frozenset[str]:
     unknown = [name for name in names if name.removeprefix("-") not in KINDS]
     if unknown:
         raise typer.BadParameter(
-            f"{unknown[0]!r} is none of {', '.join(KINDS)}", param_hint="--faults"
+            f"{unknown[0]!r} is not one of {', '.join(KINDS)}", param_hint="--faults"
         )
     without = frozenset(name.removeprefix("-") for name in names if name.startswith("-"))
     wanted = frozenset(name for name in names if not name.startswith("-"))
     if without and wanted:
-        raise typer.BadParameter("either all with a minus, or none", param_hint="--faults")
+        raise typer.BadParameter(
+            "either all kinds or none of them must have a minus prefix", param_hint="--faults"
+        )
     return frozenset(KINDS) - without if without else wanted
 
 
@@ -320,17 +336,20 @@ def _numbers(text: str | None) -> frozenset[int] | None:
         return None
     numbers = [] if text == "none" else text.split(",")
     if not all(number.strip().isdecimal() for number in numbers):
-        raise typer.BadParameter(f"{text!r} is no list of numbers", param_hint="--only")
+        raise typer.BadParameter(
+            f"{text!r} is not a comma-separated list of numbers", param_hint="--only"
+        )
     return frozenset(int(number) for number in numbers)
 
 
 def _refuse_others(context: typer.Context) -> None:
-    """Refuse what chooses runs: a mutant has seeds and profiles of its own."""
+    """Reject options that select runs, because each mutant has its own seeds and profiles."""
     for name in ("seeds", "nodes", "faults", "profile", "only"):
         source = context.get_parameter_source(name)
         if source is not None and source.name != "DEFAULT":
             raise typer.BadParameter(
-                "mutants are looked for in runs of their own; leave it out", param_hint=f"--{name}"
+                "cannot be combined with --mutants or --mutant, which select their own runs",
+                param_hint=f"--{name}",
             )
 
 
@@ -338,5 +357,5 @@ def _mutants(names: list[str]) -> tuple[str, ...]:
     for name in names:
         if mutant_named(name) is None:
             known = ", ".join(mutant.name for mutant in MUTANTS)
-            raise typer.BadParameter(f"{name!r} is none of {known}", param_hint="--mutant")
+            raise typer.BadParameter(f"{name!r} is not one of {known}", param_hint="--mutant")
     return tuple(dict.fromkeys(names))

@@ -1,4 +1,4 @@
-"""Processes that run simulations side by side."""
+"""Process pool that runs simulations in parallel."""
 
 import concurrent.futures
 import multiprocessing
@@ -14,19 +14,19 @@ ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
 
 AHEAD = 4
-"""Items handed out for each process, so that none waits for the next one."""
+"""Number of items in flight per process, so that no process waits for work."""
 
 
 def cpus() -> int:
-    """Return how many CPUs this process may use."""
+    """Return the number of CPUs that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 class Pool:
-    """A number of processes; with one, this very process does the work.
+    """A pool of ``jobs`` processes. With one job, the calling process does the work.
 
-    Processes are spawned, never forked: a fork of a process with threads may hang. They end with
-    this one, also when it is killed.
+    Processes are spawned, because forking a multithreaded process can deadlock. They exit with the
+    parent, even if the parent is killed.
     """
 
     def __init__(self, jobs: int) -> None:
@@ -52,7 +52,7 @@ class Pool:
             return
         self._executor.shutdown(wait=error is None, cancel_futures=True)
         if error is not None:
-            # Nobody waits for what is under way; the pool's processes are the only ones.
+            # Abandon the running items. The pool's processes are the only children.
             for process in multiprocessing.active_children():
                 process.kill()
 
@@ -62,7 +62,7 @@ class Pool:
         argument: ArgumentT,
         items: Iterable[ItemT],
     ) -> Iterator[ResultT]:
-        """Yield the results of ``work(argument, item)``, as they come."""
+        """Yield ``work(argument, item)`` for each item, in order of completion."""
         if self._executor is None:
             for item in items:
                 yield work(argument, item)
@@ -77,14 +77,14 @@ class Pool:
 
 
 def _done(waiting: set[concurrent.futures.Future[ResultT]]) -> list[ResultT]:
-    """Wait until one has ended, and take out all that have."""
+    """Wait for at least one future, then remove all finished ones and return their results."""
     done, _ = concurrent.futures.wait(waiting, return_when=concurrent.futures.FIRST_COMPLETED)
     waiting -= done
     return [future.result() for future in done]
 
 
 def _serve() -> None:
-    """Leave signals to the process that the user sees, and end when that does."""
+    """Initialize a pool process: leave signals to the parent, and exit when the parent does."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     threading.Thread(target=_end_with_parent, daemon=True).start()
@@ -92,6 +92,6 @@ def _serve() -> None:
 
 def _end_with_parent() -> None:
     parent = multiprocessing.parent_process()
-    assert parent is not None, "a pool's process was started by another one"
+    assert parent is not None, "a pool process must have a parent process"
     parent.join()
     os._exit(0)

@@ -1,4 +1,4 @@
-"""How far simulations have come: a line that is redrawn on a terminal, else one now and then."""
+"""Simulation progress: a live line on a terminal, otherwise a line every 10 s."""
 
 import time
 from types import TracebackType
@@ -16,7 +16,7 @@ REDRAW_S: Final = 0.2
 
 
 class SimulationProgress:
-    """Shows totals while they grow."""
+    """Displays the running totals of a simulation."""
 
     def __init__(self, console: Console, seeds: int) -> None:
         self._console = console
@@ -37,7 +37,7 @@ class SimulationProgress:
         self.hide()
 
     def show(self, totals: CampaignTotals) -> None:
-        """Show how far it is, unless that was just done."""
+        """Display the current totals, subject to a rate limit."""
         now_s = time.monotonic()
         if now_s < self._due_s:
             return
@@ -50,12 +50,12 @@ class SimulationProgress:
             self._due_s = now_s + LINE_INTERVAL_S
 
     def say(self, text: str) -> None:
-        """Say on a terminal what takes a moment."""
+        """Replace the live line with a status message. Does nothing without a terminal."""
         if self._console.is_terminal:
             self._redraw(text)
 
     def hide(self) -> None:
-        """Make room for what stays."""
+        """Clear the live line before permanent output is printed."""
         if self._live is not None:
             self._live.stop()
             self._live = None
@@ -68,7 +68,7 @@ class SimulationProgress:
 
 
 def progress_line(totals: CampaignTotals, seeds: int, elapsed_s: float) -> str:
-    """Return one line about runs that go on."""
+    """Return the progress line: seeds done, rate, remaining time and failures."""
     pace = totals.seeds / elapsed_s if elapsed_s > 0 else 0.0
     left = f", {figures.duration((seeds - totals.seeds) / pace)} left" if pace else ""
     return (

@@ -1,1 +1,1 @@
-"""``bench``: how long things take here."""
+"""The ``bench`` commands, which benchmark all-reduce, kernels and training."""

@@ -1,4 +1,4 @@
-"""``bench allreduce``: how long an all-reduce takes here, with each plan, beside the bound."""
+"""The ``bench allreduce`` command: compare each plan's time with the lower bound."""
 
 import time
 from collections.abc import Sequence
@@ -30,28 +30,31 @@ ROUNDS_MAX: Final = 100_000
 LOCAL_MAX: Final = 32
 
 LINKS_S: Final = 20.0
-"""How long daemons on this host may take to measure the links between them, and to fall quiet."""
+"""Maximum wait for local daemons to measure their links and for the estimates to settle."""
 
 QUIET_S: Final = 1.5
-"""Nothing new is agreed on for so long: the links are measured, and no estimate moves any more."""
+"""Time without a new log entry after which the link estimates count as stable."""
 
 DAEMON_BYTES: Final = 200 * MIB
-"""What a daemon and its worker take beside the buffers, about."""
+"""Approximate memory use of a daemon and its worker, excluding the buffers."""
 
 Bytes = Annotated[
     list[str],
     typer.Option(
         "--bytes",
         metavar="SIZE",
-        help=f"Bytes that are summed, 4 or more; may be repeated. {sizes.HELP}.",
+        help=f"Payload size, at least 4 bytes; may be repeated. {sizes.HELP}.",
     ),
 ]
 Rounds = Annotated[
-    int, typer.Option(min=1, max=ROUNDS_MAX, help="Rounds to measure, after three to warm up.")
+    int,
+    typer.Option(
+        min=1, max=ROUNDS_MAX, help="Number of rounds to measure, after three warm-up rounds."
+    ),
 ]
 Plans = Annotated[
     list[PlanStyle],
-    typer.Option("--plan", help="The plan to use; may be repeated to measure several in turn."),
+    typer.Option("--plan", help="All-reduce plan; may be repeated to compare several plans."),
 ]
 Local = Annotated[
     int | None,
@@ -60,7 +63,7 @@ Local = Annotated[
         max=LOCAL_MAX,
         metavar="N",
         show_default=False,
-        help="Measure N temporary daemons on this machine instead of the cluster.",
+        help="Benchmark N temporary daemons on this machine instead of the cluster.",
     ),
 ]
 
@@ -75,17 +78,17 @@ def allreduce(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Measure all-reduces among all members, and check every result on every node.
+    """Benchmark all-reduce across all members and verify every result on every node.
 
-    Each plan and size is a job of its own. A round's time is from its start to its commit, at the
-    node where that took longest. With several sizes, --json prints an object whose "runs" are what
-    it prints for a single one.
+    Each combination of plan and size runs as a separate job. A round is timed from its start to its
+    commit on the slowest node. With several sizes, --json prints an object whose "runs" list holds
+    the single-size output for each size.
     """
     wanted = _sizes(nbytes)
     plans = list(dict.fromkeys(plan))
     with BenchProgress(make_console(stderr=True)) as progress:
         if local is None:
-            connect(context, state_dir).call("status")  # it may be starting, which takes a while
+            connect(context, state_dir).call("status")  # waits if the daemon is still starting
             client = partial(_ask, chosen_state_dir(context, state_dir))
             results = _run_on_cluster(Bench(client, progress), wanted, plans, rounds)
         else:
@@ -101,14 +104,17 @@ def allreduce(
 def _run_on_cluster(
     bench: Bench, wanted: Sequence[int], plans: Sequence[PlanStyle], rounds: int
 ) -> list[SizeResult]:
-    """Measure the cluster of the daemon; end the job if the command is interrupted."""
+    """Benchmark the daemon's cluster, and stop the running job if interrupted."""
     try:
         return bench.run(wanted, plans, rounds)
     except KeyboardInterrupt:
         try:
             bench.stop()
         except (DaemonError, KeyboardInterrupt):
-            explain(f"The job {bench.job or ''} may still run: see greedw jobs, greedw stop.")
+            explain(
+                f"Job {bench.job or ''} may still be running. Check with greedw jobs and stop it "
+                "with greedw stop."
+            )
         raise typer.Exit(Exit.INTERRUPTED) from None
 
 
@@ -119,13 +125,13 @@ def _run_locally(
     plans: Sequence[PlanStyle],
     rounds: int,
 ) -> list[SizeResult]:
-    """Measure daemons on this machine that are there for nothing else."""
+    """Benchmark a temporary cluster of ``count`` daemons on this machine."""
     _check_memory(count, max(wanted))
 
     def work(cluster: LocalCluster) -> list[SizeResult]:
         progress.show(f"starting {count} daemons on this machine")
         cluster.start()
-        progress.show("forming a cluster, measuring its links")
+        progress.show("forming a cluster and measuring its links")
         cluster.form("bench")
         wait_until_measured(cluster)
 
@@ -138,11 +144,11 @@ def _run_locally(
 
 
 def wait_until_measured(cluster: LocalCluster) -> None:
-    """Wait until all links are measured and nothing new is agreed on; go on anyhow in the end."""
+    """Wait until all links are measured and the log is idle, or until ``LINKS_S`` passes."""
     now_s = time.monotonic()
     deadline_s, quiet_s, newest = now_s + LINKS_S, now_s, -1
     while now_s < min(deadline_s, quiet_s + QUIET_S):
-        node = cluster.wait_for(partial(node_of, cluster.first), CALL_S, "the links' figures")
+        node = cluster.wait_for(partial(node_of, cluster.first), CALL_S, "the link measurements")
         now_s = time.monotonic()
         if node.committed != newest or node.topology.links_known < node.topology.links_wanted:
             newest, quiet_s = node.committed, now_s
@@ -156,7 +162,7 @@ def _ask(
 
 
 def _sizes(given: Sequence[str]) -> list[int]:
-    """Return the sizes in bytes, each once."""
+    """Parse the sizes into bytes and remove duplicates."""
     found: list[int] = []
     for text in given:
         try:
@@ -165,19 +171,20 @@ def _sizes(given: Sequence[str]) -> list[int]:
             raise typer.BadParameter(str(error), param_hint="--bytes") from error
         if not PAYLOAD_BYTES_MIN <= nbytes < PAYLOAD_BYTES_MAX:
             raise typer.BadParameter(
-                f"{text}: from {PAYLOAD_BYTES_MIN} bytes to 1 TiB", param_hint="--bytes"
+                f"{text}: the size must be at least {PAYLOAD_BYTES_MIN} bytes and less than 1 TiB",
+                param_hint="--bytes",
             )
         found.append(nbytes)
     return list(dict.fromkeys(found))
 
 
 def _check_memory(count: int, nbytes: int) -> None:
-    """Refuse what the daemons together have no memory for; each of them sees only itself."""
+    """Check that all daemons together fit in memory. Each daemon checks only its own needs."""
     wanted = count * (Regions.of(allreduce_layout(nbytes)).total + DAEMON_BYTES)
     available = available_bytes()
     if wanted > available:
         raise DaemonError(
-            f"{count} daemons that sum {sizes.shown_size(nbytes)} need {figures.size(wanted)} of "
-            f"memory, and this machine has {figures.size(available)} left",
-            hint="fewer daemons, or fewer --bytes",
+            f"{count} daemons with a payload of {sizes.shown_size(nbytes)} need "
+            f"{figures.size(wanted)} of memory, but only {figures.size(available)} is available",
+            hint="use fewer daemons or a smaller --bytes",
         )

@@ -1,6 +1,6 @@
-"""``bench kernels``: how long a training step takes here, with one thread and with several.
+"""The ``bench kernels`` command: time a training step in greedw and in PyTorch.
 
-PyTorch does the same beside it.
+Each model is timed with one thread and with several.
 """
 
 import platform
@@ -32,15 +32,17 @@ DEFAULT_BATCH: Final = 32
 BATCH_MAX: Final = 512
 TEXT_BATCH: Final = 50
 TEXT_BATCH_MAX: Final = 64
-"""No more go through the models at once."""
+"""The batch limits are the largest batches that the models process in one pass."""
 
 TEXT_WORDS: Final = 40
-"""Of each text: those of a long sentence."""
+"""Words per text, about the length of a long sentence."""
 
 DEFAULT_STEPS: Final = 200
 TURN_STEPS: Final = 10
-"""Steps of one before the other's turn. As in training, most follow a step of their own kind and
-find their data in the caches. The first turn is not measured: it compiles and touches new memory.
+"""Consecutive steps of one implementation before the next implementation runs.
+
+As in real training, most steps then follow a step of the same kind and find their data in the CPU
+caches. The first turn is a warm-up and is not measured: it compiles code and touches new memory.
 """
 
 _MS_PER_S: Final = 1000
@@ -50,7 +52,7 @@ Step = Callable[[], None]
 
 @dataclass(frozen=True, slots=True)
 class StepTimes:
-    """Medians of one training step; ``torch_ms`` is None where there is no PyTorch."""
+    """Median times of one training step. ``torch_ms`` is None if PyTorch is not installed."""
 
     kind: str
     batch: int
@@ -60,7 +62,7 @@ class StepTimes:
 
     @property
     def ratio(self) -> float | None:
-        """Our time as a part of PyTorch's."""
+        """The ratio of greedw's time to PyTorch's."""
         return None if self.torch_ms is None else self.ours_ms / self.torch_ms
 
 
@@ -72,12 +74,14 @@ def kernels(
             min=1,
             max=BATCH_MAX,
             show_default=False,
-            help=f"Samples of a step. Default: {DEFAULT_BATCH}, and {TEXT_BATCH} texts;"
-            f" {TEXT_BATCH_MAX} texts at most.",
+            help=(
+                f"Samples per step. Default: {DEFAULT_BATCH}, or {TEXT_BATCH} for the text model, "
+                f"which is limited to {TEXT_BATCH_MAX}."
+            ),
         ),
     ] = None,
     steps: Annotated[
-        int, typer.Option(min=3, max=100_000, help="Steps to measure.")
+        int, typer.Option(min=3, max=100_000, help="Number of steps to measure.")
     ] = DEFAULT_STEPS,
     threads: Annotated[
         int | None,
@@ -85,20 +89,24 @@ def kernels(
             min=1,
             max=THREADS_MAX,
             show_default=False,
-            help="Threads to compare with one. Default: as many as a job has here.",
+            help=(
+                "Thread count to compare with a single thread. Default: the number that a job "
+                "uses on this machine."
+            ),
         ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Time one training step of each model with one thread and with several, also in PyTorch.
+    """Time a training step of each built-in model, in greedw and in PyTorch.
 
-    A step is forward, backward and the model's usual optimizer. All take turns of ten steps, so
-    that whatever else the machine does meets all. It needs no daemon. Where PyTorch is not
-    installed, only our own times are shown.
+    A step is a forward pass, a backward pass and an update by the model's default optimizer, timed
+    with one thread and with several. The implementations alternate every ten steps, so background
+    load affects them equally. No daemon is needed. If PyTorch is not installed, only greedw's times
+    are shown.
     """
     torch = torch_version()
     if torch is None:
-        explain("PyTorch is not installed: there is nothing to compare with (pip install torch).")
+        explain("PyTorch is not installed, so only greedw is measured (pip install torch).")
     counts = sorted({1, threads or usual_threads()})
     results = [
         _measured(kind, batch, steps, counts, with_torch=torch is not None)
@@ -120,7 +128,7 @@ def kernels(
 def _measured(
     kind: str, given: int | None, steps: int, counts: Sequence[int], *, with_torch: bool
 ) -> list[StepTimes]:
-    """Measure a model with each number of threads; all take turns."""
+    """Time one model with each thread count, interleaving all implementations."""
     batch = min(given or TEXT_BATCH, TEXT_BATCH_MAX) if kind == TEXT_CNN else given or DEFAULT_BATCH
     rivals = [_rivals(kind, batch, threads, with_torch=with_torch) for threads in counts]
     medians = medians_in_turn([step for steps in rivals for step in steps], steps)
@@ -132,8 +140,8 @@ def _measured(
 
 
 def _rivals(kind: str, count: int, threads: int, *, with_torch: bool) -> list[Step]:
-    """Return our step and perhaps PyTorch's, with so many threads."""
-    from greedw_p2p.kernels.team import HERE, Team  # noqa: PLC0415 - as for numba below
+    """Return greedw's step function and optionally PyTorch's, using ``threads`` threads."""
+    from greedw_p2p.kernels.team import HERE, Team  # noqa: PLC0415 - lazy import, see below
 
     before, HERE.team = HERE.team, Team(threads)
     try:
@@ -153,13 +161,13 @@ def _rivals(kind: str, count: int, threads: int, *, with_torch: bool) -> list[St
 
 
 def own_pace(kind: str, steps: int) -> float:
-    """Return how many digits a second one thread trains on here."""
+    """Return this machine's single-thread training throughput in samples per second."""
     step = _our_step(kind, _batches(DEFAULT_BATCH))
     return DEFAULT_BATCH / medians_in_turn([step], steps)[0]
 
 
 def medians_in_turn(rivals: Sequence[Step], steps: int) -> list[float]:
-    """Return the median seconds of each, all taking turns."""
+    """Return each step function's median time in seconds, running them in alternating turns."""
     times: list[list[float]] = [[] for _ in rivals]
     for done in range(-TURN_STEPS, steps, TURN_STEPS):
         for step, own_times in zip(rivals, times, strict=True):
@@ -176,13 +184,14 @@ def _seconds(step: Step) -> float:
 
 
 def _our_step(kind: str, batches: Sequence[Batch]) -> Step:
-    """Return a step of ours; it leaves its state in one of two places, as a worker does."""
-    # Not at the top: they bring numba, for which no other command should wait.
+    """Return greedw's step function, which double-buffers its state as a worker does."""
+    # Imported lazily: these modules load numba, which would slow down other commands.
     from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
     from greedw_p2p.optim.optimizer import Optimizer, Step  # noqa: PLC0415
 
     model, defaults = open_model(kind), DEFAULTS[kind]
-    # The gradient is a sum over the batch, PyTorch's a mean: the rate makes up for it.
+    # greedw sums the gradient over the batch and PyTorch averages it, so the learning rate is
+    # divided by the batch size.
     optimizer = Optimizer(OptimizerSettings(), defaults.momentum)
     count, coming = len(batches[0][1]), cycle(batches)
     once = Step(1, _rate_of(kind, count) / count)
@@ -201,13 +210,13 @@ def _our_step(kind: str, batches: Sequence[Batch]) -> Step:
 
 
 def _rate_of(kind: str, count: int) -> float:
-    """Return a rate at which the model learns: one whose units have died would be fast."""
+    """Return a learning rate at which the model learns, since dead units make steps faster."""
     defaults = DEFAULTS[kind]
     return defaults.learning_rate * min(count / defaults.batch, 1)
 
 
 def _batches(count: int) -> list[Batch]:
-    """Return an epoch of the embedded digits: what a step costs depends on what has been learnt."""
+    """Return one epoch of the embedded digits. A step's cost depends on the learned weights."""
     digits = load_digits("").train
     order = np.random.default_rng(1).permutation(len(digits.labels))
     chosen = order[: len(order) // count * count].reshape(-1, count)
@@ -216,7 +225,7 @@ def _batches(count: int) -> list[Batch]:
 
 
 def _machine(torch: str | None) -> dict[str, Any]:
-    """Return what a reader of the figures must know."""
+    """Return the hardware and software versions needed to interpret the results."""
     from greedw_p2p.kernels.vectors import LANES  # noqa: PLC0415
 
     return {
@@ -250,7 +259,7 @@ def _as_json(results: Sequence[StepTimes]) -> dict[str, Any]:
 
 
 def _lines(results: Sequence[Sequence[StepTimes]]) -> list[str]:
-    """Return the table."""
+    """Return the lines of the results table."""
     lines = [f"{'model':10}  {'batch':>5}  threads  {'greedw':>9}  {'PyTorch':>9}  ratio"]
     for times in (times for counts in results for times in counts):
         line = f"{times.kind:10}  {times.batch:5}  {times.threads:7}  {times.ours_ms:6.2f} ms"

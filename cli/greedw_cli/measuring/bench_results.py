@@ -1,4 +1,4 @@
-"""What rounds of an all-reduce came to: checked, summed up, as JSON and for people."""
+"""All-reduce benchmark results: verification, summary, and text and JSON output."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from greedw_p2p.sizes import shown_size
 SCHEMA: Final = 1
 
 WARM_UP_ROUNDS: Final = 3
-"""Rounds of every plan that are not counted: the first one opens connections, and TCP learns."""
+"""Unmeasured rounds per plan, in which connections open and TCP's congestion window grows."""
 
 _HEADER: Final = ("plan", "median", "quartiles", "x bound", "predicted", "sent", "trees", "depth")
 _FIRST_COLUMNS_TO_THE_LEFT: Final = 1
@@ -21,10 +21,12 @@ _FIRST_COLUMNS_TO_THE_LEFT: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class PlanResult:
-    """What the measured rounds with one plan style came to; of all of them, their medians.
+    """Summary of the measured rounds of one plan style.
 
-    ``bound_s`` is what no plan can beat by the costs that the cluster has agreed on, ``sent_bytes``
-    what each node sent in a round, ``plan_changes`` how often the trees changed meanwhile.
+    ``predicted_s``, ``bound_s`` and ``sent_bytes`` are medians over the rounds. ``bound_s`` is the
+    lower bound for any plan under the agreed link costs, ``sent_bytes`` the bytes that each node
+    sent per round, and ``plan_changes`` the number of times the trees changed during the
+    measurement.
     """
 
     times_s: tuple[float, ...]
@@ -37,12 +39,12 @@ class PlanResult:
 
     @property
     def median_s(self) -> float:
-        """The median time of a round."""
+        """The median round time."""
         return median(self.times_s)
 
     @property
     def quartiles_s(self) -> tuple[float, float]:
-        """The times that a quarter of the rounds did not exceed, and three quarters."""
+        """The first and third quartiles of the round time."""
         times = list(self.times_s)
         if len(times) == 1:
             return times[0], times[0]
@@ -51,15 +53,14 @@ class PlanResult:
 
     @property
     def sent_bytes_per_node(self) -> int:
-        """What a node sent in a round, on the average of all nodes."""
+        """Bytes sent per round, averaged over the nodes."""
         return round(mean(self.sent_bytes.values()))
 
     @classmethod
     def of(cls, rounds: Sequence[RoundMeasurement]) -> "PlanResult":
-        """Sum up what was measured; at least one round, each complete.
+        """Summarize the measurements, which must contain at least one round, all complete.
 
-        A round has taken as long as at the node where it took longest. The trees are those of the
-        last round.
+        A round's time is that of its slowest node. Depth and stripes come from the last round.
         """
         names = list(rounds[0].nodes)
         return cls(
@@ -77,7 +78,7 @@ class PlanResult:
 
 @dataclass(frozen=True, slots=True)
 class SizeResult:
-    """What was measured at one size, by plan style."""
+    """Results for one payload size, by plan style."""
 
     nodes: int
     nbytes: int
@@ -85,21 +86,21 @@ class SizeResult:
 
     @property
     def bound_s(self) -> float:
-        """The bound; links were measured better and better, so of all plans the median."""
+        """The lower bound: the median over the plans, since link estimates improve over time."""
         return median(result.bound_s for result in self.plans.values())
 
     def ratio(self, result: PlanResult) -> float | None:
-        """Return how many times the bound a plan took; None where there is no bound."""
+        """Return a plan's median time divided by the lower bound, or None if the bound is 0."""
         return result.median_s / self.bound_s if self.bound_s else None
 
 
 def check_rounds(
     job: str, names: Sequence[str], rounds: Sequence[RoundMeasurement], wanted: int
 ) -> None:
-    """Refuse results of which not every node has said that they are exact.
+    """Check that every node verified the result of every round as exact.
 
     Raises:
-        DaemonError: names the first round and node that are wrong, or not known.
+        DaemonError: a result is wrong or missing. The message names the first such round and node.
     """
     by_number = {measured.number: measured for measured in rounds}
     for number in range(wanted):
@@ -107,39 +108,39 @@ def check_rounds(
         where = f"round {number + 1} of job {job}"
         if measured is None:
             raise DaemonError(
-                f"{where} was not measured: this node took no part in it",
-                hint="greedw events tells what happened",
+                f"{where} was not measured: this node did not participate in it",
+                hint="run greedw events to see what happened",
             )
         for name in names:
             part = measured.nodes.get(name)
             if part is None or not part.units:
                 raise DaemonError(
-                    f"{name} took no part in {where}, or did not check its result",
-                    hint=f"greedw events, here and on {name}, tells what happened",
+                    f"{name} did not participate in {where} or did not verify its result",
+                    hint=f"run greedw events here and on {name} to see what happened",
                 )
             if part.correct != part.units:
                 raise DaemonError(
                     f"the result of {where} is wrong on {name}: it is not the exact sum",
-                    hint="this is a bug in greedw, or memory that fails: please report it",
+                    hint="this is a bug in greedw or faulty memory; please report it",
                 )
 
 
 def as_json_object(results: Sequence[SizeResult]) -> dict[str, Any]:
-    """Return the one object of a ``--json`` answer; with several sizes they are its ``runs``."""
+    """Return the object that ``--json`` prints. Several sizes are listed under ``runs``."""
     runs = [_as_run(result) for result in results]
     return runs[0] if len(runs) == 1 else {"schema": SCHEMA, "runs": runs}
 
 
 def result_lines(result: SizeResult) -> list[str]:
-    """Return what was measured at one size, for people."""
+    """Return the human-readable report for one payload size."""
     rounds = figures.plural(len(next(iter(result.plans.values())).times_s), "round")
     rows = [_row(result, name, plan) for name, plan in result.plans.items()]
     what = f"All-reduce of {shown_size(result.nbytes)} on {figures.plural(result.nodes, 'node')}"
     bound = figures.millis(result.bound_s * 1000)
     return [
-        f"{what}: as the links were measured, no plan can take less than {bound}.",
-        f"Times of {rounds}, from the start to the commit at the slowest node; every result was",
-        "exact on every node.",
+        f"{what}: the lower bound for the measured links is {bound}.",
+        f"Times are over {rounds}, from start to commit on the slowest node.",
+        "Every result was exact on every node.",
         "",
         *table_lines(_HEADER, rows),
         *_changes(result.plans),
@@ -147,7 +148,7 @@ def result_lines(result: SizeResult) -> list[str]:
 
 
 def table_lines(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Return lines of columns, of which the first is aligned to the left."""
+    """Format a table with the first column left-aligned and the others right-aligned."""
     widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
     return [
         "  ".join(
@@ -159,9 +160,9 @@ def table_lines(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[st
 
 
 def job_error(job: str, state: str, reason: str, done: int) -> DaemonError:
-    """Return why a job's results cannot be used that did not finish."""
+    """Return the error for a job that ended without finishing."""
     told = f": {reason}" if reason else ""
-    return DaemonError(f"the job {job} {state} after round {done:,}{told}", exit_code=Exit.FAILED)
+    return DaemonError(f"job {job} {state} after round {done:,}{told}", exit_code=Exit.FAILED)
 
 
 def _as_run(result: SizeResult) -> dict[str, Any]:
@@ -205,9 +206,12 @@ def _row(result: SizeResult, name: str, plan: PlanResult) -> tuple[str, ...]:
 
 
 def _changes(plans: Mapping[str, PlanResult]) -> list[str]:
-    """Say where the trees did not stay as they were."""
+    """Return a note for each plan whose trees changed during the measurement."""
     return [
-        f"{name}: the trees changed {figures.plural(plan.plan_changes, 'time')} meanwhile"
+        (
+            f"{name}: the trees changed {figures.plural(plan.plan_changes, 'time')} during the "
+            "measurement"
+        )
         for name, plan in plans.items()
         if plan.plan_changes
     ]

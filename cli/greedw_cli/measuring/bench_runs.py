@@ -1,4 +1,4 @@
-"""Running all-reduces one after the other, and showing how far they are."""
+"""Run all-reduce benchmark jobs in sequence and display their progress."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -28,35 +28,35 @@ from greedw_p2p.node.status import JobStatus
 from greedw_p2p.sizes import shown_size
 
 LOOK_S: Final = 0.5
-"""Between two looks. Each takes the daemon a moment, which is one of the rounds' that it runs."""
+"""Polling interval. Each poll takes daemon time away from the rounds being measured."""
 
 STANDSTILL_S: Final = 120.0
-"""Without a new round for so long the command gives up: nothing hangs."""
+"""The command fails if no round completes for this long, so that it cannot hang."""
 
 
 class Asking(Protocol):
-    """Makes a call of the daemon; raises DaemonError."""
+    """Function that makes a control-socket call and raises DaemonError on failure."""
 
     def __call__(self, name: str, /, *, timeout_s: float, **arguments: object) -> dict[str, Any]:
-        """Return its answer."""
+        """Return the daemon's response."""
         ...
 
 
 class _Started(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``allreduce``."""
+    """The daemon's response to the ``allreduce`` call."""
 
     job: str
     nodes: tuple[str, ...]
 
 
 class _Rounds(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``measurements``."""
+    """The daemon's response to the ``measurements`` call."""
 
     rounds: tuple[RoundMeasurement, ...]
 
 
 class BenchProgress:
-    """One line on a terminal, which is gone at the end; else a line every ten seconds."""
+    """Progress display: a transient live line on a terminal, otherwise a line every 10 s."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -75,7 +75,7 @@ class BenchProgress:
             self._live.stop()
 
     def show(self, text: str) -> None:
-        """Say how far it is."""
+        """Display a progress message."""
         if self._live is not None:
             self._live.update(Text(text, no_wrap=True, overflow="ellipsis"), refresh=True)
         elif (now_s := time.monotonic()) >= self._line_due_s:
@@ -84,12 +84,12 @@ class BenchProgress:
 
 
 class Bench:
-    """Jobs in turn at one cluster. ``job`` is the one that runs, empty between two."""
+    """Runs benchmark jobs on one cluster. ``job`` is the running job, or empty between jobs."""
 
     def __init__(
         self, ask: Asking, progress: BenchProgress, *, pause: Callable[[float], None] = time.sleep
     ) -> None:
-        """Note whom to ask; ``pause`` sleeps between two looks."""
+        """Use ``ask`` to call the daemon and ``pause`` to sleep between polls."""
         self._ask = ask
         self._progress = progress
         self._pause = pause
@@ -102,7 +102,7 @@ class Bench:
         """Measure every size with every plan.
 
         Raises:
-            DaemonError: a job could not run to its end, or a result was wrong on a node.
+            DaemonError: a job did not finish, or a node had a wrong result.
         """
         results: list[SizeResult] = []
         for nbytes in sizes:
@@ -114,7 +114,7 @@ class Bench:
         return results
 
     def stop(self) -> None:
-        """End the job that runs, or was about to when this command was interrupted."""
+        """Stop the job that is running, or was being submitted when the command was interrupted."""
         if not self.job and self._is_starting:
             running = [job for job in self._jobs() if job.state not in ENDED]
             self.job = next((job.id for job in running if job.kind == ALLREDUCE), "")
@@ -122,10 +122,10 @@ class Bench:
             self._ask("stop", timeout_s=STOP_S, job=self.job)
 
     def _measure(self, nbytes: int, plan: PlanStyle, rounds: int) -> tuple[PlanResult, int]:
-        """Run one job to its end; return what it came to, and how many nodes took part."""
+        """Run one job to completion and return its result and the number of participants."""
         what = f"{plan.value}, {shown_size(nbytes)}"
         wanted = WARM_UP_ROUNDS + rounds
-        self._progress.show(f"{what}: every member prepares")
+        self._progress.show(f"{what}: members are preparing")
         self._is_starting = True
         answer = self._ask(
             "allreduce",
@@ -143,7 +143,7 @@ class Bench:
         return PlanResult.of(counted), len(started.nodes)
 
     def _follow(self, job: str, what: str, wanted: int) -> list[RoundMeasurement]:
-        """Collect what is measured until the job ends."""
+        """Collect round measurements until the job ends."""
         rounds: list[RoundMeasurement] = []
         moved_s = time.monotonic()
         while True:
@@ -157,29 +157,29 @@ class Bench:
             if len(rounds) == wanted:
                 return rounds
             if not found and self._has_ended(job):
-                # What came between the two looks is all there will be.
+                # Fetch the rounds that completed between the last poll and the job's end.
                 answer = self._ask("measurements", timeout_s=QUICK_S, job=job, after=newest)
                 return rounds + list(convert(answer, _Rounds).rounds)
             if time.monotonic() - moved_s > STANDSTILL_S:
                 raise DaemonError(
-                    f"no round of job {job} ended for {STANDSTILL_S:.0f} s",
-                    hint="greedw status says what it waits for",
+                    f"no round of job {job} completed for {STANDSTILL_S:.0f} s",
+                    hint="run greedw status to see what the job is waiting for",
                 )
             self._pause(LOOK_S)
 
     def _has_ended(self, job: str) -> bool:
-        """Tell whether a job has finished.
+        """Return whether the job has finished.
 
         Raises:
-            DaemonError: it has failed, was stopped, or is not known any more.
+            DaemonError: the job failed, was stopped, or is missing from the daemon's job list.
         """
         state = next((known for known in self._jobs() if known.id == job), None)
         if state is None:
-            raise DaemonError(f"the daemon does not know the job {job} any more")
+            raise DaemonError(f"job {job} is missing from the daemon's job list")
         if state.state in ENDED and state.state != "finished":
             raise job_error(job, state.state, state.reason, state.round)
         if state.state == "waiting":
-            self._progress.show(f"{job} waits: {state.reason}")
+            self._progress.show(f"{job} is waiting: {state.reason}")
         return state.state == "finished"
 
     def _jobs(self) -> tuple[JobStatus, ...]:

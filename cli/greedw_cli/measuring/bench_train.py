@@ -1,4 +1,4 @@
-"""``bench train``: what plans, shares and division each do for the time of a training, in a lab."""
+"""The ``bench train`` command: an ablation of plans, shares, work stealing and overlap."""
 
 import contextlib
 import os
@@ -36,15 +36,15 @@ ChoiceT = TypeVar("ChoiceT")
 
 
 class Switch(StrEnum):
-    """Whether something is used."""
+    """The value of an on/off option."""
 
     ON = "on"
     OFF = "off"
 
 
 def _some_of(what: str, names: Iterable[str]) -> typer.models.OptionInfo:
-    """Return an option that takes a list, of which all are taken by default."""
-    told = f"{what}: some of {', '.join(names)}."
+    """Return an option that takes a comma-separated subset of ``names``."""
+    told = f"{what}. One or more of: {', '.join(names)}."
     option: typer.models.OptionInfo = typer.Option(metavar="A,B", help=told)
     return option
 
@@ -52,32 +52,36 @@ def _some_of(what: str, names: Iterable[str]) -> typer.models.OptionInfo:
 def train(
     *,
     models: Annotated[
-        str, _some_of("Models to train; model:PATH takes your own data", _MODELS)
+        str, _some_of("Models to train; model:PATH uses your own data", _MODELS)
     ] = ",".join(_MODELS),
-    plans: Annotated[str, _some_of("Plans for summing gradients", PLANS)] = ",".join(PLANS),
-    shares: Annotated[str, _some_of("How samples are distributed", Shares)] = ",".join(Shares),
+    plans: Annotated[str, _some_of("All-reduce plans", PLANS)] = ",".join(PLANS),
+    shares: Annotated[
+        str, _some_of("How samples are distributed among the nodes", Shares)
+    ] = ",".join(Shares),
     stealing: Annotated[
-        str, _some_of("Whether fast nodes take over samples of slow ones", Switch)
+        str, _some_of("Whether fast nodes take over samples from slow ones", Switch)
     ] = ",".join(Switch),
     division: Annotated[
-        str, _some_of("Whether gradients are sent while they are computed", Switch)
+        str, _some_of("Whether sending gradients overlaps with computing them", Switch)
     ] = ",".join(Switch),
     profiles: Annotated[
-        str, _some_of("Machines and links, as for greedw lab; or files", PROFILES)
+        str, _some_of("Lab profiles, by name or file (see greedw lab up)", PROFILES)
     ] = "heterogeneous-machines,changing-network",
     nodes: Annotated[
         int,
         typer.Option("--nodes", "-n", min=2, max=MEMBERS_MAX, help="Number of emulated machines."),
     ] = 4,
-    rounds: Annotated[int, typer.Option(min=1, max=100_000, help="Most rounds of each run.")] = 30,
+    rounds: Annotated[
+        int, typer.Option(min=1, max=100_000, help="Maximum number of rounds per run.")
+    ] = 30,
     batch: Annotated[
         int | None,
         typer.Option(
-            min=1, show_default=False, help="Samples per round. Default: what suits the model."
+            min=1, show_default=False, help="Samples per round. Default: depends on the model."
         ),
     ] = None,
     seed: Annotated[
-        int, typer.Option(min=0, help="Decides initial parameters and order of samples.")
+        int, typer.Option(min=0, help="Seed for the initial parameters and the sample order.")
     ] = 1,
     target: Annotated[
         float | None,
@@ -85,7 +89,10 @@ def train(
             min=0,
             max=1,
             show_default=False,
-            help="End a run at this accuracy, or PageRank at this change of the ranks.",
+            help=(
+                "Stop a run at this accuracy or, for PageRank, when the ranks change by at most "
+                "this much."
+            ),
         ),
     ] = None,
     slow_all: Annotated[
@@ -94,22 +101,23 @@ def train(
             metavar="FACTOR",
             min=1,
             show_default=False,
-            help="Slow all machines down by this factor; see greedw lab up.",
+            help="Slow down all machines by this factor; see greedw lab up.",
         ),
     ] = None,
     output: Annotated[
         Path,
         typer.Option(
             metavar="DIR",
-            help="Directory of the results. Runs that are there already are not repeated.",
+            help="Directory for the results. Runs already stored there are skipped.",
         ),
     ] = Path("bench-train"),
     as_json: AsJson = False,
 ) -> None:
-    """Repeat the same training with each plan and setting, in a lab of unequal machines.
+    """Compare plans and settings by repeating one training job on emulated machines.
 
-    Seed and samples are the same in all runs of a model, and so is the loss after each round: only
-    time differs. Results are stored after each run, and an interrupted command continues there.
+    All runs of a model use the same seed and samples, so the loss after each round is the same and
+    only the time differs. Results are saved after each run, so an interrupted benchmark resumes
+    when you run the command again.
     """
     grid = product(
         _chosen(profiles, None, "--profiles"),
@@ -139,7 +147,7 @@ def train(
 def _run_missing(
     results: Results, settings: RunSettings, variants: Sequence[Variant], progress: BenchProgress
 ) -> None:
-    """Run what has no result yet, with a lab for each profile."""
+    """Run the variants that have no stored result, with one lab per profile."""
     missing = [variant for variant in variants if variant not in results.runs]
     missing.sort(key=lambda variant: (variant.profile, variant.plan == ALONE))
     left = _Left(progress, len(missing), settings.rounds)
@@ -152,12 +160,14 @@ def _run_missing(
             slowed = dict([min(slowed.items(), key=lambda item: item[1].slowdown)])
         work = partial(_run_profile, results, settings, profile, slowed, list(group), left)
         with_local_cluster(
-            list(slowed), work, about_logs="What has ended is kept; run the command again."
+            list(slowed),
+            work,
+            about_logs="Completed runs were saved. Run the command again to resume.",
         )
 
 
 def _plain_if_alone(variant: Variant) -> Variant:
-    """Return what a run of one machine is: it shares no work and sends nothing."""
+    """Reset the settings that do not affect a single-node run, so that duplicates collapse."""
     if variant.plan != ALONE:
         return variant
     return Variant(variant.profile, variant.model, ALONE, Shares.ADAPTIVE, False, True)
@@ -184,7 +194,7 @@ def _run_profile(
 
 
 class _Left:
-    """Tells how far all runs are, and how long the rest will take."""
+    """Displays the overall progress and the estimated remaining time."""
 
     def __init__(self, progress: BenchProgress, runs: int, rounds: int) -> None:
         self.progress = progress
@@ -194,7 +204,7 @@ class _Left:
         self._begin_s = time.monotonic()
 
     def tell(self, what: str, done: int) -> None:
-        """Say that so many rounds of a run are done."""
+        """Report that ``done`` rounds of the current run are complete."""
         part = (self._ended + done / self._rounds) / self._runs
         elapsed_s = time.monotonic() - self._begin_s
         left = figures.duration(elapsed_s * (1 - part) / part)
@@ -202,23 +212,24 @@ class _Left:
         self.progress.show(f"{run}, {left} left: {what}, round {done} of {self._rounds}")
 
     def run_ended(self) -> None:
-        """Count a run."""
+        """Count a completed run."""
         self._ended += 1
 
 
 def _chosen(text: str, allowed: Iterable[str] | None, option: str) -> list[str]:
-    """Return the names of a list, each once; what follows a colon is not looked at."""
+    """Parse a comma-separated list without duplicates. Text after a colon is not validated."""
     names = list(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
     known = None if allowed is None else list(allowed)
     wrong = [name for name in names if known and name.partition(":")[0] not in known]
     if wrong or not names:
-        words = f"{', '.join(wrong)}: not" if wrong else "none"
-        raise typer.BadParameter(f"{words} of {', '.join(known or PROFILES)}", param_hint=option)
+        problem = f"unknown: {', '.join(wrong)}" if wrong else "no name given"
+        choices = ", ".join(known or PROFILES)
+        raise typer.BadParameter(f"{problem}; choose from {choices}", param_hint=option)
     return names
 
 
 def describe() -> dict[str, str]:
-    """Return what a reader of figures must know of the machine."""
+    """Return the machine details needed to interpret the results."""
     cpu = ""
     with contextlib.suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines():

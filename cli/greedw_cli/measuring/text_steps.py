@@ -1,4 +1,4 @@
-"""A training step of TextCNN, ours and PyTorch's: only for ``greedw bench kernels``."""
+"""TextCNN training steps in greedw and PyTorch, used only by ``greedw bench kernels``."""
 
 import importlib
 from collections.abc import Callable
@@ -28,10 +28,11 @@ Labels = NDArray[np.uint8]
 def text_steps(
     count: int, words: int, *, with_torch: bool, threads: int = 1
 ) -> list[Callable[[], None]]:
-    """Return our step and perhaps PyTorch's, on texts of so many words each, without padding.
+    """Return greedw's step function and optionally PyTorch's, on ``count`` unpadded texts.
 
-    They are the embedded definitions in one piece, cut anew. Both sides use Adam, and reduce the
-    embedding's gradient to the rows that the batch touches.
+    The texts are the embedded definitions, concatenated and split into pieces of ``words`` words.
+    Both implementations use Adam and a sparse embedding gradient that covers only the rows in the
+    batch.
     """
     texts = load_texts("")
     tokens = texts.train.tokens[: count * words].reshape(count, words)
@@ -71,7 +72,7 @@ def _our_step(texts: TextSet, tokens: Tokens, labels: Labels) -> Callable[[], No
 
 
 def _torch_step(texts: TextSet, tokens: Tokens, labels: Labels, threads: int) -> Callable[[], None]:
-    """Return PyTorch's step, in the forms that are fastest there."""
+    """Return PyTorch's step function in its fastest form: sparse and fused Adam."""
     torch = cast("Any", importlib.import_module("torch"))
     torch.manual_seed(SEED)
     embedding, filters, last = torch_text_cnn(texts.tokens, DIMENSION, len(texts.classes))
@@ -97,13 +98,13 @@ def _torch_step(texts: TextSet, tokens: Tokens, labels: Labels, threads: int) ->
 
 
 def torch_text_cnn(words: int, dimension: int, classes: int) -> tuple[Any, Any, Any]:
-    """Return the embedding, the filters and the last layer as PyTorch's modules."""
+    """Return the embedding, the convolutions and the output layer as PyTorch modules."""
     nn = cast("Any", importlib.import_module("torch")).nn
     filters = nn.ModuleList([nn.Conv1d(dimension, MAPS, width) for width in WIDTHS])
     return nn.Embedding(words, dimension, sparse=True), filters, nn.Linear(HIDDEN, classes)
 
 
 def torch_hidden(torch: Any, embedding: Any, filters: Any, tokens: Any) -> Any:  # noqa: ANN401
-    """Return what the filters find in texts of one length, shape (n, 300)."""
+    """Return the max-pooled convolution features of equal-length texts, shape (n, 300)."""
     rows = embedding(tokens).transpose(1, 2)
     return torch.cat([torch.relu(one(rows)).amax(2) for one in filters], 1)

@@ -1,6 +1,6 @@
-"""Our models in PyTorch, to be compared with: only for ``greedw bench kernels``.
+"""PyTorch equivalents of the built-in models, used only by ``greedw bench kernels``.
 
-PyTorch is no dependency of greedw, and so is imported by name, without types.
+PyTorch is not a dependency of greedw, so it is imported dynamically and is untyped here.
 """
 
 import importlib
@@ -16,11 +16,11 @@ from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN
 _SIDE: Final = 28
 
 Batch = tuple[NDArray[np.float32], NDArray[np.uint8]]
-"""Images, and their labels."""
+"""Images and their labels."""
 
 
 def torch_version() -> str | None:
-    """Return which PyTorch is installed, or None."""
+    """Return the installed PyTorch version, or None if PyTorch is not installed."""
     try:
         return str(cast("Any", importlib.import_module("torch")).__version__)
     except ImportError:
@@ -28,7 +28,7 @@ def torch_version() -> str | None:
 
 
 def on_threads(torch: Any, threads: int, step: Callable[[], None]) -> Callable[[], None]:  # noqa: ANN401
-    """Return a step of PyTorch that takes so many threads, whatever the one before it took."""
+    """Wrap a PyTorch step so that it uses ``threads`` threads, whatever the previous step used."""
 
     def own_step() -> None:
         if torch.get_num_threads() != threads:
@@ -46,14 +46,14 @@ def torch_step(
     momentum: float,
     threads: int = 1,
 ) -> Callable[[], None]:
-    """Return a training step on one batch after the other, in the setting that is fastest there.
+    """Return a training step that cycles through the batches, in PyTorch's fastest form.
 
-    That is ``channels_last`` for convolutions, and the fused form of SGD.
+    It uses ``channels_last`` for convolutions, and fused SGD.
     """
     torch = cast("Any", importlib.import_module("torch"))
     torch.manual_seed(1)
     model = torch_model(kind)
-    # Copies: PyTorch wants memory that it may write.
+    # Copy the images, because PyTorch requires writable memory.
     inputs = [torch.from_numpy(images.copy()) for images, _ in batches]
     labels = [torch.from_numpy(digits.astype(np.int64)) for _, digits in batches]
     if kind == MNIST_CNN:
@@ -73,7 +73,7 @@ def torch_step(
 
 
 def torch_model(kind: str) -> Any:  # noqa: ANN401
-    """Return the model as a ``torch.nn.Module``, with PyTorch's own initial parameters."""
+    """Return the model as a ``torch.nn.Module`` with PyTorch's default initialization."""
     nn = cast("Any", importlib.import_module("torch")).nn
     if kind == MNIST_2NN:
         return nn.Sequential(

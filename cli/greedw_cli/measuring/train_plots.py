@@ -1,4 +1,4 @@
-"""Pictures of training runs, where matplotlib is installed: greedw itself does not need it."""
+"""Plots of training runs. Requires matplotlib, which is not a dependency of greedw."""
 
 from collections.abc import Sequence
 from importlib import import_module
@@ -12,13 +12,15 @@ PLOT: Final = "results-{model}-{profile}.svg"
 
 
 def draw(folder: Path, runs: Sequence[TrainRun]) -> None:
-    """Write a picture for each model and profile; say so if that cannot be done."""
+    """Write one plot per model and profile, or print a notice if matplotlib is missing."""
     try:
         matplotlib: Any = import_module("matplotlib")
         matplotlib.use("Agg")
         plt: Any = import_module("matplotlib.pyplot")
     except ImportError:
-        explain("No plots without matplotlib: pip install matplotlib, and run the command again.")
+        explain(
+            "Plots require matplotlib. Run pip install matplotlib, then run this command again."
+        )
         return
     for model, profile in dict.fromkeys((run.variant.model, run.variant.profile) for run in runs):
         chosen = [
@@ -29,7 +31,7 @@ def draw(folder: Path, runs: Sequence[TrainRun]) -> None:
 
 
 def _draw_one(plt: Any, title: str, runs: Sequence[TrainRun], target: Path) -> None:  # noqa: ANN401
-    """Draw accuracy over time, the idle part of each node, and the rounds' times over the run."""
+    """Plot accuracy over time, each node's idle fraction, and the time of each round."""
     figure, (scores, idle, times) = plt.subplots(1, 3, figsize=(15, 5), layout="constrained")
     width = 0.8 / len(runs)
     for number, run in enumerate(runs):

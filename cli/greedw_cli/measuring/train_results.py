@@ -1,4 +1,4 @@
-"""What training runs came to: kept in a folder, as JSON and CSV, and as a table for people."""
+"""Training benchmark results: storage as JSON and CSV, and the human-readable table."""
 
 import csv
 import io
@@ -20,7 +20,7 @@ RESULTS: Final = "results.json"
 TABLE: Final = "results.csv"
 
 SETTLED_ROUNDS: Final = 2
-"""Rounds that are not counted for the idle time: shares follow what the first ones told."""
+"""Initial rounds excluded from the idle time, while shares adapt to the first measurements."""
 
 _HEADER: Final = (
     "model", "profile", "plan", "shares", "stealing", "division",
@@ -29,7 +29,7 @@ _HEADER: Final = (
 
 
 class Variant(msgspec.Struct, frozen=True, order=True):
-    """One cell of the grid: what is trained, where, and how."""
+    """One cell of the benchmark grid: profile, model, plan and settings."""
 
     profile: str
     model: str
@@ -39,19 +39,19 @@ class Variant(msgspec.Struct, frozen=True, order=True):
     division: bool
 
     def __str__(self) -> str:
-        """Name it on a line of progress."""
+        """Return the label for the progress line."""
         return f"{self.model} on {self.profile}: {self.how}"
 
     @property
     def how(self) -> str:
-        """Name the plan and the settings."""
+        """A label for the plan and the settings."""
         stealing = ", stealing" if self.stealing else ""
         division = "" if self.division else ", undivided"
         return f"{self.plan}, {self.shares} shares{stealing}{division}"
 
 
 class RunSettings(msgspec.Struct, frozen=True):
-    """What all runs of a folder have in common, so that they can be compared."""
+    """Settings that all runs in a results directory share, so that they are comparable."""
 
     nodes: int
     rounds: int
@@ -62,11 +62,12 @@ class RunSettings(msgspec.Struct, frozen=True):
 
 
 class TrainRun(msgspec.Struct, frozen=True):
-    """One run. ``round_ms`` has each round, as long as it took at the slowest node.
+    """The measurements of one run.
 
-    ``idle`` is, for each node, the part of the time in which others still worked and it did not:
-    1 - busy / finish, the mean over the rounds. ``accuracy`` has what was measured after so many
-    seconds. ``time_to_target_s`` is None where the target was not reached, or there was none.
+    ``round_ms`` holds each round's time on its slowest node. ``idle`` is the fraction of the time
+    that each node was idle while others still worked: 1 - busy / finish, averaged over the rounds.
+    ``accuracy`` holds (seconds since the start, accuracy) pairs. ``time_to_target_s`` is None if
+    there was no target or it was not reached.
     """
 
     variant: Variant
@@ -79,16 +80,16 @@ class TrainRun(msgspec.Struct, frozen=True):
 
     @property
     def round_ms_median(self) -> float:
-        """The median time of a round."""
+        """The median round time."""
         return median(self.round_ms)
 
     @property
     def idle_mean(self) -> float:
-        """The idle part of an average node."""
+        """The idle fraction, averaged over the nodes."""
         return mean(self.idle.values())
 
     def as_object(self) -> dict[str, Any]:
-        """Return what ``--json`` tells of it."""
+        """Return the run as ``--json`` prints it."""
         variant = self.variant
         return {
             "model": variant.model,
@@ -111,7 +112,7 @@ class TrainRun(msgspec.Struct, frozen=True):
 
 
 def idle_of(rounds: Sequence[RoundMeasurement]) -> dict[str, float]:
-    """Return each node's idle part of the time that the busiest one worked, over these rounds."""
+    """Return each node's mean idle time as a fraction of the busiest node's working time."""
     found: dict[str, list[float]] = {}
     for measured in rounds:
         finish_s = max(node.busy_s for node in measured.nodes.values())
@@ -128,13 +129,13 @@ class _Stored(msgspec.Struct, frozen=True):
 
 
 class Results:
-    """The runs of a folder; each is written as soon as it is there."""
+    """The runs in a results directory. Each run is written as soon as it is added."""
 
     def __init__(self, folder: Path, settings: RunSettings, machine: dict[str, str]) -> None:
-        """Read what an earlier command has left.
+        """Load the results of earlier invocations, if any.
 
         Raises:
-            DaemonError: the folder has results of other settings, or cannot be used.
+            DaemonError: the directory is unusable or holds results with different settings.
         """
         self.folder = folder
         self._settings = settings
@@ -149,21 +150,21 @@ class Results:
             raise DaemonError(f"{folder / RESULTS} cannot be used: {error}") from error
         if stored.settings != settings:
             raise DaemonError(
-                f"{folder} has runs of other settings, which cannot be compared",
-                hint="choose another folder with --output, or the same settings: "
+                f"{folder} contains runs with different settings, which are not comparable",
+                hint="choose another directory with --output, or use the same settings: "
                 + msgspec.json.encode(stored.settings).decode(),
             )
         self.runs = {run.variant: run for run in stored.runs}
 
     def add(self, run: TrainRun) -> None:
-        """Keep a run."""
+        """Add a run and rewrite the JSON and CSV files."""
         self.runs[run.variant] = run
         stored = _Stored(SCHEMA, self._settings, self._machine, tuple(self.runs.values()))
         self._write(RESULTS, msgspec.json.format(msgspec.json.encode(stored)))
         self._write(TABLE, as_csv(self.runs.values()).encode())
 
     def as_object(self, variants: Iterable[Variant]) -> dict[str, Any]:
-        """Return the one object of a ``--json`` answer."""
+        """Return the object that ``--json`` prints."""
         runs = [self.runs[variant].as_object() for variant in variants]
         return {"schema": SCHEMA, "machine": self._machine, "runs": runs}
 
@@ -174,7 +175,7 @@ class Results:
 
 
 def as_csv(runs: Iterable[TrainRun]) -> str:
-    """Return a line for each run, without what has several figures."""
+    """Return CSV with one row per run, omitting the time series."""
     text = io.StringIO()
     rows = [
         {name: value for name, value in run.as_object().items() if not isinstance(value, tuple)}
@@ -188,7 +189,7 @@ def as_csv(runs: Iterable[TrainRun]) -> str:
 
 
 def result_lines(runs: Sequence[TrainRun]) -> list[str]:
-    """Return a table for people, in the order given."""
+    """Return the human-readable table, with the runs in the given order."""
     return table_lines(_HEADER, [_row(run) for run in runs])
 
 

@@ -1,4 +1,4 @@
-"""Training runs in a lab, one after the other: each is a job, followed and measured to its end."""
+"""Run training benchmark jobs in a lab, one at a time, and collect their measurements."""
 
 import time
 from collections.abc import Callable
@@ -46,17 +46,17 @@ PLANS: Final = {
     "ring": PlanStyle.RING,
     GREEDW: PlanStyle.AUTO,
 }
-"""By the names of a comparison: star is a parameter server, sharded-star several, and alone the
-fastest machine without the others."""
+"""Plan styles by benchmark name: ``star`` is one parameter server, ``sharded-star`` is several, and
+``alone`` is the fastest machine without the others."""
 
 EPOCHS: Final = 1_000_000
-"""More than any run has: it is ended after its rounds, or at its target."""
+"""Effectively unlimited: a run stops at its round limit or at its target."""
 
 EVALUATE_ROUNDS: Final = 8
-"""Rounds from one measurement of the accuracy to the next, where there is a target."""
+"""Rounds between accuracy evaluations if a target is set."""
 
 WRITTEN_S: Final = 15.0
-"""A daemon writes its metrics once a second."""
+"""Maximum wait for the metrics file, which a daemon writes once per second."""
 
 _Metrics = RoundMetrics | EvaluationMetrics | RankingMetrics
 
@@ -67,13 +67,13 @@ _RANKING: Final = msgspec.json.Decoder(RankingMetrics)
 
 
 class _Rounds(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``measurements``."""
+    """The daemon's response to the ``measurements`` call."""
 
     rounds: tuple[RoundMeasurement, ...]
 
 
 class TrainBench:
-    """Runs at one cluster."""
+    """Runs training variants on one cluster."""
 
     def __init__(
         self,
@@ -82,17 +82,17 @@ class TrainBench:
         profile: LabProfile,
         conditions: Conditions,
     ) -> None:
-        """Note what all runs share."""
+        """Store the cluster and the settings that all runs share."""
         self._cluster = cluster
         self._settings = settings
         self._profile = profile
         self._conditions = conditions
 
     def run(self, variant: Variant, tell: Callable[[int], None]) -> TrainRun:
-        """Carry out one run; ``tell`` hears how many rounds are done.
+        """Run one variant, calling ``tell`` with the number of completed rounds.
 
         Raises:
-            DaemonError: the job failed, or stands still.
+            DaemonError: the job failed or stalled.
         """
         job = self._start(variant)
         rounds = self._follow(job, tell)
@@ -126,10 +126,10 @@ class TrainBench:
         return str(answer["job"])
 
     def _follow(self, job: str, tell: Callable[[int], None]) -> list[RoundMeasurement]:
-        """Collect what is measured until the job ends, or has had its rounds."""
+        """Collect round measurements until the job ends or reaches the round limit."""
         rounds: list[RoundMeasurement] = []
         moved_s = time.monotonic()
-        # Links that change do so alike in every run.
+        # Restart the schedule of link changes, so that every run sees the same sequence.
         changes = LinkChanges(self._profile, self._conditions, moved_s)
         while True:
             state = self._state_of(job)
@@ -149,7 +149,7 @@ class TrainBench:
                 self._ask("stop", STOP_S, job=job)
                 return rounds[: self._settings.rounds]
             if now_s - moved_s > STANDSTILL_S:
-                raise DaemonError(f"no round of job {job} ended for {STANDSTILL_S:.0f} s")
+                raise DaemonError(f"no round of job {job} completed for {STANDSTILL_S:.0f} s")
             changes.keep_up(now_s)
             self._cluster.pause(LOOK_S)
 
@@ -162,9 +162,9 @@ class TrainBench:
         return self._cluster.call(first, name, name, timeout_s=timeout_s, **arguments)
 
     def _metrics(self, job: str, rounds: int) -> list[_Metrics]:
-        """Return what the first daemon has written of the job, once that has so many rounds.
+        """Wait until the first daemon's metrics file covers ``rounds`` rounds and return it.
 
-        An accuracy that ends a job comes after its last round.
+        If an evaluation ended the job, also wait for its record, which follows the last round's.
         """
         path = self._cluster.first.state_dir / DIRECTORY / f"{job}{SUFFIX}"
         decode = (_RANKING if job.startswith(PAGERANK) else _TRAINING).decode

@@ -1,1 +1,1 @@
-"""Real daemons on this machine, for ``greedw demo``, ``greedw lab`` and ``greedw bench``."""
+"""Local multi-process harness for ``greedw demo``, ``greedw lab`` and ``greedw bench``."""

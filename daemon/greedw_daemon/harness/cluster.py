@@ -1,8 +1,7 @@
-"""A cluster of real daemons: formed, watched, and cleaned up after.
+"""Start, monitor and clean up a local cluster of daemon processes.
 
-Every daemon has a state directory of its own below one directory, listens on a loopback port that
-the system chose, and dies with the process that started it, so that nothing is left behind in any
-exit.
+Each daemon has its own state directory under a common parent and listens on an ephemeral loopback
+port. It dies with the process that started it, so no daemon survives, however that process exits.
 """
 
 import contextlib
@@ -33,34 +32,39 @@ from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
 
 START_S: Final = 120.0
-"""Limit from the start of a process to an answer on its control socket: on a busy machine the first
-start of several daemons, each of which compiles the loops of planning, was seen to take 20 s. One
-that ends is noticed at once."""
+"""Timeout from process start to the first response on the control socket.
+
+On a busy machine, the first start of several daemons took 20 s, because each compiles the planner's
+kernels. A daemon that exits is detected immediately.
+"""
 
 MEMBERS_S: Final = 30.0
 POLITE_S: Final = 3.0
-"""How long daemons may take to leave one after another; then they are told to end at once."""
+"""Time allowed for the daemons to leave gracefully, one by one, before a second SIGTERM."""
 
 STOP_S: Final = 8.0
-"""Limit of an end that was asked for; whatever takes longer is killed."""
+"""Shutdown timeout, after which the remaining daemons are killed."""
 
 POLL_S: Final = 0.05
 POLL_MAX_S: Final = 0.25
 POLL_PART: Final = 0.05
-"""Between two looks at a condition a twentieth of the wait so far passes, within these bounds. Each
-look is a call, and a daemon that only waits has hardly more to do than to answer it."""
+"""Polling interval as a fraction of the time waited so far, clamped to the bounds above.
+
+The backoff matters because each poll is a call, and answering calls is most of an idle daemon's
+work.
+"""
 
 
 ResultT = TypeVar("ResultT")
 Shield = Callable[[], contextlib.AbstractContextManager[object]]
-"""Makes a block of a few statements that no signal handler may break by raising."""
+"""Factory for a context manager that defers exceptions from signal handlers in a short block."""
 
 
 class LocalCluster:
-    """Several daemons, and one place that ends all of them.
+    """A set of local daemons that are shut down together.
 
-    Use it as a context manager. ``close`` may be called again, and finishes what an interrupted
-    call left.
+    Use it as a context manager. ``close`` is idempotent, and a second call completes an interrupted
+    one.
     """
 
     def __init__(
@@ -73,21 +77,23 @@ class LocalCluster:
         network: DaemonNetwork | None = None,
         popen: Popen | None = None,
     ) -> None:
-        """Only note what to do; with ``directory``, that is used and kept.
+        """Configure the cluster without starting a process or creating a directory.
 
-        With ``network``, which is closed at the end, the daemons reach each other by way of that.
-        ``popen`` starts them in place of ``subprocess.Popen``.
+        A given ``directory`` is kept; otherwise a temporary one is used. A given ``network``
+        connects the daemons and is closed at the end. ``popen`` replaces ``subprocess.Popen`` for
+        starting them.
         """
         self._shield = shield
         self._network = network
         self._tag = uuid.uuid4().hex
         self._temporary: Path | None = None
         if directory is None:
-            # The name cannot be guessed, and mkdir refuses one that exists.
+            # The name is unpredictable, and mkdir fails if it already exists.
             self._temporary = directory = Path(tempfile.gettempdir()) / f"greedw-{self._tag}"
         self.directory = directory
         self.hurry = False
-        """Set from a signal handler: kill what has not ended yet, politeness is over."""
+        """Whether ``close`` skips the graceful shutdown and kills. May be set by a signal handler.
+        """
         self.daemons = {
             name: DaemonProcess(
                 name, directory, tag=self._tag, environment=environment, popen=popen
@@ -103,23 +109,23 @@ class LocalCluster:
 
     @property
     def first(self) -> DaemonProcess:
-        """The daemon that founds the cluster."""
+        """The daemon that creates the cluster by default."""
         return next(iter(self.daemons.values()))
 
     @property
     def network(self) -> DaemonNetwork:
-        """The network that was given."""
-        assert self._network is not None, "these daemons reach each other directly"
+        """The network passed to the constructor."""
+        assert self._network is not None, "this cluster was created without a network"
         return self._network
 
     def make_directory(self) -> Path:
-        """Make the temporary directory, if that is used and not there yet; return the one used."""
+        """Return the cluster's directory, creating it first if it is temporary and missing."""
         if self._temporary is not None and not self._temporary.exists():
             self._temporary.mkdir(mode=0o700)
         return self.directory
 
     def start(self, *names: str) -> None:
-        """Start the named daemons, or all, and wait until they answer; also again, after an end."""
+        """Start or restart the named daemons (default: all) and wait until they respond."""
         self.make_directory()
         chosen = [self.daemons[name] for name in names or self.daemons]
         for daemon in chosen:
@@ -129,34 +135,34 @@ class LocalCluster:
                 daemon.start()
         for daemon in chosen:
             status = self.wait_for(
-                partial(_answer_of, daemon), START_S, f"{daemon.name} to answer", concerned=daemon
+                partial(_answer_of, daemon), START_S, f"{daemon.name} to respond", concerned=daemon
             )
             if self._network is not None:
                 self._network.after_start(daemon.name, _address(status["listening"]))
 
     def form(self, cluster: str = "local", names: Iterable[str] = ()) -> None:
-        """Found a cluster with the first of the named daemons, or of all; let the others join."""
+        """Create a cluster on the first named daemon (default: all) and join the others to it."""
         founder, *others = [self.daemons[name] for name in names or self.daemons]
-        self.call(founder, "init", f"{founder.name} to found the cluster", name=cluster)
+        self.call(founder, "init", f"{founder.name} to create the cluster", name=cluster)
         for daemon in others:
             self.join(daemon.name, by=founder.name)
         self.wait_for_members([daemon.name for daemon in (founder, *others)])
 
     def join(self, name: str, *, by: str) -> None:
-        """Let a daemon redeem an invitation of another one, as a person would."""
+        """Join a daemon to the cluster with an invitation from ``by``, as a user would."""
         what = f"{name} to join"
         token = self.call(self.daemons[by], "invite", what, ttl_s=600, uses=1)["token"]
         self.call(self.daemons[name], "join", what, timeout_s=MEMBERS_S, token=token)
 
     def wait_for_members(self, names: Iterable[str], timeout_s: float = MEMBERS_S) -> None:
-        """Wait until each of the named daemons has exactly them as members, all alive."""
+        """Wait until each named daemon reports exactly the named daemons as alive."""
         wanted = sorted(names)
         for name in wanted:
             daemon = self.daemons[name]
             self.wait_for(
                 partial(_has_members, daemon, wanted),
                 timeout_s,
-                f"{name} to have the members {', '.join(wanted)}",
+                f"{name} to report the members {', '.join(wanted)}",
                 concerned=daemon,
             )
 
@@ -170,10 +176,10 @@ class LocalCluster:
         timeout_s: float = CALL_S,
         **arguments: object,
     ) -> dict[str, Any]:
-        """Make a call that may take long, and notice meanwhile if any daemon ends.
+        """Make a possibly slow control call while watching all daemons for unexpected exits.
 
         Raises:
-            DaemonError: the call failed, or a daemon ended while this waited for ``what``.
+            DaemonError: the call failed or a daemon exited. ``what`` names the awaited event.
         """
         answer: Future[dict[str, Any]] = Future()
 
@@ -183,7 +189,7 @@ class LocalCluster:
             except DaemonError as error:
                 answer.set_exception(error)
 
-        # A daemon thread: when a signal ends the wait, nobody needs its answer any more.
+        # A daemon thread, because the response is not needed once a signal ends the wait.
         threading.Thread(target=make_call, name=f"call {name}", daemon=True).start()
         return self.wait_for(
             lambda: answer.result() if answer.done() else None,
@@ -200,11 +206,12 @@ class LocalCluster:
         *,
         concerned: DaemonProcess | None = None,
     ) -> ResultT:
-        """Poll until ``condition`` returns something true, and return that.
+        """Poll until ``condition`` returns a truthy value, and return that value.
 
         Raises:
-            DaemonError: when the time is over or a daemon ended that should run; it quotes the
-                last lines of the log of that daemon, or of the one that is ``concerned``.
+            DaemonError: the wait timed out or a daemon exited unexpectedly. The hint is the log
+                tail of the daemon that exited, or of ``concerned`` (default: the first) on a
+                timeout.
         """
         begin_s = time.monotonic()
         while True:
@@ -218,29 +225,29 @@ class LocalCluster:
             waited_s = time.monotonic() - begin_s
             if waited_s > timeout_s:
                 raise DaemonError(
-                    f"waited {timeout_s:.0f} s in vain for {what}",
+                    f"timed out after {timeout_s:.0f} s waiting for {what}",
                     hint=(concerned or self.first).log_tail(),
                     exit_code=Exit.UNREACHABLE,
                 )
             self.pause(min(max(POLL_S, POLL_PART * waited_s), POLL_MAX_S))
 
     def pause(self, seconds: float) -> None:
-        """Sleep between two looks; a signal that came meanwhile is obeyed at the end."""
+        """Sleep between polls. A signal received during the sleep takes effect afterwards."""
         with self._shield():
             time.sleep(seconds)
 
     def log_tails(self, lines: int = LOG_LINES) -> str:
-        """Return the last lines of every daemon's log, under its name."""
+        """Return the last lines of every daemon's log, each headed by the daemon's name."""
         return "\n".join(daemon.log_tail(lines) for daemon in self.daemons.values())
 
     def close(self) -> None:
-        """End every daemon together, politely first, and remove what was temporary."""
+        """Stop all daemons, gracefully at first, and remove the temporary directory."""
         begin_s = time.monotonic()
         for until_s in (begin_s + POLITE_S, begin_s + STOP_S):
-            # The second SIGTERM says: at once, without the others' agreement.
+            # The second SIGTERM makes a daemon exit without waiting for consensus.
             for daemon in self.daemons.values():
                 daemon.signal(signal.SIGTERM)
-                daemon.thaw()  # a stopped process takes no other signal
+                daemon.thaw()  # a stopped process handles SIGTERM only after SIGCONT
             self._wait_until_ended(until_s)
         for daemon in self.daemons.values():
             daemon.signal(signal.SIGKILL)
@@ -252,17 +259,17 @@ class LocalCluster:
             shutil.rmtree(self._temporary, ignore_errors=True)
 
     def strays(self) -> list[int]:
-        """Return the ids of processes of this harness, workers included, that still run."""
+        """Return the PIDs of this harness's running processes, including workers."""
         marker = f"{TAG_VARIABLE}={self._tag}".encode()
         found: list[int] = []
         for path in Path("/proc").glob("[0-9]*/environ"):
-            with contextlib.suppress(OSError):  # it ended meanwhile, or is another user's
+            with contextlib.suppress(OSError):  # the process exited or belongs to another user
                 if marker in path.read_bytes().split(b"\0"):
                     found.append(int(path.parent.name))
         return found
 
     def left_behind(self) -> list[str]:
-        """Name what ``close`` could not remove; empty is what should be."""
+        """Return the processes and directories that ``close`` failed to remove."""
         left = [f"process {pid}" for pid in self.strays()]
         if self._temporary is not None and self._temporary.exists():
             left.append(f"directory {self._temporary}")
@@ -275,7 +282,7 @@ class LocalCluster:
             time.sleep(POLL_S)
 
     def _kill_strays(self) -> None:
-        """Kill workers that outlived a killed daemon; the kernel tells them, but not at once."""
+        """Kill workers that outlived a killed daemon. Their parent-death signal can be delayed."""
         deadline_s = time.monotonic() + 1.0
         while (strays := self.strays()) and time.monotonic() < deadline_s and not self.hurry:
             time.sleep(POLL_S)
@@ -284,13 +291,13 @@ class LocalCluster:
                 os.kill(pid, signal.SIGKILL)
 
     def check_running(self, what: str) -> None:
-        """Raise a DaemonEndedError if a daemon ended that nobody ended during the wait."""
+        """Raise DaemonEndedError if a daemon has exited unexpectedly."""
         for daemon in self.daemons.values():
             if daemon.expected_to_run and not daemon.is_running():
                 raise DaemonEndedError(daemon, what)
 
     def _blame_the_ended(self, error: DaemonError, what: str) -> None:
-        """Raise a DaemonEndedError if that is why a call failed; its log says more."""
+        """Raise DaemonEndedError if a daemon's exit caused ``error``, since its log shows why."""
         self.check_running(what)
         deadline_s = time.monotonic() + END_S
         while error.exit_code == Exit.NOT_RUNNING and time.monotonic() < deadline_s:
@@ -299,7 +306,7 @@ class LocalCluster:
 
 
 def alive_members(status: Mapping[str, Any]) -> list[str]:
-    """Return the sorted names of the members that a node hears, itself included."""
+    """Return the sorted names of the members that a node reports as alive, including itself."""
     return sorted(m["name"] for m in status["members"] if m["state"] == "alive")
 
 
@@ -316,5 +323,5 @@ def _answer_of(daemon: DaemonProcess) -> dict[str, Any] | None:
     try:
         return daemon.status()
     except DaemonError:
-        # Not listening yet; a process that ended is found by the caller.
+        # Not listening yet. The caller detects a process that has exited.
         return None

@@ -1,4 +1,4 @@
-"""A CPU group per node: processes in it are told apart, and may use so many cores."""
+"""A CPU cgroup per node, which tracks the node's processes and limits their CPU time."""
 
 import contextlib
 import os
@@ -12,38 +12,38 @@ from greedw_p2p.errors import DaemonError
 V1: Final = Path("/sys/fs/cgroup/cpu")
 V2: Final = Path("/sys/fs/cgroup")
 PERIOD_US: Final = 20_000
-"""Short, so that a node with a quarter of a core is slow, not silent for 75 ms at a time."""
+"""CFS period. With the default of 100 ms, a quarter-core node would pause for 75 ms at a time."""
 
 END_S: Final = 5.0
 _JOIN: Final = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
 
 
 class CpuGroup:
-    """The control group of one node, of version 1 or 2, whichever the machine has."""
+    """One node's cgroup, using cgroup v1 or v2 as available."""
 
     def __init__(self, name: str) -> None:
         self._is_v1 = (V1 / "cpu.shares").exists()
         self.path = (V1 if self._is_v1 else V2) / name
 
     def make(self) -> None:
-        """Make the group.
+        """Create the cgroup.
 
         Raises:
-            DaemonError: the machine has no control groups for CPU time, or they may not be changed.
+            DaemonError: the CPU controller is unavailable or may not be modified.
         """
         try:
             if not self._is_v1:
                 (V2 / "cgroup.subtree_control").write_text("+cpu", encoding="ascii")
             self.path.mkdir(exist_ok=True)
         except OSError as error:
-            raise DaemonError(f"cannot make the CPU group {self.path}: {error.strerror}") from error
+            raise DaemonError(f"cannot create the cgroup {self.path}: {error.strerror}") from error
 
     def limit(self, cores: float) -> None:
-        """Let the group use so many cores; 0 lifts the limit."""
+        """Limit the cgroup to ``cores`` CPU cores; 0 removes the limit."""
         quota = str(int(cores * PERIOD_US)) if cores else ""
         try:
             if self._is_v1:
-                # A new period is checked against the old quota: without one, each is allowed.
+                # The kernel validates a new period against the old quota, so clear the quota first.
                 self._write("cpu.cfs_quota_us", "-1")
                 self._write("cpu.cfs_period_us", str(PERIOD_US))
                 self._write("cpu.cfs_quota_us", quota or "-1")
@@ -53,11 +53,11 @@ class CpuGroup:
             raise DaemonError(f"cannot limit CPU in {self.path}: {error.strerror}") from error
 
     def entering(self) -> list[str]:
-        """Return the command that runs another one in the group, and becomes it."""
+        """Return a command prefix that joins the cgroup and then execs the command."""
         return ["sh", "-c", _JOIN, str(self.path)]
 
     def pids(self) -> list[int]:
-        """Return the processes in the group."""
+        """Return the PIDs of the processes in the cgroup."""
         try:
             text = (self.path / "cgroup.procs").read_text(encoding="ascii")
         except OSError:
@@ -65,7 +65,7 @@ class CpuGroup:
         return [int(word) for word in text.split()]
 
     def remove(self) -> None:
-        """Kill what still runs in the group, and remove it."""
+        """Kill the cgroup's remaining processes and remove it."""
         deadline_s = time.monotonic() + END_S
         while self.path.exists() and time.monotonic() < deadline_s:
             for pid in self.pids():
@@ -73,7 +73,7 @@ class CpuGroup:
                     os.kill(pid, signal.SIGKILL)
             try:
                 self.path.rmdir()
-            except OSError:  # it goes once its last process is gone
+            except OSError:  # rmdir fails until the last process has exited
                 time.sleep(0.02)
 
     def _write(self, name: str, text: str) -> None:

@@ -1,8 +1,9 @@
-"""Daemons that think they run on slow machines with slow links: a lab on one host.
+"""Emulation of slow machines and slow links for the daemons of a local cluster.
 
-The usual lab needs no privileges: daemons and workers slow themselves down, by conditions that they
-share with whoever changes them (``emulation``). With root there is another one, in which the kernel
-does it: network namespaces with shaped links, and a CPU group for each node.
+The default lab needs no privileges: daemons and workers throttle themselves according to a
+conditions file that they share with the controlling process (see ``emulation``). With root, the
+kernel can enforce the limits instead, through network namespaces with traffic shaping and a CPU
+cgroup per node.
 """
 
 import os
@@ -17,13 +18,14 @@ from greedw_daemon.harness.namespace_network import NamespaceNetwork
 from greedw_daemon.harness.process import DaemonProcess
 
 CONDITIONS: Final = "conditions"
-"""The file in the cluster's directory."""
+"""Name of the conditions file in the cluster's directory."""
 
 
 def set_conditions(cluster: LocalCluster, nodes: Mapping[str, NodeConditions]) -> Conditions:
-    """Let the daemons of a cluster that has not started yet live in these conditions.
+    """Set the emulated conditions of a cluster that has not started yet.
 
-    They hold for what the daemons send to each other; changes of what is returned hold at once.
+    Bandwidth limits apply to the traffic between daemons. Changes to the returned object take
+    effect immediately.
     """
     conditions = Conditions.create(cluster.make_directory() / CONDITIONS, nodes)
     for name, daemon in cluster.daemons.items():
@@ -32,21 +34,21 @@ def set_conditions(cluster: LocalCluster, nodes: Mapping[str, NodeConditions]) -
 
 
 def slowdown_for_all(nodes: Mapping[str, NodeConditions]) -> float:
-    """Return how much slower all nodes must be, so that this machine carries them.
+    """Return the common slowdown factor at which this machine can host all nodes.
 
-    Their workers together then use a quarter of its processors; daemons, and whatever else runs,
-    have the rest. With half of them, four nodes were seen to wait for each other's processor for a
-    seventh of the time.
+    The workers then use a quarter of the CPUs in total, which leaves the rest to the daemons and
+    other processes. With half of the CPUs, four nodes spent a seventh of the time waiting for a
+    CPU.
     """
     wanted = sum(1 / node.slowdown for node in nodes.values())
     return max(1.0, float(round(4 * wanted / (os.cpu_count() or 1))))
 
 
 class LinkChanges:
-    """Draws the rates of a lab's links anew whenever its profile says so."""
+    """Resamples a lab's link bandwidths on the schedule in its profile."""
 
     def __init__(self, profile: LabProfile, conditions: Conditions, now_s: float) -> None:
-        """Begin with the first drawing."""
+        """Start the schedule and apply the first sample."""
         self._profile = profile
         self._conditions = conditions
         self._begin_s = now_s
@@ -54,7 +56,7 @@ class LinkChanges:
         self._draw()
 
     def keep_up(self, now_s: float) -> None:
-        """Draw if it is time; to be called now and then."""
+        """Resample the bandwidths if the interval has elapsed. Call periodically."""
         changes = self._profile.changes
         if changes is not None and now_s >= self._begin_s + (self._drawn + 1) * changes.every_s:
             self._drawn += 1
@@ -68,13 +70,13 @@ class LinkChanges:
 
 
 class KernelLab(NamespaceNetwork):
-    """Lets the kernel shape links and divide processors. Needs root."""
+    """A lab whose bandwidth and CPU limits are enforced by the kernel. Requires root."""
 
     def __init__(self, nodes: Mapping[str, NodeConditions]) -> None:
-        """Make namespaces and CPU groups; ``close`` removes them.
+        """Create the namespaces and cgroups. ``close`` removes them.
 
         Raises:
-            DaemonError: this machine or user does not allow it.
+            DaemonError: the machine lacks support or the user lacks permission.
         """
         self._groups: dict[str, CpuGroup] = {}
         self._nodes: dict[str, NodeConditions] = {}
@@ -89,12 +91,12 @@ class KernelLab(NamespaceNetwork):
             raise
 
     def before_start(self, daemon: DaemonProcess) -> None:
-        """Let a daemon start in its namespace and group."""
+        """Configure a daemon to start in its namespace and cgroup."""
         super().before_start(daemon)
         daemon.prefix = [*self._groups[daemon.name].entering(), *daemon.prefix]
 
     def apply(self, nodes: Mapping[str, NodeConditions]) -> None:
-        """Let these conditions hold; what is as it was is not touched."""
+        """Apply the conditions, skipping nodes whose conditions are unchanged."""
         for name, node in nodes.items():
             if node != self._nodes.get(name):
                 self.limit_each(name, node.up_mbit, node.down_mbit)
@@ -102,7 +104,7 @@ class KernelLab(NamespaceNetwork):
                 self._nodes[name] = node
 
     def close(self) -> None:
-        """Remove everything, and end what still runs there."""
+        """Kill the remaining processes and remove the cgroups and namespaces."""
         for group in self._groups.values():
             group.remove()
         super().close()

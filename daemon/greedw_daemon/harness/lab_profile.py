@@ -1,10 +1,10 @@
-"""What the machines of a lab are like: named profiles, and files in JSON or TOML.
+"""Lab profiles: machine speeds and link bandwidths, built in or from a JSON or TOML file.
 
     about = "two fast machines, two slow ones, on links that change"
     nodes = [{ count = 2, up_mbit = 200 }, { count = 2, slow = 4, up_mbit = 50, down_mbit = 100 }]
     changes = { every_s = 60, seed = 1, mbit = [20, 200] }
 
-The nodes of a profile are repeated until a lab has enough of them.
+If a lab has more nodes than its profile, the profile's nodes are repeated cyclically.
 """
 
 import os
@@ -22,21 +22,21 @@ from greedw_p2p.errors import ConfigError
 
 
 class Machines(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """So many equal machines. A rate that is absent or 0 is no limit."""
+    """A group of ``count`` identical machines. A bandwidth of 0 means no limit."""
 
     count: int = 1
     slow: float = 1.0
-    """How many times longer they compute than a fast one."""
+    """Compute slowdown relative to a full-speed machine."""
 
     up_mbit: float = 0.0
     down_mbit: float | None = None
-    """As ``up_mbit`` where it is absent."""
+    """Defaults to ``up_mbit``."""
 
     def conditions(self) -> list[NodeConditions]:
-        """Return what holds for each of them, so many times.
+        """Return the conditions of each machine in the group.
 
         Raises:
-            ValueError: a figure is out of its range.
+            ValueError: a value is out of range.
         """
         if not 1 <= self.count <= 1000:
             raise ValueError("count must be from 1 to 1000")
@@ -45,45 +45,45 @@ class Machines(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ChangingLinks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Links that change: every node's rate is drawn anew, between two rates."""
+    """Schedule that periodically resamples every node's bandwidth from the range ``mbit``."""
 
     mbit: tuple[float, float]
     every_s: float = 60.0
     seed: int = 1
 
     def rates(self, number: int, names: Sequence[str]) -> dict[str, float]:
-        """Return the rates of the ``number``-th drawing; as likely below the middle as above it.
+        """Return the bandwidths of sample ``number``, drawn from a log-uniform distribution.
 
-        The middle is the geometric one: from 10 to 1000 Mbit/s, half of the rates are below 100.
+        For example, in a range of 10 to 1000 Mbit/s, half of the values are below 100.
         """
-        rng = Random(f"{self.seed}/{number}")  # noqa: S311 - a scenario, no secret
+        rng = Random(f"{self.seed}/{number}")  # noqa: S311 - not used for cryptography
         low, high = self.mbit
         return {name: round(low * (high / low) ** rng.random(), 1) for name in names}
 
 
 class LabProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Machines and their links, and how those change."""
+    """A lab's machines, their links, and an optional schedule of bandwidth changes."""
 
     nodes: tuple[Machines, ...]
     about: str = ""
     changes: ChangingLinks | None = None
 
     def conditions(self, names: Sequence[str]) -> dict[str, NodeConditions]:
-        """Return what holds for nodes of these names in the beginning.
+        """Return the initial conditions of the named nodes.
 
         Raises:
-            ValueError: a figure is out of its range.
+            ValueError: a value is out of range.
         """
         kinds = [kind for machines in self.nodes for kind in machines.conditions()]
         if not kinds:
-            raise ValueError("nodes must name a machine at least")
+            raise ValueError("nodes must contain at least one machine")
         found = dict(zip(names, islice(cycle(kinds), len(names)), strict=True))
         return found if self.changes is None else self.changed(found, 0)
 
     def changed(
         self, nodes: Mapping[str, NodeConditions], number: int
     ) -> dict[str, NodeConditions]:
-        """Return what holds after the ``number``-th drawing of rates."""
+        """Return the nodes' conditions with the bandwidths of sample ``number``."""
         assert self.changes is not None
         rates = self.changes.rates(number, list(nodes))
         return {
@@ -94,10 +94,10 @@ class LabProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 PROFILES: Final[dict[str, LabProfile]] = {
     "equal": LabProfile(
-        about="equal machines on links of 200 Mbit/s", nodes=(Machines(up_mbit=200.0),)
+        about="identical machines on 200 Mbit/s links", nodes=(Machines(up_mbit=200.0),)
     ),
     "heterogeneous-machines": LabProfile(
-        about="machines of speed 1, 1, 0.5 and 0.25, on links of 200 Mbit/s",
+        about="relative speeds 1, 1, 0.5 and 0.25 on 200 Mbit/s links",
         nodes=(
             Machines(count=2, up_mbit=200.0),
             Machines(slow=2.0, up_mbit=200.0),
@@ -105,7 +105,7 @@ PROFILES: Final[dict[str, LabProfile]] = {
         ),
     ),
     "changing-network": LabProfile(
-        about="equal machines on links of 20 to 200 Mbit/s, drawn anew every minute",
+        about="identical machines on links that change every minute between 20 and 200 Mbit/s",
         nodes=(Machines(),),
         changes=ChangingLinks(mbit=(20.0, 200.0)),
     ),
@@ -113,10 +113,10 @@ PROFILES: Final[dict[str, LabProfile]] = {
 
 
 def load_profile(name: str) -> LabProfile:
-    """Return a named profile, or the one in a file.
+    """Return the built-in profile ``name``, or else load the file at that path.
 
     Raises:
-        ConfigError: there is none of that name, or the file cannot be used.
+        ConfigError: no such profile or file exists, or the file is unreadable or invalid.
     """
     if name in PROFILES:
         return PROFILES[name]
@@ -128,7 +128,7 @@ def load_profile(name: str) -> LabProfile:
         _check(profile)
     except FileNotFoundError as error:
         hint = f"profiles: {', '.join(PROFILES)}"
-        raise ConfigError(f"no profile and no file is called {name!r}", hint=hint) from error
+        raise ConfigError(f"there is no profile or file named {name!r}", hint=hint) from error
     except OSError as error:
         reason = os.strerror(error.errno or 0).lower()
         raise ConfigError(f"{path} cannot be read: {reason}") from error
@@ -138,16 +138,18 @@ def load_profile(name: str) -> LabProfile:
 
 
 def checked(node: NodeConditions) -> NodeConditions:
-    """Return the conditions if they can be had.
+    """Validate the conditions and return them.
 
     Raises:
-        ValueError: a figure is out of its range.
+        ValueError: a value is out of range.
     """
     for rate in (node.up_mbit, node.down_mbit):
         if rate and not MBIT_MIN <= rate <= MBIT_MAX:
-            raise ValueError(f"a rate is 0 (no limit) or from {MBIT_MIN:g} to {MBIT_MAX:g} Mbit/s")
+            raise ValueError(
+                f"the bandwidth must be 0 (no limit) or from {MBIT_MIN:g} to {MBIT_MAX:g} Mbit/s"
+            )
     if not 1 <= node.slowdown <= SLOWDOWN_MAX:
-        raise ValueError(f"a machine is from 1 to {SLOWDOWN_MAX:g} times slower")
+        raise ValueError(f"the slowdown must be from 1 to {SLOWDOWN_MAX:g}")
     return node
 
 
@@ -158,6 +160,8 @@ def _check(profile: LabProfile) -> None:
         return
     low, high = changes.mbit
     if not MBIT_MIN <= low <= high <= MBIT_MAX:
-        raise ValueError(f"changes.mbit: two rates, {MBIT_MIN:g} <= low <= high <= {MBIT_MAX:g}")
+        raise ValueError(
+            f"changes.mbit must be [low, high] with {MBIT_MIN:g} <= low <= high <= {MBIT_MAX:g}"
+        )
     if changes.every_s < 1:
-        raise ValueError("changes.every_s must be 1 at least")
+        raise ValueError("changes.every_s must be at least 1")

@@ -1,7 +1,7 @@
-"""A network of Linux network namespaces, one per daemon, on a bridge: real TCP over real links.
+"""One Linux network namespace per daemon, connected by a bridge, with traffic shaping.
 
-It needs root and the commands ``ip`` and ``tc``. Nothing of it reaches the machine's own network,
-and all of it is named after one random tag, so that it is removed whole.
+Requires root and the ``ip`` and ``tc`` commands. The network is isolated from the host's network.
+All of its objects are named with one random tag, so that they can be removed completely.
 """
 
 import contextlib
@@ -21,18 +21,18 @@ QUEUE_MS: Final = 50
 
 
 class NamespaceNetwork:
-    """Namespaces for daemons by name; ``198.18.0.N`` is the address of the N-th."""
+    """A namespace for each named daemon. The N-th has the address ``198.18.0.N``."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        """Make namespaces and cables; ``close`` removes them.
+        """Create the namespaces and veth pairs. ``close`` removes them.
 
         The daemons use plain TCP.
 
         Raises:
-            DaemonError: this machine or user does not allow it.
+            DaemonError: the machine lacks support or the user lacks permission.
         """
         self.tag = f"gw{uuid.uuid4().hex[:6]}"
-        """How the name of everything that it makes begins."""
+        """Name prefix of every namespace and device that this network creates."""
         self._numbers = {name: number for number, name in enumerate(names, 1)}
         self._options = ["--insecure"]
         self._bridges: list[str] = []
@@ -45,33 +45,35 @@ class NamespaceNetwork:
             raise
 
     def prefix_of(self, name: str) -> list[str]:
-        """Return what a command begins with to run on the named machine."""
+        """Return the command prefix that runs a command in the named machine's namespace."""
         return ["ip", "netns", "exec", self._namespace(name)]
 
     def before_start(self, daemon: DaemonProcess) -> None:
-        """Let a daemon start in its namespace and listen there, whatever its address."""
+        """Configure a daemon to start in its namespace and listen on all addresses there."""
         daemon.prefix = self.prefix_of(daemon.name)
         daemon.listen = f"0.0.0.0:{PORT}"
         daemon.options = list(self._options)
 
     def after_start(self, name: str, listening: Address) -> None:
-        """Nothing to do: the address is the same in each life."""
+        """Do nothing, because a daemon keeps its address across restarts."""
 
     def host(self, name: str) -> str:
-        """Return the first address of the named machine."""
+        """Return the named machine's initial address."""
         return f"198.18.0.{self._numbers[name]}"
 
     def limit_each(self, name: str, up_mbit: float, down_mbit: float) -> None:
-        """Limit what the named daemon sends and what it receives; 0 lifts a limit."""
+        """Limit the named daemon's upload and download bandwidth; 0 removes a limit."""
         _shape("eth0", up_mbit, "-n", self._namespace(name))
         _shape(self._cable(name), down_mbit)
 
     def close(self) -> None:
-        """Remove everything; a daemon that still runs there goes on without a network."""
+        """Remove all namespaces and devices. A running daemon continues without a network."""
         for name in self._numbers:
             with contextlib.suppress(DaemonError):
                 run_command("ip", "netns", "del", self._namespace(name))
-            with contextlib.suppress(DaemonError):  # a namespace takes its cable along, but later
+            with contextlib.suppress(
+                DaemonError
+            ):  # deleting a namespace also deletes its veth pair, but asynchronously
                 run_command("ip", "link", "del", self._cable(name))
         for bridge in self._bridges:
             with contextlib.suppress(DaemonError):
@@ -104,7 +106,7 @@ class NamespaceNetwork:
 
 def _shape(device: str, mbit_per_s: float, *where: str) -> None:
     if not mbit_per_s:
-        with contextlib.suppress(DaemonError):  # it has none
+        with contextlib.suppress(DaemonError):  # the device may have no qdisc
             run_command("tc", *where, "qdisc", "del", "dev", device, "root")
         return
     rate = ["rate", f"{mbit_per_s}mbit", "burst", str(BURST_BYTES)]
@@ -113,7 +115,7 @@ def _shape(device: str, mbit_per_s: float, *where: str) -> None:
 
 
 def run_command(*command: str) -> None:
-    """Run ``ip`` or ``tc``; raise a DaemonError with its message if it fails."""
+    """Run ``ip`` or ``tc``, and raise DaemonError with its error output if it fails."""
     try:
         done = subprocess.run(  # noqa: S603 - fixed commands, no shell
             command, capture_output=True, text=True, timeout=COMMAND_S, check=False

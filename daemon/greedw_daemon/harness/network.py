@@ -1,4 +1,4 @@
-"""What a network between the daemons of a harness can do, whatever it is made of."""
+"""The interface of a network between the daemons of a harness."""
 
 from typing import Protocol
 
@@ -7,16 +7,16 @@ from greedw_p2p.config import Address
 
 
 class DaemonNetwork(Protocol):
-    """Connects daemons by name."""
+    """A network that connects daemons, identified by name."""
 
     def before_start(self, daemon: DaemonProcess) -> None:
-        """Tell a daemon where to listen and what to advertise."""
+        """Configure a daemon's listen and advertised addresses."""
         ...
 
     def after_start(self, name: str, listening: Address) -> None:
-        """Take note of where the named daemon listens in this life."""
+        """Record the address on which the named daemon listens since its latest start."""
         ...
 
     def close(self) -> None:
-        """End it, and leave nothing behind."""
+        """Shut down the network and release all of its resources."""
         ...

@@ -1,4 +1,4 @@
-"""One daemon as a process of its own: started, signalled, asked, and its log read."""
+"""A daemon subprocess: start it, signal it, call it and read its log."""
 
 import contextlib
 import os
@@ -17,24 +17,24 @@ from greedw_p2p.errors import DaemonError, Exit
 
 CALL_S: Final = 10.0
 END_S: Final = 1.0
-"""How long a process is given to be seen as ended, after SIGKILL or a broken connection."""
+"""Maximum wait for a process's exit to be visible after SIGKILL or a broken connection."""
 
 _LOOK_S: Final = 0.02
 
 LOG_LINES: Final = 10
-"""Last lines of a log that an error quotes."""
+"""Number of trailing log lines that an error quotes."""
 
 TAG_VARIABLE: Final = "GREEDW_HARNESS"
-"""Marks every process of one harness, grandchildren too, so that strays can be found."""
+"""Environment variable that tags all descendants of a harness, so that strays can be found."""
 
 _NO_FILE: Final = {CONFIG_VARIABLE: os.devnull}
-"""What this machine's daemon is told in a file is not meant for ours."""
+"""Keeps the harness's daemons from reading this machine's configuration file."""
 
 _ONE_THREAD: Final = {variable_of("threads"): "1"}
-"""Daemons share this machine's cores. A lab also counts the processor time of one thread."""
+"""One thread per worker: the daemons share the cores, and a lab measures one thread's CPU time."""
 
 Popen = Callable[..., subprocess.Popen[bytes]]
-"""A function that starts a process, as ``subprocess.Popen`` does."""
+"""A function with the signature of ``subprocess.Popen``."""
 
 _WORKER_MODULE: Final = b"greedw_daemon.worker.main"
 
@@ -42,7 +42,7 @@ _INHERITED_BUT_NOT_OURS: Final = frozenset({"NOTIFY_SOCKET", "WATCHDOG_USEC", "G
 
 
 class DaemonEndedError(DaemonError):
-    """A daemon ended that nobody had asked to."""
+    """A daemon exited unexpectedly."""
 
     def __init__(self, daemon: "DaemonProcess", what: str) -> None:
         super().__init__(
@@ -71,18 +71,18 @@ class DaemonProcess:
         self.expected_to_run = False
         self.listen = listen
         self.options: list[str] = []
-        """For the next start, as ``listen`` and ``environment`` are."""
+        """Extra arguments. Like ``listen`` and ``environment``, they apply from the next start."""
         self.prefix: list[str] = []
-        """A command that starts the daemon's in a place of its own, and becomes it."""
+        """Command prefix that enters a namespace or cgroup and then execs the daemon."""
         self.environment = dict(environment or {}) | {TAG_VARIABLE: tag}
-        """For the next start; a test may change it for one daemon."""
+        """Extra variables for the next start. A test may change them for one daemon."""
         self.working_directory: Path | None = None
         self._popen = popen
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the process; again after it ended, with the same state directory."""
-        assert not self.is_running(), f"{self.name} runs already"
+        """Start the process, or restart it with the same state directory."""
+        assert not self.is_running(), f"{self.name} is already running"
         kept = {k: v for k, v in os.environ.items() if k not in _INHERITED_BUT_NOT_OURS}
         command = [*self.prefix, sys.executable, "-P", "-m", "greedw_daemon", "--name", self.name]
         command += ["--state-dir", str(self.state_dir), "--listen", self.listen]
@@ -99,29 +99,29 @@ class DaemonProcess:
                 | _ONE_THREAD
                 | self.environment
                 | {"GREEDW_DIE_WITH_PARENT": str(os.getpid())},
-                # A group of its own: Ctrl-C reaches the starter, which then ends the daemons in
-                # order, instead of all of them at once.
+                # Use a separate process group, so that Ctrl-C reaches only the parent, which then
+                # shuts the daemons down in an orderly way.
                 process_group=0,
             )
         self.expected_to_run = True
 
     @property
     def pid(self) -> int:
-        """The process id of the newest start."""
+        """The PID of the most recently started process."""
         assert self._process is not None, f"{self.name} was never started"
         return self._process.pid
 
     @property
     def exit_code(self) -> int | None:
-        """How the process ended (negative: by that signal), None while it runs."""
+        """The exit code (negative for a signal), or None if running or never started."""
         return None if self._process is None else self._process.poll()
 
     def is_running(self) -> bool:
-        """Tell whether the process was started and has not ended."""
+        """Return whether the process was started and has not exited."""
         return self._process is not None and self._process.poll() is None
 
     def signal(self, number: Signals) -> None:
-        """Send a signal, unless the process has ended; its end is no surprise from now on."""
+        """Send a signal if the process is running. A terminating signal makes its exit expected."""
         if number in {signal.SIGTERM, signal.SIGINT, signal.SIGKILL}:
             self.expected_to_run = False
         if self.is_running():
@@ -129,7 +129,7 @@ class DaemonProcess:
             self._process.send_signal(number)
 
     def wait(self, timeout_s: float) -> int | None:
-        """Wait for the end and return the exit code, or None if it did not end in time."""
+        """Wait for the process to exit and return its exit code, or None on a timeout."""
         if self._process is None:
             return None
         try:
@@ -138,28 +138,28 @@ class DaemonProcess:
             return None
 
     def kill(self) -> float:
-        """Kill the process with SIGKILL and wait for its end; return the time of the signal."""
+        """Send SIGKILL, wait for the exit, and return the wall-clock time of the signal."""
         at_s = time.time()
         self.signal(signal.SIGKILL)
-        assert self.wait(END_S) is not None, f"{self.name} outlived SIGKILL"
+        assert self.wait(END_S) is not None, f"{self.name} is still running after SIGKILL"
         return at_s
 
     def freeze(self, *, daemon: bool = True, worker: bool = False) -> None:
-        """Stop the daemon, its workers, or both, as a suspended machine would (SIGSTOP)."""
+        """Pause the daemon, its workers or both with SIGSTOP, to emulate a suspended machine."""
         self._signal_parts(signal.SIGSTOP, daemon=daemon, worker=worker)
 
     def thaw(self) -> None:
-        """Let everything that was frozen go on (SIGCONT)."""
+        """Resume the daemon and its workers with SIGCONT."""
         self._signal_parts(signal.SIGCONT, daemon=True, worker=True)
 
     def kill_workers(self) -> None:
-        """Kill the workers with SIGKILL; the daemon goes on."""
+        """Kill the workers with SIGKILL and leave the daemon running."""
         self._signal_parts(signal.SIGKILL, daemon=False, worker=True)
 
     def call(
         self, name: str, /, *, timeout_s: float = CALL_S, **arguments: object
     ) -> dict[str, Any]:
-        """Make a call on the daemon's control socket, once a process that was started listens."""
+        """Make a control-socket call, retrying while a started process is not yet listening."""
         client = ControlClient(self.state_dir, timeout_s, starting_s=0)
         until_s = time.monotonic() + STARTING_S
         while True:
@@ -172,29 +172,29 @@ class DaemonProcess:
             time.sleep(_LOOK_S)
 
     def status(self) -> dict[str, Any]:
-        """Return the daemon's own status."""
+        """Return the status that the daemon reports."""
         return self.call("status")
 
     def newest_job(self) -> dict[str, Any] | None:
-        """Return the job that was started last, as this daemon knows it."""
+        """Return the daemon's status of the most recently started job, or None."""
         jobs: list[dict[str, Any]] = self.call("jobs")["jobs"]
         return jobs[-1] if jobs else None
 
     def children(self) -> list[int]:
-        """Return the process ids of the daemon's workers; other child processes are left out."""
+        """Return the PIDs of the daemon's workers, excluding its other child processes."""
         path = Path(f"/proc/{self.pid}/task/{self.pid}/children")
         found = [int(word) for word in path.read_text(encoding="ascii").split()]
         return [pid for pid in found if _is_worker(pid)]
 
     def log(self) -> str:
-        """Return all that the daemon has written."""
+        """Return the daemon's complete log."""
         try:
             return self.log_path.read_text(encoding="utf-8", errors="replace")
         except FileNotFoundError:
             return ""
 
     def log_tail(self, lines: int = LOG_LINES) -> str:
-        """Return the last lines of the log but those of level debug, under the daemon's name."""
+        """Return the last lines of the log, excluding debug lines, headed by the daemon's name."""
         told = [line for line in self.log().splitlines() if " level=debug " not in line]
         tail = told[-lines:] or ["(nothing)"]
         return "\n".join([f"--- the last lines of {self.name}'s log", *tail])
@@ -202,7 +202,7 @@ class DaemonProcess:
     def _signal_parts(self, number: Signals, *, daemon: bool, worker: bool) -> None:
         workers: list[int] = []
         if worker and self.is_running():
-            with contextlib.suppress(FileNotFoundError):  # it has ended just now
+            with contextlib.suppress(FileNotFoundError):  # the daemon has just exited
                 workers = self.children()
         if daemon:
             self.signal(number)
@@ -214,15 +214,15 @@ class DaemonProcess:
 def _is_worker(pid: int) -> bool:
     try:
         return _WORKER_MODULE in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except OSError:  # the process has ended
+    except OSError:  # the process has exited
         return False
 
 
 def _manner_of(exit_code: int | None) -> str:
     if exit_code is None or exit_code >= 0:
-        return f"ended with exit code {exit_code}"
+        return f"exited with code {exit_code}"
     try:
         name = Signals(-exit_code).name
     except ValueError:  # a real-time signal has no name
         name = f"signal {-exit_code}"
-    return f"was ended by {name}"
+    return f"was killed by {name}"
