@@ -1,4 +1,4 @@
-"""``python -m greedw_cli`` is the same as ``greedw``, where the script is not on the path."""
+"""Entry point for ``python -m greedw_cli``, for when ``greedw`` is not on the PATH."""
 
 from greedw_cli.app import main
 

@@ -1,4 +1,4 @@
-"""Running a user's program in a process of its own: it may crash, print, or take all memory."""
+"""Run a user's program in a subprocess, where it can crash, print or exhaust memory."""
 
 import codecs
 import contextlib
@@ -38,10 +38,11 @@ _LINE_CHARS_MAX: Final = 65_536
 
 
 def daemon_environment(state_dir: Path, *, as_owner: bool = False) -> dict[str, str] | None:
-    """Return the environment that a job's program gets on this machine; None without a daemon.
+    """Return the environment of a job's program on this machine; None without a daemon.
 
-    Another user's daemon must not choose the environment of this user's process. So that gives
-    None too, unless the process is to run ``as_owner`` of the state directory.
+    Another user's daemon must not control the environment of this user's process. In that case the
+    result is also None, unless ``as_owner`` indicates that the process will run as the owner of the
+    state directory.
     """
     try:
         if not as_owner and state_dir.stat().st_uid != os.geteuid():
@@ -61,23 +62,24 @@ def answer_of(
     state_dir: Path | None = None,
     environment: Mapping[str, str] = os.environ,
 ) -> bytes:
-    """Run a module that calls ``serve`` with an order, and return its answer.
+    """Run a module that calls ``serve`` in a subprocess, and return its JSON response.
 
-    It computes where and with as many threads as this machine's daemon lets programs do it. Its
-    stdout and stderr are copied to this process's stderr, without control characters.
+    The subprocess uses the interpreter, device and thread count that the local daemon's settings
+    give to programs. Its stdout and stderr are copied to this process's stderr, without control
+    characters.
 
     Args:
-        module: its name.
-        order: what it is to do.
-        given: descriptors that it has under the same numbers.
-        owner: whose file or folder this is does not get more rights by it: root's command runs the
-            program as that user.
-        state_dir: that of the daemon whose settings count, if not the usual one.
-        environment: that of the daemon, or what stands in for it.
+        module: the name of the module to run.
+        order: the request, passed to the module as JSON.
+        given: file descriptors that the subprocess inherits under the same numbers.
+        owner: if the command runs as root, the subprocess runs as the owner of this path, so that
+            the owner's code gains no privileges.
+        state_dir: the state directory of the daemon whose settings apply; None for the default.
+        environment: the daemon's environment, or a substitute for it.
 
     Raises:
-        ConfigError: a setting cannot be used.
-        DaemonError: the program has ended that process.
+        ConfigError: a setting is invalid.
+        DaemonError: the subprocess cannot be started, or exited without a response.
     """
     options = {} if state_dir is None else {"state-dir": str(state_dir)}
     settings = read_settings(told_settings(options))
@@ -85,7 +87,7 @@ def answer_of(
     answer, end = os.pipe()
     try:
         arguments = str(end), msgspec.json.encode(order).decode(), equipment.device
-        process = subprocess.Popen(  # noqa: S603 - the interpreter of this machine's owner
+        process = subprocess.Popen(  # noqa: S603 - interpreter from the local settings
             [equipment.interpreter, *_FLAGS, module, *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -97,7 +99,7 @@ def answer_of(
     except OSError as error:
         os.close(answer)
         os.close(end)
-        raise DaemonError(f"no process can be started for the program: {error.strerror}") from error
+        raise DaemonError(f"cannot start a process for the program: {error.strerror}") from error
     with process:
         try:
             os.close(end)
@@ -112,7 +114,7 @@ def answer_of(
         raise KeyboardInterrupt
     raise DaemonError(
         f"the program's process {ProcessEnd(code, '')}",
-        hint="what it said is above",
+        hint="see its output above",
         exit_code=Exit.FAILED,
     )
 
@@ -129,7 +131,7 @@ def _collect(process: subprocess.Popen[Any], answer: int) -> bytes:
         pipes.register(process.stdout, selectors.EVENT_READ, output.feed)
         has_exited = False
         while pipes.get_map() and not has_exited:
-            has_exited = process.poll() is not None  # before the reads, which then get the rest
+            has_exited = process.poll() is not None  # poll first, so the reads drain the pipes
             for pipe, _ in pipes.select(0 if has_exited else _POLL_S):
                 if data := os.read(pipe.fd, _READ_BYTES):
                     pipe.data(data)
@@ -174,13 +176,13 @@ class _OutputRelay:
         text = plain(line)
         new = text.removeprefix(self._shown) if text.startswith(self._shown) else f"\n{text}"
         self._shown = text
-        with contextlib.suppress(OSError):  # a closed stderr must not cost the answer
+        with contextlib.suppress(OSError):  # a closed stderr must not lose the response
             sys.stderr.write(new + end)
             sys.stderr.flush()
 
 
 def _rights_of(owner: Path | None) -> dict[str, Any]:
-    """Return what makes a process one of the user that a path belongs to, where that is needed."""
+    """Return ``Popen`` arguments that drop root privileges to a path's owner, if needed."""
     found = None if owner is None or os.geteuid() != 0 else owner.stat()
     if found is None or found.st_uid == 0:
         return {}
@@ -188,11 +190,11 @@ def _rights_of(owner: Path | None) -> dict[str, Any]:
 
 
 def serve(work: Callable[[bytes], msgspec.Struct]) -> None:
-    """Do what the command asks for, answer, and end."""
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C is for the command to tell of
+    """Handle the parent command's request in the subprocess, write the response and exit."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent command reports Ctrl-C
     threading.Thread(target=_end_with_the_command, args=(os.dup(0),), daemon=True).start()
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # as in a worker, input() finds nothing
-    # Not at the top: it brings numpy, which the command itself does without.
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # as in a worker, input() gets end of file
+    # Imported lazily: it loads numpy, which the parent command does not need.
     from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
 
     descriptor, order, HERE.device = int(sys.argv[1]), sys.argv[2].encode(), sys.argv[3]
@@ -200,7 +202,7 @@ def serve(work: Callable[[bytes], msgspec.Struct]) -> None:
     with open(descriptor, "wb") as answer:
         answer.write(msgspec.json.encode(found))
     sys.stdout.flush()
-    os._exit(0)  # whatever threads and processes the program has left
+    os._exit(0)  # do not wait for threads or processes that the program left running
 
 
 def _end_with_the_command(pipe: int) -> None:

@@ -1,4 +1,4 @@
-"""The entry point of ``greedw``. It loads the commands late, so that Ctrl-C is never loud."""
+"""Entry point of ``greedw``. Imports are deferred so Ctrl-C never prints a traceback."""
 
 import sys
 
@@ -7,10 +7,10 @@ from greedw_p2p.errors import Exit
 
 
 def main() -> None:
-    """Run one command and exit with its code; Ctrl-C while it loads ends it without a word."""
+    """Run one command and exit with its code; Ctrl-C during imports exits silently."""
     try:
         with loading():
-            from greedw_cli.commands import run  # noqa: PLC0415 - typer takes a while to load
+            from greedw_cli.commands import run  # noqa: PLC0415 - typer is slow to import
         run()
     except KeyboardInterrupt:
         sys.exit(Exit.INTERRUPTED)

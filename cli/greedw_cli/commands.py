@@ -1,4 +1,4 @@
-"""The subcommands of ``greedw``, and what every one of them does with errors."""
+"""The subcommands of ``greedw`` and their common error handling."""
 
 import sys
 from importlib.metadata import version
@@ -27,15 +27,18 @@ _MEANINGS: Final = (
 EPILOG: Final = (
     "Exit codes: "
     + " · ".join(f"{code} {meaning}" for code, meaning in _MEANINGS)
-    + ".\n\nFirst steps: greedw demo trains on this machine alone. For a cluster, run greedwd"
-    " --listen ADDRESS:PORT, greedw init and greedw invite here; then greedwd --listen ADDRESS:PORT"
-    " and greedw join TOKEN on the next machine."
+    + (
+        ".\n\nGetting started: greedw demo trains on an emulated cluster on this machine. For a "
+        "real cluster, run greedwd --listen ADDRESS:PORT, greedw init and greedw invite on the "
+        "first machine; then greedwd --listen ADDRESS:PORT and greedw join TOKEN on each other "
+        "one."
+    )
 )
 
 
 _CLUSTER: Final = "Cluster"
 _JOBS: Final = "Jobs"
-_DIAGNOSIS: Final = "Observation and diagnosis"
+_DIAGNOSIS: Final = "Monitoring and troubleshooting"
 _MACHINE: Final = "This machine"
 _EXPERIMENTS: Final = "Experiments"
 
@@ -82,7 +85,10 @@ _COMMANDS: Final = {
 app = typer.Typer(
     cls=late_group(_COMMANDS),
     name="greedw",
-    help="Train one model on several unequal machines, with no server and no special node.",
+    help=(
+        "Fault-tolerant, peer-to-peer, data-parallel training on machines of unequal speed and "
+        "bandwidth."
+    ),
     epilog=EPILOG,
     no_args_is_help=True,
     add_completion=False,
@@ -150,7 +156,7 @@ bench = typer.Typer(
         }
     ),
     no_args_is_help=True,
-    help="Measure this cluster or this machine.",
+    help="Benchmark this cluster or this machine.",
 )
 
 lab = typer.Typer(
@@ -164,7 +170,7 @@ lab = typer.Typer(
         }
     ),
     no_args_is_help=True,
-    help="Emulate unequal machines on slow links, all on this machine.",
+    help="Emulate a cluster of unequal machines and slow links on this machine.",
 )
 
 config = typer.Typer(

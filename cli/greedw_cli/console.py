@@ -1,7 +1,7 @@
-"""Where output goes: the answer to stdout, everything else to stderr.
+"""Console output: results go to stdout, everything else to stderr.
 
-Any text may come from a program, a data file or a peer. So everything here escapes control
-characters and ignores rich's markup; callers set colours with ``Text`` and styles.
+Any text may come from a program, a data file or a peer. All functions in this module therefore
+escape control characters and ignore rich's markup; callers set colors with ``Text`` and styles.
 """
 
 import codecs
@@ -27,39 +27,39 @@ if TYPE_CHECKING:
 
 
 _WIDTH_WITHOUT_TERMINAL: Final = 200
-"""Columns of a pipe or a file: wide enough that no table is cut for whoever reads it."""
+"""Width in columns for a pipe or a file, large enough that no table is truncated."""
 
 _LEGIBLE: Final = "greedw-legible"
 
 
 class _StandardOutput(io.FileIO):
-    """Standard output that says what is wrong when it cannot be written."""
+    """Standard output that turns write failures into a ``DaemonError``."""
 
     def write(self, data: "ReadableBuffer", /) -> int:
-        """Write, or raise what a command ends with."""
+        """Write bytes; raise ``DaemonError`` on any failure except a broken pipe."""
         try:
             return super().write(data) or 0
-        except BrokenPipeError:  # whoever read has seen enough: that is no error
+        except BrokenPipeError:  # the reader closed the pipe, which is not an error
             raise
         except OSError as error:
             stop_writing()
             raise DaemonError(
                 f"cannot write to standard output: {error.strerror}",
-                hint="what the command did is done, but its answer is lost or cut short",
+                hint="the command took effect, but its output is lost or truncated",
             ) from error
 
 
 def prepare_streams() -> None:
-    """See to it that a stream that cannot be written ends a command with an error, not a traceback.
+    """Set up stdout and stderr so that write failures cause an error, not a traceback.
 
     Raises:
         DaemonError: standard output is closed.
     """
-    if sys.__stderr__ is None:  # closed by whoever started this: errors are told by the exit code
-        sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - for good
+    if sys.__stderr__ is None:  # closed by the parent process: only the exit code reports errors
+        sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - open until exit
     if sys.__stdout__ is None:
-        # The next file or socket that is opened would take its number, and get what is printed.
-        raise DaemonError("standard output is closed", hint="to see no answer: >/dev/null")
+        # The next file or socket to be opened would get descriptor 1 and receive the output.
+        raise DaemonError("standard output is closed", hint="to discard the output: >/dev/null")
     if sys.stdout is sys.__stdout__:
         sys.stdout = io.TextIOWrapper(
             io.BufferedWriter(_StandardOutput(sys.stdout.fileno(), "w", closefd=False)),
@@ -72,10 +72,10 @@ def prepare_streams() -> None:
 
 
 def _legible(error: UnicodeError) -> tuple[str, int]:
-    """Return what stands for characters that a stream has no place for, and where to go on.
+    """Return a replacement for unencodable characters, and the position to resume at.
 
-    Trees are drawn in box characters, for which a terminal that lacks them shows "?". The bytes of
-    a path that is no UTF-8 are written as their digits, so that it can be told from others.
+    Characters that the terminal lacks, such as the box-drawing characters of trees, become "?".
+    Non-UTF-8 bytes of a path become hex escapes, so that paths stay distinguishable.
     """
     assert isinstance(error, UnicodeEncodeError)
     lost = error.object[error.start : error.end]
@@ -87,7 +87,7 @@ codecs.register_error(_LEGIBLE, _legible)
 
 
 def stop_writing() -> None:
-    """Let nothing more be flushed into a stream that takes nothing when the process ends."""
+    """Redirect stdout to /dev/null, so that the flush at exit cannot fail again."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, sys.stdout.fileno())
     os.close(nowhere)
@@ -123,7 +123,7 @@ def _escaped(text: Text) -> Text:
 
 
 def make_console(*, stderr: bool = False) -> Console:
-    """Return a console that never colours figures by itself; NO_COLOR is rich's own business."""
+    """Return a console without automatic highlighting; rich itself honors NO_COLOR."""
     stream = sys.stderr if stderr else sys.stdout
     width = None if stream.isatty() else _WIDTH_WITHOUT_TERMINAL
     return _EscapingConsole(
@@ -132,24 +132,24 @@ def make_console(*, stderr: bool = False) -> Console:
 
 
 def print_line(text: str) -> None:
-    """Write one line of the answer, never wrapped, so that it can be copied or parsed."""
+    """Write one line to stdout, never wrapped, so that it can be copied or parsed."""
     sys.stdout.write(escape_controls(text) + "\n")
     sys.stdout.flush()
 
 
 def print_json(answer: dict[str, Any]) -> None:
-    """Write the one object of a ``--json`` answer."""
+    """Write the single object that is the output of ``--json``."""
     print_line(json_text(answer))
 
 
 def explain(text: str) -> None:
-    """Write a line for people to stderr, beside an answer that a program may read."""
+    """Write a human-readable line to stderr, which keeps stdout machine-readable."""
     sys.stderr.write(escape_controls(text) + "\n")
     sys.stderr.flush()
 
 
 def report_error(message: str, hint: str = "") -> None:
-    """Write what failed, and on the next lines what to try."""
+    """Write an error message to stderr, followed by the hint on how to fix it."""
     console = make_console(stderr=True)
     # Escaped here because Text would drop some control characters, and join the words around them.
     console.print(Text.assemble(("error: ", "bold red"), escape_controls(message)), soft_wrap=True)
@@ -165,13 +165,13 @@ def report_crash(
 
 
 def json_text(answer: Mapping[str, Any], *, indent: int | None = None) -> str:
-    r"""Return an object as JSON: on one line, unless ``indent`` says by how much lines begin later.
+    r"""Return an object as JSON, on one line unless ``indent`` is given.
 
     Control characters are written as ``\uXXXX``, so values stay exact.
 
-    Python has each byte of a path that is no UTF-8 as a lone surrogate, and no encoding has a place
-    for that. As ``\udcXX`` it is written all the same, as on the control socket: Python reads the
-    very path from it, most other programs a replacement character.
+    Python represents each non-UTF-8 byte of a path as an unpaired surrogate, which no encoding
+    accepts. It is written as ``\udcXX``, as on the control socket: Python decodes the original path
+    from that, and most other programs get a replacement character.
     """
     try:
         encoded = msgspec.json.encode(answer)

@@ -1,4 +1,4 @@
-"""The daemon that a command talks to, and its answers as typed values."""
+"""Connect to the local daemon and convert its responses to typed values."""
 
 import os
 from collections.abc import Mapping
@@ -31,7 +31,7 @@ StateDir = Annotated[
 AsJson = Annotated[bool, typer.Option("--json", help="Print exactly one JSON object.")]
 
 QUICK_S: Final = 10.0
-"""Limit of a call that the daemon answers from memory."""
+"""Timeout of a call that the daemon answers from memory."""
 
 AnswerT = TypeVar("AnswerT")
 
@@ -40,16 +40,16 @@ def chosen_state_dir(context: typer.Context, given: Path | None) -> Path:
     """Return the state directory: given after the subcommand, before it, or the default.
 
     Raises:
-        DaemonError: if something else is in its place.
+        DaemonError: the path exists and is not a directory.
     """
     before: object = context.obj
     given_or_before = given if given is not None else before
     chosen = given_or_before if isinstance(given_or_before, Path) else default_state_dir()
-    # Not by Path's methods, which raise where this user may not look.
+    # Uses os.path because the methods of Path raise if permission is denied.
     if os.path.exists(chosen) and not os.path.isdir(chosen):
         raise DaemonError(
             f"{chosen} is not a directory",
-            hint="--state-dir and GREEDW_STATE_DIR name a node's directory.",
+            hint="--state-dir and GREEDW_STATE_DIR must name a node's state directory.",
             exit_code=Exit.WRONG_USAGE,
         )
     return chosen
@@ -65,7 +65,7 @@ def connect(
 def ask_status(client: ControlClient) -> dict[str, Any]:
     """Return the daemon's status as plain values, each job with its smoothed loss."""
     status = with_losses(client.call("status"))
-    if "build" in status:  # it looks itself whether it runs what is installed
+    if "build" in status:  # this daemon detects by itself that it is outdated
         return status
     concern = Concern("restart", version_differs(status["version"]), RESTART_HINT)
     return status | {"concerns": [*status.get("concerns", ()), msgspec.to_builtins(concern)]}
@@ -75,29 +75,30 @@ def member_status(client: ControlClient) -> NodeSeen:
     """Return the status of a node that is in a cluster.
 
     Raises:
-        DaemonError: it is in none, or its daemon does not answer.
+        DaemonError: the node is not in a cluster, or its daemon does not respond.
     """
     answer = ask_status(client)
     if not answer.get("prepared", True):
         raise DaemonError(
-            "this node is in no cluster yet",
-            hint="greedw init makes a new cluster, greedw join TOKEN enters one",
+            "this node is not in a cluster yet",
+            hint="greedw init creates a cluster, greedw join TOKEN joins one",
             exit_code=Exit.INCOMPATIBLE,
         )
     return convert(answer, NodeSeen)
 
 
 def convert(answer: Mapping[str, Any], kind: type[AnswerT]) -> AnswerT:
-    """Turn a daemon's answer into a typed value.
+    """Convert a daemon's response to a typed value.
 
     Raises:
-        DaemonError: if it does not fit, because the daemon runs another version than this command.
+        DaemonError: the response does not match the type, because the daemon runs a different
+            version than this command.
     """
     try:
         return msgspec.convert(answer, kind, strict=False)
     except msgspec.ValidationError as error:
         raise DaemonError(
-            f"the daemon's answer is not what this version of greedw expects ({error})",
-            hint="The daemon probably runs another version: restart greedwd.",
+            f"the daemon's response is not what this version of greedw expects ({error})",
+            hint="The daemon probably runs a different version: restart greedwd.",
             exit_code=Exit.INCOMPATIBLE,
         ) from error

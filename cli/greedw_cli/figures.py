@@ -1,4 +1,4 @@
-"""Figures in words: units always, thousands separated, one style everywhere."""
+"""Consistent formatting of numbers, with units and thousands separators."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -7,7 +7,7 @@ _BYTE_UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def duration(seconds: float) -> str:
-    """Return ``h:mm:ss``, whole seconds, rounded up so that nothing ends at "0:00:00 left"."""
+    """Return ``h:mm:ss``, rounded up so that a running job never shows "0:00:00 left"."""
     whole = max(0, int(-(-seconds // 1)))
     minutes, rest = divmod(whole, 60)
     hours, minutes = divmod(minutes, 60)
@@ -15,12 +15,12 @@ def duration(seconds: float) -> str:
 
 
 def ago(milliseconds: int) -> str:
-    """Return how long ago, in the largest unit that makes sense."""
+    """Format an elapsed time as in ``5 min ago``."""
     return f"{age(milliseconds)} ago"
 
 
 def age(milliseconds: int) -> str:
-    """Return how old something is, in the largest unit that makes sense."""
+    """Format an age in seconds, minutes or hours, depending on its magnitude."""
     seconds = milliseconds / 1000
     if seconds < 10:
         return f"{seconds:.1f} s"
@@ -32,7 +32,7 @@ def age(milliseconds: int) -> str:
 
 
 def size(nbytes: int) -> str:
-    """Return a number of bytes with a decimal unit, as network rates have."""
+    """Format a byte count with a decimal unit, consistent with bandwidths."""
     amount = float(nbytes)
     unit = _BYTE_UNITS[0]
     for unit in _BYTE_UNITS:
@@ -43,7 +43,7 @@ def size(nbytes: int) -> str:
 
 
 def rate(mbit: float | None) -> str:
-    """Return a link's rate, or "unknown"."""
+    """Format a bandwidth, or return "unknown"."""
     if mbit is None:
         return "unknown"
     if mbit >= 1000:
@@ -52,7 +52,7 @@ def rate(mbit: float | None) -> str:
 
 
 def millis(value: float | None) -> str:
-    """Return a time given in milliseconds, from one second on in seconds, or "unknown"."""
+    """Format a time in milliseconds (in seconds from 1 s up), or return "unknown"."""
     if value is None:
         return "unknown"
     if value >= 1000:
@@ -61,12 +61,12 @@ def millis(value: float | None) -> str:
 
 
 def percent(fraction: float | None, digits: int = 1) -> str:
-    """Return a fraction as per cent, or a dash where there is none yet."""
+    """Format a fraction as a percentage, or return a dash for None."""
     return "-" if fraction is None else f"{100 * fraction:.{digits}f} %"
 
 
 def loss(value: float | None) -> str:
-    """Return a loss with three significant digits, or a dash where there is none yet."""
+    """Format a loss with three significant digits, or return a dash for None."""
     return "-" if value is None else f"{value:#.3g}"
 
 

@@ -1,4 +1,4 @@
-"""Commands whose code is loaded when they are asked for: ``greedw status`` needs no compiler."""
+"""Lazily imported commands, so that ``greedw status`` does not load the JIT compiler."""
 
 import inspect
 from collections import UserDict
@@ -18,18 +18,18 @@ from greedw_daemon.system.terminal_text import escape_controls
 
 @dataclass(frozen=True, slots=True)
 class Late:
-    """A command that is still to be loaded, or a group of some.
+    """A command or command group that has not been imported yet.
 
-    ``place`` is "module:name" of its function or ``typer.Typer`` in this package; ``panel`` the
-    heading under which the help lists it.
+    ``place`` is the "module:name" of its function or ``typer.Typer`` in this package. ``panel`` is
+    the heading under which the help lists it.
     """
 
     place: str
     panel: str | None = None
     is_hidden: bool = False
 
-    def load(self, name: str) -> Any:  # noqa: ANN401 - typer's class of commands has moved
-        """Return the command, ready to run."""
+    def load(self, name: str) -> Any:  # noqa: ANN401 - the command class varies by typer version
+        """Import the command and return it, ready to run."""
         module, _, attribute = self.place.partition(":")
         with loading():
             made = getattr(import_module(f"greedw_cli.{module}"), attribute)
@@ -45,7 +45,7 @@ class Late:
 
 
 def _flowing(function: object) -> str:
-    """Return help whose paragraphs flow to the terminal's width, and do not break as code does."""
+    """Return a function's docstring with each paragraph on one line, for rewrapping."""
     text = inspect.getdoc(function) or ""
     return "\n\n".join(part.replace("\n", " ") for part in text.split("\n\n"))
 
@@ -61,12 +61,12 @@ class _Commands(UserDict[str, Any]):
 
 
 class LateGroup(TyperGroup):
-    """A group that loads only the commands that are used. Its subclasses say which it has."""
+    """A group that imports only the commands that are used; subclasses list them."""
 
     late: Mapping[str, Late] = {}
 
     def __init__(self, **settings: Any) -> None:  # noqa: ANN401
-        """Make the group as typer does, and let it know its commands by name."""
+        """Create the group and register its lazy commands by name."""
         super().__init__(**settings)
         self.commands = _Commands(self.late)
 
@@ -87,7 +87,7 @@ def _escaping_usage_errors() -> Generator[None]:
     try:
         yield
     except Exception as error:
-        # By attribute: the base class of these errors is in click or in typer, by typer's version.
+        # Duck typing: the base class of these errors is in click or in typer, by typer version.
         if format_message := getattr(error, "format_message", None):
             message = escape_controls(format_message())
             vars(error)["format_message"] = lambda: message
@@ -95,5 +95,5 @@ def _escaping_usage_errors() -> Generator[None]:
 
 
 def late_group(commands: Mapping[str, Late]) -> type[LateGroup]:
-    """Return the class of a group with these commands, in the order of its help."""
+    """Return a group class with the given commands, listed in this order in its help."""
     return type("_Group", (LateGroup,), {"late": commands})

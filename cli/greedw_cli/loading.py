@@ -1,4 +1,4 @@
-"""Ctrl-C while code is loaded: it ends the command without a word."""
+"""Exit silently on Ctrl-C during imports."""
 
 import os
 import signal
@@ -12,9 +12,9 @@ from greedw_p2p.errors import Exit
 
 @contextmanager
 def loading() -> Generator[None]:
-    """Load what a command needs; numpy and typer take a while."""
+    """Make Ctrl-C exit immediately during slow imports, such as numpy and typer."""
     before = signal.getsignal(signal.SIGINT)
-    if before is signal.default_int_handler:  # not where Ctrl-C is ignored, as under nohup
+    if before is signal.default_int_handler:  # unless Ctrl-C is ignored, as under nohup
         signal.signal(signal.SIGINT, _end_at_once)
     try:
         yield
@@ -23,5 +23,5 @@ def loading() -> Generator[None]:
 
 
 def _end_at_once(_number: int, _frame: FrameType | None) -> NoReturn:
-    """End without an exception, which a half-done import could swallow, or print."""
+    """Exit without raising an exception, which a partial import could swallow or print."""
     os._exit(Exit.INTERRUPTED)

@@ -1,7 +1,7 @@
-"""Where a node's page is served: the address, with a secret in it that only its owner can read.
+"""The dashboard's URL, which contains a secret that only the node's owner can read.
 
-There are no cookies, so a foreign page in the same browser has nobody's rights to use, and whatever
-name it gives this machine, it lacks the path. Nor do other users of the machine have it.
+The dashboard uses no cookies, so another site in the same browser has no credentials to exploit
+(CSRF). With DNS rebinding it still lacks the secret path, as do other users of the machine.
 """
 
 import contextlib
@@ -23,15 +23,15 @@ from greedw_p2p.errors import DaemonError, Exit
 DEFAULT_PORT: Final = 9747
 
 Place = tuple[socket.AddressFamily, tuple[str, int]]
-"""Family, and host and port to listen on."""
+"""Address family, and the host and port to listen on."""
 
-SECRET: Final = "web.secret"  # noqa: S105 - a file's name
+SECRET: Final = "web.secret"  # noqa: S105 - a file name
 LOCK: Final = "web.lock"
-"""Held by the process that serves the page; holds the address."""
+"""Lock file held by the process that serves the dashboard; it contains the URL."""
 
 
 def served_at(state_dir: Path) -> str:
-    """Return the address of the page that is served for a node; empty if none is."""
+    """Return the URL of a node's dashboard; empty if the dashboard is not running."""
     with contextlib.suppress(OSError), (state_dir / LOCK).open(encoding="utf-8") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -41,26 +41,29 @@ def served_at(state_dir: Path) -> str:
 
 
 def whole_or_hidden(state_dir: Path, *, is_private: bool) -> str:
-    """Return the same for people. What may be a log gets no secret, but how to get the address."""
+    """Return the dashboard's URL for display, without the secret unless ``is_private``.
+
+    Output that may end up in a log gets a hint on how to obtain the full URL instead.
+    """
     address = served_at(state_dir)
     if not address or is_private:
         return address
-    return f"{address.rsplit('/', 2)[0]}/... (greedw web prints the whole address)"
+    return f"{address.rsplit('/', 2)[0]}/... (greedw web prints the full address)"
 
 
 @contextlib.contextmanager
 def serving(state_dir: Path, address: str) -> Generator[None]:
-    """Let others know the address while the page is served.
+    """Hold the lock file and publish the URL in it while the dashboard is served.
 
     Raises:
-        DaemonError: another process serves it.
+        DaemonError: another process is serving the dashboard.
     """
     with open_private(state_dir / LOCK) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise DaemonError(
-                f"the page of the node in {state_dir} is served already",
+                f"the dashboard of the node in {state_dir} is already running",
                 hint="greedw web, without --listen, prints its address",
                 exit_code=Exit.REFUSED,
             ) from None
@@ -74,14 +77,14 @@ def serving(state_dir: Path, address: str) -> Generator[None]:
 
 
 def secret_of(state_dir: Path) -> str:
-    """Return the secret in the address, made the first time: a bookmark must work after a restart.
+    """Return the URL's secret, created once and stored so that bookmarks survive restarts.
 
     Raises:
-        DaemonError: no node lives there.
+        DaemonError: the directory holds no node.
     """
     if not (state_dir / IDENTITY).exists():
         raise DaemonError(
-            f"no node lives in {state_dir} yet",
+            f"there is no node in {state_dir} yet",
             hint=f"start it: greedwd --state-dir {state_dir}",
             exit_code=Exit.NOT_RUNNING,
         )
@@ -96,10 +99,10 @@ def secret_of(state_dir: Path) -> str:
 
 @contextlib.contextmanager
 def open_private(path: Path) -> Generator[BinaryIO]:
-    """Open a file for its owner's eyes only; make it if there is none.
+    """Open a file, creating it with mode 0600 if it does not exist.
 
     Raises:
-        DaemonError: it cannot be opened.
+        DaemonError: the file cannot be opened.
     """
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -115,10 +118,11 @@ def open_private(path: Path) -> Generator[BinaryIO]:
 
 
 def resolved(listen: str) -> tuple[str, Place]:
-    """Return where to listen, and the host that browsers are told.
+    """Resolve ``--listen`` to the host for the URL and the address to listen on.
 
     Raises:
-        DaemonError: that is no address of this machine.
+        DaemonError: the value is malformed or unresolvable, or is a wildcard address and no
+            interface is reachable from other machines.
     """
     parts = urlsplit(f"//{listen}")
     host, port = parts.hostname, _port_of(parts)
@@ -131,7 +135,7 @@ def resolved(listen: str) -> tuple[str, Place]:
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
-        raise DaemonError(f"--listen: {host} is not known here: {error.strerror}") from error
+        raise DaemonError(f"--listen: cannot resolve {host}: {error.strerror}") from error
     family, *_, place = found[0]
     address = ip_address(str(place[0]))
     if address.is_unspecified:
@@ -143,7 +147,7 @@ def resolved(listen: str) -> tuple[str, Place]:
 
 
 def _port_of(parts: SplitResult) -> int | None:
-    """Return the port that is named, or the usual one; None if it is none."""
+    """Return the given port or the default one; None if the port is invalid."""
     try:
         return DEFAULT_PORT if parts.port is None else parts.port
     except ValueError:

@@ -1,4 +1,4 @@
-"""A scale for curves: what is at its edges, and where a value lies in between."""
+"""Linear and logarithmic value axes for charts."""
 
 import math
 from collections.abc import Iterable
@@ -6,17 +6,17 @@ from dataclasses import dataclass
 from typing import Final
 
 HIGH: Final = 100
-"""The size of a chart in its own units."""
+"""Height of a chart in chart units."""
 
 TICKS_MAX: Final = 3
 LOG_FROM: Final = 4.0
-"""From so many times between the lowest and the highest on, places go by orders of magnitude: else
-the end of a loss would be a flat line."""
+"""Ratio of highest to lowest value from which the axis is logarithmic. On a linear axis the tail of
+such a loss curve would be a flat line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """What is at the lower and at the upper edge; in between by orders of magnitude if ``log``."""
+    """The value range of an axis, which is logarithmic if ``log``."""
 
     low: float
     high: float
@@ -24,7 +24,7 @@ class Scale:
 
     @classmethod
     def of(cls, values: Iterable[float]) -> "Scale":
-        """Return one with some room above and below."""
+        """Return a scale that covers the values with a margin above and below."""
         low, high = min(values := list(values)), max(values)
         if low > 0 and high / low >= LOG_FROM:
             return cls(0.9 * low, 1.1 * high, log=True)
@@ -32,13 +32,13 @@ class Scale:
         return cls(low - room, high + room)
 
     def place(self, value: float) -> float:
-        """Return how far from above a value is."""
+        """Return a value's distance from the top edge, in chart units."""
         if self.log:
             return HIGH * math.log(self.high / value) / math.log(self.high / self.low)
         return HIGH * (self.high - value) / (self.high - self.low)
 
     def ticks(self) -> list[float]:
-        """Return some of 1, 2, 5, 10 and so on, or the multiples of one of them."""
+        """Return tick values: from the 1-2-5 series, or on a linear axis multiples of one."""
         first = math.floor(math.log10(self.low if self.log else self.high - self.low)) - 1
         series = [digit * 10.0**power for power in range(first, first + 24) for digit in (1, 2, 5)]
         if self.log:

@@ -1,4 +1,4 @@
-"""The status as commands show it: each job with its smoothed loss, and what the machines do."""
+"""The daemon's status, extended for display with smoothed losses and a learning check."""
 
 from collections.abc import Iterable, Mapping
 from math import log
@@ -12,51 +12,51 @@ from greedw_p2p.jobs.legend import Guess
 from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
 
 TAKES_PART: Final = frozenset({"alive", "leaving"})
-"""States of members that work goes on with."""
+"""States of members that participate in rounds."""
 
 
 class JobSeen(JobStatus, frozen=True, kw_only=True):
-    """A job; ``loss`` is that of its newest round, ``smoothed`` what people want to know.
+    """A job's status; ``loss`` is from the latest round, ``smoothed`` is for display.
 
-    There is no smoothed one of a job that ended before the daemon was started. ``about`` tells what
-    was found in its data, in lines, where it was started.
+    ``smoothed`` is None for a job that ended before the daemon started. ``about`` holds lines that
+    describe the job's data, on the node where the job was submitted.
     """
 
     smoothed: SmoothedLoss | None = None
     about: tuple[str, ...] = ()
     guess: Guess | None = None
-    """What somebody reaches who looks at no sample; None of programs, graphs and old jobs."""
+    """The constant-classifier baseline; None for programs, graphs and old jobs."""
 
     learnt: bool | None = None
-    """Whether it is better than that, once it has ended; None where nobody can say."""
+    """Whether the ended job beats the baseline; None if that cannot be determined."""
 
     lesson: str = ""
-    """What to do where it is not."""
+    """Advice for a job that does not beat the baseline."""
 
     saving: bool = False
-    """Whether the job has ended, and counts as running until its last checkpoint is written."""
+    """Whether the job has ended but is shown as running until its last checkpoint is written."""
 
     save_error: str = ""
-    """Why the last checkpoint could not be written on this machine."""
+    """The error that prevented writing the last checkpoint on this machine."""
 
 
 class Totals(msgspec.Struct, frozen=True):
-    """What commands need of the daemon's totals."""
+    """The part of the daemon's totals that commands use."""
 
     work: WorkTime | None = None
 
 
 class NodeSeen(NodeStatus, frozen=True, kw_only=True):
-    """A node's status with what its daemon has summed up."""
+    """A node's status together with its daemon's totals."""
 
     jobs: tuple[JobSeen, ...]
     totals: Totals = Totals()
 
 
 def with_losses(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a status with the smoothed losses and what they say in the jobs.
+    """Return a status whose jobs include their smoothed loss and the learning check.
 
-    The daemon lists them by job.
+    The daemon reports smoothed losses in its totals, keyed by job id.
     """
     losses = status.get("totals", {}).get("losses", {})
     jobs = [job | {"smoothed": losses.get(job["id"])} for job in status["jobs"]]
@@ -64,40 +64,40 @@ def with_losses(status: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def newest_job(node: NodeSeen) -> JobSeen | None:
-    """Return the job that runs, or the one that ran last."""
+    """Return the running job, or else the most recent one."""
     return node.jobs[-1] if node.jobs else None
 
 
 def unwell(members: Iterable[MemberStatus]) -> list[MemberStatus]:
-    """Return the members that work goes on without, if it does."""
+    """Return the members that cannot currently participate in rounds."""
     return [member for member in members if member.state not in TAKES_PART]
 
 
-# Chance is what somebody reaches who always names the most frequent class. A model that does no
-# better may still have learnt how sure it can be: then its loss is below that of any constant
-# answer.
+# Chance accuracy is that of always predicting the most frequent class. A model with no higher
+# accuracy may still have learned calibrated probabilities: its loss is then below that of any
+# constant prediction.
 ENDED: Final = frozenset({"finished", "paused", "stopped", "interrupted"})
 
 _SHORT_ROUNDS: Final = 100
-"""A job of fewer has perhaps had no time: it has learnt nothing only if its loss is above that of a
-die, where it began."""
+"""A job with fewer rounds may not have had time to learn. It fails the check only if its loss is at
+least that of a uniform prediction, log(classes), where training starts."""
 
 _MARGIN: Final = 0.1
-"""Accuracy must be above chance by this part of it, or of what is missing to 1, to say anything."""
+"""Required margin over chance accuracy, as a fraction of min(chance, 1 - chance)."""
 
 _FEW_SAMPLES: Final = 30
-"""Held out, these are too few to tell a model that knows its own samples by heart from bad luck."""
+"""With fewer held-out samples, overfitting cannot be distinguished from sampling noise."""
 
 _RISEN: Final = 1.1
-"""Models of greedw's own begin within this factor of a die's loss."""
+"""Built-in models start within this factor of the loss of a uniform prediction."""
 
 _SMALL_BATCH: Final = 8
 
 
 def has_learnt(job: Mapping[str, Any]) -> bool | None:
-    """Tell whether a job, as the status has it, is better than guessing; None if nobody can say.
+    """Return whether a job from the status beats guessing; None if undetermined.
 
-    Nobody can while it runs, of programs and graphs, or if it had too little time.
+    The result is None for running jobs, programs, graphs, and jobs that had too little time.
     """
     guess, accuracy, loss = job.get("guess"), job["accuracy"], job.get("held_out_loss")
     if job["state"] not in ENDED or not guess or accuracy is None or loss is None:
@@ -115,9 +115,9 @@ def has_learnt(job: Mapping[str, Any]) -> bool | None:
 
 
 def lesson_of(job: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what a status is to say of a job besides: ``learnt``, and a ``lesson`` for people.
+    """Return the extra status fields ``learnt`` and ``lesson`` (human-readable advice).
 
-    The lesson is empty unless the job has learnt nothing.
+    The advice is empty unless the job learned nothing.
     """
     learnt = has_learnt(job)
     return {"learnt": learnt, "lesson": _lesson(job) if learnt is False else ""}
@@ -126,8 +126,8 @@ def lesson_of(job: Mapping[str, Any]) -> dict[str, Any]:
 def _lesson(job: Mapping[str, Any]) -> str:
     accuracy, share = figures.percent(job["accuracy"]), figures.percent(job["guess"]["share"])
     return (
-        f"Learnt nothing: {accuracy} right is as good as guessing, as {share} of the held-out"
-        f" samples are of one class.\n{_advice(job)}"
+        f"The model learned nothing: {accuracy} accuracy is no better than guessing, since "
+        f"{share} of the held-out samples are in one class.\n{_advice(job)}"
     )
 
 
@@ -136,13 +136,13 @@ def _advice(job: Mapping[str, Any]) -> str:
     loss = smoothed["mean"] if smoothed else job["held_out_loss"]
     if loss < guess["loss"] * (1 - _MARGIN):
         return (
-            "The loss fell on the samples that it was trained on alone: give it more of them, or"
-            " fewer --epochs."
+            "Only the training loss fell (overfitting): use more training samples, or fewer "
+            "--epochs."
         )
     has_risen = loss > _RISEN * log(guess["classes"])
-    what = "rose from the beginning" if has_risen else "is where it began"
+    what = "rose from the start" if has_risen else "did not fall"
     if batch < _SMALL_BATCH:
         return f"The loss {what}: try a larger --batch than {batch}, or a smaller --lr."
     if has_risen:
         return f"The loss {what}: try a smaller --lr."
-    return f"The loss {what}: try another --lr, ten times smaller or ten times larger."
+    return f"The loss {what}: try an --lr that is ten times smaller or ten times larger."

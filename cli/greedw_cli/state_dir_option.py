@@ -1,4 +1,4 @@
-"""How a command is told which node of this machine it is about."""
+"""The ``--state-dir`` option, which selects a node on this machine."""
 
 from pathlib import Path
 from typing import Final
@@ -12,12 +12,12 @@ STATE_DIR_HELP: Final = "State directory of the node to use."
 
 
 def parse_state_dir(text: str) -> Path:
-    """Return the folder that ``--state-dir`` or its variable names, as ``greedwd`` reads it."""
-    # Not at the top: it brings half of what the daemon needs, and --version and --help wait for it.
+    """Parse ``--state-dir`` or its environment variable in the same way as ``greedwd``."""
+    # Imported lazily: it loads much of the daemon, which would slow down --version and --help.
     with loading():
         from greedw_daemon.configuration.settings import directory_named  # noqa: PLC0415
 
     try:
-        return directory_named(text, "the folder")
+        return directory_named(text, "the directory")
     except ConfigError as error:
         raise typer.BadParameter(f"{error}; {error.hint}") from None

@@ -1,4 +1,4 @@
-"""Whoever waits is told for what: on standard error, where no program reads it."""
+"""Print the reason for a long wait on standard error, where no program parses it."""
 
 import threading
 import time
@@ -14,53 +14,59 @@ from greedw_p2p.errors import DaemonError, Exit
 
 TOLD_AFTER_S: Final = 3.0
 AGAIN_S: Final = 10.0
-"""Between two looks whether there is something new to say."""
+"""Interval between checks for a changed reason."""
 
 START_S: Final = 300.0
-"""How long the first start may take: it compiles kernels, minutes on a small busy machine."""
+"""Timeout for the daemon's first start. Compiling kernels takes minutes on a small, busy machine.
+"""
 
 _LOOK_S: Final = 3.0
 _POLL_S: Final = 0.2
 
 _LOADS: Final = "greedwd is starting"
-_COMPILES: Final = "greedwd is starting: it compiles its kernels, the first time only"
-_PREPARES: Final = "every member loads the data and compiles its kernels, which are kept"
-_HANDS_OVER: Final = "the other machines are still getting the result of the newest job"
-_ANSWER: Final = "greedwd does not answer yet: it or this machine is busy"
+_COMPILES: Final = "greedwd is starting and compiling its kernels (first start only)"
+_PREPARES: Final = (
+    "every member is loading the data and compiling its kernels, which are then cached"
+)
+_HANDS_OVER: Final = "the other machines are still receiving the result of the latest job"
+_ANSWER: Final = "greedwd has not responded yet: it or this machine is busy"
 _LACKS_DATA: Final = " the data: "
-"""What the daemon says of a job whose data is still sent to some members has this in it."""
+"""Substring of a job's reason while its data is still being sent to some members."""
 
 _BEGINNINGS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
 _REASONS: Final = {
-    "init": "greedwd makes the cluster",
-    "join": "the cluster is asked to let this machine in",
-    "leave": "the round in progress ends first, and the other members must agree",
-    "stop": "the round in progress ends first",
-    "shutdown": "the round in progress ends first, and the other members are told",
+    "init": "greedwd is creating the cluster",
+    "join": "asking the cluster to admit this machine",
+    "leave": "the current round must finish, and the other members must agree",
+    "stop": "the current round must finish",
+    "shutdown": "finishing the current round and notifying the other members",
     "evict": "the other members must agree",
-    "upgrade": "each machine starts what is installed on it once, and compiles its kernels",
-    "recover": "everybody within reach is asked what they know",
+    "upgrade": "each machine is test-starting its installed version and compiling its kernels",
+    "recover": "collecting the state of all reachable members",
     "train": _PREPARES,
     "pagerank": _PREPARES,
     "resume": _PREPARES,
     "audit": _HANDS_OVER,
-    "trace": "the rounds that are recorded have not ended yet",
-    "examine": "the links to the other members are examined",
-    "explain": "all plans are compared",
-    "foresee": "all plans are compared",
+    "trace": "the traced rounds have not finished yet",
+    "examine": "testing the links to the other members",
+    "explain": "comparing all plans",
+    "foresee": "comparing all plans",
     "events": "",
 }
-"""Why the answer to a call may take a while; whoever follows events knows what for."""
+"""The reason to print if a call is slow. Following events is expected to block, so it has none."""
 
 
 def version_differs(running: str) -> str:
-    """Say that a daemon is of another version than this command."""
-    return f"greedwd runs greedw {running}, this command is of {version('greedw-p2p')}"
+    """Return a message that the daemon and this command have different versions."""
+    return f"greedwd runs greedw {running}, but this command is version {version('greedw-p2p')}"
 
 
 @contextmanager
 def telling(reason: Callable[[], str]) -> Generator[None]:
-    """Say what is waited for if that takes long, and when it changes; empty is not worth a word."""
+    """Print the reason for a wait once it gets long, and whenever the reason changes.
+
+    An empty reason is not printed.
+    """
     is_done = threading.Event()
 
     def tell() -> None:
@@ -70,8 +76,8 @@ def telling(reason: Callable[[], str]) -> Generator[None]:
                 explain(f"Waiting: {now} ...")
             told, wait_s = now, AGAIN_S
 
-    # A daemon thread: one that asks for the reason must not hold up the command's end.
-    teller = threading.Thread(target=tell, name="tell what is waited for", daemon=True)
+    # A daemon thread, so that a blocked ``reason`` call cannot delay the command's exit.
+    teller = threading.Thread(target=tell, name="wait reporter", daemon=True)
     teller.start()
     try:
         yield
@@ -80,16 +86,16 @@ def telling(reason: Callable[[], str]) -> Generator[None]:
 
 
 class PatientClient(ControlClient):
-    """Waits until a daemon that was started is ready, and says what takes long."""
+    """A control client that waits for a starting daemon and explains slow calls."""
 
     _is_ready = False
     _is_older = False
-    """The daemon is of a version that cannot say what it runs."""
+    """Whether the daemon is too old to report which build it runs."""
 
     _waits_for = _LOADS
 
     def is_running(self) -> bool:
-        """Tell whether a daemon serves the directory; wait for one that is starting."""
+        """Return whether a daemon serves the directory; wait for one that is starting."""
         with telling(lambda: _LOADS):
             return super().is_running()
 
@@ -97,7 +103,7 @@ class PatientClient(ControlClient):
         """Make a call and return its result.
 
         Raises:
-            DaemonError: the daemon does not run, does not answer in time, or says that it failed.
+            DaemonError: the daemon is not running, times out, or returns an error.
         """
         with telling(self._reason):
             if not self._is_ready and name != "shutdown":
@@ -111,7 +117,7 @@ class PatientClient(ControlClient):
             return super().call(name, **arguments)
 
     def _reason(self) -> str:
-        """Return what is waited for now; of a job's data, how far that is."""
+        """Return the current reason for the wait, with the progress of any data transfer."""
         if self._waits_for is not _PREPARES:
             return self._waits_for
         try:
@@ -124,10 +130,10 @@ class PatientClient(ControlClient):
         return next((reason for reason in reasons if _LACKS_DATA in reason), _PREPARES)
 
     def _wait_until_ready(self) -> None:
-        """Give a daemon that compiles its kernels the time for it.
+        """Wait until the daemon has started and compiled its kernels.
 
         Raises:
-            DaemonError: no daemon runs, or it takes far too long.
+            DaemonError: no daemon is running, or it is not ready within ``START_S``.
         """
         deadline_s = time.monotonic() + START_S
         while doing := self._doing():
@@ -141,7 +147,7 @@ class PatientClient(ControlClient):
             time.sleep(_POLL_S)
 
     def _doing(self) -> str:
-        """Return what a daemon does that is not ready yet; empty if it is, or does not answer."""
+        """Return a starting daemon's activity; empty if it is ready or does not respond."""
         looker = ControlClient(self._state_dir, _LOOK_S)
         try:
             return str(looker.call("starting")["text"])
@@ -149,7 +155,7 @@ class PatientClient(ControlClient):
             if error.exit_code == Exit.NOT_RUNNING:
                 raise
             if error.exit_code != Exit.INCOMPATIBLE:
-                return ""  # the call itself will tell what is wrong
+                return ""  # the actual call reports the error
         self._is_older = True
-        # It is of a version that does not say. Its first event is that it is ready.
+        # An older daemon lacks the "starting" call. Its first event signals that it is ready.
         return "" if looker.call("events", last=1)["newest"] else _COMPILES

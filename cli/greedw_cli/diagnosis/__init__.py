@@ -1,1 +1,1 @@
-"""``doctor``, ``bugreport`` and ``logs``: what is wrong, and what to do."""
+"""The troubleshooting commands ``doctor``, ``bugreport`` and ``logs``."""

@@ -1,4 +1,4 @@
-"""``bugreport``: what a maintainer would ask for, in one file and without secrets."""
+"""``greedw bugreport``: collect diagnostics in one archive, with secrets redacted."""
 
 import contextlib
 import os
@@ -32,7 +32,7 @@ _CALLS: Final = {
     "topology": "topology.json",
     "explain": "plan.json",
 }
-"""What the daemon is asked, and where its answer goes."""
+"""Control calls, and the archive file for each response."""
 
 
 def bugreport(
@@ -50,26 +50,26 @@ def bugreport(
     ] = None,
     state_dir: StateDir = None,
 ) -> None:
-    """Write a file for a bug report: status, events, plan, doctor, settings, log.
+    """Write an archive for a bug report: status, events, plan, doctor, settings, log.
 
-    Invitations and whatever else opens the cluster are taken out. Names and addresses of machines
-    stay in. It works without a daemon, too, with less in it.
+    Invitations, keys and other secrets are redacted; machine names and addresses are not. Without a
+    running daemon, the archive contains less.
     """
     chosen = chosen_state_dir(context, state_dir)
     stamp = time.strftime("%Y%m%d-%H%M%S")
     path = output or Path(f"greedw-bugreport-{stamp}.zip")
     with _create(path) as file, zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
-        explain("Looking at this machine and its daemon ...")
+        explain("Collecting diagnostics from this machine and its daemon ...")
         parts = collect(chosen)
         for name, text in parts.items():
-            # A log may name a path that is no UTF-8.
+            # A log may contain a path that is not valid UTF-8.
             archive.writestr(name, text.encode(errors="backslashreplace"))
     print_line(f"{path}: {', '.join(parts)}.")
-    explain("It names machines and their addresses: look through it before you publish it.")
+    explain("The archive contains machine names and addresses: review it before you publish it.")
 
 
 def collect(state_dir: Path) -> dict[str, str]:
-    """Return the files of a report by name, without secrets."""
+    """Return the redacted contents of a report's files, by file name."""
     client = ControlClient(state_dir, QUICK_S)
     answers = {file: _answer_of(client, call) for call, file in _CALLS.items()}
     pid = answers["status.json"].get("pid")
@@ -88,7 +88,7 @@ def collect(state_dir: Path) -> dict[str, str]:
 
 
 def _answer_of(client: ControlClient, call: str) -> dict[str, Any]:
-    """Return the daemon's answer, or why there is none."""
+    """Return the daemon's response to a call, or the error under the key "missing"."""
     try:
         return client.call(call)
     except DaemonError as error:
@@ -96,7 +96,7 @@ def _answer_of(client: ControlClient, call: str) -> dict[str, Any]:
 
 
 def _settings_here() -> dict[str, Any]:
-    """Return what a daemon that starts now would be told, and by whom."""
+    """Return the settings that a daemon started now would use, with their sources."""
     try:
         return {"settings": described(told_settings({}))}
     except ConfigError as error:
@@ -108,7 +108,7 @@ def _as_text(content: Mapping[str, Any]) -> str:
 
 
 def _create(path: Path) -> BinaryIO:
-    """Create the file, for this user's eyes only; never over another one."""
+    """Create a file with mode 0600; never overwrite an existing one."""
     try:
         descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     except OSError as error:
@@ -120,11 +120,11 @@ def _create(path: Path) -> BinaryIO:
 REMOVED: Final = "(removed)"
 
 _TOKEN: Final = re.compile(r"\bgw[0-9]+(?:-?[0-9a-z]){40,}", re.IGNORECASE)
-"""An invitation, also one of another version, or one that somebody mistyped."""
+"""An invitation token, including mistyped ones and those of other versions."""
 
 _FIELD: Final = re.compile(r'"(?:cluster|secret_hash|token_id)":\s*"([^"]+)"')
-"""Secrets in ``cluster.json`` and ``invites.json``. Whoever knows a cluster's id may dial in where
-connections are not authenticated."""
+"""Secrets in ``cluster.json`` and ``invites.json``. If connections are not authenticated, the
+cluster id is enough to connect."""
 
 
 _KEY: Final = re.compile(
@@ -140,7 +140,10 @@ class Redactor:
 
     @classmethod
     def of(cls, state_dir: Path) -> Self:
-        """Learn the secrets of a state directory; one that cannot be read has told none to us."""
+        """Collect the secrets of a state directory.
+
+        Unreadable files are skipped: this process cannot have obtained their secrets either.
+        """
         found: set[str] = set()
         for name in (CLUSTER, INVITES):
             try:
@@ -155,7 +158,7 @@ class Redactor:
         return cls(frozenset(found))
 
     def __call__(self, text: str) -> str:
-        """Return the text without them."""
+        """Return the text with all secrets replaced."""
         text = _KEY.sub(REMOVED, text)
         for secret in self._secrets:
             text = text.replace(secret, REMOVED)

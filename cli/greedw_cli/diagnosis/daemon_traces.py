@@ -1,4 +1,4 @@
-"""What the system knows of a daemon that runs: how it was started, and where its log goes."""
+"""Read a running daemon's command line, environment and log from the operating system."""
 
 import os
 import shutil
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 LOG_BYTES: Final = 512 * 1024
-"""The newest lines: thousands."""
+"""Bytes to read from the end of the log: several thousand lines."""
 
 _JOURNAL_LINES: Final = 3000
 _JOURNAL_S: Final = 10.0
@@ -17,32 +17,32 @@ _STDERR: Final = 2
 
 
 def start_of(pid: int | None) -> dict[str, Any]:
-    """Return the command line of a daemon and its variables that are greedw's."""
+    """Return a daemon's command line and its ``GREEDW_`` environment variables."""
     if pid is None:
         own = {name: text for name, text in os.environ.items() if name.startswith(_PREFIX)}
-        return {"missing": "no daemon runs", "environment_of_command": own}
+        return {"missing": "no daemon is running", "environment_of_command": own}
     process = Path("/proc") / str(pid)
     try:
         command, environment = (_texts(process / name) for name in ("cmdline", "environ"))
     except OSError as error:
-        return {"missing": f"process {pid} cannot be looked at: {error.strerror}"}
+        return {"missing": f"cannot inspect process {pid}: {error.strerror}"}
     return {"command": command, "environment": [t for t in environment if t.startswith(_PREFIX)]}
 
 
 def stderr_of(pid: int) -> Path:
-    """Return a name for what a daemon logs to, whatever that is."""
+    """Return the /proc path of a daemon's standard error, which receives its log."""
     return Path("/proc") / str(pid) / "fd" / str(_STDERR)
 
 
 def is_of_a_user(pid: int) -> bool:
-    """Tell whether a service is one of a user's own systemd, not of the machine's."""
+    """Return whether a process belongs to a systemd user instance, not the system one."""
     return "/user@" in (Path("/proc") / str(pid) / "cgroup").read_text(encoding="utf-8")
 
 
 def log_of(pid: int | None) -> str:
-    """Return the newest lines that a daemon has logged, or why they are not known."""
+    """Return the end of a daemon's log, or the reason why it is unavailable."""
     if pid is None:
-        return "(no daemon runs)\n"
+        return "(no daemon is running)\n"
     target = stderr_of(pid)
     try:
         if not stat.S_ISREG(target.stat().st_mode):
@@ -55,20 +55,20 @@ def log_of(pid: int | None) -> str:
 
 
 def _journal_of(pid: int) -> str:
-    """Ask the journal, where a service's log goes."""
+    """Return a process's log from the systemd journal."""
     journalctl = shutil.which("journalctl")
     if journalctl is None:
         return "(the log goes to a terminal or a pipe)\n"
     command = [journalctl, f"_PID={pid}", "--no-pager", "--output=short-iso"]
     try:
-        done = subprocess.run(  # noqa: S603 - a program of the system, and a number
+        done = subprocess.run(  # noqa: S603 - system program, numeric argument
             [*command, f"--lines={_JOURNAL_LINES}"],
             capture_output=True,
             timeout=_JOURNAL_S,
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return f"(journalctl did not answer within {_JOURNAL_S:.0f} s)\n"
+        return f"(journalctl did not respond within {_JOURNAL_S:.0f} s)\n"
     return (done.stdout + done.stderr)[-LOG_BYTES:].decode(errors="replace")
 
 

@@ -1,4 +1,4 @@
-"""``doctor``: whether this machine is fit for its cluster, and what to do where it is not."""
+"""``greedw doctor``: check this machine and its links, and suggest fixes."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,7 +24,7 @@ def doctor(
         typer.Argument(
             metavar="[PEER]",
             show_default=False,
-            help="Check only the link to this one: a member's name, or HOST:PORT.",
+            help="Check only the link to this peer: a member's name, or HOST:PORT.",
         ),
     ] = None,
     *,
@@ -33,8 +33,8 @@ def doctor(
 ) -> None:
     """Check this machine, its daemon and the links to its peers.
 
-    Each line says ok, warn or fail, and what to do. Peers are asked to connect back. It also works
-    without a daemon. The exit code is 7 if something fails.
+    Each check prints ok, warn or fail, with a suggested fix. Peers are asked to connect back. Also
+    works without a running daemon. The exit code is 7 if any check fails.
     """
     chosen = chosen_state_dir(context, state_dir)
     found: list[Finding] = []
@@ -50,12 +50,12 @@ def doctor(
 
 
 def examine(state_dir: Path) -> Iterator[Finding]:
-    """Look at everything; some of it takes seconds."""
+    """Run all checks; some take several seconds."""
     yield from machine_findings(state_dir)
     yield from daemon_findings(state_dir)
 
 
 def as_answer(found: list[Finding]) -> dict[str, object]:
-    """Return findings as the object of a ``--json`` answer."""
+    """Return findings as the object that ``--json`` prints."""
     fails = any(finding.verdict is Verdict.FAIL for finding in found)
     return {"schema": SCHEMA, "fit": not fails, "findings": msgspec.to_builtins(found)}

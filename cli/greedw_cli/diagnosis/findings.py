@@ -1,4 +1,4 @@
-"""What ``doctor`` finds: one line each, ok, warn or fail, and what to do."""
+"""Results of ``doctor`` checks: a verdict, a message and a suggested fix."""
 
 from enum import StrEnum
 from typing import Final
@@ -9,16 +9,16 @@ from greedw_p2p.errors import ConfigError, DaemonError
 
 
 class Verdict(StrEnum):
-    """How a thing is."""
+    """The outcome of a check."""
 
     OK = "ok"
     WARN = "warn"
-    """It works, but not as well as it could, or not for long."""
+    """Working, but degraded or likely to fail soon."""
     FAIL = "fail"
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One thing that was looked at; ``advice`` says what to do unless it is ok."""
+    """The result of one check; ``advice`` suggests a fix, if one is needed."""
 
     verdict: Verdict
     subject: str
@@ -30,17 +30,17 @@ _SUBJECT_CHARS: Final = 13
 
 
 def ok(subject: str, text: str) -> Finding:
-    """Return that all is well."""
+    """Return a finding for a check that passed."""
     return Finding(Verdict.OK, subject, text)
 
 
 def warn(subject: str, text: str, advice: str) -> Finding:
-    """Return what is not as it should be, and works."""
+    """Return a finding for something that works but needs attention."""
     return Finding(Verdict.WARN, subject, text, advice)
 
 
 def fail(subject: str, text: str, advice: str) -> Finding:
-    """Return what does not work."""
+    """Return a finding for a check that failed."""
     return Finding(Verdict.FAIL, subject, text, advice)
 
 
@@ -50,7 +50,7 @@ def failure(subject: str, error: ConfigError | DaemonError) -> Finding:
 
 
 def lines_of(finding: Finding) -> list[str]:
-    """Return a finding for people; the advice is on a line of its own."""
+    """Format a finding for display, with the advice on a separate line."""
     lines = [f"{finding.verdict:<5} {finding.subject:<{_SUBJECT_CHARS}} {finding.text}"]
     if finding.advice:
         lines.append(f"{'':5} {'':{_SUBJECT_CHARS}} {finding.advice}")

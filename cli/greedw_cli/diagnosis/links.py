@@ -1,4 +1,4 @@
-"""What ``doctor`` finds out with the daemon's help, or by dialling a peer."""
+"""``doctor`` checks of the daemon, its port and the links to its peers."""
 
 import asyncio
 import socket
@@ -28,23 +28,23 @@ from greedw_p2p.node.status import MemberStatus, NodeStatus
 from greedw_p2p.node.telling.explanation import RateStatus
 
 AHEAD_MS_MAX: Final = 2_000
-"""Clocks that differ by more are not set by any time server."""
+"""A larger clock offset means that the clocks are not synchronized by a time server."""
 
 _DIALS: Final = 3
 _DIAL_S: Final = 3.0
 _ASSUMED: Final = "assumed"
 _HEARD: Final = "alive", "leaving"
-"""States of members that are heard now."""
+"""States of members that are currently reachable."""
 
 
 class _Answer(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``examine``."""
+    """The daemon's response to the call ``examine``."""
 
     peers: tuple[PeerLink, ...]
 
 
 def daemon_findings(state_dir: Path) -> Iterator[Finding]:
-    """Look at the daemon, its port, its cluster and the links to all peers."""
+    """Check the daemon, its port, its cluster and the links to all peers."""
     client = PatientClient(state_dir, QUICK_S)
     try:
         status = client.call("status")
@@ -59,7 +59,7 @@ def daemon_findings(state_dir: Path) -> Iterator[Finding]:
     for concern in concerns_of(status):
         yield warn(concern.subject, concern.text, concern.advice)
     if not status["prepared"]:
-        yield warn("cluster", "this machine is in none yet", str(status["pause"]))
+        yield warn("cluster", "this machine is not in a cluster yet", str(status["pause"]))
         yield port_finding(str(status["listening"]), ())
         return
     yield cluster_finding(status)
@@ -79,7 +79,7 @@ def daemon_findings(state_dir: Path) -> Iterator[Finding]:
 
 
 def free_port_finding(state_dir: Path) -> Finding:
-    """Try whether a daemon could listen where it is told to."""
+    """Check whether a daemon could listen on its configured address."""
     try:
         listen = read_settings(told_settings({"state-dir": str(state_dir)})).listen
         check_port(*listen)
@@ -93,11 +93,13 @@ def version_finding(running: str) -> Finding:
     own = version("greedw-p2p")
     if running == own:
         return ok("daemon", f"runs greedw {running}")
-    return fail("daemon", f"runs greedw {running}, this command is of {own}", "restart greedwd")
+    return fail(
+        "daemon", f"runs greedw {running}, but this command is version {own}", "restart greedwd"
+    )
 
 
 def cluster_finding(status: dict[str, Any]) -> Finding:
-    """Say in a line how the cluster is."""
+    """Summarize the cluster's health in one finding."""
     node = convert(status, NodeStatus)
     verdict = verdict_of(node)
     text = f"{verdict}, {figures.plural(len(node.members), 'member')}"
@@ -105,11 +107,11 @@ def cluster_finding(status: dict[str, Any]) -> Finding:
         return ok("cluster", text)
     text = f"{text}: {node.pause}" if node.pause else text
     make = fail if verdict == "frozen" else warn
-    return make("cluster", text, "greedw status says what to do")
+    return make("cluster", text, "greedw status shows what to do")
 
 
 def unheard_of(members: Iterable[MemberStatus]) -> dict[str, str]:
-    """Return the other members that are not heard now, with how long that is so."""
+    """Return the unreachable members by name, each with text for the outage's duration."""
     return {
         member.name: "" if member.heard_ms is None else f" for {figures.age(member.heard_ms)}"
         for member in members
@@ -124,77 +126,78 @@ def port_finding(
     is_cut_off: bool = False,
     has_open_member: bool = True,
 ) -> Finding:
-    """Judge by what peers say who were asked to dial this machine.
+    """Evaluate the results of peers' attempts to connect back to this machine.
 
-    Who is connected with it all the same was dialled by it: it takes part like any other.
+    A peer that cannot connect back is still connected, because this machine dialed it. This machine
+    then participates like any other member.
 
     Args:
-        address: where this machine listens.
-        links: the connected peers, with what they say.
-        is_cut_off: whether there are members elsewhere, and the address is one of loopback.
-        has_open_member: whether any member can be dialled by others.
+        address: the address that this machine listens on.
+        links: the connected peers, with their results.
+        is_cut_off: whether the address is a loopback address although there are remote members.
+        has_open_member: whether any member accepts incoming connections.
     """
     refused = [f"{link.name} ({link.answer.refusal})" for link in links if link.answer.refusal]
     reached = [link.name for link in links if link.answer.refusal == ""]
     host, port = parse_listen(address, "the address")
     if is_loopback(host) and (refused or is_cut_off):
-        what = f" by {figures.listing(refused)}" if refused else f": {ONLY_HERE}"
-        return fail("port", f"{address} cannot be dialled{what}", LISTEN_HINT)
+        what = f" from {figures.listing(refused)}" if refused else f": {ONLY_HERE}"
+        return fail("port", f"{address} is not reachable{what}", LISTEN_HINT)
     if refused or not has_open_member:
         return _closed_finding(address, port, refused, reached, has_open_member=has_open_member)
     if reached:
-        return ok("port", f"{address} is dialled by {figures.listing(reached)}")
+        return ok("port", f"{address} is reachable from {figures.listing(reached)}")
     if is_loopback(host):
-        return ok("port", f"{address}, which only this machine reaches (greedwd --listen)")
+        return ok("port", f"{address}, reachable only from this machine (greedwd --listen)")
     advice = f"try from another machine: greedw doctor {address}"
-    return warn("port", f"no peer is there to dial {address}", advice)
+    return warn("port", f"no peer is available to test {address}", advice)
 
 
 def _closed_finding(
     address: str, port: int, refused: list[str], reached: list[str], *, has_open_member: bool
 ) -> Finding:
-    """Say what it means that not everybody can dial this machine, and how to change it."""
+    """Explain the effect of peers being unable to connect to this machine, and the fix."""
     to_open = (
-        f"let TCP port {port} in, here (ufw allow {port}/tcp) and in the router, which must forward"
-        " it to this machine; or tell peers another address: greedwd --advertise"
+        f"open TCP port {port} here (ufw allow {port}/tcp) and forward it to this machine in the "
+        "router; or advertise another address: greedwd --advertise"
     )
     if not has_open_member:
-        text = "no member can be dialled by others, so they cannot connect with each other"
-        return fail("port", text, f"on one machine at least, {to_open}")
-    text = f"{address} cannot be dialled by {figures.listing(refused)}"
+        text = "no member accepts incoming connections, so members cannot connect to each other"
+        return fail("port", text, f"on at least one machine, {to_open}")
+    text = f"{address} is not reachable from {figures.listing(refused)}"
     if reached:
-        advice = f"this machine dials them itself. To let them in, {to_open}"
+        advice = f"this machine connects to them instead. To accept their connections, {to_open}"
         return warn("port", text, advice)
-    text = f"dials out only: {text}"
+    text = f"outbound only: {text}"
     advice = (
-        "It takes part like any other, and meets others of its kind through machines that can be "
-        f"dialled. To be one, {to_open}"
+        "It participates normally, and reaches other outbound-only members through machines that "
+        f"accept connections. To accept connections, {to_open}"
     )
     return Finding(Verdict.OK, "port", text, advice)
 
 
 def dials_only_line(client: ControlClient) -> str:
-    """Say that a machine which has just joined can only dial out, empty where others can dial it.
+    """Return a note if no peer can connect to this newly joined machine; else empty.
 
     Raises:
-        DaemonError: its daemon does not answer.
+        DaemonError: the daemon does not respond.
     """
     answers = [link.answer for link in convert(client.call("examine"), _Answer).peers]
     told = [answer.refusal for answer in answers if answer.refusal is not None]
     if not told or not all(told):
         return ""
     return (
-        "It can only dial out: a router or firewall keeps others from dialling it. That works; "
-        "greedw doctor says what it means."
+        "It can only connect outbound: a router or firewall blocks incoming connections. This is "
+        "supported; greedw doctor has the details."
     )
 
 
 def link_findings(
     links: Sequence[PeerLink], unheard: Mapping[str, str] | None = None
 ) -> Iterator[Finding]:
-    """Judge large packets, clocks, and each link, by what peers have answered just now.
+    """Check large packets, clocks and each link, using the peers' latest responses.
 
-    ``unheard`` are those that are connected, and not heard at all any more, with since when.
+    ``unheard`` maps peers that are connected but send no heartbeats to the outage's duration.
     """
     if not links:
         return
@@ -205,21 +208,21 @@ def link_findings(
     if silent:
         yield fail(
             "packets",
-            f"{figures.listing(silent)} did not answer a message of {size}, though connected",
-            "a tunnel on the way may lose full packets: try a smaller MTU on that interface "
+            f"{figures.listing(silent)} did not respond to a message of {size}, although connected",
+            "a tunnel on the path may drop full-size packets: try a smaller MTU on that interface "
             "(ip link set dev NAME mtu 1280)",
         )
     elif answered:
         whom = figures.listing([link.name for link in answered]) if gone else "every peer"
-        yield ok("packets", f"{size} at once pass to {whom} and back")
+        yield ok("packets", f"a message of {size} reaches {whom} and returns")
     yield clock_finding(links)
     for link in links:
         if link.answer.refusal is None:
             since = gone.get(link.name, "")
-            what = f"not heard{since}" if link.name in gone else "connected, and does not answer"
+            what = f"unreachable{since}" if link.name in gone else "connected, but not responding"
             yield warn(f"to {link.name}", what, "on that machine: greedw doctor")
             continue
-        rtt = "round trip unknown" if link.rtt_ms is None else f"{figures.millis(link.rtt_ms)} RTT"
+        rtt = "RTT unknown" if link.rtt_ms is None else f"{figures.millis(link.rtt_ms)} RTT"
         yield ok(
             f"to {link.name}",
             f"{rtt}, sends {_rate(link.sends)}, receives {_rate(link.receives)}",
@@ -235,21 +238,25 @@ def clock_finding(links: Sequence[PeerLink]) -> Finding:
         if abs(ms) > AHEAD_MS_MAX
     ]
     if wrong:
-        advice = (
-            "set the clocks by a time server (timedatectl set-ntp true): tokens and logs use them"
-        )
+        advice = "synchronize the clocks (timedatectl set-ntp true): tokens and logs depend on them"
         return warn("clock", figures.listing(wrong), advice)
     if not ahead:
-        return warn("clock", "no peer has told its own", "greedw status says who is heard")
+        return warn(
+            "clock",
+            "no peer has reported its clock",
+            "greedw status shows which members are reachable",
+        )
     most = max(abs(ms) for ms in ahead.values())
     whose = (
-        "every peer's" if len(ahead) == len(links) else f"the clocks of {figures.listing([*ahead])}"
+        "every peer's clock"
+        if len(ahead) == len(links)
+        else f"the clocks of {figures.listing([*ahead])}"
     )
     return ok("clock", f"within {figures.millis(most)} of {whose}")
 
 
 def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
-    """Look at one peer: a member by its name, or whatever listens at an address."""
+    """Check one peer, given as a member's name or as an address."""
     if ":" in peer or peer.replace(".", "").isdigit():
         try:
             address = Address(*parse_listen(peer, "PEER"))
@@ -263,8 +270,8 @@ def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
     if not found:
         others = [member.name for member in node.members if not member.is_self]
         raise DaemonError(
-            f"no other member is called {peer!r}",
-            hint=f"give one of {', '.join(others) or '(there is none)'}, or an address HOST:PORT",
+            f"no other member is named {peer!r}",
+            hint=f"specify one of {', '.join(others) or '(none)'}, or an address HOST:PORT",
             exit_code=Exit.WRONG_USAGE,
         )
     yield dial_finding(Address(*parse_listen(found[0].address, "the address")))
@@ -273,42 +280,49 @@ def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
         yield port_finding(node.address, links)
         yield from link_findings(links, unheard_of(node.members))
     else:
-        yield fail("link", f"{peer} is not connected", "greedw status says since when")
+        yield fail("link", f"{peer} is not connected", "greedw status shows since when")
 
 
 def dial_finding(address: Address) -> Finding:
-    """Dial an address some times; the quickest answer is the round trip."""
+    """Connect to an address several times; the fastest attempt gives the round-trip time."""
     took_s: list[float] = []
     for _ in range(_DIALS):
         began_s = time.monotonic()
         try:
             socket.create_connection((address.host, address.port), _DIAL_S).close()
         except OSError as error:
-            reason = error.strerror or f"no answer within {_DIAL_S:g} s"
+            reason = error.strerror or f"no response within {_DIAL_S:g} s"
             return fail(
                 "dial",
                 f"{address} cannot be reached: {reason.lower()}",
-                f"see that greedwd runs there, listens on that address, and that TCP port "
-                f"{address.port} is let in (on that machine: greedw doctor)",
+                "check that greedwd is running there, listens on that address, and that TCP port "
+                f"{address.port} is open (on that machine: greedw doctor)",
             )
         took_s.append(time.monotonic() - began_s)
-    return speaker_finding(address, f"answers in {figures.millis(1000 * min(took_s))}")
+    return speaker_finding(address, f"responds in {figures.millis(1000 * min(took_s))}")
 
 
 def speaker_finding(address: Address, answers: str) -> Finding:
-    """Say who it is that answers at an address: not every program there is a daemon."""
+    """Check that the service at an address is a greedw daemon."""
     try:
         speaker = asyncio.run(find_speaker(address))
     except PeerError as error:
-        return fail("dial", f"{address} {answers}, then no more: {error}", "try again")
-    holder = f"see on that machine who has the port: ss -ltnp 'sport = :{address.port}'"
+        return fail("dial", f"{address} {answers}, then fails: {error}", "try again")
+    holder = (
+        f"check on that machine which process owns the port: ss -ltnp 'sport = :{address.port}'"
+    )
     if speaker is SpeakerKind.SILENT:
-        return fail("dial", f"{address} takes connections, but does not speak", holder)
+        return fail("dial", f"{address} accepts connections, but sends nothing", holder)
     if speaker is SpeakerKind.STRANGER:
-        return fail("dial", f"{address} {answers}, but is no daemon of greedw", holder)
+        return fail("dial", f"{address} {answers}, but is not a greedw daemon", holder)
     if speaker is SpeakerKind.HANGS_UP:
-        advice = f"greedwd does so while it is in no cluster (greedw join there); else {holder}"
-        return warn("dial", f"{address} takes connections, and hangs up without a word", advice)
+        advice = (
+            "greedwd does this until it is in a cluster (run greedw join there); otherwise "
+            f"{holder}"
+        )
+        return warn(
+            "dial", f"{address} accepts connections, but closes them without a response", advice
+        )
     how = "with TLS" if speaker is SpeakerKind.SECURED else "without encryption"
     return ok("dial", f"{address} {answers}, {how}")
 
@@ -316,5 +330,5 @@ def speaker_finding(address: Address, answers: str) -> Finding:
 def _rate(rate: RateStatus | None) -> str:
     is_known = rate is not None and rate.source != _ASSUMED
     return (
-        figures.rate(rate.mbit) if rate is not None and is_known else "at a rate not measured yet"
+        figures.rate(rate.mbit) if rate is not None and is_known else "at an unmeasured bandwidth"
     )

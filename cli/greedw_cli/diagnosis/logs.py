@@ -1,4 +1,4 @@
-"""``logs``: what the daemon has logged, from the journal or from the file that it writes to."""
+"""``greedw logs``: show the daemon's log, from the systemd journal or its log file."""
 
 import os
 import signal
@@ -27,37 +27,37 @@ def logs(
         bool, typer.Option("--follow", "-f", help="Keep showing new lines, until Ctrl-C.")
     ] = False,
     lines: Annotated[
-        int, typer.Option("--lines", "-n", min=0, metavar="N", help="Begin with the newest N.")
+        int, typer.Option("--lines", "-n", min=0, metavar="N", help="Show the last N lines.")
     ] = 100,
     state_dir: StateDir = None,
 ) -> None:
-    """Show the log of the daemon: the journal of its service, or the file that it writes.
+    """Show the daemon's log, from the systemd journal or its log file.
 
-    greedw events shows what happened in the cluster, without the details.
+    greedw events shows what happened in the cluster, in less detail.
     """
     directory = chosen_state_dir(context, state_dir)
-    # Asked for nothing: a daemon that hangs is when its log is wanted.
+    # Makes no control call, because the log is needed most when the daemon hangs.
     if PatientClient(directory, QUICK_S).is_running():
         command = command_of_running(int((directory / LOCK).read_text(encoding="ascii")))
     else:
         command = _command_of_service(directory)
     command += [f"--lines={lines}", *(["--follow"] if follow else [])]
-    # Python ignores SIGPIPE; both ways of showing the log should end when their reader does.
+    # Python ignores SIGPIPE; restore it so that both tail and journalctl end with their reader.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     try:
         if command[0] == _TAIL:
             raise typer.Exit(_relay([*command, *([f"--pid={os.getpid()}"] if follow else [])]))
         # Without --all, journalctl shows a message with control characters as "[blob data]". It
         # lets bidirectional controls through, but the daemon escapes those in its log.
-        os.execvp(command[0], command)  # noqa: S606 - a program of the system
+        os.execvp(command[0], command)  # noqa: S606 - a system program
     except FileNotFoundError:
-        raise DaemonError(f"this machine has no {command[0]}") from None
+        raise DaemonError(f"{command[0]} is not installed on this machine") from None
 
 
 def _relay(command: list[str]) -> int:
     """Print a command's output with control characters escaped, and return its exit code.
 
-    A log file may hold them: older versions and other programs may have written to it.
+    A log file may contain control characters written by older versions or other programs.
     """
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:  # noqa: S603 - tail
         assert process.stdout is not None
@@ -70,40 +70,42 @@ def _relay(command: list[str]) -> int:
 
 
 def command_of_running(pid: int) -> list[str]:
-    """Return what shows the log of a daemon that runs.
+    """Return the command that shows a running daemon's log.
 
     Raises:
-        DaemonError: that cannot be seen, or it goes where nothing can be read again.
+        DaemonError: the log's destination cannot be determined or cannot be read back.
     """
     target = stderr_of(pid)
     try:
         mode = target.stat().st_mode
-    except OSError as error:  # it has ended this moment, or runs in another container
+    except OSError as error:  # the process just exited, or is in another container
         raise DaemonError(
-            f"cannot see where process {pid} logs to: {(error.strerror or str(error)).lower()}",
-            hint="is the daemon still there? greedw status",
+            f"cannot find the log of process {pid}: {(error.strerror or str(error)).lower()}",
+            hint="check that the daemon is still running: greedw status",
         ) from error
     if stat.S_ISREG(mode):
         return [_TAIL, str(target)]
     if stat.S_ISSOCK(mode):
         return _journal(user=is_of_a_user(pid))
     raise DaemonError(
-        f"the daemon logs to {target.readlink()}, from where nothing can be read again",
+        f"the daemon logs to {target.readlink()}, which cannot be read back",
         hint="greedw events shows what has happened. To keep the log, start the daemon with"
         " 2>>FILE, or as a service: greedw service install",
     )
 
 
 def _command_of_service(directory: Path) -> list[str]:
-    """Return what shows the log of the service that is installed here, the user's own first."""
+    """Return the command that shows the installed service's log; prefer a user service."""
     for user in (True, False):
         if unit_path(user=user).exists():
-            explain(f"No daemon runs on {directory}. This is the log of the service:")
+            explain(f"No daemon is running on {directory}. Showing the log of the service:")
             return _journal(user=user)
     raise DaemonError(
-        f"no daemon runs on {directory}, and there is no service whose log could be shown",
-        hint="a daemon that is started by hand logs to its standard error; to keep that:"
-        f" greedwd --state-dir {directory} 2>>FILE",
+        f"no daemon is running on {directory}, and no service is installed",
+        hint=(
+            "a daemon that is started manually logs to standard error; to keep the log: greedwd "
+            f"--state-dir {directory} 2>>FILE"
+        ),
         exit_code=Exit.NOT_RUNNING,
     )
 

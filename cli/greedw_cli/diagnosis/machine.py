@@ -1,4 +1,4 @@
-"""What ``doctor`` looks at on this machine alone; no daemon need run."""
+"""``doctor`` checks of the local machine, which need no running daemon."""
 
 import os
 import platform
@@ -20,18 +20,18 @@ from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.limits import MIB
 
 EMBEDDED: Final = {"digits": MNIST_2NN, "definitions": TEXT_CNN, "graph": PAGERANK}
-"""The data sets that come with greedw, each with a kind of job that uses it."""
+"""The built-in data sets, each with a job kind that uses it."""
 
 _LIBRARIES: Final = ("numpy", "numba", "msgspec", "uvloop")
 _LITTLE_BYTES: Final = 1024 * MIB
-"""Room for the checkpoints of some jobs, and for what else writes to that disk."""
+"""Free space below which doctor warns: enough for several jobs' checkpoints and other writers."""
 
 _TOO_LITTLE_BYTES: Final = 64 * MIB
 _STEPS: Final = 50
 
 
 class ComputingCheck(NamedTuple):
-    """What a process of its own found out by computing."""
+    """Kernel cache statistics and throughput from a short training run in a subprocess."""
 
     compiled: int
     loaded: int
@@ -41,7 +41,7 @@ class ComputingCheck(NamedTuple):
 
 
 def machine_findings(state_dir: Path) -> Iterator[Finding]:
-    """Look at versions, kernels, data and disk, and at what else the daemon needs."""
+    """Check versions, kernels, the daemon's system requirements, data and disk space."""
     keep_in(state_dir)
     yield ok("versions", ", ".join(f"{name} {number}" for name, number in versions().items()))
     yield from kernel_findings()
@@ -51,15 +51,15 @@ def machine_findings(state_dir: Path) -> Iterator[Finding]:
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of greedw and of what computes and talks for it."""
+    """Return the versions of greedw, Python, and the compute and network libraries."""
     found = {"greedw": version("greedw-p2p"), "Python": platform.python_version()}
     return found | {name: version(name) for name in _LIBRARIES}
 
 
 def compute() -> ComputingCheck:
-    """Train for some steps, and tell how that went."""
+    """Train for a few steps, and return the throughput and kernel cache statistics."""
     pace = own_pace(MNIST_2NN, _STEPS)
-    # Not at the top: it brings numba, for which no other command should wait.
+    # Imported lazily: it loads numba, which would slow down other commands.
     from greedw_p2p.kernels.compiled import tally  # noqa: PLC0415
     from greedw_p2p.kernels.vectors import LANES  # noqa: PLC0415
 
@@ -68,19 +68,19 @@ def compute() -> ComputingCheck:
 
 
 def kernel_findings(trial: Callable[[], ComputingCheck] = compute) -> Iterator[Finding]:
-    """Train a little in another process, which may die of it.
+    """Check the kernels by training briefly in a subprocess, which may crash.
 
-    Where memory may not be made executable (systemd's MemoryDenyWriteExecute), LLVM ends the
-    process that asks for it.
+    If executable memory is forbidden (systemd's MemoryDenyWriteExecute), LLVM aborts the process
+    that requests it.
     """
     try:
-        with Pool(2) as pool:  # a pool of one would be this very process
+        with Pool(2) as pool:  # a pool of one would run in this process
             (found,) = pool.map(_carry_out, trial, (1,))
     except (ImportError, OSError, RuntimeError) as error:
         yield fail(
             "kernels",
             f"compiled code does not run here: {error}",
-            "install numba and llvmlite anew; a service must not set MemoryDenyWriteExecute",
+            "reinstall numba and llvmlite; a service must not set MemoryDenyWriteExecute",
         )
         return
     yield from judge_kernels(found)
@@ -91,24 +91,24 @@ def _carry_out(trial: Callable[[], ComputingCheck], _number: int) -> ComputingCh
 
 
 def judge_kernels(found: ComputingCheck) -> Iterator[Finding]:
-    """Say what the figures of ``compute`` mean."""
+    """Convert the result of ``compute`` into findings."""
     pace = f"{found.samples_per_s:,.0f} digits/s on one of {os.cpu_count()} processors"
     if found.lanes:
-        yield ok("processor", f"{pace} ({MNIST_2NN}), {found.lanes} floats at a time")
+        yield ok("processor", f"{pace} ({MNIST_2NN}), SIMD width {found.lanes}")
     else:
         yield warn(
             "processor",
-            f"{pace}; it has no fused multiply-add, so that plain numpy computes",
-            "a virtual machine may hide it: let it have the host's own processor type",
+            f"{pace}; it has no fused multiply-add, so models use plain numpy",
+            "a virtual machine may hide this feature: configure it to use the host's CPU type",
         )
     if found.cache:
-        kept = f"{found.loaded} found compiled, {found.compiled} compiled now"
-        yield ok("kernels", f"{kept}, kept in {found.cache}")
+        kept = f"{found.loaded} loaded from the cache, {found.compiled} compiled"
+        yield ok("kernels", f"{kept}; cache in {found.cache}")
     else:
         yield warn(
             "kernels",
-            "compiled code cannot be kept, so that each start compiles anew",
-            "set NUMBA_CACHE_DIR to a folder that this user may write to",
+            "compiled code cannot be cached, so every start recompiles it",
+            "set NUMBA_CACHE_DIR to a directory that this user can write to",
         )
 
 
@@ -117,22 +117,24 @@ def data_finding() -> Finding:
     try:
         digests = {name: open_data(kind, "").digest.hex() for name, kind in EMBEDDED.items()}
     except ConfigError as error:
-        return fail("data", str(error), "the installation is damaged: install greedw anew")
+        return fail("data", str(error), "the installation is damaged: reinstall greedw")
     return ok("data", ", ".join(f"{name} {digest}" for name, digest in digests.items()))
 
 
 def disk_finding(state_dir: Path) -> Finding:
-    """Look for room where checkpoints go."""
+    """Check write access and free space in the state directory, which holds checkpoints."""
     place = next(path for path in (state_dir, *state_dir.parents) if os.path.exists(path))
     if not os.access(place, os.W_OK):
         advice = "run the command as the user that the daemon runs as, or choose another directory"
-        return fail("disk", f"this user may not write to {place}", advice)
+        return fail("disk", f"this user cannot write to {place}", advice)
     try:
         free = shutil.disk_usage(place).free
     except OSError as error:
-        return failure("disk", ConfigError(f"cannot look at {place}: {error.strerror}"))
+        return failure(
+            "disk", ConfigError(f"cannot determine the free space in {place}: {error.strerror}")
+        )
     text = f"{figures.size(free)} free for {state_dir}"
     if free >= _LITTLE_BYTES:
         return ok("disk", text)
-    advice = "make room, or keep fewer checkpoints: greedwd --keep-checkpoints 1"
+    advice = "free up space, or keep fewer checkpoints: greedwd --keep-checkpoints 1"
     return (warn if free >= _TOO_LITTLE_BYTES else fail)("disk", text, advice)

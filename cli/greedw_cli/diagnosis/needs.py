@@ -1,4 +1,4 @@
-"""What ``doctor`` finds out by doing what the daemon does, with the daemon's own code."""
+"""``doctor`` checks of the daemon's system requirements, using the daemon's own code."""
 
 import asyncio
 import os
@@ -29,8 +29,8 @@ _ANSWER_S: Final = 5.0
 _DAY_S: Final = 86_400.0
 
 _WORKER_ADVICE: Final = (
-    "greedwd computes in a process of its own, in memory that it shares: look for a sandbox that "
-    "forbids memfd_create or pidfd_open (Linux 5.3 has them), and for limits (ulimit -a)"
+    "greedwd computes in a worker process with shared memory: check for a sandbox that blocks "
+    "memfd_create or pidfd_open (Linux 5.3 or later), and for resource limits (ulimit -a)"
 )
 
 
@@ -42,14 +42,14 @@ def need_findings(state_dir: Path) -> Iterator[Finding]:
 
 
 class _Nobody:
-    """Is told all that a worker reports, and needs none of it."""
+    """A worker listener that ignores all reports."""
 
     def __getattr__(self, _name: str) -> Callable[..., None]:
         return lambda *_, **__: None
 
 
 def worker_finding() -> Finding:
-    """Have a worker open a job, in sealed shared memory, and watch it end."""
+    """Check that a worker can open a job in sealed shared memory and then exit."""
     began_s = time.monotonic()
     try:
         nbytes = uvloop.run(_open_job())
@@ -74,15 +74,15 @@ async def _open_job() -> int:
 
 
 def socket_finding(state_dir: Path) -> Finding:
-    """Serve a control socket where the daemon would, and ask it something."""
+    """Check that a control socket works in the state directory's file system."""
     place = next(path for path in (state_dir, *state_dir.parents) if os.path.exists(path))
     try:
         with tempfile.TemporaryDirectory(prefix="greedw-doctor-", dir=place) as folder:
             uvloop.run(_serve_once(Path(folder)))
     except (GreedwError, OSError) as error:
-        advice = "the file system there may know no sockets: choose a directory on a local disk"
-        return fail("socket", f"commands could not reach a daemon of {state_dir}: {error}", advice)
-    return ok("socket", f"commands can reach a daemon of {state_dir}")
+        advice = "the file system may not support Unix sockets: choose a directory on a local disk"
+        return fail("socket", f"commands could not reach a daemon in {state_dir}: {error}", advice)
+    return ok("socket", f"commands can reach a daemon in {state_dir}")
 
 
 async def _serve_once(folder: Path) -> None:
@@ -98,15 +98,17 @@ async def _serve_once(folder: Path) -> None:
 
 
 def time_finding(now_s: Callable[[], float] = time.time) -> Finding:
-    """Read the clocks; a board without a battery starts in the past."""
+    """Check the clocks; a board without a battery-backed clock boots with a past date."""
     try:
         boot_time_s()
     except OSError as error:
-        advice = "a sandbox or an emulated kernel withholds it: run greedwd outside of that"
-        return fail("time", f"the clock of this machine's start: {error.strerror}", advice)
+        advice = "a sandbox or an emulated kernel may block it: run greedwd outside the sandbox"
+        return fail("time", f"cannot read the boot-time clock: {error.strerror}", advice)
     now = now_s()
     text = f"{datetime.fromtimestamp(now, UTC):%Y-%m-%d %H:%M} UTC"
     if now < Path(__file__).stat().st_mtime - _DAY_S:
-        advice = "others would refuse its certificates: set the clock, or wait for the time server"
+        advice = (
+            "peers would reject its certificates: set the clock, or wait for time synchronization"
+        )
         return warn("time", f"{text}, which is before greedw was installed", advice)
     return ok("time", text)

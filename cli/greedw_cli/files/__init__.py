@@ -1,1 +1,1 @@
-"""``check``: what greedw makes of a file."""
+"""``greedw check``: validate a program or a data file."""

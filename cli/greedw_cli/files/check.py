@@ -1,4 +1,4 @@
-"""``check``: what greedw makes of a file, at once, without a cluster or a daemon."""
+"""``greedw check``: validate and describe a file, without a cluster or a daemon."""
 
 from pathlib import Path
 from typing import Annotated, Final, NoReturn
@@ -32,16 +32,18 @@ def check(
         Path,
         typer.Argument(
             metavar="FILE",
-            help="A table of texts, a graph, a folder of images, word vectors, names of nodes, a"
-            " file for --config, greedw.toml, a token; or a Python file that defines model(),"
-            " data() and loss(model, batch).",
+            help=(
+                "A table of texts, a graph, a directory of images, word vectors, node names, a "
+                "file for --config, greedw.toml, a token; or a Python file that defines model(), "
+                "data() and loss(model, batch)."
+            ),
         ),
     ],
     arguments: Arguments = None,
     *,
     kind: Annotated[
         FileKind | None,
-        typer.Option(show_default=False, help="What the file is, where it does not tell itself."),
+        typer.Option(show_default=False, help="The kind of file. Default: detect it."),
     ] = None,
     texts: Annotated[
         Path | None,
@@ -50,7 +52,7 @@ def check(
             metavar="FILE",
             exists=True,
             show_default=False,
-            help="Texts for whose words the file should have vectors.",
+            help="Texts whose vocabulary the word vectors should cover.",
         ),
     ] = None,
     extra: Extra = None,
@@ -60,7 +62,7 @@ def check(
         typer.Option(
             min=1,
             rich_help_panel=PANEL,
-            help="Samples per round, over all nodes together.",
+            help="Global batch size: samples per round, across all nodes.",
         ),
     ] = PROGRAM_DEFAULTS.batch,
     micro_batch: Annotated[
@@ -70,7 +72,7 @@ def check(
             max=65_536,
             show_default=False,
             rich_help_panel=PANEL,
-            help="Samples that go through the model at once. Default: as in greedw train.",
+            help="Samples per forward and backward pass. Default: as in greedw train.",
         ),
     ] = None,
     seed: Annotated[
@@ -79,30 +81,30 @@ def check(
             min=0,
             max=2**62 - 1,
             rich_help_panel=PANEL,
-            help="Decides initial parameters and order of samples.",
+            help="Seed for the initial parameters and the sample order.",
         ),
     ] = PROGRAM_DEFAULTS.seed,
     optimizer: Annotated[
         OptimizerKind,
-        typer.Option(
-            rich_help_panel=PANEL, help="How parameters are updated: it decides the memory."
-        ),
+        typer.Option(rich_help_panel=PANEL, help="The optimizer, which affects memory use."),
     ] = PROGRAM_DEFAULTS.optimizer,
     precision: Annotated[
         Precision,
-        typer.Option(rich_help_panel=PANEL, help="In which numbers the loss is computed."),
+        typer.Option(
+            rich_help_panel=PANEL, help="Floating-point precision for computing the loss."
+        ),
     ] = Precision.FLOAT32,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Tell what greedw makes of a file, or why it cannot be used.
+    """Validate a program or a data file, and show how greedw reads it.
 
-    A program of your own is started as greedw train starts it, and computes one round on this
-    machine. That shows what would be sent, the memory and time it takes, and what is wrong.
+    Your own program is started as by greedw train, and runs one round on this machine. The result
+    shows what would be sent, the memory and time needed, and any problems.
     """
     if not file.exists():
         _refuse(
-            ConfigError(f"there is no {path_text(file)}", hint="look at the path"), as_json=as_json
+            ConfigError(f"{path_text(file)} does not exist", hint="check the path"), as_json=as_json
         )
     try:
         found = kind or (kind_of(file) if texts is None else FileKind.VECTORS)
@@ -113,7 +115,7 @@ def check(
             check_program(program, use, optimizer, where, as_json=as_json)
             return
         refuse_for_others(path_text(file), with_=extra, arguments=arguments, env=variables)
-        # Not at the top: it brings numpy, which the process that tries a program loads by itself.
+        # Imported lazily: it loads numpy, which a program check needs only in its subprocess.
         from greedw_cli.files.file_facts import facts_of  # noqa: PLC0415
 
         facts = facts_of(file, found, texts)
@@ -129,7 +131,7 @@ def check(
 
 
 def _refuse(error: ConfigError | typer.BadParameter, *, as_json: bool) -> NoReturn:
-    """Say why a file cannot be used, and end with the same code whatever it is."""
+    """Report why a file cannot be used, with the same exit code for every kind of error."""
     message = str(error)
     if isinstance(error, typer.BadParameter):
         place = "" if error.param_hint == "--config" else f"{error.param_hint}: "

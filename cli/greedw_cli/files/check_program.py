@@ -1,4 +1,4 @@
-"""``greedw check`` for a program: one round of it on this machine alone."""
+"""``greedw check`` for a program: run one round on this machine."""
 
 import os
 import tempfile
@@ -21,7 +21,7 @@ SCHEMA: Final = 1
 
 
 class RoundTrial(msgspec.Struct, frozen=True):
-    """What is to be tried in a process of its own; ``path`` is that of the program's copy."""
+    """The request for a trial round in a subprocess; ``path`` is the program's copy."""
 
     path: str
     use: ProgramUse
@@ -29,7 +29,7 @@ class RoundTrial(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """What came of it. ``error`` is why the program cannot be trained, empty if it can."""
+    """The result of a trial round; ``error`` is empty if the program can be trained."""
 
     digest: str = ""
     parameters: int = 0
@@ -48,7 +48,7 @@ def _tried(
 ) -> Found:
     """Run a copy of the program in the daemon's environment, as a worker does."""
     daemon = environment = daemon_environment(state_dir)
-    if environment is None:  # a daemon that is started later may lack this shell's variables
+    if environment is None:  # a daemon started later may lack this shell's variables
         environment = {n: v for n, v in os.environ.items() if n not in program.launch.mentioned}
     with tempfile.TemporaryDirectory(prefix="greedw-check-", ignore_cleanup_errors=True) as folder:
         try:
@@ -72,10 +72,10 @@ def check_program(
     *,
     as_json: bool,
 ) -> None:
-    """Try a program in a process of its own, and print the result.
+    """Run a trial round of a program in a subprocess, and print the result.
 
     Raises:
-        DataSetError: it cannot be trained, and why.
+        DataSetError: the program cannot be trained.
     """
     found, packages = _tried(program, use, optimizer, state_dir), packages_of(program.bundle)
     notes, files = list(found.notes), program.files
@@ -101,9 +101,9 @@ def check_program(
         f" send per round; {figures.plural(found.samples, 'sample')}, {found.held_out:,} held out"
     )
     print_line(
-        f"{figures.plural(min(use.batch, found.samples), 'sample')} take"
-        f" {figures.millis(found.batch_ms)} here; the job takes"
-        f" {figures.size(found.memory_bytes)} of memory on each machine"
+        f"{figures.plural(min(use.batch, found.samples), 'sample')} take "
+        f"{figures.millis(found.batch_ms)} here; the job needs {figures.size(found.memory_bytes)} "
+        "of memory on each machine"
     )
     print_line(f"sent to the members: {program.summary} ({figures.size(len(program.packed))})")
     for note in notes:

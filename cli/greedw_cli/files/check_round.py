@@ -1,6 +1,7 @@
-"""The process in which ``greedw check`` runs a program: ``check_round DESCRIPTOR TRIAL``.
+"""The subprocess in which ``greedw check`` runs a trial round of a program.
 
-It does what a member's worker does with a job: the same memory, one thread, the same calls.
+It runs the job as a member's worker does, with the same memory layout and the same calls. Usage:
+``check_round DESCRIPTOR TRIAL DEVICE``.
 """
 
 import resource
@@ -23,11 +24,11 @@ from greedw_p2p.limits import KIB
 from greedw_p2p.programs.machine import HERE
 
 _TIMED_S: Final = 2.0
-"""A batch that takes longer is not computed to its end, but projected."""
+"""The time of a batch that would take longer is extrapolated instead of measured."""
 
 
 def main(order: bytes) -> Found:
-    """Try the program, and return what came of it."""
+    """Run the trial round, and return its result or error."""
     try:
         return _tried(msgspec.json.decode(order, type=RoundTrial))
     except GreedwError as error:
@@ -50,7 +51,7 @@ def _tried(trial: RoundTrial) -> Found:
         precision=use.precision,
     )
     spec = order.spec(JobId("check-1"), facts)
-    # Not at the top: they bring numba, and a program that cannot be imported is told of at once.
+    # Imported lazily: they load numba, which would delay reporting a program's import error.
     from greedw_daemon.worker.shared_memory import SharedMemory, create_memory  # noqa: PLC0415
     from greedw_p2p.jobs.programs.program import open_job  # noqa: PLC0415
 
@@ -92,7 +93,7 @@ def _tried(trial: RoundTrial) -> Found:
 def _whole(
     compute: Callable[[range, int], float], places: range, seconds: float, samples: int
 ) -> float:
-    """Return how long a whole batch takes, from a part of it where that would be long."""
+    """Return the time of a whole batch, extrapolated from a part if the batch is slow."""
     projected = seconds / samples * len(places)
     return compute(places, 0) if projected < _TIMED_S else projected
 

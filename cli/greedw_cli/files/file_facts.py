@@ -1,4 +1,4 @@
-"""What greedw makes of a file that is no program, as it is told to people and programs."""
+"""Validate and summarize files other than programs, as text and as JSON fields."""
 
 import hashlib
 from collections.abc import Callable, Mapping
@@ -25,14 +25,14 @@ from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.record import DIGEST_BYTES
 
 _NAMED: Final = {"learning_rate": "lr", "data_dir": "data"}
-"""What people call options that the daemon has other names for."""
+"""Command-line names of the options that the daemon names differently."""
 
 _NAMES_SHOWN: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What a file holds: a line for people, fields for programs, and what both should know."""
+    """A file's summary line, digest, JSON fields, and notes for both kinds of output."""
 
     line: str
     digest: str
@@ -41,15 +41,15 @@ class Facts:
 
 
 def facts_of(file: Path, kind: FileKind, texts: Path | None) -> Facts:
-    """Read a file as what it is, with all checks that a job would make.
+    """Read a file of the given kind, with all the checks that a job would make.
 
     Args:
-        file: the file, or a folder.
-        kind: what it is.
-        texts: those for whose words vectors are looked for.
+        file: a file or a directory.
+        kind: the kind of file.
+        texts: for word vectors, the texts whose vocabulary they should cover.
 
     Raises:
-        GreedwError, typer.BadParameter: it cannot be used, and why.
+        GreedwError, typer.BadParameter: the file cannot be used.
     """
     if kind is FileKind.VECTORS:
         return _vectors(file, texts)
@@ -74,7 +74,7 @@ def _texts(file: Path) -> Facts:
 
 
 def _new_texts(file: Path) -> Facts | None:
-    """Describe texts without labels; None if that is not what a file has."""
+    """Summarize a file of unlabeled texts; None if the file is something else."""
     try:
         count, digest = find_new_texts(file)
     except DataSetError:
@@ -83,11 +83,11 @@ def _new_texts(file: Path) -> Facts | None:
         return None
     fields: dict[str, Any] = {"classes": {}, "samples": count, "held_out": 0}
     line = f"{figures.plural(count, 'text')} without labels"
-    return Facts(line, digest.hex(), fields, ("greedw predict tells their classes",))
+    return Facts(line, digest.hex(), fields, ("greedw predict can classify them",))
 
 
 def _graph(file: Path) -> Facts:
-    # Not at the top: it compiles, for which nobody should wait who asks for anything else.
+    # Imported lazily: it compiles kernels, which other kinds of file do not need.
     from greedw_p2p.data.graphs.graph import graph_facts  # noqa: PLC0415
 
     graph = graph_facts(path_text(file.absolute()))
@@ -114,10 +114,10 @@ def _images(file: Path) -> Facts:
 def _vectors(file: Path, texts: Path | None) -> Facts:
     vocabulary = () if texts is None else load_texts(path_text(texts.absolute())).vocabulary
     vectors = vector_facts(path_text(file.absolute()), vocabulary)
-    line = f"{vectors.words:,} words, with vectors of {vectors.dimension} numbers"
+    line = f"{vectors.words:,} words, with vectors of dimension {vectors.dimension}"
     fields = {"words": vectors.words, "dimension": vectors.dimension}
     if texts is not None:
-        line = f"{vectors.line_for(vocabulary)}; {line} are there"
+        line = f"{vectors.line_for(vocabulary)}; the file has {line}"
         fields |= {"found": vectors.found, "wanted": len(vocabulary)}
     return Facts(line, vectors.digest.hex(), fields, vectors.notes)
 
@@ -140,17 +140,19 @@ def _job(file: Path) -> Facts:
     except DaemonError:
         order = order_of({"kind": "text-cnn"}, file)
         del order["kind"]
-        notes.append("it does not say what to train: greedw train KIND --config FILE")
+        notes.append("it does not specify what to train: greedw train KIND --config FILE")
     paths = [str(order[name]) for name in ("data_dir", "embeddings") if name in order]
     if str(order.get("kind")).endswith(".py"):
         paths.append(str(order["kind"]))
-    notes += [f"there is no {path} on this machine" for path in paths if not path_of(path).exists()]
+    notes += [
+        f"{path} does not exist on this machine" for path in paths if not path_of(path).exists()
+    ]
     told = ", ".join(f"{_NAMED.get(name, name)} {value}" for name, value in order.items())
     return Facts(f"a job: {told}", _digest(file), {"options": order}, tuple(notes))
 
 
 def _check_order(order: Mapping[str, Any], file: Path) -> None:
-    """Refuse what the daemon would, such as a momentum for an optimizer that has none."""
+    """Reject options that the daemon would, such as momentum for an optimizer without it."""
     if order["kind"] not in training_kinds():
         return
     try:
@@ -170,10 +172,10 @@ def _settings(file: Path) -> Facts:
 def _token(file: Path) -> Facts:
     invitation = parse_token(read_token(str(file)))
     addresses = [str(address) for address in invitation.addresses]
-    # Neither its secret nor a digest of that: all else is known to whoever sees the cluster.
+    # Digest only fields that are public within the cluster, never the secret.
     public = invitation.cluster.encode() + invitation.token_id
     digest = hashlib.blake2b(public, digest_size=DIGEST_BYTES).hexdigest()
-    line = f"an invitation from {' or '.join(addresses)}; greedw join --token-file FILE uses it"
+    line = f"an invitation from {' or '.join(addresses)}; use it with greedw join --token-file FILE"
     return Facts(line, digest, {"addresses": addresses})
 
 

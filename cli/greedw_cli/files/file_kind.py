@@ -1,4 +1,4 @@
-"""What a file is, told from its name where that says it, and else from its first lines."""
+"""Detect a file's kind from its name or, failing that, from its first lines."""
 
 import re
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from greedw_p2p.limits import KIB
 
 
 class FileKind(StrEnum):
-    """What ``greedw check`` knows."""
+    """The kinds of file that ``greedw check`` supports."""
 
     TEXTS = "texts"
     GRAPH = "graph"
@@ -33,7 +33,7 @@ class FileKind(StrEnum):
 
 _HEAD_BYTES: Final = 64 * KIB
 _TOKEN: Final = re.compile(r"gw\d(?:(?:-[a-z0-9]{4}){2}|(?:[\s>-]*[a-z0-9]){40})", re.IGNORECASE)
-"""Also one that was cut short: as anything else, some of it would be shown."""
+"""Also matches a truncated token; treated as another kind of file, part of it would be printed."""
 
 _GRAPH_HEAD: Final = re.compile(
     r"^(?:%%MatrixMarket|% *(?:a?sym|bip)\b|# *GMT |#.*(?:\bNodes: *\d|FromNodeId|directed)"
@@ -43,7 +43,7 @@ _GRAPH_HEAD: Final = re.compile(
 _COMMENT: Final = re.compile(r"\s*(?:[#%]|//)")
 _ARROW: Final = re.compile(r"\s*(?:<?[-=]+>|--|[→↔])\s*")
 _ATTRIBUTES: Final = re.compile(r"\S\s+\S.*\s\{.*\}\s*")
-"""What networkx writes behind the names of an edge's two nodes."""
+"""The attribute dictionary that networkx writes after an edge's two nodes."""
 
 _BETWEEN: Final = re.compile(r"""["'\s,;|]+""")
 _ENDS_OF_EDGES: Final = frozenset(
@@ -58,14 +58,14 @@ _ID: Final = re.compile(r"\d+(?:\.0*)?", re.ASCII)
 _MOST: Final = 0.8
 _TEXTS: Final = frozenset(TEXT_NAMES) - _NAMES
 _TEXT_WORDS: Final = 3
-"""Words that a line has on average where it is a text, rather than a node's name."""
+"""Minimum mean words per line for lines to count as texts rather than node names."""
 
 
 def kind_of(file: Path) -> FileKind:
-    """Tell what a file is, or a folder; what does not tell counts as texts.
+    """Detect the kind of a file or directory; ambiguous files count as texts.
 
     Raises:
-        DataSetError: it cannot be read, or is nothing that greedw knows.
+        DataSetError: the path cannot be read or is of no supported kind.
     """
     if file.is_dir():
         return _kind_of_folder(file)
@@ -90,9 +90,8 @@ def _kind_of_folder(folder: Path) -> FileKind:
     if any(folder.glob("train.*")):
         return FileKind.TEXTS
     raise DataSetError(
-        f"{path_text(folder)} is a folder without images or texts to train on",
-        hint="give the file itself; or a folder with the files of MNIST, or with train.tsv and"
-        " test.tsv",
+        f"{path_text(folder)} is a directory without images or texts to train on",
+        hint="specify a file; or a directory with the MNIST files, or with train.tsv and test.tsv",
     )
 
 
@@ -105,7 +104,7 @@ def _kind_of_options(text: str) -> FileKind:
 
 
 def _kind_of_lines(text: str) -> FileKind:
-    """Tell edges, vectors, names and texts apart."""
+    """Distinguish edge lists, word vectors, node names and texts."""
     lines = [line for line in text.split("\n") if line.strip() and not _COMMENT.match(line)]
     is_graph = _GRAPH_HEAD.search(text) or is_foreign("\n".join(lines))
     if is_graph or _most([bool(_ATTRIBUTES.search(line)) for line in lines]):
@@ -126,13 +125,13 @@ def _kind_of_lines(text: str) -> FileKind:
 
 
 def _has_texts(line: str) -> bool:
-    """Tell whether a line names a column of texts, beside one of labels or ids."""
+    """Return whether a header line has a text column and a label or id column."""
     names = {name_in(cell.strip("\"'")) for cell in re.split(r"[\t,;|]", line)}
     return not names.isdisjoint(_IDS.union(LABEL_NAMES)) and bool(names & _TEXTS)
 
 
 def _kind_of_words(lines: Sequence[str]) -> FileKind:
-    """Tell names of nodes, which are short or stand beside ids, from texts."""
+    """Distinguish node names, which are short or paired with ids, from texts."""
     rows = [[cell.strip(" \"'") for cell in re.split(r"[\t,;|]", line)] for line in lines]
     heading = {name_in(cell) for cell in rows[0]}
     if heading & _NAMES and (heading & _IDS or len(rows[0]) == 1):
@@ -149,7 +148,7 @@ def _kind_of_words(lines: Sequence[str]) -> FileKind:
 
 
 def _is_edge(row: Sequence[str]) -> bool:
-    """Tell whether a line has two whole numbers, and then only weights, times or remarks."""
+    """Return whether a row has two integers, then only weights, timestamps or comments."""
     row = [*takewhile(lambda field: field[:1] not in {"{", "#"}, row)]
     return (
         len(row) > 1 and all(map(_is_number, row)) and all(float(x).is_integer() for x in row[:2])

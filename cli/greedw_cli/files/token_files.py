@@ -1,4 +1,4 @@
-"""Invitation tokens in files, as people keep and forward them."""
+"""Read an invitation token from a file, such as a forwarded email."""
 
 import sys
 from pathlib import Path
@@ -11,15 +11,15 @@ from greedw_p2p.invitation import token_in
 STANDARD_INPUT: Final = "-"
 
 _BYTES_MAX: Final = 64 * 1024
-"""Of a mail with a token; a data set given by mistake is not read."""
+"""Enough for an email with a token; a data set given by mistake is not read in full."""
 
 
 def read_token(name: str) -> str:
-    """Return the token in a file, or in standard input; empty if there is nothing.
+    """Return the token in a file or on standard input; empty if there is no content.
 
     Raises:
         DaemonError: the file cannot be read.
-        ConfigError: it is no text.
+        ConfigError: the file is not text.
     """
     try:
         if name == STANDARD_INPUT:

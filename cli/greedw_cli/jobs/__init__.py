@@ -1,1 +1,1 @@
-"""Commands about jobs: start them, follow them, and what they have come to."""
+"""Commands that start, follow, list and stop jobs."""

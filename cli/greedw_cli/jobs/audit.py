@@ -1,4 +1,4 @@
-"""``greedw jobs audit``: whether each sample of each epoch of a job was counted once."""
+"""``greedw jobs audit``: verify that a job counted each sample once per epoch."""
 
 from collections.abc import Iterator, Sequence
 from typing import Annotated
@@ -20,7 +20,7 @@ _INDENT = " " * 12
 
 
 class AuditAnswer(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``audit``."""
+    """The daemon's response to the call ``audit``."""
 
     audit: AuditReport
 
@@ -32,14 +32,14 @@ def audit(
         typer.Argument(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or the beginning of it. Default: the newest job.",
+            help="The job's id, or a prefix of it. Default: the newest job.",
         ),
     ] = None,
     *,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Tell whether each sample of each epoch was counted exactly once; exit 1 if not."""
+    """Verify that each sample was counted exactly once per epoch; exit with 1 if not."""
     client = connect(context, state_dir, QUICK_S + HANDING_OVER_S)
     jobs = known_jobs(client)
     asked = _asked(jobs, job)
@@ -52,21 +52,21 @@ def audit(
         for line in audit_lines(report, words_of(asked.kind)):
             print_line(line)
         if asked.state == "interrupted":
-            print_line(f"unknown     what came after round {report.round:,}: {_elsewhere(job_id)}")
+            print_line(f"unknown     rounds after {report.round:,}: {_elsewhere(job_id)}")
     if not report.complete:
         raise typer.Exit(Exit.FAILED)
 
 
 def _asked(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
-    """Return the job that is meant.
+    """Return the job with the given id prefix, or the newest job.
 
     Raises:
-        DaemonError: this node does not know it, or more than one may be meant.
+        DaemonError: this node does not know the job, or the prefix is ambiguous.
     """
     if given is not None and not any(job.id.startswith(given) for job in jobs):
         raise DaemonError(
             f"this node does not know a job {given!r}",
-            hint=f"greedw jobs lists those it knows; {_elsewhere(given)}",
+            hint=f"greedw jobs lists the known jobs; or {_elsewhere(given)}",
         )
     if not jobs:
         raise DaemonError("no job has been started here", hint="greedw train mnist-2nn starts one")
@@ -74,16 +74,16 @@ def _asked(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
 
 
 def _elsewhere(job: str) -> str:
-    return f"ask another member: greedw jobs audit {job} there"
+    return f"run greedw jobs audit {job} on another member"
 
 
 def audit_lines(report: AuditReport, words: Words = LEARNING) -> Iterator[str]:
-    """Yield the answer, then what it rests on; ``words`` are those for its kind of job."""
+    """Yield the verdict, then the details; ``words`` are the terms for the job's kind."""
     yield f"audit       {_verdict(report, words.unit)}"
     yield f"job         {report.job}, {report.state}, round {report.round:,} of {report.rounds:,}"
     if report.resumed_from is not None:
         before = figures.plural(report.first_round - 1, "round")
-        yield f"{_INDENT}goes on after {before} of {report.resumed_from}, which has its own audit"
+        yield f"{_INDENT}resumed after {before} of {report.resumed_from}, which has its own audit"
     if not report.known:
         yield f"{_INDENT}{_elsewhere(report.job)}"
         return
@@ -91,11 +91,11 @@ def audit_lines(report: AuditReport, words: Words = LEARNING) -> Iterator[str]:
     yield f"{f'{words.unit}s':<11} {counted} counted"
     if report.skipped:
         skipped = figures.plural(report.skipped, words.unit)
-        yield f"missing     {skipped} of local steps that were skipped"
+        yield f"missing     {skipped} in skipped local steps"
     if report.missing:
         yield f"missing     {_rounds(report.missing)}"
         if not report.faults:
-            yield f"{_INDENT}it may not have been told of them; {_elsewhere(report.job)}"
+            yield f"{_INDENT}this node may not have received them; {_elsewhere(report.job)}"
     for number, fault in enumerate(report.faults):
         head = "wrong       " if number == 0 else _INDENT
         yield f"{head}round {fault.round:,} in entry {fault.entry:,}: {fault.kind}, {fault.what}"
@@ -114,7 +114,7 @@ def audit_lines(report: AuditReport, words: Words = LEARNING) -> Iterator[str]:
 
 def _verdict(report: AuditReport, unit: str) -> str:
     if not report.known:
-        return "unknown: this node was not there and nobody has told it what was counted"
+        return "unknown: this node did not take part and has not received the counts"
     if report.complete:
         so_far = "" if report.state != "running" else " so far"
         return f"complete{so_far}: each {unit} of each round was counted once"
@@ -137,6 +137,6 @@ def _epochs(epochs: EpochSamples, unit: str) -> str:
 
 def _witness(report: AuditReport) -> str:
     if not report.not_witnessed:
-        return "this node has seen every round committed"
+        return "this node saw every round committed"
     told = _rounds(report.not_witnessed)
-    return f"this node has not seen these rounds committed itself, in this life: {told}"
+    return f"this node did not see these rounds committed in its current incarnation: {told}"

@@ -1,4 +1,4 @@
-"""Which job a command means: by a prefix of its id, or the one that runs."""
+"""Select a job by a prefix of its id, or default to the running job."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -15,7 +15,7 @@ _LIST_THEM: Final = "greedw jobs lists them"
 
 
 class JobList(msgspec.Struct, frozen=True):
-    """The jobs in an answer of the daemon; newest last."""
+    """The jobs in a daemon's response, newest last."""
 
     jobs: tuple[JobSeen, ...]
 
@@ -26,10 +26,10 @@ def known_jobs(client: ControlClient) -> tuple[JobSeen, ...]:
 
 
 def choose_job(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
-    """Return the job whose id is or begins with ``given``; without it, the one that has not ended.
+    """Return the job whose id equals or starts with ``given``; by default, the active job.
 
     Raises:
-        DaemonError: if there is none, or more than one (exit 2).
+        DaemonError: no job matches, or several do (exit code 2).
     """
     if given is None:
         active = [job for job in jobs if job.state not in ENDED]
@@ -40,11 +40,11 @@ def choose_job(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
     found = exact or [job for job in jobs if given and job.id.startswith(given)]
     if not found:
         raise DaemonError(f"there is no job {given!r} here", hint=_LIST_THEM)
-    return _only(found, f"{given!r} is the beginning of more than one id")
+    return _only(found, f"{given!r} matches more than one job id")
 
 
 def _only(found: Sequence[JobSeen], ambiguity: str) -> JobSeen:
     if len(found) > 1:
         ids = ", ".join(job.id for job in found)
-        raise DaemonError(ambiguity, hint=f"give one of: {ids}", exit_code=Exit.WRONG_USAGE)
+        raise DaemonError(ambiguity, hint=f"specify one of: {ids}", exit_code=Exit.WRONG_USAGE)
     return found[0]

@@ -1,4 +1,4 @@
-"""What a job has done so far, from its metrics log: the curves, and how long the rest will take."""
+"""Read a job's curves from its metrics log and estimate its remaining time."""
 
 import contextlib
 import mmap
@@ -23,25 +23,26 @@ from greedw_p2p.node.status import JobStatus
 
 WINDOW_S_MIN: Final = 60.0
 WINDOW_PART: Final = 0.1
-"""The pace is that of the job's last tenth, or of a minute: then the time left does not jump."""
+"""Throughput is averaged over the last tenth of the job's run time, and at least a minute, so that
+the estimate of the remaining time is stable."""
 
 LATELY_PART: Final = 0.01
 CHANGE: Final = 2.0
-"""Where the last hundredth was so many times faster or slower, that counts: a machine has come or
-gone, or the job has waited for hours."""
+"""If throughput over the last hundredth differs by this factor, that recent value is used instead:
+a machine has joined or left, or the job was stalled for hours."""
 
 RESUMED_MAX: Final = 10
-"""Jobs that one job goes on with, one after the other, and that are shown with it."""
+"""Maximum length of the chain of resumed jobs whose curves are shown with a job."""
 
 _HEAD_BYTES: Final = 48
-"""Of a log, which no other log begins with: they have the time of its first round."""
+"""Length of the prefix that identifies a log file; it includes the time of the first round."""
 
 
 class CurveReader:
-    """The curves of a job; each look reads only what is new."""
+    """Incremental reader of a job's curves."""
 
     def __init__(self, state_dir: Path, job: str) -> None:
-        """Read nothing yet."""
+        """Create the reader without reading any file."""
         self.job: Final = job
         self.curves = JobCurves()
         self._directory = state_dir / DIRECTORY
@@ -49,16 +50,16 @@ class CurveReader:
         self._offset = 0
 
     def read_on(self) -> None:
-        """Take in what was written since the last look."""
+        """Read the lines that were written since the previous call."""
         with contextlib.ExitStack() as stack:
-            # The newest one first: if it is moved meanwhile, the other one is the same.
+            # Open the newest log first: if it is rotated in between, both are the same file.
             newest, old = (
                 _opened(stack, self._directory / f"{self.job}{suffix}")
                 for suffix in (SUFFIX, OLD_SUFFIX)
             )
             heads = _head(newest), _head(old)
             if newest is None or not heads[0] or heads[0] == heads[1]:
-                return  # there is none, or it is being moved: the next look finds all
+                return  # no log, or rotation in progress: the next call catches up
             if self._head not in heads or not self._head:
                 self.curves = JobCurves.read(self._directory / f"{self.job}{THIN_SUFFIX}")
                 self._head, self._offset = heads[1], 0
@@ -69,7 +70,7 @@ class CurveReader:
             self._take(newest)
 
     def _take(self, file: BinaryIO, after_s: float = 0.0) -> None:
-        """Add the lines from the offset on; the last one may be half written."""
+        """Add the complete lines after the current offset; the last one may be partial."""
         file.seek(self._offset)
         for line in file:
             if not line.endswith(b"\n"):
@@ -79,10 +80,10 @@ class CurveReader:
 
 
 class WholeHistory:
-    """The curves of a job, and before them those of the jobs that it was resumed from."""
+    """The curves of a job, preceded by those of the jobs that it was resumed from."""
 
     def __init__(self, state_dir: Path, job: str) -> None:
-        """Read nothing yet."""
+        """Create the reader without reading any file."""
         self._state_dir = state_dir
         self._now = CurveReader(state_dir, job)
         self._before: list[JobCurves] | None = None
@@ -93,7 +94,7 @@ class WholeHistory:
         return self._now.job
 
     def read_on(self, jobs: Sequence[JobStatus]) -> list[JobCurves]:
-        """Return the curves that there are, the oldest first; ``jobs`` are those of the status."""
+        """Update and return the non-empty curves, oldest first; ``jobs`` is from the status."""
         if self._before is None:
             self._before = list(self._earlier(jobs))[::-1]
         self._now.read_on()
@@ -116,9 +117,9 @@ class WholeHistory:
 def seconds_left(
     state_dir: Path, job: JobStatus | None, now_s: float | None = None
 ) -> float | None:
-    """Return how long the rest of a job takes if it goes on as lately; None if nobody can say.
+    """Estimate a job's remaining time from its recent throughput; None if unknown.
 
-    It looks at a few lines of the log, however long that is.
+    Only a few lines of the log are read, by binary search, regardless of its length.
     """
     if job is None or job.state != "running" or words_of(job.kind).ends_when_done:
         return None
@@ -142,7 +143,7 @@ def seconds_left(
 
 
 class _Line(msgspec.Struct):
-    """What a pace is made of."""
+    """The fields of a log line that determine throughput."""
 
     time: float
     round: int
@@ -152,9 +153,9 @@ _LINE: Final = msgspec.json.Decoder(_Line)
 
 
 def _pace(logs: Sequence[mmap.mmap], newest: _Line, since_s: float, first_s: float) -> float | None:
-    """Return rounds per second since a moment, or since the first line if that is later.
+    """Return rounds per second since ``since_s``, or since the first line if later.
 
-    If the job waited then, for longer than it has run since, only what came after that counts.
+    If the job was stalled at that time for longer than it has run since, the stall is excluded.
     """
     found = [_around(data, max(since_s, first_s)) for data in logs]
     since = next((before for before, _ in found if before), None)
@@ -167,7 +168,7 @@ def _pace(logs: Sequence[mmap.mmap], newest: _Line, since_s: float, first_s: flo
 
 
 def _around(data: mmap.mmap, wanted_s: float) -> tuple[_Line | None, _Line | None]:
-    """Return the last line that was written until then, and the next one."""
+    """Return the last line written at or before the given time, and the line after it."""
 
     def time_at(end: int) -> float:
         line = _line_before(data, end)
@@ -179,7 +180,7 @@ def _around(data: mmap.mmap, wanted_s: float) -> tuple[_Line | None, _Line | Non
 
 
 def _line_before(data: mmap.mmap, offset: int) -> _Line | None:
-    """Return the last line that has ended by an offset; None without one, or if it is damaged."""
+    """Return the last line that ends before an offset; None if missing or corrupt."""
     end = data.rfind(b"\n", 0, max(0, offset))
     if end < 0:
         return None
@@ -206,5 +207,5 @@ def _head(file: BinaryIO | None) -> bytes:
 
 
 def _cut(curve: Curve, rounds: int) -> None:
-    """Leave out what was done after so many rounds, and begun again from there."""
+    """Drop the points after round ``rounds``, which the resumed job has repeated."""
     curve.points = [point for point in curve.points if point.round <= rounds]

@@ -1,6 +1,6 @@
-"""What a training job may be told: by options, by a file, and within which bounds.
+"""Validation of training options from the command line and from a config file.
 
-A file says the same as the options, under their names without dashes in front; an option wins.
+The file's keys are the option names without the leading dashes. The command line takes precedence.
 """
 
 import os
@@ -29,23 +29,23 @@ from greedw_p2p.programs.settings import Precision
 
 EPOCHS_MAX: Final = 1_000_000
 PYTHON: Final = ".py"
-"""What the name of a user's program ends with."""
+"""File name suffix of a user's program."""
 
 Value = str | int | float | list[str]
 
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """What an option takes: its type, a test, and the test in words."""
+    """An option's type, its validity check, and the error message if the check fails."""
 
     type: type[str] | type[int] | type[float] | type[bool] | type[list[str]]
     allows: Callable[[Any], bool]
     words: str
     argument: str = ""
-    """The name that the daemon has for it, where that is another one."""
+    """Name of the daemon's argument, if it differs from the option's name."""
 
     word: tuple[str, int] | None = None
-    """What may stand in the place of a number, and which one it means."""
+    """A keyword that is accepted instead of a number, and the number that it stands for."""
 
 
 def _whole(least: int, most: int) -> _Rule:
@@ -70,16 +70,16 @@ def _names(choices: type[StrEnum]) -> tuple[str, ...]:
 
 
 # NaN passes none of these comparisons.
-_BETA: Final = _Rule(float, lambda value: 0 <= value < 1, "must be from 0, below 1")
+_BETA: Final = _Rule(float, lambda value: 0 <= value < 1, "must be at least 0 and below 1")
 
 _RULES: Final[dict[str, _Rule]] = {
     "kind": _Rule(
         str,
         lambda value: value in training_kinds() or value.endswith(PYTHON),
-        f"must be one of: {', '.join(training_kinds())}; or a program of yours, {PYTHON}",
+        f"must be one of: {', '.join(training_kinds())}; or your own program, a {PYTHON} file",
     ),
-    "data": _Rule(str, lambda value: bool(value.strip()), "names no folder", "data_dir"),
-    "embeddings": _Rule(str, lambda value: bool(value.strip()), "names no file"),
+    "data": _Rule(str, lambda value: bool(value.strip()), "must not be empty", "data_dir"),
+    "embeddings": _Rule(str, lambda value: bool(value.strip()), "must not be empty"),
     "static": _Rule(bool, lambda _: True, "must be true or false"),
     "epochs": _whole(1, EPOCHS_MAX),
     "batch": _whole(1, 2**31 - 1),
@@ -99,7 +99,7 @@ _RULES: Final[dict[str, _Rule]] = {
     "beta2": _BETA,
     "epsilon": _Rule(float, lambda value: 1e-30 <= value <= 1, "must be from 1e-30 to 1"),
     "clip-norm": _Rule(
-        float, lambda value: 0 <= value <= 1e30, "must be 0, which clips nothing, or above"
+        float, lambda value: 0 <= value <= 1e30, "must be positive, or 0 to disable clipping"
     ),
     "schedule": _one_of(_names(ScheduleKind)),
     "warmup-rounds": _whole(0, 2**62 - 1),
@@ -111,8 +111,8 @@ _RULES: Final[dict[str, _Rule]] = {
         float, lambda value: 0 < value <= 1, "must be above 0 and at most 1: 0.98 is 98 %"
     ),
     "micro-batch": _whole(1, 65_536),
-    "args": _Rule(list, _are_texts, 'must be the program\'s arguments: ["--layers", "4"]'),
-    "env": _Rule(list, _are_names, 'must be names of variables: ["HF_HOME", "SIZE=2"]'),
+    "args": _Rule(list, _are_texts, 'must be a list of program arguments: ["--layers", "4"]'),
+    "env": _Rule(list, _are_names, 'must be a list of variables: ["HF_HOME", "SIZE=2"]'),
     "precision": _one_of(_names(Precision)),
     "reduction": _one_of(_names(Reduction)),
     "local-steps": _Rule(
@@ -124,7 +124,7 @@ _RULES: Final[dict[str, _Rule]] = {
     "plan": _one_of(_names(PlanStyle)),
     "stealing": _Rule(bool, lambda _: True, "must be true or false"),
     "together": _Rule(bool, lambda _: True, "must be true or false"),
-    "without": _Rule(list, _are_names, 'must be names of members: ["lab-2"]'),
+    "without": _Rule(list, _are_names, 'must be a list of member names: ["lab-2"]'),
     "max-share": _Rule(
         float, lambda value: 0.01 <= value <= 1, "must be from 0.01 to 1: 0.5 is half of a round"
     ),
@@ -136,15 +136,15 @@ _PATHS: Final = ("data", "embeddings")
 
 
 def order_of(options: Mapping[str, Value | None], config: Path | None) -> dict[str, Value]:
-    """Return the daemon's arguments for a job.
+    """Validate the options and return the job request for the daemon.
 
     Args:
-        options: what the command line says, None where it says nothing.
-        config: a file that says the rest.
+        options: the command-line values, None for options that were not given.
+        config: a file that supplies the remaining options.
 
     Raises:
-        typer.BadParameter: a value is out of bounds, or the file cannot be used.
-        DaemonError: nobody says what to train.
+        typer.BadParameter: a value is out of bounds, or the file is invalid.
+        DaemonError: neither source specifies what to train.
     """
     told = {} if config is None else _read(config)
     order: dict[str, Value] = {}
@@ -166,19 +166,21 @@ def order_of(options: Mapping[str, Value | None], config: Path | None) -> dict[s
         order[rule.argument or name.replace("-", "_")] = checked
     if "kind" not in order:
         raise DaemonError(
-            "it is not said what to train",
-            hint="greedw train FILE for a program of yours; or greedw train KIND, which is one of:"
-            f" {', '.join(training_kinds())}",
+            "no model or program to train was given",
+            hint=(
+                "greedw train FILE for your own program; or greedw train KIND, where KIND is one "
+                f"of: {', '.join(training_kinds())}"
+            ),
             exit_code=Exit.WRONG_USAGE,
         )
     return order
 
 
 def checked_rate(value: float | None) -> float | None:
-    """Return the learning rate of an option, for its ``callback``.
+    """Validate and return a learning rate; for use as an option's ``callback``.
 
     Raises:
-        typer.BadParameter: no job can have it.
+        typer.BadParameter: the value is out of bounds.
     """
     if value is not None:
         _checked(_RULES["lr"], value, "--lr")
@@ -186,10 +188,10 @@ def checked_rate(value: float | None) -> float | None:
 
 
 def parse_resumed_steps(told: str) -> int:
-    """Return the local steps with which a job goes on, for an option's ``parser``.
+    """Parse ``--local-steps`` for a resumed job; for use as an option's ``parser``.
 
     Raises:
-        typer.BadParameter: it is no such number.
+        typer.BadParameter: the value is not a whole number within bounds.
     """
     words = f"must be a whole number from 1 to {LOCAL_STEPS_MAX:,}; only greedw train takes auto"
     rule = _Rule(int, lambda value: 1 <= value <= LOCAL_STEPS_MAX, words)
@@ -197,7 +199,7 @@ def parse_resumed_steps(told: str) -> int:
 
 
 def _checked(rule: _Rule, value: object, where: str) -> Value:
-    """Return a value in the rule's type; numbers may be in quotes, and whole ones end with .0."""
+    """Validate and convert a value; numbers may be quoted, and integers may end in .0."""
     if rule.type in {int, float} and isinstance(value, str) and _NUMBER.fullmatch(value.strip()):
         value = float(value) if rule.type is float or not value.strip().isdigit() else int(value)
     if rule.type is float and type(value) is int:
@@ -206,7 +208,7 @@ def _checked(rule: _Rule, value: object, where: str) -> Value:
         value = int(value)
     if rule.word is not None:
         value = _numbered(rule.word, value)
-    # Not isinstance: true is no number here.
+    # Not isinstance, which would accept a bool as an int.
     if type(value) is not rule.type and not (rule.type is str and isinstance(value, str)):
         raise typer.BadParameter(rule.words, param_hint=where)
     if not rule.allows(value):
@@ -215,29 +217,29 @@ def _checked(rule: _Rule, value: object, where: str) -> Value:
 
 
 def _numbered(word: tuple[str, int], value: object) -> object:
-    """Return what an option means that takes a number or a word; as text, as the shell has it."""
+    """Convert an option that takes a keyword or a number, possibly given as a string."""
     if value == word[0]:
         return word[1]
     is_number = isinstance(value, str) and re.fullmatch(r"[0-9]{1,18}", value)
     number = int(str(value)) if is_number else value
-    return -1 if number == word[1] else number  # which is said by the word alone
+    return -1 if number == word[1] else number  # invalid: only the keyword selects this value
 
 
 def _path(given: str, beside: Path, where: str, *, may_be_file: bool) -> str:
-    """Return a path as the daemon gets it: absolute; one in a file is relative to the file.
+    """Return the absolute path for the daemon; paths in a config file are relative to it.
 
-    A shell puts the home in the place of ~ only where a word begins with it.
+    A leading ~ is expanded because a shell does so only at the start of a word.
     """
     path = absolute_text(os.path.expanduser(given), beside)
     if path_of(path).is_file() and not may_be_file:
         raise typer.BadParameter(
-            f"{path} is a file; give the folder that it is in", param_hint=where
+            f"{path} is a file; specify the directory that contains it", param_hint=where
         )
     return path
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Return what a file of options says."""
+    """Return the values in a config file."""
     try:
         return OptionFile(path, list(_RULES)).values
     except ConfigError as error:

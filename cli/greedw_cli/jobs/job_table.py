@@ -1,4 +1,4 @@
-"""The table of ``greedw jobs``: ids are never cut, because they are there to be copied."""
+"""The table of ``greedw jobs``. Ids are never truncated, so that they can be copied."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -20,7 +20,7 @@ _DIGEST_CHARS: Final = 10
 
 
 def job_lines(jobs: Sequence[JobSeen]) -> list[str]:
-    """Return the lines of the table; below a job are what its data hold, and a reason."""
+    """Return the table's lines; each job is followed by its data summary and messages."""
     rows = [_row(job) for job in jobs]
     kinds = {words_of(job.kind).loss for job in jobs}
     widths = {
@@ -38,7 +38,7 @@ def job_lines(jobs: Sequence[JobSeen]) -> list[str]:
 
 
 def replica(job: JobSeen) -> str:
-    """Return the digest that all replicas share, "differ!", or a dash where none is known."""
+    """Return the digest that all replicas share, "differ!", or a dash if none is known."""
     digests = {digest for digest in job.digests.values() if digest}
     if len(digests) > 1:
         return "differ!"

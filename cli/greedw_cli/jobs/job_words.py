@@ -1,4 +1,4 @@
-"""What a job's figures are called: most jobs learn, some rank the nodes of a graph."""
+"""Text for a job's metrics and execution mode, for training and PageRank jobs."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,9 +12,10 @@ from greedw_p2p.node.status import MemberStatus, WaysStatus
 
 @dataclass(frozen=True, slots=True)
 class Words:
-    """``loss`` and ``unit`` name what the log counts; ``run`` is a pass over all units.
+    """The display terms for one kind of job.
 
-    A job that ``ends_when_done`` usually does not reach its last round.
+    ``loss`` and ``unit`` name the metric and the work unit; ``run`` names a pass over all units. A
+    job with ``ends_when_done`` usually converges before its last round.
     """
 
     loss: str
@@ -25,7 +26,7 @@ class Words:
 
 LEARNING: Final = Words("loss", "sample", "epoch", ends_when_done=False)
 RANKING: Final = Words("change", "block", "round", ends_when_done=True)
-"""Units are blocks of edges, and the loss is how much a round has changed the ranks."""
+"""PageRank: work units are blocks of edges, and the metric is the change in ranks per round."""
 
 _ARROWS: Final = {
     "falling": "\N{SOUTH EAST ARROW}",
@@ -36,12 +37,12 @@ _ARROWS: Final = {
 
 
 def words_of(kind: str) -> Words:
-    """Return the words for a kind of job."""
+    """Return the display terms for a kind of job."""
     return RANKING if ranks_nodes(kind) else LEARNING
 
 
 def loss_text(job: JobSeen) -> str:
-    """Return what the newest rounds have come to, and whether that falls."""
+    """Return the recent loss and its trend."""
     words = words_of(job.kind)
     text = f"{words.loss} {figures.loss(_loss_of(job))}"
     if job.smoothed is not None:
@@ -50,22 +51,25 @@ def loss_text(job: JobSeen) -> str:
 
 
 def ways_text(ways: WaysStatus, members: int) -> str:
-    """Say who trains, and what a round takes that way and the others."""
+    """Describe the execution mode and compare its round time with the other modes."""
     together, everybody = figures.millis(ways.together_ms), figures.millis(ways.everybody_ms)
-    fastest = f", {ways.fastest} alone {figures.millis(ways.alone_ms)}" if ways.fastest else ""
+    fastest = f", {figures.millis(ways.alone_ms)} on {ways.fastest} alone" if ways.fastest else ""
     if ways.alone:
         alone = figures.millis(ways.alone_ms)
-        return f"{ways.alone} trains alone: {alone} a round, all {members} together {everybody}"
+        return (
+            f"Single-node mode on {ways.alone}. Round time: {alone}, against {everybody} on all "
+            f"{members}"
+        )
     if ways.resting:
         named = ", ".join(ways.resting)
-        verb, them = ("rests", "it") if len(ways.resting) == 1 else ("rest", "them")
-        without = f"without {them} a round takes {together}"
-        return f"{named} {verb}: {without}, with {them} {everybody}{fastest}"
-    return f"all {members} train together: {together} a round{fastest}"
+        verb, them = ("is", "it") if len(ways.resting) == 1 else ("are", "them")
+        without = f"Round time: {together} without {named if len(ways.resting) == 1 else them}"
+        return f"{named} {verb} on standby. {without}, {everybody} with {them}{fastest}"
+    return f"Data-parallel mode. Round time: {together} on all {members}{fastest}"
 
 
 def work_text(ways: WaysStatus, members: Sequence[MemberStatus]) -> str:
-    """Say how many members train.
+    """Describe the execution mode and the number of members that train.
 
     The predicted round times assume all members, so they are omitted when some cannot train.
     """
@@ -73,15 +77,15 @@ def work_text(ways: WaysStatus, members: Sequence[MemberStatus]) -> str:
     if len(able) == len(members):
         return ways_text(ways, len(members))
     if ways.alone in able:
-        return f"{ways.alone} trains alone: {figures.millis(ways.alone_ms)} a round"
+        return f"Single-node mode on {ways.alone}. Round time: {figures.millis(ways.alone_ms)}"
     if ways.alone:
-        return f"{ways.alone} was training alone and is not available"
+        return f"{ways.alone} was training in single-node mode and is unavailable"
     resting = [name for name in able if name in ways.resting]
     training = len(able) - len(resting)
-    verb = "trains" if training == 1 else "train together"
-    text = f"{training} of {len(members)} {verb}"
+    verb = "is training" if training == 1 else "are training"
+    text = f"{training} of {len(members)} members {verb}"
     if resting:
-        text += f"; {', '.join(resting)} {'rests' if len(resting) == 1 else 'rest'}"
+        text += f"; {', '.join(resting)} {'is' if len(resting) == 1 else 'are'} on standby"
     return text
 
 
@@ -92,35 +96,35 @@ def _can_train(member: MemberStatus) -> bool:
 
 
 def short_loss(job: JobSeen) -> str:
-    """Return the same figure where there is little room, with an arrow for the trend."""
+    """Return the loss in compact form, with an arrow for the trend."""
     arrow = _ARROWS[job.smoothed.trend] if job.smoothed else ""
     return f"{figures.loss(_loss_of(job))} {arrow}".rstrip()
 
 
 def _loss_of(job: JobSeen) -> float | None:
-    """Return the smoothed loss; if the daemon has not seen the rounds, that of the last one."""
+    """Return the smoothed loss, or the last round's if the daemon has no smoothed value."""
     return job.loss if job.smoothed is None else job.smoothed.mean
 
 
 def score_text(job: JobSeen) -> str:
-    """Return what was measured on the held-out samples."""
+    """Return the held-out accuracy or loss, with its label."""
     return f"held-out {short_score(job)}" if has_loss_alone(job) else f"accuracy {short_score(job)}"
 
 
 def short_score(job: JobSeen) -> str:
-    """Return the same where there is little room."""
+    """Return the held-out accuracy or loss in compact form."""
     if has_loss_alone(job):
         return f"loss {figures.loss(job.held_out_loss)}"
     return figures.percent(job.accuracy)
 
 
 def has_loss_alone(job: JobSeen) -> bool:
-    """Tell whether a program says nothing of what is right, as a language model's does not."""
+    """Return whether a program reports a loss but no accuracy, as language models do."""
     return job.kind == PROGRAM and not job.accuracy and job.held_out_loss is not None
 
 
 def skipped_text(job: JobSeen) -> str:
-    """Return how much training a job has skipped; empty if none."""
+    """Describe the training work that a job skipped; empty if none."""
     counts: list[str] = []
     if job.skipped_rounds:
         done = figures.plural(job.round - job.first_round, "round")

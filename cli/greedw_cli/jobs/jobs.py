@@ -1,4 +1,4 @@
-"""``resume``, ``jobs``, ``stop``: what the cluster works on; and how a command follows it."""
+"""The ``resume``, ``jobs`` and ``stop`` commands, and submitting and following a job."""
 
 import contextlib
 import sys
@@ -28,25 +28,25 @@ from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
 
 PREPARE_S: Final = 300.0
-"""Limit of a submission: every member loads the data and may compile kernels first."""
+"""Timeout of a submission: every member first loads the data and may compile kernels."""
 
 STOP_S: Final = 60.0
-"""Limit of a stop, which waits for the round in progress."""
+"""Timeout of a stop, which waits for the current round."""
 
 SCHEMA: Final = 1
 
 _EPOCHS: Final = typer.Option(min=1, max=1_000_000, help="Passes over the data.")
 _BATCH: Final = typer.Option(
-    min=1, max=2**31 - 1, help="Samples per round, over all nodes together."
+    min=1, max=2**31 - 1, help="Global batch size: samples per round, across all nodes."
 )
 _SEED: Final = typer.Option(
-    min=0, max=2**62 - 1, help="Decides initial parameters and order of samples."
+    min=0, max=2**62 - 1, help="Seed for the initial parameters and the sample order."
 )
 Epochs = Annotated[int, _EPOCHS]
 Batch = Annotated[int, _BATCH]
 Seed = Annotated[int, _SEED]
 After = Callable[[JobSeen], tuple[dict[str, Any], list[str]]]
-"""What else is to be told of a job that has finished: fields for ``--json``, lines for people."""
+"""Callback that returns extra output for a finished job: ``--json`` fields and text lines."""
 
 Without = Annotated[
     list[str] | None,
@@ -54,10 +54,12 @@ Without = Annotated[
         "--without",
         metavar="NODE",
         show_default=False,
-        help="Leave a member out of this job; may be repeated. The others must be a quorum.",
+        help="Exclude a member from this job; may be repeated. The others must form a quorum.",
     ),
 ]
-Detach = Annotated[bool, typer.Option("--detach", help="Print the job's id and return at once.")]
+Detach = Annotated[
+    bool, typer.Option("--detach", help="Print the job's id and return immediately.")
+]
 
 
 def resume(
@@ -67,7 +69,7 @@ def resume(
         typer.Argument(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or the beginning of it. Default: the job of the newest checkpoint.",
+            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
         ),
     ] = None,
     *,
@@ -76,7 +78,7 @@ def resume(
         typer.Option(
             metavar="DIR",
             show_default=False,
-            help="Directory of the checkpoint. Default: the newest sound one on this machine.",
+            help="Checkpoint directory. Default: the newest valid checkpoint on this machine.",
         ),
     ] = None,
     epochs: Annotated[
@@ -103,7 +105,7 @@ def resume(
             parser=parse_resumed_steps,
             metavar="N",
             show_default=False,
-            help="Steps that each node takes by itself in a round from now on. Default: as before.",
+            help="Local SGD steps per node and round from now on. Default: as before.",
         ),
     ] = None,
     without: Without = None,
@@ -111,14 +113,14 @@ def resume(
         bool,
         typer.Option(
             "--all-members",
-            help="Take in again whom the job was started without, but for --without.",
+            help="Include the members that the job excluded, except those given by --without.",
         ),
     ] = False,
     detach: Detach = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Continue a job that did not finish, from its newest checkpoint on this machine."""
+    """Resume an unfinished job from its newest checkpoint on this machine."""
     order = {
         "job": job or "",
         "checkpoint": "" if checkpoint is None else str(checkpoint.absolute()),
@@ -139,8 +141,10 @@ def jobs(
         typer.Argument(
             metavar="JOB",
             show_default=False,
-            help="Show only this job: its id, or the beginning of it. If it runs, and on a"
-            " terminal, its progress is shown until it ends.",
+            help=(
+                "Show only this job: its id, or a prefix of it. On a terminal, a running job is "
+                "followed until it ends."
+            ),
         ),
     ] = None,
     *,
@@ -149,8 +153,10 @@ def jobs(
         typer.Option(
             "--follow/--no-follow",
             show_default=False,
-            help="Whether to show progress until the job ends, as greedw train does; without JOB,"
-            " of the one that runs.",
+            help=(
+                "Show progress until the job ends, as greedw train does. Without JOB, follow the "
+                "running job."
+            ),
         ),
     ] = None,
     as_json: AsJson = False,
@@ -193,18 +199,18 @@ def stop(
         typer.Argument(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or the beginning of it. Default: the running job.",
+            help="The job's id, or a prefix of it. Default: the running job.",
         ),
     ] = None,
     *,
     state_dir: StateDir = None,
 ) -> None:
-    """End a job on every member, after the current round."""
+    """Stop a job on every member, after the current round."""
     client = connect(context, state_dir, STOP_S)
     job_id = choose_job(known_jobs(client), job).id
     client.call("stop", job=job_id)
     if any(known.id == job_id and known.state == "finished" for known in known_jobs(client)):
-        print_line(f"The job {job_id} was finished before it could be stopped.")
+        print_line(f"The job {job_id} finished before it could be stopped.")
     else:
         print_line(f"The job {job_id} is stopped.")
 
@@ -218,10 +224,10 @@ def _follow_again(client: ControlClient, job: JobSeen, *, as_json: bool) -> None
 
 
 class Submission:
-    """A job on its way to the daemon, and then to its end."""
+    """Submits a job to the daemon and follows it until it ends."""
 
     def __init__(self, client: ControlClient, call: str, order: dict[str, Any]) -> None:
-        """Note the call and its arguments."""
+        """Store the name and arguments of the control call."""
         self._client = client
         self._call = call
         self._order = order
@@ -230,8 +236,8 @@ class Submission:
     def carry_out(
         self, *, detach: bool, as_json: bool, embedded: bool, after: After | None = None
     ) -> None:
-        """Submit the job; follow it to its end, unless ``detach``."""
-        begin_s = time.monotonic()  # some rounds may be trained before the daemon answers
+        """Submit the job and, unless ``detach``, follow it until it ends."""
+        begin_s = time.monotonic()  # some rounds may run before the daemon responds
         try:
             answer = self._send()
             if detach:
@@ -256,8 +262,8 @@ class Submission:
             explain(line)
         if "resumed_from" in answer:
             explain(
-                f"{self._job} goes on with {answer['resumed_from']} after round "
-                f"{answer['round']:,} of {answer['rounds']:,}, from a checkpoint of "
+                f"{self._job} resumes {answer['resumed_from']} after round {answer['round']:,} of "
+                f"{answer['rounds']:,}, from a checkpoint written "
                 f"{figures.ago(max(0, int(time.time() - answer['checkpoint_written'])) * 1000)}."
             )
         for warning in answer.get("warnings", ()):
@@ -267,10 +273,10 @@ class Submission:
                 explain(line)
         if times := answer.pop("local_times", 0.0):
             explain(
-                f"Sending after every step costs this job much: --local-steps auto would make it"
-                f" about {times:.0f} times as fast."
+                "This job is communication-bound: local SGD (--local-steps auto) would make it "
+                f"about {times:.0f} times as fast."
             )
-        with contextlib.suppress(DaemonError):  # the job runs, whatever comes of this question
+        with contextlib.suppress(DaemonError):  # the job is running even if this call fails
             started = [job for job in known_jobs(self._client) if job.id == self._job]
             for job in started:
                 later = {skip.text for skip in job.skips}  # printed while the job is followed
@@ -279,24 +285,24 @@ class Submission:
         return answer
 
     def _explain_interruption(self) -> None:
-        """Say what becomes of the job that nobody follows any more."""
+        """Print the state of the job after Ctrl-C has interrupted this command."""
         if self._job:
             _explain_going_on(self._job)
         else:
-            explain("The job is called off, unless it began at this very moment: see greedw jobs.")
+            explain("The job is canceled, unless it had just started: see greedw jobs.")
 
 
 def _explain_going_on(job_id: str) -> None:
-    explain(f"The job {job_id} goes on without this command.")
+    explain(f"The job {job_id} continues in the background.")
     explain(f"To follow it again: greedw jobs {job_id}")
-    explain(f"To end it: greedw stop {job_id}")
+    explain(f"To stop it: greedw stop {job_id}")
 
 
 def _print_detached(answer: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(answer)
         return
-    explain(f"The job runs; greedw jobs {answer['job']} shows its progress.")
+    explain(f"The job is running; greedw jobs {answer['job']} shows its progress.")
     print_line(str(answer["job"]))
 
 
@@ -323,10 +329,10 @@ def _follow_to_the_end(
         for line in lines:
             print_line(line)
     if job.save_error:
-        explain(f"warning: the result is not on this machine's disk: {job.save_error}")
+        explain(f"warning: the result was not saved on this machine: {job.save_error}")
     if job.handing_over:
         explain(
-            "The result is on this machine. The others are still getting it: greedw jobs tells."
+            "The result is on this machine. The others are still receiving it: see greedw jobs."
         )
     if job.state == "failed":
         raise DaemonError(
@@ -337,8 +343,9 @@ def _follow_to_the_end(
         raise DaemonError(f"the job {job_id} is paused after round {job.round:,}: {job.reason}")
     if job.state == "interrupted":
         raise DaemonError(
-            f"the job {job_id} was interrupted after round {job.round:,}; nobody goes on with it",
-            hint=f"go on from the last checkpoint: greedw resume {job_id}",
+            f"the job {job_id} was interrupted after round {job.round:,}; no member is continuing "
+            "it",
+            hint=f"resume from the last checkpoint: greedw resume {job_id}",
         )
     if job.state == "stopped":
         reason = f": {job.reason}" if job.reason else ""
@@ -346,38 +353,38 @@ def _follow_to_the_end(
 
 
 def _mending(job: JobSeen) -> str:
-    """Return how a job that failed is gone on with. One goes on with the program that it had."""
-    again = f"go on from the last checkpoint: greedw resume {job.id}"
+    """Return the hint for a failed job. A resumed job keeps its original program."""
+    again = f"resume from the last checkpoint: greedw resume {job.id}"
     if job.kind != PROGRAM:
-        return f"when that is mended, {again}"
-    mend = "mend the program, and start it again: greedw train FILE"
+        return f"once that is fixed, {again}"
+    mend = "fix the program and start it again: greedw train FILE"
     return f"{mend}; or if a machine was at fault, {again}"
 
 
 def choice_lines(chosen: Choice) -> list[str]:
-    """Say how a job is trained, what a step's samples take that way, and what the others."""
+    """Describe the mode that ``--local-steps auto`` chose, with each mode's time per step."""
     names = {
-        Way.LOCAL: "all with local steps",
-        Way.TOGETHER: "all with plain rounds",
+        Way.LOCAL: "local SGD",
+        Way.TOGETHER: "all-reduce every step",
         Way.ALONE: f"{chosen.fastest} alone",
     }
     takes = sorted(chosen.takes_ms.items(), key=lambda way: (way[0] != chosen.best, way[1]))
     (best, best_ms), *others = takes
-    told = [f"{names[best]}: {figures.millis(best_ms)} a step"]
+    told = [f"{names[best]}: {figures.millis(best_ms)} per step"]
     lines = [", ".join(told + [f"{names[way]}: {figures.millis(ms)}" for way, ms in others])]
     if best is Way.LOCAL:
         sending, step = figures.millis(chosen.sending_ms), figures.millis(chosen.step_ms)
         steps = figures.plural(chosen.steps, "step")
-        lines.append(f"Sending takes {sending}, a step {step}: {steps} a round.")
+        lines.append(f"An all-reduce takes {sending} and a step {step}: using {steps} per round.")
     return lines
 
 
 def result_sentence(job: JobSeen, seconds: float, *, embedded: bool) -> str:
-    """Return how a job ended. The embedded digits' held-out part is no official test set."""
+    """Return a finished job's result. The embedded digits have no official test set."""
     if words_of(job.kind) is RANKING:
         rounds = figures.plural(job.round, "round")
         if job.round == job.rounds:
-            rounds = f"all {rounds} that it was given"
+            rounds = f"reached the limit of {rounds}"
         return f"Done: {loss_text(job)}, {rounds}, {seconds:.1f} s."
     what = f"{job.held_out:,} held-out samples"
     if embedded:
@@ -392,22 +399,22 @@ def result_sentence(job: JobSeen, seconds: float, *, embedded: bool) -> str:
     return f"Done: {score_text(job)} on {what}, {rounds}, {seconds:.1f} s."
 
 
-# ``greedw jobs [JOB] [--follow]`` lists or follows; ``greedw jobs audit [JOB]`` is the sub-command.
+# ``greedw jobs [JOB] [--follow]`` lists or follows; ``greedw jobs audit [JOB]`` is a subcommand.
 class JobsGroup(LateGroup):
-    """A group whose own argument is a job, unless the first word names a sub-command."""
+    """A group whose first argument is a job id, unless it names a subcommand."""
 
     late = MappingProxyType({"audit": Late("jobs.audit:audit")})
 
-    # The context's class has moved between typer's versions.
+    # The context class varies by typer version.
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
-        """Take a sub-command's name for one, and not for the job of the group."""
+        """Parse the arguments, treating a subcommand's name as such and not as a job id."""
         if args and args[0] in self.commands:
             return super().parse_args(ctx, ["", *args])
-        ctx.allow_interspersed_args = True  # options may stand behind the job
+        ctx.allow_interspersed_args = True  # options may follow the job id
         return super().parse_args(ctx, args)
 
     def get_params(self, ctx: Any) -> list[Any]:  # noqa: ANN401
-        """Return the group's parameters, of which none stands before a sub-command's name."""
+        """Return the group's parameters; none when building a subcommand's usage line."""
         return super().get_params(ctx) if ctx.command is self else []
 
 

@@ -1,28 +1,28 @@
-"""The pace of a job: how long a round takes, and so how long the rest will."""
+"""Estimate a job's throughput and remaining time by polling its round number."""
 
 from collections import deque
 from typing import Final
 
 _WINDOW_S: Final = 10.0
-"""What counts as the present pace; older samples no longer say how the links are now."""
+"""Window for the current throughput; older samples do not reflect the current links."""
 
 
 class Pace:
-    """Rounds against time, from looking at a job now and then.
+    """A job's round throughput, estimated from periodic samples of its round number.
 
-    Looking sees only some rounds end. Between two looks that differ, each round counts as an
-    equal part of the time; the median weighs every round once.
+    Polling does not observe the end of every round. The time between two samples is split evenly
+    among the rounds completed in it, and the median weights every round equally.
     """
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()
         self._spans: list[tuple[float, int]] = []
-        """(seconds per round, rounds) of each pair of looks that saw progress."""
+        """(seconds per round, rounds) for each pair of consecutive samples with progress."""
 
         self._now_s = 0.0
 
     def look(self, round_number: int, now_s: float) -> None:
-        """Note how many rounds are done at a moment."""
+        """Record the number of rounds completed at ``now_s``."""
         self._now_s = now_s
         if self._seen:
             last_s, last_round = self._seen[-1]
@@ -35,18 +35,18 @@ class Pace:
             self._seen.popleft()
 
     def pause(self) -> None:
-        """Forget the present pace: the time until the next look is not a round's."""
+        """Reset the current throughput, so that a pause does not count as round time."""
         self._seen.clear()
 
     def rounds_per_second(self) -> float | None:
-        """Return the present pace, None before two looks differed."""
+        """Return the current throughput; None until two samples differ."""
         if len(self._seen) < 2:
             return None
         (first_s, first_round), (last_s, last_round) = self._seen[0], self._seen[-1]
         return (last_round - first_round) / max(last_s - first_s, 1e-9)
 
     def seconds_left(self, rounds: int) -> float | None:
-        """Return how long ``rounds`` more take at the present pace, of which one is in progress."""
+        """Estimate the time for ``rounds`` more rounds, including the one in progress."""
         pace = self.rounds_per_second()
         if pace is None:
             return None
@@ -54,7 +54,7 @@ class Pace:
         return rounds / pace - begun_s
 
     def round_ms_median(self) -> float | None:
-        """Return the median time of a round in milliseconds over everything seen."""
+        """Return the median round time in milliseconds over all samples."""
         spans = sorted(self._spans)
         half = sum(rounds for _, rounds in spans) / 2
         counted = 0

@@ -1,4 +1,4 @@
-"""``pagerank``: rank the nodes of a graph on all members together."""
+"""``greedw pagerank``: compute the PageRank of a graph on the cluster."""
 
 import time
 from pathlib import Path
@@ -22,7 +22,7 @@ from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import CheckpointError, DaemonError
 
 WRITTEN_S: Final = 60.0
-"""Limit for the last checkpoint, which the daemon begins to write when the job ends."""
+"""Timeout for the last checkpoint, which the daemon starts writing when the job ends."""
 
 _LOOK_S: Final = 0.05
 
@@ -34,51 +34,52 @@ def pagerank(
         typer.Argument(
             metavar="FILE",
             show_default=False,
-            help="Edge list as SNAP, KONECT, Matrix Market, Gephi or pandas write it, at the same "
-            "path on every node. Default: the imports among the modules of Python's standard "
-            "library.",
+            help=(
+                "Edge list in SNAP, KONECT, Matrix Market, Gephi or pandas format, at the same "
+                "path on every node. Default: the import graph of Python's standard library."
+            ),
         ),
     ] = None,
     *,
     damping: Annotated[
         float,
-        typer.Option(min=0, max=0.999999, help="Part of a rank that is passed on along the edges."),
+        typer.Option(
+            min=0, max=0.999999, help="Damping factor: the fraction of a rank passed along edges."
+        ),
     ] = 0.85,
     tolerance: Annotated[
         float,
         typer.Option(
             min=0,
             max=1,
-            help="End when a round changes the ranks, which add up to 1, by at most this (L1).",
+            help="Stop when a round changes the ranks (which sum to 1) by at most this L1 norm.",
         ),
     ] = 1e-9,
     rounds: Annotated[
-        int, typer.Option(min=1, max=1_000_000, help="End after this many rounds at the latest.")
+        int, typer.Option(min=1, max=1_000_000, help="Maximum number of rounds.")
     ] = 200,
     weighted: Annotated[
-        bool, typer.Option("--weighted", help="Use the weight that each edge has in the file.")
+        bool, typer.Option("--weighted", help="Use the edge weights in the file.")
     ] = False,
     undirected: Annotated[
         bool,
         typer.Option(
             "--undirected",
-            help="Count each edge both ways. Files that say so at their head need no option.",
+            help="Treat edges as undirected. Not needed if the file's header declares it.",
         ),
     ] = False,
     stealing: Annotated[
         bool,
-        typer.Option(help="Let fast nodes take over edges of one that falls behind in a round."),
+        typer.Option(help="Work stealing: fast nodes take over a straggler's edges in a round."),
     ] = False,
     together: Annotated[
         bool,
         typer.Option(
             "--together",
-            help="Share every round among all machines, also where one alone would be done sooner.",
+            help="Always use all machines, even if single-node mode would be faster.",
         ),
     ] = False,
-    top: Annotated[
-        int, typer.Option(min=0, help="Number of nodes to print, the highest ranks first.")
-    ] = 10,
+    top: Annotated[int, typer.Option(min=0, help="Number of highest-ranked nodes to print.")] = 10,
     names: Names = None,
     output: Annotated[
         Path | None,
@@ -95,23 +96,23 @@ def pagerank(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Rank the nodes of a graph on all members together, and follow it to the end.
+    """Compute the PageRank of a graph on the cluster, and follow the job until it ends.
 
-    The ranks are the same to the last bit on any number of machines. greedw export can write them
-    to a file later.
+    The ranks are bit-identical on any number of machines. greedw export can write them to a file
+    later.
     """
     if weighted and file is None:
-        raise typer.BadParameter("the edges that greedw brings have none", param_hint="--weighted")
+        raise typer.BadParameter("the built-in graph has no weights", param_hint="--weighted")
     if output is not None:
         check_output(output)
         if detach:
             raise typer.BadParameter(
-                "nobody waits for the ranks; greedw export JOB --output writes them when they are "
-                "there",
+                "cannot be combined with --output; run greedw export JOB --output once the job "
+                "has finished",
                 param_hint="--detach",
             )
     if names is not None:
-        # What is wrong with it should be known before the work is done.
+        # Validate the file of names before the job runs.
         notes: Notes = []
         read_names(str(names), notes)
         for note in notes:
@@ -138,10 +139,10 @@ def pagerank(
 def _results(
     store: CheckpointStore, job: JobSeen, top: int, names: Path | None, output: Path | None
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the highest ranks, as fields and as lines, and write all where that is wanted."""
+    """Return the top ranks as JSON fields and as lines; write all ranks to ``output``."""
     stored, state = _last_checkpoint(store, job)
     entry_job = stored.checkpoint.entry.job
-    assert entry_job is not None, "it was found by its job"
+    assert entry_job is not None, "checkpoints are listed by job"
     named = names_of(entry_job.spec, names)
     rows = list(ranking_of(entry_job.spec, state).rows(named, top))
     fields: dict[str, Any] = {
@@ -165,13 +166,14 @@ def _results(
 
 
 def _last_checkpoint(store: CheckpointStore, job: JobSeen) -> tuple[StoredCheckpoint, bytearray]:
-    """Wait until the daemon has written the last state of a job, and read it.
+    """Wait until the daemon has written a job's final checkpoint, and load it.
 
     Raises:
-        DaemonError: it does not come; the daemon's log and ``greedw status`` say why.
+        DaemonError: the checkpoint does not appear in time; the daemon's log and ``greedw status``
+            show why.
     """
     until_s = time.monotonic() + WRITTEN_S
-    with telling(lambda: "the daemon writes the ranks to its disk"):
+    with telling(lambda: "the daemon is writing the ranks to disk"):
         while time.monotonic() < until_s:
             for stored in store.listed(job.id):
                 state = stored.checkpoint.entry.job
@@ -179,11 +181,13 @@ def _last_checkpoint(store: CheckpointStore, job: JobSeen) -> tuple[StoredCheckp
                     try:
                         return stored, store.load(stored)
                     except CheckpointError:
-                        if not stored.is_removed:  # the agreed state replaces an early result
+                        if not stored.is_removed:  # the agreed state replaces a provisional result
                             raise
             time.sleep(_LOOK_S)
     raise DaemonError(
         f"the ranks are not in {store.root / job.id} after {WRITTEN_S:.0f} s",
-        hint=f"greedw status says why; greedw export {job.id} writes them when they are there, "
-        "here or on another member",
+        hint=(
+            f"greedw status shows why; once they are saved, greedw export {job.id} writes them, "
+            "here or on another member"
+        ),
     )

@@ -1,4 +1,4 @@
-"""What a user's program prints on this machine, shown to whoever follows its job."""
+"""Fetch the local output of a user's program while its job is followed."""
 
 import time
 from typing import Final
@@ -12,13 +12,13 @@ from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.errors import DaemonError, Exit
 
 _REST_S: Final = 2.0
-"""How long the last lines of a program that has ended are waited for."""
+"""Time to wait for the last lines of a program that has ended."""
 
 _AGAIN_S: Final = 0.05
 
 
 class _Page(msgspec.Struct, frozen=True):
-    """The daemon's answer to the call ``printed``."""
+    """The daemon's response to the call ``printed``."""
 
     newest: int
     dropped: int
@@ -27,7 +27,7 @@ class _Page(msgspec.Struct, frozen=True):
 
 
 class ProgramOutput:
-    """The lines of one job, in order, each once."""
+    """Reads a job's output lines in order, each exactly once."""
 
     def __init__(self, client: ControlClient, job_id: str) -> None:
         self._client = client
@@ -36,11 +36,11 @@ class ProgramOutput:
         self._is_known = True
 
     def news(self) -> list[str]:
-        """Return what was printed since this was last asked."""
+        """Return the lines printed since the previous call."""
         return self._ask()[0]
 
     def rest(self) -> list[str]:
-        """Return the last lines of a job that has ended; its worker may still be on its way out."""
+        """Return the last lines of an ended job, waiting for its worker to exit."""
         lines, has_ended = self._ask()
         until_s = time.monotonic() + _REST_S
         while not has_ended and time.monotonic() < until_s:
@@ -50,17 +50,17 @@ class ProgramOutput:
         return lines
 
     def _ask(self) -> tuple[list[str], bool]:
-        """Return new lines, and whether these are the last ones."""
+        """Return new lines, and whether the output has ended."""
         if not self._is_known:
             return [], True
         try:
             answer = self._client.call("printed", job=self._job_id, after=self._newest)
         except DaemonError as error:
-            # Not known to a daemon that was started before an upgrade. Whatever else is wrong, the
-            # next question for the job's state will tell.
+            # A daemon started before an upgrade may lack this call. Any other error is reported by
+            # the next status call.
             self._is_known = error.exit_code != Exit.INCOMPATIBLE
             return [], True
         page = convert(answer, _Page)
         self._newest = page.newest
-        gap = [f"({figures.plural(page.dropped, 'older line')} left out)"] if page.dropped else []
+        gap = [f"({figures.plural(page.dropped, 'older line')} omitted)"] if page.dropped else []
         return [*gap, *map(plain, page.lines)], page.ended

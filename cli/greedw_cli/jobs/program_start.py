@@ -1,4 +1,4 @@
-"""What ``check`` and ``train`` share to start a program: its files, arguments and variables."""
+"""Pack a program's files, arguments and variables for ``check`` and ``train``."""
 
 import os
 from collections import Counter
@@ -18,14 +18,14 @@ PANEL: Final = "Your own program"
 
 _NAMED_MAX: Final = 12
 _FOLDER_FILES_MAX: Final = 3
-"""A folder with more files is listed as a whole."""
+"""A directory with more files is summarized as one item."""
 
 Arguments = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[-- ARGUMENTS]",
         show_default=False,
-        help="The program's own arguments, which it finds in sys.argv.",
+        help="Arguments for the program, passed in sys.argv.",
     ),
 ]
 Extra = Annotated[
@@ -36,8 +36,10 @@ Extra = Annotated[
         exists=True,
         show_default=False,
         rich_help_panel=PANEL,
-        help="Another file or folder of the program's folder that it needs. What it imports"
-        " from there is found without.",
+        help=(
+            "An extra file or directory that the program needs, from the program's directory. "
+            "Modules that it imports from there are included automatically."
+        ),
     ),
 ]
 Variables = Annotated[
@@ -47,15 +49,17 @@ Variables = Annotated[
         metavar="NAME[=VALUE]",
         show_default=False,
         rich_help_panel=PANEL,
-        help="Give the program an environment variable, by default with this shell's value. It is"
-        " stored with the job and sent to all members. May be repeated.",
+        help=(
+            "Set an environment variable for the program, by default to this shell's value. It is "
+            "stored with the job and sent to all members. May be repeated."
+        ),
     ),
 ]
 
 
 @dataclass(frozen=True, slots=True)
 class PackedProgram:
-    """A user's files, how they are started, and the bytes that members get."""
+    """A program's files, its launch settings, and the packed bytes sent to members."""
 
     bundle: Bundle
     launch: Launch
@@ -85,7 +89,7 @@ class PackedProgram:
 
     @property
     def summary(self) -> str:
-        """The files in one line."""
+        """A one-line summary of the files."""
         tops = Counter(name.partition("/")[0] for name in self.files)
         shown: dict[str, None] = {}
         for name in self.files:
@@ -95,24 +99,26 @@ class PackedProgram:
         return ", ".join(list(shown)[:_NAMED_MAX]) + more
 
     def shell_note(self, daemon: Mapping[str, str] | None) -> str:
-        """Name the variables of this shell that the program reads and will not get."""
+        """Return a note on shell variables that the program reads but will not inherit."""
         here = self.launch.inherited(os.environ)
         lost = [name for name in here if (daemon or {}).get(name) != os.environ[name]]
         if not lost:
             return ""
         return (
-            f"{self.bundle.main} reads {listing(lost)}, but a job does not get this shell's"
-            f" variables. To pass one on: --env {lost[0]}"
+            f"{self.bundle.main} reads {listing(lost)}, but a job does not inherit this shell's "
+            f"variables. To pass one: --env {lost[0]}"
         )
 
 
 def refuse_for_others(what: str, **given: object) -> None:
-    """Refuse the options of programs for something else.
+    """Reject options that apply only to programs, because ``what`` is not a program.
 
     Raises:
-        typer.BadParameter: one of them is given.
+        typer.BadParameter: one of the options is given.
     """
     for name, value in given.items():
         if value:
             option = "ARGUMENTS" if name == "arguments" else f"--{name.rstrip('_')}"
-            raise typer.BadParameter(f"{what} is no program of yours", param_hint=option)
+            raise typer.BadParameter(
+                f"applies only to your own programs, not to {what}", param_hint=option
+            )

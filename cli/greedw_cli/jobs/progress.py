@@ -1,4 +1,4 @@
-"""Following a job: a bar on a terminal, else a line every ten seconds."""
+"""Show a job's progress: a bar on a terminal, otherwise a line every ten seconds."""
 
 import re
 import time
@@ -36,26 +36,27 @@ LINE_INTERVAL_S: Final = 10.0
 POLL_S: Final = 0.25
 
 WARNING_DELAY_S: Final = 2.0
-"""A cause of skipped rounds often ends the job at once, and the job's error then names it."""
+"""Delay of a skip warning. Its cause often ends the job immediately, and the job's error then
+reports it."""
 
 _FIGURES: Final = re.compile(r"\d+")
 _BAR_COLUMNS_MAX: Final = 40
 _BAR_COLUMNS_MIN: Final = 6
-"""Below this a bar says nothing, and is left out."""
+"""A narrower bar is uninformative and is omitted."""
 
 _GAP_COLUMNS: Final = 2
 _MARGIN_COLUMNS: Final = 3
-"""Left free at the right, where a terminal shows ``^C``: a line that wraps is never redrawn."""
+"""Right margin for the terminal's ``^C`` echo; a line that wraps cannot be redrawn."""
 
 _MISSING_S_MAX: Final = 10.0
-"""How long a job may be missing from the daemon's list right after it was accepted."""
+"""Grace period for a just-accepted job to appear in the daemon's list."""
 
 _INTERRUPTED_S_MAX: Final = 60.0
-"""How long a job may be interrupted at this node: it recovers or catches up, and goes on then."""
+"""Grace period for an interrupted job to continue after this node recovers or catches up."""
 
 
 class _Members(msgspec.Struct, frozen=True):
-    """What the answer to ``status`` says of members; none where the machine is in no cluster."""
+    """The members in the ``status`` response; empty if the node is not in a cluster."""
 
     members: tuple[MemberStatus, ...] = ()
 
@@ -85,7 +86,7 @@ class SkipWarnings:
 
 
 class Reporter:
-    """Shows the newest state of a job; ``detail`` adds what else belongs below the bar."""
+    """Displays a job's latest state; ``detail`` supplies extra content below the bar."""
 
     def __init__(
         self, console: Console, detail: Callable[[], list[RenderableType]] | None = None
@@ -107,12 +108,12 @@ class Reporter:
             self._live.stop()
 
     def say(self, lines: Sequence[str]) -> None:
-        """Show lines of the job's program as they are, above the bar."""
+        """Print lines verbatim above the bar."""
         if lines:
             self._console.print(Text("\n".join(lines)), soft_wrap=True)
 
     def show(self, job: JobSeen, pace: Pace, now_s: float) -> None:
-        """Show the job as it is now."""
+        """Display the job's current state."""
         left_s = pace.seconds_left(job.rounds - job.round)
         if job.saving or words_of(job.kind).ends_when_done:
             left_s = None
@@ -120,11 +121,11 @@ class Reporter:
             below = self._detail() if self._detail is not None else []
             bar = round_bar(job, left_s, self._console.width - _MARGIN_COLUMNS)
             self._live.update(Group(bar, *_reason(job), *below), refresh=self._is_live)
-            if not self._is_live:  # only now, because a bar of nothing leaves an empty line
+            if not self._is_live:  # started lazily: an empty display leaves a blank line
                 self._is_live = True
                 self._live.start(refresh=True)
             return
-        # "Last heard 8 s ago" is no news after "7 s ago".
+        # Ignore digits, so that "7 s ago" changing to "8 s ago" does not print a new line.
         told = job.state, _FIGURES.sub("", _progress_reason(job))
         if told != self._told or now_s >= self._line_due_s:
             self._console.print(Text(round_text(job, left_s)), soft_wrap=True)
@@ -133,7 +134,7 @@ class Reporter:
 
 
 def round_text(job: JobSeen, left_s: float | None) -> str:
-    """Return one plain line about a job."""
+    """Return a job's progress as one line of plain text."""
     if job.state == "preparing":
         return "loading data and compiling kernels on every member"
     parts = [f"round {job.round:,} of {job.rounds:,}"]
@@ -153,7 +154,7 @@ def round_text(job: JobSeen, left_s: float | None) -> str:
 
 
 def round_bar(job: JobSeen, left_s: float | None, width: int) -> RenderableType:
-    """Return the one line with the bar, which takes what the figures leave of ``width``."""
+    """Return the progress line; the bar fills the part of ``width`` that the text leaves."""
     if job.state == "preparing":
         return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
     begin = f"  round {job.round:,}/{job.rounds:,}"
@@ -162,7 +163,7 @@ def round_bar(job: JobSeen, left_s: float | None, width: int) -> RenderableType:
         parts.append(score_text(job))
     if left_s is not None and job.state not in ENDED:
         parts.insert(0, f"{figures.duration(left_s)} left")
-    # On a narrow terminal some figures are left out: two halves say less than one whole.
+    # On a narrow terminal, drop whole metrics instead of truncating them.
     while (room := width - len(begin) - sum(len(text) + _GAP_COLUMNS for text in parts)) < 0:
         if len(parts) == 1:
             break
@@ -180,10 +181,10 @@ def round_bar(job: JobSeen, left_s: float | None, width: int) -> RenderableType:
 
 
 def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -> JobSeen:
-    """Show a job until it ends, and return how it ended.
+    """Show a job's progress until it ends, and return its final status.
 
     Raises:
-        DaemonError: if the daemon ends meanwhile, does not know the job, or has left its cluster.
+        DaemonError: the daemon stops, does not know the job, or has left its cluster.
     """
     missing_until_s = time.monotonic() + _MISSING_S_MAX
     interrupted_until_s = time.monotonic() + _INTERRUPTED_S_MAX
@@ -196,8 +197,8 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
             if error.exit_code != Exit.NOT_RUNNING or not others:
                 raise
             raise DaemonError(
-                "the daemon of this machine has ended; the job is left to the other members",
-                hint="greedw status on one of them shows it; start greedwd here to join in again",
+                "the daemon on this machine has stopped; the job is left to the other members",
+                hint="greedw status on one of them shows it; start greedwd here to rejoin",
                 exit_code=Exit.NOT_RUNNING,
             ) from error
         members = convert(answer, _Members).members
@@ -209,8 +210,8 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
         if job is None:
             if now_s > missing_until_s:
                 raise DaemonError(
-                    f"the daemon does not know the job {job_id} (any more)",
-                    hint="Look at greedw jobs and at the daemon's log.",
+                    f"the daemon has no record of the job {job_id}",
+                    hint="Check greedw jobs and the daemon's log.",
                 )
         else:
             missing_until_s = now_s + _MISSING_S_MAX
@@ -219,7 +220,7 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
                 way = job.ways.alone, job.ways.resting, len(unwell(members))
                 if way != shown_way:
                     shown_way = way
-                    reporter.say([_sentence(work_text(job.ways, members))])
+                    reporter.say([f"{work_text(job.ways, members)}."])
             has_ended = job.state in ENDED and (
                 job.state != "interrupted" or now_s > interrupted_until_s
             )
@@ -233,25 +234,21 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
         time.sleep(POLL_S)
 
 
-def _sentence(text: str) -> str:
-    return f"{text[0].upper()}{text[1:]}." if text.startswith("all ") else f"{text}."
-
-
 def _job_of(answer: dict[str, Any], job_id: str) -> JobSeen | None:
-    """Return the job as the daemon knows it now, None if it does not (yet).
+    """Return the job from a status response; None if the daemon does not list it.
 
     Raises:
-        DaemonError: if this machine belongs to no cluster any more.
+        DaemonError: this machine has left the cluster.
     """
     job = next((job for job in convert(answer, JobList).jobs if job.id == job_id), None)
     has_left = not answer.get("prepared", True) or answer.get("state") == NodeState.LEFT
     if has_left and (job is None or job.state not in ENDED or job.state == "interrupted"):
-        raise DaemonError("this machine has left the cluster; the job goes on without it")
+        raise DaemonError("this machine has left the cluster; the job continues without it")
     return job
 
 
 def note_pace(pace: Pace, job: JobSeen, now_s: float) -> None:
-    """Let ``pace`` see a job that runs; a pause is not the pace of anything."""
+    """Record a running job's progress in ``pace``; pauses are excluded."""
     if job.state == "running" or (job.state in ENDED and job.round > 0):
         pace.look(job.round, now_s)
     else:

@@ -1,4 +1,4 @@
-"""``train``: start a training job, and follow it to its end."""
+"""``greedw train``: start a training job and follow it until it ends."""
 
 import base64
 import sys
@@ -42,9 +42,10 @@ def train(
         typer.Argument(
             metavar="FILE|KIND",
             show_default=False,
-            help="What to train: a Python file of yours, which defines model(), data() and"
-            f" loss(model, batch); or {', '.join(training_kinds())}. Not needed if --config says"
-            " it.",
+            help=(
+                "Your own Python file, which defines model(), data() and loss(model, batch); or "
+                f"a built-in model: {', '.join(training_kinds())}. Optional if --config sets it."
+            ),
         ),
     ] = None,
     arguments: Arguments = None,
@@ -54,33 +55,39 @@ def train(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="TOML file with any of these options by their names. Options on the command"
-            " line win.",
+            help=(
+                "TOML file that sets any of these options by name. The command line takes "
+                "precedence."
+            ),
         ),
     ] = None,
     epochs: Annotated[int | None, typer.Option(help="Passes over the data.")] = None,
     batch: Annotated[
-        int | None, typer.Option(help="Samples per round, over all nodes together.")
+        int | None, typer.Option(help="Global batch size: samples per round, across all nodes.")
     ] = None,
     seed: Annotated[
-        int | None, typer.Option(help="Decides initial parameters and order of samples.")
+        int | None, typer.Option(help="Seed for the initial parameters and the sample order.")
     ] = None,
     data: Annotated[
         str | None,
         typer.Option(
             metavar="PATH",
             show_default=False,
-            help="Folder with the data set; for text-cnn, also a file of labelled texts. Members "
-            "that lack it get it from here. Default: the data that comes with greedw.",
+            help=(
+                "Directory of the data set; for text-cnn, also a file of labeled texts. It is "
+                "sent to members that lack it. Default: the built-in data."
+            ),
         ),
     ] = None,
     reduction: Annotated[
         Reduction | None,
         typer.Option(
             show_default=False,
-            help="How gradients are summed. With exact, the result is the same to the last "
-            "bit on any number of nodes, whatever fails. With int8, a quarter of the bytes is "
-            "sent: for slow links. Default: float32.",
+            help=(
+                "Number format of the gradient all-reduce. exact: bit-identical results on any "
+                "number of nodes, even after failures. int8: quantization to a quarter of the "
+                "bytes, for slow links. Default: float32."
+            ),
         ),
     ] = None,
     local_steps: Annotated[
@@ -88,16 +95,20 @@ def train(
         typer.Option(
             metavar="N|auto",
             show_default=False,
-            help="Have each node take N steps by itself in a round, for slow links; --batch is then"
-            " one step of one node. auto: as many as make up for sending.",
+            help=(
+                "Local SGD, for slow links: each node takes N optimizer steps per round, and "
+                "--batch is per node and step. auto: enough steps to amortize communication."
+            ),
         ),
     ] = None,
     plan: Annotated[
         PlanStyle | None,
         typer.Option(
             show_default=False,
-            help="Communication plans that may be used. Default: auto, whatever is predicted"
-            " to be fastest.",
+            help=(
+                "Communication plans that the all-reduce may use. Default: auto, the plan that is "
+                "predicted to be fastest."
+            ),
         ),
     ] = None,
     stealing: Annotated[
@@ -105,8 +116,10 @@ def train(
         typer.Option(
             "--stealing/--no-stealing",
             show_default=False,
-            help="Whether fast nodes take over samples of one that falls behind in a round. "
-            "Default: no, since it makes all other rounds longer.",
+            help=(
+                "Work stealing: fast nodes take over a straggler's samples within a round. It "
+                "makes all other rounds longer. Default: off; on with local steps."
+            ),
         ),
     ] = None,
     together: Annotated[
@@ -114,16 +127,20 @@ def train(
         typer.Option(
             "--together/--no-together",
             show_default=False,
-            help="Whether all machines share every round, also where one of them alone would be "
-            "done sooner. Default: no.",
+            help=(
+                "Always train data-parallel on all machines, even if single-node mode or putting "
+                "members on standby would be faster. Default: off."
+            ),
         ),
     ] = None,
     max_share: Annotated[
         float | None,
         typer.Option(
             show_default=False,
-            help="Largest part of a round that one node computes, as long as enough nodes "
-            "take part: 0.5 is half. Default: no limit.",
+            help=(
+                "Largest fraction of a round that one node computes, if enough nodes take part: "
+                "0.5 is half. Default: no limit."
+            ),
         ),
     ] = None,
     without: Without = None,
@@ -134,8 +151,10 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=PANEL,
-            help="Samples that go through the model at once. Default: 16, or the whole batch if the"
-            " loss cannot be split.",
+            help=(
+                "Samples per forward and backward pass. Default: 16, or the whole batch if the "
+                "loss cannot be split."
+            ),
         ),
     ] = None,
     precision: Annotated[
@@ -143,7 +162,7 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=PANEL,
-            help="In which numbers the loss is computed. Default: float32.",
+            help="Floating-point precision for computing the loss. Default: float32.",
         ),
     ] = None,
     embeddings: Annotated[
@@ -158,20 +177,20 @@ def train(
     ] = None,
     static: Annotated[
         bool,
-        typer.Option("--static", rich_help_panel=_TEXT, help="Do not train the word vectors."),
+        typer.Option("--static", rich_help_panel=_TEXT, help="Freeze the word vectors."),
     ] = False,
     optimizer: Annotated[
         OptimizerKind | None,
         typer.Option(
             show_default=False,
             rich_help_panel=_OPTIMIZER,
-            help="How parameters are updated. Default: momentum; adam for text-cnn.",
+            help="The optimizer. Default: momentum; adam for text-cnn.",
         ),
     ] = None,
     momentum: Annotated[
         float | None,
         typer.Option(
-            rich_help_panel=_OPTIMIZER, help="For momentum and nesterov: from 0, below 1."
+            rich_help_panel=_OPTIMIZER, help="For momentum and nesterov: at least 0 and below 1."
         ),
     ] = None,
     weight_decay: Annotated[
@@ -179,7 +198,7 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=_OPTIMIZER,
-            help="Pulls parameters towards 0. Default: 0.01 for adamw, else 0.",
+            help="Weight decay coefficient. Default: 0.01 for adamw, else 0.",
         ),
     ] = None,
     beta1: Annotated[
@@ -188,7 +207,7 @@ def train(
             "--beta1",
             show_default=False,
             rich_help_panel=_OPTIMIZER,
-            help="For adam and adamw: decay of the mean gradient. Default: 0.9.",
+            help="For adam and adamw: decay rate of the first moment. Default: 0.9.",
         ),
     ] = None,
     beta2: Annotated[
@@ -197,7 +216,7 @@ def train(
             "--beta2",
             show_default=False,
             rich_help_panel=_OPTIMIZER,
-            help="For adam and adamw: decay of the mean squared gradient. Default: 0.999.",
+            help="For adam and adamw: decay rate of the second moment. Default: 0.999.",
         ),
     ] = None,
     epsilon: Annotated[
@@ -213,7 +232,7 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=_OPTIMIZER,
-            help="Scale a round's mean gradient down to this norm if it is larger. Default: never.",
+            help="Clip a round's mean gradient to this norm. Default: no clipping.",
         ),
     ] = None,
     lr: Annotated[
@@ -225,7 +244,7 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=_RATE,
-            help="How the learning rate changes over the job. Default: constant.",
+            help="Learning rate schedule. Default: constant.",
         ),
     ] = None,
     warmup_rounds: Annotated[
@@ -241,8 +260,10 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=_RATE,
-            help="With --schedule step: epochs between changes of the learning rate. "
-            "Default: a third of all.",
+            help=(
+                "With --schedule step: epochs between changes of the learning rate. Default: a "
+                "third of all epochs."
+            ),
         ),
     ] = None,
     step_factor: Annotated[
@@ -259,7 +280,7 @@ def train(
             metavar="EPOCHS",
             show_default=False,
             rich_help_panel=_ACCURACY,
-            help="Epochs between measurements of the accuracy. Default: 1.",
+            help="Epochs between evaluations on the held-out samples. Default: 1.",
         ),
     ] = None,
     evaluate_rounds: Annotated[
@@ -268,7 +289,7 @@ def train(
             metavar="ROUNDS",
             show_default=False,
             rich_help_panel=_ACCURACY,
-            help="Rounds between measurements of the accuracy; overrides --evaluate-every.",
+            help="Rounds between evaluations; overrides --evaluate-every.",
         ),
     ] = None,
     target_accuracy: Annotated[
@@ -276,16 +297,18 @@ def train(
         typer.Option(
             show_default=False,
             rich_help_panel=_ACCURACY,
-            help="End the job as soon as this accuracy is measured: 0.98 is 98 %. Default: never.",
+            help=(
+                "Stop as soon as an evaluation reaches this accuracy: 0.98 is 98 %. Default: never."
+            ),
         ),
     ] = None,
     detach: Detach = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Train a model on all members together, and follow it to the end.
+    """Train a model on the cluster, and follow the job until it ends.
 
-    Options that are not given have defaults that suit the model.
+    Options that are not given default to values that suit the model.
     """
     options = {
         "kind": kind,
@@ -335,20 +358,20 @@ def train(
     else:
         refuse_for_others(str(order["kind"]), with_=extra, arguments=start[0], env=start[1])
     if page := whole_or_hidden(where, is_private=sys.stderr.isatty()):
-        explain(f"To watch it in a browser: {page}")
+        explain(f"Dashboard: {page}")
     submission = Submission(client, "train", order)
     submission.carry_out(detach=detach, as_json=as_json, embedded=is_digits)
 
 
 PART_BYTES: Final = 45_000
-"""Of a packed program in one line to the daemon, which takes 64 KiB: a third is added there."""
+"""Program bytes per control call. Base64 adds a third, and the daemon accepts 64 KiB per line."""
 
 
 def hand_over(client: ControlClient, program: PackedProgram) -> dict[str, str]:
-    """Give a program to the daemon, say what travels, and return what an order says of it."""
+    """Upload a program to the daemon, list its files, and return its job request fields."""
     packed = program.packed
     digest = digest_of(packed).hex()
-    explain(f"Travels with the job: {program.summary} ({figures.size(len(packed))})")
+    explain(f"Files sent with the job: {program.summary} ({figures.size(len(packed))})")
     for offset in range(0, len(packed), PART_BYTES):
         data = base64.b64encode(packed[offset : offset + PART_BYTES]).decode()
         client.call("program", digest=digest, nbytes=len(packed), offset=offset, data=data)

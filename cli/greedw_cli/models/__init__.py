@@ -1,1 +1,1 @@
-"""``export`` and ``predict``: what trained models are good for."""
+"""``export`` and ``predict``: commands that use trained models."""

@@ -1,4 +1,4 @@
-"""What a model of greedw's own says of what it is asked, on a terminal and as JSON."""
+"""Run a built-in model on inputs and print its predictions, as text or as JSON."""
 
 import os
 import sys
@@ -29,7 +29,7 @@ STANDARD_INPUT: Final = "-"
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """Files as they were typed, texts, a file of right labels, and where a job's data are now."""
+    """The inputs: file arguments, texts, a file of true labels, and the job's data path."""
 
     files: tuple[str, ...]
     texts: tuple[str, ...] = ()
@@ -39,9 +39,9 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Who is asked. ``name`` is for people; an old export says neither ``job`` nor ``round``.
+    """The model to run. ``name`` is for display; old exports lack ``job`` and ``round``.
 
-    ``load`` brings numba, and ``explained`` adds what to do to what it or an answer raises.
+    ``load`` imports numba. ``explained`` adds a hint to an error from loading or predicting.
     """
 
     name: str
@@ -53,7 +53,7 @@ class Subject:
 
 
 def stored_subject(loaded: LoadedCheckpoint, question: Question, *, is_newest: bool) -> Subject:
-    """Return the model of a checkpoint, which is just the newest one unless a user has named it."""
+    """Return a checkpoint's model; ``is_newest`` means that the user did not select it."""
     state = loaded.job
     spec = state.spec
 
@@ -65,11 +65,11 @@ def stored_subject(loaded: LoadedCheckpoint, question: Question, *, is_newest: b
     def explained(error: GreedwError) -> GreedwError:
         if not is_newest:
             return error
-        hint = "ask another one by --job JOB (greedw jobs lists them), or mend the file"
+        hint = "select another job with --job JOB (greedw jobs lists them), or fix the file"
         if isinstance(error, ConfigError) and error.hint:
             hint = f"{error.hint}; or {hint}"
         return DaemonError(
-            f"{spec.id}, the newest job with a checkpoint here, cannot tell: {error}",
+            f"cannot predict with {spec.id}, the newest job with a checkpoint here: {error}",
             hint=hint,
             exit_code=Exit.INCOMPATIBLE if isinstance(error, DataSetError) else Exit.FAILED,
         )
@@ -79,12 +79,12 @@ def stored_subject(loaded: LoadedCheckpoint, question: Question, *, is_newest: b
 
 
 def exported_subject(file: Path, question: Question) -> Subject:
-    """Return the model in a file.
+    """Return the model in an exported file.
 
     Raises:
-        DataSetError: it cannot be read, or holds none.
+        DataSetError: the file cannot be read or contains no model.
     """
-    from greedw_daemon.checkpoints.exported import read_export  # noqa: PLC0415 - it brings numpy
+    from greedw_daemon.checkpoints.exported import read_export  # noqa: PLC0415 - it imports numpy
 
     found = read_export(file)
 
@@ -99,9 +99,9 @@ def exported_subject(file: Path, question: Question) -> Subject:
 
 
 def answer(subject: Subject, question: Question, *, as_json: bool) -> None:
-    """Ask a model, and print what it says."""
+    """Run a model on the inputs and print its predictions."""
     _check(subject, question)
-    # Not at the top: it brings numba, for which no other command should wait.
+    # Imported lazily: it loads numba, which would slow down other commands.
     from greedw_p2p.jobs.prediction import answers_to, answers_to_texts  # noqa: PLC0415
 
     labels = "" if question.labels is None else str(question.labels)
@@ -123,41 +123,43 @@ def answer(subject: Subject, question: Question, *, as_json: bool) -> None:
 
 
 def about(job: str | None, rounds: int | None) -> dict[str, Any]:
-    """Return what each JSON answer begins with."""
+    """Return the common leading fields of every JSON result."""
     return {"schema": SCHEMA, "job": job, "round": rounds}
 
 
 def _check(subject: Subject, question: Question) -> None:
-    """Refuse a question that is none, before the model is loaded."""
+    """Reject missing or unsuitable inputs before the model is loaded."""
     if subject.kind not in training_kinds():
-        return  # there is none, which is said then
+        return  # not a model; loading it reports the error
     if subject.kind != TEXT_CNN:
         if question.texts:
-            raise typer.BadParameter(f"{subject.name} knows pictures", param_hint="--text")
+            raise typer.BadParameter(
+                f"{subject.name} classifies images, not text", param_hint="--text"
+            )
         if not question.files:
             raise typer.BadParameter(
-                f"{subject.name} takes pictures, or a folder of them", param_hint="FILE"
+                f"{subject.name} takes images, or a directory of images", param_hint="FILE"
             )
         if question.labels is not None and len(question.files) > 1:
-            raise typer.BadParameter("they are those of one file", param_hint="--labels")
+            raise typer.BadParameter("requires a single input file", param_hint="--labels")
         return
     if not question.files and not question.texts:
         raise typer.BadParameter(
-            f'{subject.name} takes a file of texts, or --text "what you type"', param_hint="FILE"
+            f'{subject.name} takes a file of texts, or --text "your text"', param_hint="FILE"
         )
     for file in question.files:
         if file != STANDARD_INPUT and not os.path.exists(file):
             raise subject.explained(
                 DataSetError(
                     f"there is no file {file!r}",
-                    hint='for a text itself: greedw predict --text "the text"',
+                    hint='to classify a text directly: greedw predict --text "the text"',
                 )
             )
 
 
 def _converse(subject: Subject, ask: "Callable[[str], Answer]") -> None:
-    """Answer each line that is typed, at once."""
-    explain(f"{subject.name} is listening: type a text and Enter; Ctrl-D ends.")
+    """Classify each line interactively as it is typed."""
+    explain(f"{subject.name} is ready: type a text and press Enter; Ctrl-D exits.")
     for line in sys.stdin:
         if line.strip():
             try:
@@ -177,12 +179,12 @@ def _print(subject: Subject, answers: "Sequence[Answer]", *, as_json: bool) -> N
     for line in _changes(answers):
         explain(line)
     if accuracy is None:
-        explain(f"By {subject.name}:")
+        explain(f"Predictions of {subject.name}:")
         for answer in answers:
             print_line(_line(answer))
     else:
         print_line(
-            f"{sum(right):,} of {figures.plural(len(right), 'sample')} right: accuracy "
+            f"{sum(right):,} of {figures.plural(len(right), 'sample')} correct: accuracy "
             f"{figures.percent(accuracy)}, by {subject.name}."
         )
 
@@ -198,12 +200,12 @@ def _line(answer: "Answer") -> str:
 
 
 def _changes(answers: "Iterable[Answer]") -> list[str]:
-    """Say what was done with pictures: together for those with which the same was done."""
+    """Describe the preprocessing of images, one line per distinct set of changes."""
     counts = Counter(answer.changes for answer in answers if answer.file)
     total = counts.total()
     lines: list[str] = []
     for changes, count in counts.items():
-        what = ", ".join(changes) or "taken as they are"
-        pictures = figures.plural(total, "picture")
+        what = ", ".join(changes) or "used unchanged"
+        pictures = figures.plural(total, "image")
         lines.append(f"{pictures if count == total else f'{count:,} of {pictures}'}: {what}")
     return lines

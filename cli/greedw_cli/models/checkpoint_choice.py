@@ -1,4 +1,4 @@
-"""The checkpoint that ``export`` and ``predict`` take, and what a user should know of it."""
+"""Select and load the checkpoint that ``export`` and ``predict`` use."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,9 +19,10 @@ _ASK_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class LoadedCheckpoint:
-    """A checkpoint in memory. A running job may remove its directory at any time.
+    """A checkpoint in memory; a running job may remove its directory at any time.
 
-    ``legend`` is that of a built-in model; None for other jobs and for older checkpoints.
+    ``legend`` holds a built-in model's labels and vocabulary; it is None for other jobs and for
+    older checkpoints.
     """
 
     stored: StoredCheckpoint
@@ -31,23 +32,23 @@ class LoadedCheckpoint:
 
 
 def chosen_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
-    """Read the newest intact checkpoint of a job, or of any job.
+    """Load the newest intact checkpoint of ``job``, or of any job if that is None.
 
     Raises:
-        DaemonError: there is none, or it is not clear which one is meant.
-        CheckpointError: it cannot be read.
+        DaemonError: there is no checkpoint, or the job id is ambiguous.
+        CheckpointError: the checkpoint cannot be read.
     """
     damaged: dict[str, str] = {}
     loaded = _load_newest(CheckpointStore(directory), ResumeOrder(job=job or ""), damaged)
     for reason in damaged.values():
-        explain(f"warning: a damaged checkpoint was passed over: {reason}")
+        explain(f"warning: skipped a damaged checkpoint: {reason}")
     state = loaded.job
-    # A job may be finished on the machine that has trained it while none of it is here.
+    # A job can be finished on its solo trainer before this machine has any checkpoint of it.
     for running in [] if job else _running_jobs(directory):
         if running != state.spec.id:
             explain(
-                f"warning: this is the older job {state.spec.id}: {running} still runs, and has "
-                f"no checkpoint here yet; to wait for it: greedw jobs {running}"
+                f"warning: using the older job {state.spec.id}: {running} is still running and "
+                f"has no checkpoint here yet; to wait for it: greedw jobs {running}"
             )
     return loaded
 
@@ -55,11 +56,11 @@ def chosen_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
 def _load_newest(
     store: CheckpointStore, order: ResumeOrder, damaged: dict[str, str]
 ) -> LoadedCheckpoint:
-    """Choose and read a checkpoint; choose again if a newer one replaces it in between."""
+    """Select and read a checkpoint; retry if a newer one replaces it in between."""
     for _ in range(READ_ATTEMPTS):
         stored = choose_checkpoint(store, order, damaged)
         job = stored.checkpoint.entry.job
-        assert job is not None, "a checkpoint that was chosen has a job"
+        assert job is not None, "a selected checkpoint has a job"
         try:
             legend = store.legend_of(stored) if job.spec.kind in training_kinds() else None
             return LoadedCheckpoint(stored, job, store.load(stored), legend)
@@ -73,7 +74,7 @@ def _load_newest(
 
 
 def _running_jobs(directory: Path) -> list[str]:
-    """Return the jobs that have not ended; none where no daemon tells, since none has to run."""
+    """Return the ids of the active jobs; empty without a daemon, which is optional here."""
     try:
         jobs = ControlClient(directory, _ASK_S, starting_s=0).call("jobs")["jobs"]
     except DaemonError:

@@ -1,4 +1,4 @@
-"""``export``: a trained model, or the ranks of a graph, as a file for other programs."""
+"""``greedw export``: write a trained model or a graph's ranks to a file."""
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -28,7 +28,7 @@ Names = Annotated[
     typer.Option(
         metavar="FILE",
         show_default=False,
-        help="Names of a graph's nodes: line i + 1 has that of node i. Plain or gzip.",
+        help="File of node names for a graph: line i + 1 names node i. Plain text or gzip.",
     ),
 ]
 
@@ -40,7 +40,7 @@ def export(
         typer.Argument(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or the beginning of it. Default: the job of the newest checkpoint.",
+            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
         ),
     ] = None,
     *,
@@ -50,21 +50,23 @@ def export(
             "--output",
             "-o",
             metavar="FILE",
-            help="File to write. Its ending decides the format: .safetensors, .npz for "
-            "numpy; .pt for a PyTorch program; for ranks also "
-            ".tsv, a table with exact names, or .csv for spreadsheets.",
+            help=(
+                "File to write. The extension selects the format: .safetensors, or .npz for "
+                "numpy; .pt for a PyTorch program; for ranks also .tsv (exact names) or .csv (for "
+                "spreadsheets)."
+            ),
         ),
     ],
     names: Names = None,
     whole: Annotated[
-        bool, typer.Option("--optimizer-state", help="Also write what the optimizer remembers.")
+        bool, typer.Option("--optimizer-state", help="Also write the optimizer state.")
     ] = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Write a model's parameters, or a graph's ranks, from the newest checkpoint here to a file.
+    """Export a model's parameters or a graph's ranks from the newest local checkpoint.
 
-    No daemon has to run.
+    Works without a running daemon.
     """
     check_output(output)
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
@@ -106,11 +108,11 @@ def export(
 
 
 def _legend_of(loaded: LoadedCheckpoint) -> Legend | None:
-    """Return what a model's numbers stand for; None where that is not known any more."""
+    """Return a built-in model's labels and vocabulary; None if they are unavailable."""
     legend, spec = loaded.legend, loaded.job.spec
     if legend is not None or spec.kind not in training_kinds():
         return legend
-    # Not at the top: it brings numba, for which no other export should wait.
+    # Imported lazily: it loads numba, which would slow down other exports.
     from greedw_p2p.jobs.built_in.trained import DIGITS, legend_of_texts  # noqa: PLC0415
 
     if spec.kind != TEXT_CNN:
@@ -118,48 +120,48 @@ def _legend_of(loaded: LoadedCheckpoint) -> Legend | None:
     try:
         return legend_of_texts(spec)
     except DataSetError as error:
-        explain(f"warning: the file has neither labels nor words: {error}")
+        explain(f"warning: exporting without labels and vocabulary: {error}")
         return None
 
 
 def check_output(output: Path) -> None:
-    """Refuse a file that could not be written in the end, before any work is done for it."""
+    """Reject an output path with an unknown extension or no directory, before any work."""
     if output.suffix not in list(Format):
         known = ", ".join(Format)
         raise typer.BadParameter(
-            f"{path_text(output)} ends with none of {known}", param_hint="--output"
+            f"{path_text(output)} must end with one of {known}", param_hint="--output"
         )
     if not path_of(absolute_text(str(output))).parent.is_dir():
         raise typer.BadParameter(
-            f"there is no folder for {path_text(output)}", param_hint="--output"
+            f"the directory of {path_text(output)} does not exist", param_hint="--output"
         )
 
 
 def names_of(spec: JobSpec, given: Path | None) -> tuple[str, ...]:
-    """Return the names of the nodes that a job ranks: its own data may have them.
+    """Return a PageRank job's node names, from ``given`` or else from the graph file.
 
     Raises:
         DataSetError: the file of names cannot be read.
     """
     if given is not None and not ranks_nodes(spec.kind):
-        raise typer.BadParameter(f"{spec.id} has a model, not nodes", param_hint="--names")
+        raise typer.BadParameter(f"{spec.id} is not a PageRank job", param_hint="--names")
     if given is not None:
         return read_names(str(given))
     return names_in_data(spec) if ranks_nodes(spec.kind) else ()
 
 
 def names_in_data(spec: JobSpec) -> tuple[str, ...]:
-    """Return the names by the nodes' numbers in the job's state.
+    """Return the node names in a job's graph file, indexed by node number in the state.
 
-    There are none where the file has numbers for nodes, or is not here any more as the job has read
-    it: its ranks can be told without names.
+    The result is empty if the file has numeric nodes, is missing, or has changed since the job read
+    it. The ranks are then reported without names.
     """
     if not spec.data_dir:
         return read_names("")
     try:
         if not form_of_file(path_of(spec.data_dir)).has_names:
             return ()
-        # Not above: this compiles, for which nobody should wait whose nodes have numbers.
+        # Imported lazily: it compiles kernels, which graphs with numeric nodes do not need.
         from greedw_p2p.data.graphs.graph import load_graph  # noqa: PLC0415
 
         weighted = spec.kind == WEIGHTED_PAGERANK

@@ -1,4 +1,4 @@
-"""Exporting what a user's program has trained, in a process that may load PyTorch."""
+"""Export the model of a user's program, in a subprocess that may load PyTorch."""
 
 from pathlib import Path
 
@@ -21,7 +21,10 @@ from greedw_p2p.programs.faults import listing
 
 
 class _Export(ProgramOrder, frozen=True, kw_only=True):
-    """``descriptor`` is that of the new file: its folder may be closed to the program's user."""
+    """An export request.
+
+    ``descriptor`` is the open output file: the program's user may lack access to its directory.
+    """
 
     descriptor: int
     form: Format
@@ -29,7 +32,7 @@ class _Export(ProgramOrder, frozen=True, kw_only=True):
 
 
 class _Exported(ProgramAnswer, frozen=True, kw_only=True):
-    """The arrays' names."""
+    """The names of the exported arrays."""
 
     arrays: tuple[str, ...] = ()
 
@@ -37,15 +40,15 @@ class _Exported(ProgramAnswer, frozen=True, kw_only=True):
 def export_program(
     state_dir: Path, loaded: LoadedCheckpoint, output: Path, *, whole: bool
 ) -> tuple[str, ...]:
-    """Write a trained model as its framework loads it; return the arrays' names.
+    """Write a trained model in a form that its framework loads; return the arrays' names.
 
     Raises:
-        DataSetError: the program may not run on this machine, or fails on it.
+        DataSetError: the program is not permitted to run on this machine, or fails.
         CheckpointError: the file cannot be written.
     """
     form = Format(output.suffix)
     if form.is_table:
-        raise CheckpointError(f"only ranks make a table ({output})")
+        raise CheckpointError(f"only ranks can be exported as a table ({output})")
     with order_for(state_dir, loaded) as common, replacing(output) as file:
         descriptor = file.fileno()
         order = _Export(**common, descriptor=descriptor, form=form, whole=whole)
@@ -53,13 +56,13 @@ def export_program(
 
 
 def main(told: bytes) -> _Exported:
-    """Write the trained model under the names that its framework loads it by."""
+    """Handle an export request: write the model under its framework's parameter names."""
     order = msgspec.json.decode(told, type=_Export)
     return answering(lambda: _Exported(arrays=_written(order)), _Exported)
 
 
 def _written(order: _Export) -> tuple[str, ...]:
-    # Not at the top: they bring numba, and the command itself needs none of it.
+    # Imported lazily: they load numba, which the parent command does not need.
     from greedw_daemon.checkpoints.exported import ABOUT, SCHEMA, About  # noqa: PLC0415
     from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
 
@@ -85,13 +88,14 @@ def _written(order: _Export) -> tuple[str, ...]:
             HERE.warn(f"a {order.form} file cannot hold {listing(lost)}; a {Format.PT} file can")
         named, save = kept, None if is_numpy else file_formats.safetensors_of
     elif order.form is Format.PT:
-        raise CheckpointError(f"only a PyTorch program's model makes a {Format.PT} file")
+        raise CheckpointError(f"only the model of a PyTorch program can be exported as {Format.PT}")
     else:
         save = None
-    # Others look for this word before they load a file.
+    # Other tools check the "format" metadata before they load a file.
     form = "pt" if trained.file.is_torch else "np"
     about = {"format": form, "job": spec.id, "round": str(trained.rounds)}
-    # This file sorts its arrays. A .npz file keeps their order, and others load all that it has.
+    # Record the array order, because safetensors sorts arrays by name. A .npz file keeps the order
+    # and gets no extra entry, because other tools load all its entries.
     layers = tuple((name,) for name in named)
     about[ABOUT] = About(SCHEMA, spec.kind, spec.id, trained.rounds, layers).as_text()
     content = save_safetensors(named, about, save) if save else encoded(named, about, order.form)

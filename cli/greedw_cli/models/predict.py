@@ -1,4 +1,4 @@
-"""``predict``: what a trained model says about new samples."""
+"""``greedw predict``: run a trained model on new samples."""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -25,10 +25,11 @@ def predict(
         typer.Argument(
             metavar="FILE",
             show_default=False,
-            help="For text-cnn, files with a text on each line, or tables of texts; - for standard "
-            "input. For digits, pictures, folders of them, or IDX files. For a program of yours, "
-            "any number of files that its read(path) takes; without one, the samples that it holds "
-            "out.",
+            help=(
+                "For text-cnn: files with one text per line, or tables of texts; - for standard "
+                "input. For digits: images, directories of images, or IDX files. For your own "
+                "program: any files that its read(path) accepts; by default, its held-out samples."
+            ),
         ),
     ] = None,
     *,
@@ -37,7 +38,7 @@ def predict(
         typer.Option(
             metavar="TEXT",
             show_default=False,
-            help="For text-cnn: a text itself; may be repeated.",
+            help="For text-cnn: a text to classify; may be repeated.",
         ),
     ] = None,
     job: Annotated[
@@ -45,7 +46,7 @@ def predict(
         typer.Option(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or the beginning of it. Default: the job of the newest checkpoint.",
+            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
         ),
     ] = None,
     model: Annotated[
@@ -53,7 +54,7 @@ def predict(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="Ask a model that greedw export has written, in the place of a checkpoint.",
+            help="Use a model written by greedw export instead of a checkpoint.",
         ),
     ] = None,
     data: Annotated[
@@ -61,8 +62,10 @@ def predict(
         typer.Option(
             metavar="PATH",
             show_default=False,
-            help="The texts that the model was trained on: only needed if an older greedw has "
-            "trained it, and they are not in their place any more.",
+            help=(
+                "The texts that the model was trained on. Needed only if an older greedw trained "
+                "it and the texts have moved."
+            ),
         ),
     ] = None,
     labels: Annotated[
@@ -70,7 +73,7 @@ def predict(
         typer.Option(
             metavar="FILE",
             show_default=False,
-            help="IDX file with the right digits. Labels of texts are in FILE, before a tab.",
+            help="IDX file with the true digits. For texts, put each label in FILE, before a tab.",
         ),
     ] = None,
     program: Annotated[
@@ -80,8 +83,9 @@ def predict(
             exists=True,
             dir_okay=False,
             show_default=False,
-            help="The program of yours as it is now, if you have changed it since: its predict() "
-            "or its read(), for instance.",
+            help=(
+                "Use this version of your program, for example with a changed predict() or read()."
+            ),
         ),
     ] = None,
     output: Annotated[
@@ -91,22 +95,24 @@ def predict(
             "-o",
             metavar="FILE",
             show_default=False,
-            help="Write what a program of yours says to this file, as one array: .npy, for numpy.",
+            help="Write your program's predictions to this file, as one numpy array (.npy).",
         ),
     ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Ask the newest checkpoint on this machine about new samples.
+    """Run the model in the newest local checkpoint on new samples.
 
-    Prints the most likely class of each sample and its probability, separated by a tab; or only the
-    accuracy, if the right classes are given. A program of yours says what its predict(model, batch)
-    returns, or else its model. No daemon has to run.
+    Prints each sample's most likely class and its probability, separated by a tab, or only the
+    accuracy if the true classes are given. For your own program, prints the output of its
+    predict(model, batch), or else of its model. Works without a running daemon.
     """
     question = Question(tuple(files or ()), tuple(text or ()), labels, data or "")
     own = (program, "--program"), (output, "--output")
     if model is not None:
-        _refuse((job, "--job"), *own, reason="--model names a model of greedw's own")
+        _refuse(
+            (job, "--job"), *own, reason="cannot be used with --model, which takes a built-in model"
+        )
         answer(exported_subject(model, question), question, as_json=as_json)
         return
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
@@ -114,25 +120,25 @@ def predict(
     state = loaded.job
     if state.spec.kind == PROGRAM:
         others = (labels, "--labels"), (text, "--text"), (data, "--data")
-        _refuse(*others, reason="a program of yours takes none")
+        _refuse(*others, reason="does not apply to your own program")
         _check_output(output)
         told = predict_by_program(directory, loaded, files or (), program=program, output=output)
         _tell(state, told, output, as_json=as_json)
         return
-    _refuse(*own, reason=f"{state.spec.id} has trained a model of greedw's own")
+    _refuse(*own, reason=f"does not apply to {state.spec.id}, which trained a built-in model")
     subject = stored_subject(loaded, question, is_newest=job is None)
     answer(subject, question, as_json=as_json)
 
 
 def _refuse(*given: tuple[object, str], reason: str) -> None:
-    """Refuse options that say nothing here."""
+    """Raise a usage error if any of these inapplicable options is given."""
     for value, option in given:
         if value is not None:
             raise typer.BadParameter(reason, param_hint=option)
 
 
 def _tell(state: JobState, told: Predictions, output: Path | None, *, as_json: bool) -> None:
-    """Print what a program said of each sample, or where that is."""
+    """Print a program's predictions, or the file that they were written to."""
     if as_json:
         found: dict[str, Any] = {"accuracy": None, "predictions": told.entries}
         if output is not None:
@@ -144,17 +150,17 @@ def _tell(state: JobState, told: Predictions, output: Path | None, *, as_json: b
             f"{path_text(output)}: {shape}, by {state.spec.id} after round {state.next_round:,}."
         )
     else:
-        explain(f"By {state.spec.id} after round {state.next_round:,}:")
+        explain(f"Predictions of {state.spec.id} after round {state.next_round:,}:")
         for entry in told.entries:
             print_line(_line(entry))
 
 
-def _line(entry: Any) -> str:  # noqa: ANN401 - whatever JSON has
-    """Return what was said of a sample: numbers with tabs between, anything deeper as JSON."""
+def _line(entry: Any) -> str:  # noqa: ANN401 - any JSON value
+    """Format one prediction: flat values tab-separated, nested values as JSON."""
     if isinstance(entry, float):
         return f"{entry:.6g}"
     if entry is None:
-        return "nan"  # JSON has none
+        return "nan"  # JSON encodes NaN as null
     if isinstance(entry, str) and entry.isprintable():
         return entry
     if is_row(entry) and not any(is_row(part) or is_mapping(part) for part in entry):
@@ -163,7 +169,7 @@ def _line(entry: Any) -> str:  # noqa: ANN401 - whatever JSON has
 
 
 def _check_output(output: Path | None) -> None:
-    """Refuse a file that could not be written in the end, before the program runs."""
+    """Reject an invalid output path before the program runs."""
     if output is None:
         return
     if output.suffix != ARRAY:
@@ -172,5 +178,5 @@ def _check_output(output: Path | None) -> None:
         )
     if not path_of(absolute_text(str(output))).parent.is_dir():
         raise typer.BadParameter(
-            f"there is no folder for {path_text(output)}", param_hint="--output"
+            f"the directory of {path_text(output)} does not exist", param_hint="--output"
         )

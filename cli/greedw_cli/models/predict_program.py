@@ -1,4 +1,4 @@
-"""What a user's trained program says of samples: only the program knows what they are."""
+"""Run a user's trained program on samples, which only the program can read."""
 
 import os
 from collections.abc import Sequence
@@ -22,15 +22,17 @@ from greedw_p2p.data.paths import absolute_text, path_of
 from greedw_p2p.errors import DataSetError
 
 ARRAY: Final = ".npy"
-"""The end of the name of a file that predictions are written to."""
+"""File name suffix of a predictions file."""
 
 STANDARD_INPUT: Final = "-"
 
 
 class _Question(ProgramOrder, frozen=True, kw_only=True):
-    """``files`` is a descriptor of their paths: too many for an argument of a process.
+    """A prediction request.
 
-    ``output`` is one of the new file, whose folder may be closed to the program's user.
+    ``files`` is the descriptor of a file that lists the input paths, which may be too many for a
+    command-line argument. ``output`` is the descriptor of the output file: the program's user may
+    lack access to its directory.
     """
 
     files: int
@@ -38,7 +40,7 @@ class _Question(ProgramOrder, frozen=True, kw_only=True):
 
 
 class Predictions(ProgramAnswer, frozen=True, kw_only=True):
-    """An entry for each sample; or only the shape of the array that was written."""
+    """One entry per sample, or only the shape of the array that was written to a file."""
 
     entries: tuple[Any, ...] = ()
     shape: tuple[int, ...] = ()
@@ -52,17 +54,17 @@ def predict_by_program(
     program: Path | None = None,
     output: Path | None = None,
 ) -> Predictions:
-    """Ask a trained program about the samples in files; without any about those held out.
+    """Run a trained program on the samples in ``files``, or else on its held-out samples.
 
     Args:
-        state_dir: this machine's.
+        state_dir: the local node's state directory.
         loaded: the checkpoint.
-        files: paths as they were typed.
-        program: a changed file of the program, which runs in its place.
-        output: a file for all entries as an array.
+        files: the input paths as given on the command line.
+        program: a modified program file to run instead of the stored one.
+        output: a file to write all predictions to, as one array.
 
     Raises:
-        DataSetError: the program may not run on this machine, or fails on it.
+        DataSetError: the program is not permitted to run on this machine, or fails.
         CheckpointError: the output cannot be written.
     """
     with order_for(state_dir, loaded) as common:
@@ -80,7 +82,7 @@ def _ask_about(order: _Question, files: Sequence[str], output: Path | None) -> P
     try:
         paths: list[str] = []
         for file in files:
-            if file == STANDARD_INPUT:  # the process has another one
+            if file == STANDARD_INPUT:  # the subprocess has a different stdin
                 given.append(os.dup(0))
                 paths.append(f"/dev/fd/{given[-1]}")
             else:
@@ -102,13 +104,13 @@ def _ask(order: _Question, given: Sequence[int]) -> Predictions:
 
 
 def main(told: bytes) -> Predictions:
-    """Open the program, give it the trained numbers, and ask it."""
+    """Handle a prediction request: load the program and its parameters, and run it."""
     order = msgspec.json.decode(told, type=_Question)
     return answering(lambda: _predictions(order), Predictions)
 
 
 def _predictions(order: _Question) -> Predictions:
-    # Not at the top: they bring numba, and the command itself needs none of it.
+    # Imported lazily: they load numba, which the parent command does not need.
     from greedw_p2p.jobs.programs.program_prediction import predict  # noqa: PLC0415
     from greedw_p2p.programs.outputs import plain  # noqa: PLC0415
 
@@ -128,7 +130,7 @@ def _written(parts: list[Sequence[Any]], output: int) -> tuple[int, ...]:
     """Write all entries as one array, and return its shape.
 
     Raises:
-        DataSetError: they are no numbers or words, or differ in their shape.
+        DataSetError: the entries are neither numbers nor strings, or their shapes differ.
     """
     import numpy as np  # noqa: PLC0415
 
@@ -138,7 +140,7 @@ def _written(parts: list[Sequence[Any]], output: int) -> tuple[int, ...]:
             np.save(file, array, allow_pickle=False)
     except ValueError as error:
         raise DataSetError(
-            f"what the program says makes no array: {error}",
+            f"the program's predictions do not form an array: {error}",
             hint="return numbers or text, with the same shape for each sample; or use --json",
         ) from error
     return array.shape

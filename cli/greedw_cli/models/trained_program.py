@@ -1,4 +1,4 @@
-"""A user's program that a checkpoint here was trained with, in a process of its own."""
+"""Run the user's program that trained a local checkpoint, in a subprocess."""
 
 import contextlib
 import mmap
@@ -27,10 +27,10 @@ _ASK_S: Final = 2.0
 
 
 class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """Which program is to be run. ``program`` is the path of a changed one, empty for its own.
+    """A request to run a program; ``program`` is a modified file, or empty for the job's.
 
     ``checkpoint`` is the descriptor of a memory file: ``state_bytes`` of state, then the job as
-    MessagePack. A path would not do, because a running job removes its older checkpoints.
+    MessagePack. A path would not work, because a running job removes its older checkpoints.
     """
 
     state_dir: str
@@ -41,7 +41,7 @@ class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProgramAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it: ``error`` is why there is nothing else."""
+    """The subprocess's response; if ``error`` is set, it carries no result."""
 
     error: str = ""
     hint: str = ""
@@ -52,14 +52,14 @@ AnswerT = TypeVar("AnswerT", bound=ProgramAnswer)
 
 @contextlib.contextmanager
 def order_for(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, Any]]:
-    """Yield the fields that all orders share; their descriptor is open inside the context.
+    """Yield the fields common to all requests; the checkpoint descriptor is open meanwhile.
 
     Raises:
-        CheckpointError: there is no memory for a copy of the state.
+        CheckpointError: there is not enough memory for a copy of the state.
     """
     said = told_settings({"state-dir": str(state_dir)})[SETTING]
     allowed = said is not None and said.text == WhosePrograms.MEMBERS
-    with contextlib.suppress(DaemonError):  # a daemon's option is in no file
+    with contextlib.suppress(DaemonError):  # no file shows the daemon's command-line options
         answer = ControlClient(state_dir, _ASK_S, starting_s=0).call("consent")
         allowed = answer["programs"] == WhosePrograms.MEMBERS
     with contextlib.ExitStack() as stack:
@@ -79,13 +79,13 @@ def order_for(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, 
 
 
 def ask(module: str, order: ProgramOrder, kind: type[AnswerT], given: Sequence[int]) -> AnswerT:
-    """Have a module carry an order out, with some descriptors, and return its answer.
+    """Run a module on a request, passing it file descriptors, and return its response.
 
-    Root's command runs the program as the user of the state directory; one that was named on the
-    command line as root, who named it.
+    If the command runs as root, a stored program runs as the owner of the state directory. A
+    program that root named on the command line runs as root.
 
     Raises:
-        DataSetError: the program may not run on this machine, or fails on it.
+        DataSetError: the program is not permitted to run on this machine, or fails.
     """
     state_dir = Path(order.state_dir)
     owner = None if order.program else state_dir
@@ -101,22 +101,22 @@ def ask(module: str, order: ProgramOrder, kind: type[AnswerT], given: Sequence[i
 
 
 def answering(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
-    """Return what work comes to, or what it failed with."""
+    """Return the result of ``work``, or a response that describes its error."""
     try:
         return work()
     except GreedwError as error:
         return kind(error=str(error), hint=error.hint if isinstance(error, ConfigError) else "")
     except OSError as error:
-        return kind(error=f"the answer cannot be written: {error.strerror}")
+        return kind(error=f"the result cannot be written: {error.strerror}")
 
 
 def trained_program_of(order: ProgramOrder) -> "TrainedProgram":
-    """Map the checkpoint that the command has read.
+    """Memory-map the checkpoint that the parent command has loaded.
 
     Raises:
-        GreedwError: the program must run, and is not on this machine or may not run on it.
+        GreedwError: the program must run, but is missing or not permitted on this machine.
     """
-    # Not at the top: the command itself needs no arrays.
+    # Imported lazily: the parent command does not need numpy.
     import numpy as np  # noqa: PLC0415
 
     from greedw_p2p.jobs.programs.trained import TrainedProgram  # noqa: PLC0415
