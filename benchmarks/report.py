@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from pathlib import Path
+from statistics import median
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from greedw_p2p.errors import DaemonError
@@ -44,6 +45,17 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Return a table in Markdown, with names in the first column and figures in all others."""
     rule = ["---", *["---:"] * (len(head) - 1)]
     return "".join(f"| {' | '.join(row)} |\n" for row in (head, rule, *rows))
+
+
+def spread(values: Iterable[float], unit: str = "", digits: int = 2) -> str:
+    """Return a table cell with the median and the range, such as ``1.2 s (1.1 to 1.4)``.
+
+    A single value has no range, so a reader can distinguish it from repeated measurements.
+    """
+    ordered = sorted(values)
+    middle, low, high = (f"{v:,.{digits}f}" for v in (median(ordered), ordered[0], ordered[-1]))
+    cell = f"{middle} {unit}".rstrip()
+    return cell if len(ordered) == 1 else f"{cell} ({low} to {high})"
 
 
 def failed(error: Exception) -> int:

@@ -46,7 +46,7 @@ def test_own_topology_has_the_bound_that_its_rates_say(
 
 
 def test_every_own_topology_is_listed_and_says_what_it_is() -> None:
-    assert len(own_names()) == 8
+    assert len(own_names()) == 9
     assert all(load(name).about for name in own_names())
 
 

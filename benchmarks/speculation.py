@@ -1,0 +1,213 @@
+"""Measure what speculative rounds gain when computation and communication take about as long.
+
+    python benchmarks/speculation.py mnist-cnn digits
+
+Needs root and iproute2. Four equal nodes train in data-parallel mode, with and without speculative
+rounds in turn. greedw has no switch for them, so the baseline uses one of two settings that rule
+them out, each at a cost of about 1 %. A trace of each run checks that the setting worked.
+
+- The PyTorch program runs with a CPU throttle of 99 %. The throttle changes within one job, which
+  avoids the noise of the emulated speed: that speed is calibrated once per job.
+- Mnist-CNN clips gradients at a norm that is never reached, in separate jobs. A throttle would keep
+  the bucket order that is meant for speculation, which would slow the baseline down.
+"""
+
+import argparse
+import json
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import cycle
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+import msgspec
+
+from greedw_cli.observation.trace import summary
+from greedw_daemon.configuration.sources import CONFIG_VARIABLE
+from greedw_daemon.harness.process import DaemonProcess
+from greedw_daemon.network.tracing import NodeTrace
+from greedw_daemon.spans import Doing
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.jobs.kinds import MNIST_CNN
+from network.bed import Bed, prepare_process
+from network.cluster import BedCluster, CommandError
+from network.commands import BedError, refuse_unless_possible
+from network.programs import tell
+from network.topology import QUEUE_MS, Node, Topology
+from report import failed, spread, table
+from training import LINKS_S, LOOK_S, PROGRAM, START_S
+
+NODES: Final = 4
+SLOWDOWN: Final = 12.0
+"""Factor on computation time, so that the nodes do not compete for the cores of the host."""
+
+COMMON: Final = ("--batch", "256", "--epochs", "1000", "--evaluate-every", "1000", "--together")
+CLIPPING: Final = ("--clip-norm", "10000")
+THROTTLE: Final = "share = 0.99\n"
+SETTLING_ROUNDS: Final = 2
+TRACED_ROUNDS: Final = 2
+GOAL: Final = 1.1
+"""Minimum speedup that justifies the mechanism."""
+
+CASES: Final = {MNIST_CNN: (MNIST_CNN, 200.0), "digits": (str(PROGRAM), 60.0)}
+"""What to train, and the bandwidth in Mbit/s at which an all-reduce takes as long as a share."""
+
+HEAD: Final = (
+    "model", "links", "computation", "all-reduce", "round without speculation",
+    "round with speculation", "speedup",
+)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """Times of one run: the mean round, the longest share, and the predicted all-reduce."""
+
+    round_ms: float
+    compute_ms: float
+    all_reduce_ms: float
+
+
+def start(cluster: BedCluster, *arguments: str) -> str:
+    """Start a job, wait for its first round, and return its id."""
+    output = cluster.command(0, "train", *arguments, *COMMON, "--detach", timeout_s=START_S)
+    wait_for_round(cluster, 1)
+    return output.split()[-1]
+
+
+def wait_for_round(cluster: BedCluster, number: int) -> int:
+    """Wait until the newest job has finished ``number`` rounds; return how many it has finished.
+
+    Raises:
+        CommandError: the job did not get that far in time.
+    """
+    deadline_s = time.monotonic() + START_S
+    while (finished := int((cluster.daemons[0].newest_job() or {}).get("round", 0))) < number:
+        if time.monotonic() > deadline_s:
+            raise CommandError(f"the job has not finished round {number} after {START_S:.0f} s")
+        time.sleep(LOOK_S)
+    return finished
+
+
+def round_ends_s(daemon: DaemonProcess, job: str, count: int) -> list[float]:
+    """Return when each round ended, once the job's metrics file lists ``count`` rounds.
+
+    Raises:
+        CommandError: the job did not get that far in time.
+    """
+    path = daemon.state_dir / "metrics" / f"{job}.jsonl"
+    deadline_s = time.monotonic() + START_S
+    while time.monotonic() < deadline_s:
+        *lines, _incomplete = path.read_text(encoding="utf-8").split("\n")
+        ends_s = [line["time"] for line in map(json.loads, lines) if line["event"] == "round"]
+        if len(ends_s) >= count:
+            return ends_s
+        time.sleep(LOOK_S)
+    raise CommandError(f"{path} does not list {count} rounds after {START_S:.0f} s")
+
+
+def timed(cluster: BedCluster, job: str, rounds: int, *, speculates: bool) -> Run:
+    """Trace a few rounds of a running job, then time the given number of rounds.
+
+    Raises:
+        CommandError: the job stalled, or the trace contradicts ``speculates``.
+    """
+    first = cluster.daemons[0]
+    wait_for_round(cluster, wait_for_round(cluster, 0) + SETTLING_ROUNDS)
+    answer = first.call("trace", timeout_s=START_S, rounds=TRACED_ROUNDS)
+    nodes = msgspec.convert(answer["nodes"], tuple[NodeTrace, ...])
+    speculative = {Doing.COMPUTE_EARLY, Doing.COMPUTE_IN_VAIN}
+    if any(span.doing in speculative for node in nodes for span in node.spans) != speculates:
+        raise CommandError(f"{job}: speculative rounds should be {'on' if speculates else 'off'}")
+    all_reduce_ms = cluster.topology()["predicted_ms"]
+    skipped = wait_for_round(cluster, 0)
+    ends_s = round_ends_s(first, job, skipped + rounds + 1)
+    round_ms = 1000 * (ends_s[skipped + rounds] - ends_s[skipped]) / rounds
+    return Run(round_ms, summary(nodes)["compute_ms"], all_reduce_ms)
+
+
+def by_clipping(cluster: BedCluster, model: str, rounds: int) -> Iterator[Run]:
+    """Yield runs without and with speculation in turn, each from a job of its own."""
+    for speculates in cycle((False, True)):
+        job = start(cluster, model, *(() if speculates else CLIPPING))
+        run = timed(cluster, job, rounds, speculates=speculates)
+        cluster.daemons[0].call("stop", timeout_s=START_S, job=job)
+        yield run
+
+
+def by_throttling(cluster: BedCluster, model: str, rounds: int, config: Path) -> Iterator[Run]:
+    """Yield runs without and with speculation in turn, all from one job."""
+    job = start(cluster, model)
+    for speculates in cycle((False, True)):
+        config.write_text("" if speculates else THROTTLE, encoding="utf-8")
+        for daemon in cluster.daemons:
+            daemon.signal(signal.SIGHUP)
+        yield timed(cluster, job, rounds, speculates=speculates)
+
+
+def measure(name: str, runs: int, rounds: int) -> list[tuple[Run, Run]]:
+    """Return pairs of adjacent runs, the first without speculation and the second with it."""
+    model, mbit = CASES[name]
+    topology = Topology(name, "", (Node(mbit, mbit),) * NODES, {}, QUEUE_MS, "reno")
+    pairs: list[tuple[Run, Run]] = []
+    with Bed(topology) as bed, BedCluster(bed, slowdowns=[SLOWDOWN] * NODES) as cluster:
+        config = bed.scratch / "greedw.toml"
+        config.touch()
+        for daemon in cluster.daemons:
+            daemon.environment[CONFIG_VARIABLE] = str(config)
+            daemon.prefix = ["nohup", *daemon.prefix]  # on a terminal, SIGHUP would stop it
+        cluster.form(LINKS_S)
+        results = (
+            by_clipping(cluster, model, rounds)
+            if model == MNIST_CNN
+            else by_throttling(cluster, model, rounds, config)
+        )
+        for _ in range(runs):
+            off, on = next(results), next(results)
+            pairs.append((off, on))
+            tell(f"{name}: without {off}, with {on}")
+    return pairs
+
+
+def speedups(pairs: list[tuple[Run, Run]]) -> list[float]:
+    """Return, for each pair, the round time without speculation over that with it."""
+    return [off.round_ms / on.round_ms for off, on in pairs]
+
+
+def row(name: str, pairs: list[tuple[Run, Run]]) -> list[str]:
+    """Return the table row of a model."""
+    return [
+        name,
+        f"{CASES[name][1]:g} Mbit/s",
+        spread((off.compute_ms for off, _ in pairs), "ms", 0),
+        spread((off.all_reduce_ms for off, _ in pairs), "ms", 0),
+        spread((off.round_ms for off, _ in pairs), "ms", 0),
+        spread((on.round_ms for _, on in pairs), "ms", 0),
+        spread(speedups(pairs)),
+    ]
+
+
+def main() -> int:
+    """Print the table; return 1 if the measurement failed or the goal was missed."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("models", nargs="+", choices=CASES)
+    parser.add_argument("--runs", type=int, default=3, help="number of runs of each variant")
+    parser.add_argument("--rounds", type=int, default=12, help="timed rounds of each run")
+    options = parser.parse_args()
+    prepare_process()
+    try:
+        refuse_unless_possible()
+        results = {name: measure(name, options.runs, options.rounds) for name in options.models}
+    except (BedError, DaemonError, CommandError) as error:
+        return failed(error)
+    sys.stdout.write(table(HEAD, [row(name, pairs) for name, pairs in results.items()]))
+    return int(any(median(speedups(pairs)) < GOAL for pairs in results.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
