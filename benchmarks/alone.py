@@ -41,7 +41,7 @@ from network.cluster import PORT, BedCluster, CommandError
 from network.commands import BedError, refuse_unless_possible
 from network.programs import tell
 from network.topology import Topology, TopologyError, load
-from report import output_path, table
+from report import output_path, spread, table
 
 COMPUTES_MOST: Final = f"{MNIST_CNN} --epochs 2 --batch 512"
 ORDERS: Final = {
@@ -55,6 +55,11 @@ JOB_S: Final = 900.0
 LOOK_S: Final = 0.5
 
 GOAL: Final = 1.05
+"""Maximum time of all machines over that of the best one, after subtracting ``STARTUP_S``."""
+
+STARTUP_S: Final = 5.0
+"""Allowed start-up cost of a job on several machines: it waits until the members have loaded."""
+
 SHARED_GOAL: Final = 0.8
 EVERYBODY: Final = "all"
 
@@ -104,7 +109,8 @@ class Compared(msgspec.Struct, frozen=True):
     def is_met(self) -> bool:
         """Tell whether it was as fast as it should be."""
         is_enough = self.order != COMPUTES_MOST or self.used >= SHARED_GOAL
-        return is_enough and (self.steady_ratio or self.ratio) <= GOAL
+        alone_s = median(one.took_s for one, _ in self.turns)
+        return is_enough and (self.steady_ratio or self.ratio) <= GOAL + STARTUP_S / alone_s
 
     def row(self) -> list[str]:
         """Return its cells of a table."""
@@ -112,7 +118,9 @@ class Compared(msgspec.Struct, frozen=True):
         return [
             self.topology,
             self.order,
-            *(f"{median(run.took_s for run in side):.1f} s" for side in sides),
+            str(len(self.turns)),
+            *(spread((run.took_s for run in side), "s", 1) for side in sides),
+            spread((every.took_s - one.took_s for one, every in self.turns), "s", 1),
             f"{self.ratio:.2f}",
             "-" if steady is None else f"{steady:.2f}",
             f"{self.used:.2f}" if steady is None else "-",
@@ -123,8 +131,9 @@ class Compared(msgspec.Struct, frozen=True):
 
 
 HEAD: Final = (
-    "network", "model", "best machine alone", "all", "times as long", "at equal speed",
-    "of the sum of speeds", "who trained", "a quorum has it", "accuracies",
+    "topology", "job", "runs", "best machine alone", "all machines", "difference", "time ratio",
+    "at equal speed", "scaling efficiency", "nodes that computed", "on a quorum after",
+    "accuracies",
 )  # fmt: skip
 
 

@@ -4,7 +4,7 @@
     python benchmarks/blocks.py pagerank:EDGES --samples 500 --blocks 2,8
 
 One process computes the same share in turn: at once, in blocks whose sums are added as a worker
-does it, and in the same blocks without the additions. It prints the least processor time of a share
+does it, and in the same blocks without the additions. It prints the processor time of a share
 at once, and how much more the others take.
 """
 
@@ -26,10 +26,10 @@ from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels import summation
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.layout import ElementKind
-from report import table
+from report import spread, table
 
 TURNS: Final = 20
-HEAD: Final = ("job", "share", "blocks", "at once", "in blocks", "without additions")
+HEAD: Final = ("job", "share", "blocks", "in one piece", "extra in blocks", "without additions")
 
 
 def main() -> int:
@@ -109,8 +109,14 @@ def _told(share: _Share, turns: int) -> list[str]:
             rival()
             if turn:  # the first one warms up
                 found.append(time.thread_time_ns() - began)
-    least, *others = map(min, times)
-    return [f"{least / 1e6:.1f} ms", *(f"{100 * (other / least - 1):+.0f} %" for other in others)]
+    whole, *others = times
+    extras = [
+        spread(
+            (100 * (ns / whole_ns - 1) for ns, whole_ns in zip(other, whole, strict=True)), "%", 0
+        )
+        for other in others
+    ]
+    return [spread((ns / 1e6 for ns in whole), "ms", 1), *extras]
 
 
 def _nobody_waits(bucket: int) -> None:

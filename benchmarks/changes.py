@@ -51,11 +51,10 @@ WATCHED_ROUNDS: Final = 15
 START_S: Final = 120.0
 ROUND_S: Final = 5.0
 BOUNDS: Final = 8.0
-HEAD: Final = (
-    "change",
-    "known after",
-    f"fast again after (goal: {FOLLOW_ROUNDS_MAX})",
-    f"changes of the plan (goal: {FLAPS_MAX})",
+HEAD: Final = ("change", "detected after", "recovered after", "plan changes")
+GOALS: Final = (
+    f"Goals: recovery within {FOLLOW_ROUNDS_MAX} rounds, and at most {FLAPS_MAX} plan changes on a"
+    " stable network."
 )
 
 
@@ -87,15 +86,15 @@ SCENES: Final = {
     "node": (
         "homogeneous8",
         (
-            Change("the busiest node falls from 200 to 20 Mbit", _set_node(20)),
-            Change("it is back at 200 Mbit", _set_node(200)),
+            Change("the busiest node drops from 200 to 20 Mbit/s", _set_node(20)),
+            Change("the node returns to 200 Mbit/s", _set_node(200)),
         ),
     ),
     "cut": (
         "two_sites8",
         (
-            Change("the cut is halved, from 60 to 30 Mbit", _set_cut(30)),
-            Change("the cut is back at 60 Mbit", _set_cut(60)),
+            Change("the link between the sites drops from 60 to 30 Mbit/s", _set_cut(30)),
+            Change("the link returns to 60 Mbit/s", _set_cut(60)),
         ),
     ),
 }
@@ -233,6 +232,7 @@ def main() -> int:
     except KeyboardInterrupt:
         return 130
     sys.stdout.write("\n" + table(HEAD, [row for scene in told for row in summary(scene)]))
+    sys.stdout.write(f"\n{GOALS}\n")
     text = msgspec.json.encode({"schema": 1, "machine": describe(), "scenes": told})
     options.output.with_suffix(".json").write_bytes(msgspec.json.format(text, indent=1) + b"\n")
     return 0

@@ -26,7 +26,7 @@ from network.commands import BedError, refuse_unless_possible
 from network.programs import choose, limit_s, run_greedw, tell
 from network.results import GREEDW, Spread
 from network.topology import Topology, TopologyError, bound, load
-from report import failed, output_path
+from report import failed, output_path, spread, table
 
 DELAYS_MS: Final = (5.0, 20.0, 50.0)
 CROSSINGS: Final = 2
@@ -77,23 +77,21 @@ def measure(
 
 def markdown(told: Sequence[Delayed], programs: Sequence[str]) -> str:
     """Return a table: times, and how many times (bound + delays) they are."""
-    head = ["delay each way", "size", "bound + delays", *programs, f"goal ({GOAL})", "predicted"]
-    rows = [head, ["---:"] * len(head)]
+    head = ["one-way delay", "size", "bound + delays", *programs, "predicted / measured"]
+    rows: list[list[str]] = []
+    missed: list[str] = []
     for each in told:
         cells = [f"{each.delay_ms:g} ms", results.megabytes(each.nbytes), f"{each.least_s:.4g} s"]
-        for name in programs:
-            spread = each.programs[name]
-            ratio = spread.median_s / each.least_s
-            middle = f"{spread.median_s:.4g} ({spread.p25_s:.4g}-{spread.p75_s:.4g})"
-            cells.append(f"**{ratio:.2f}x** {middle}")
+        cells += [
+            spread(time_s / each.least_s for time_s in each.programs[name].times_s)
+            for name in programs
+        ]
         own = each.programs.get(GREEDW)
-        if own is None:
-            cells += ["-", "-"]
-        else:
-            cells.append("met" if own.median_s <= GOAL * each.least_s else "missed")
-            cells.append(f"{each.predicted_s / own.median_s:.2f}" if each.predicted_s else "-")
+        cells.append(f"{each.predicted_s / own.median_s:.2f}" if own and each.predicted_s else "-")
         rows.append(cells)
-    return "\n".join("| " + " | ".join(row) + " |" for row in rows) + "\n"
+        if own and own.median_s > GOAL * each.least_s:
+            missed.append(f"\nThe goal of {GOAL} was missed with {each.delay_ms:g} ms.\n")
+    return table(head, rows) + "".join(missed)
 
 
 def parse() -> argparse.Namespace:
@@ -142,11 +140,11 @@ def main() -> int:
         return failed(error)
     except KeyboardInterrupt:
         return 130
-    table = markdown(told, programs)
-    sys.stdout.write(table)
+    document = markdown(told, programs)
+    sys.stdout.write(document)
     text = msgspec.json.encode({"schema": 1, "machine": describe(), "delays": told})
     options.output.with_suffix(".json").write_bytes(msgspec.json.format(text, indent=1) + b"\n")
-    options.output.with_suffix(".md").write_text(table, encoding="utf-8")
+    options.output.with_suffix(".md").write_text(document, encoding="utf-8")
     return 0
 
 

@@ -21,11 +21,12 @@ from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import PlanStyle, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
-from report import table
+from report import spread, table
 from support import Training
 
 SHARES: Final = (16, 64, 256)
-STEPS: Final = 40
+STEPS: Final = 8
+RUNS: Final = 5
 ROUNDS: Final = 20
 ORDER: Final[dict[str, Any]] = {"batch": 400, "epochs": 1, "reduction": Reduction.EXACT}
 DEATHS: Final = 2
@@ -53,9 +54,10 @@ def tell_price() -> None:
     for kind in training_kinds():
         for samples in SHARES:
             rivals = [_share(kind, reduction, samples) for reduction in Reduction]
-            floats, *others = medians_in_turn(rivals, STEPS)
-            ratios = [f"{one / floats:.2f}" for one in others]
-            rows.append([kind, f"{samples}", f"{floats * 1e3:.2f} ms", *ratios])
+            runs = [medians_in_turn(rivals, STEPS) for _ in range(RUNS)]
+            floats = spread((1000 * run[0] for run in runs), "ms")
+            ratios = [spread(run[i] / run[0] for run in runs) for i in range(1, len(rivals))]
+            rows.append([kind, f"{samples}", floats, *ratios])
     sys.stdout.write(table(["model", "samples", *Reduction], rows))
 
 

@@ -3,7 +3,7 @@
     python benchmarks/loaders.py --sample-ms 3 --loaders 0,1,2
 
 One process computes rounds of a small CNN, alone and with one thread. It prints the median and the
-least time of a round with samples that are there at once, and then with slow ones and so many
+range of a round's time with samples that are there at once, and then with slow ones and so many
 loaders; what it waited for a core is left out. Of a sample's time, ``--busy`` is the part that a
 processor works, as to decode an image; the rest is waited for, as for a disk.
 """
@@ -28,7 +28,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.programs.machine import HERE
 from greedw_p2p.programs.reading import Read
-from report import table
+from report import spread, table
 
 WARM_UP: Final = 4
 PROGRAM_FILE: Final = """
@@ -72,20 +72,26 @@ def main() -> int:
     parser.add_argument("--loaders", default="0,1,2", help="how many, one after the other")
     parser.add_argument("--batch", type=int, default=64)
     parser.add_argument("--rounds", type=int, default=20)
+    parser.add_argument("--runs", type=int, default=5, help="alternating runs of each variant")
     options = parser.parse_args()
     threadpool_limits(1)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "slow_images.py")
         path.write_text(PROGRAM_FILE, encoding="utf-8")
         spec = _spec(path, options.batch)
-        rows = [["nothing", "0", *_told(_times(spec, options.rounds, 0))]]
-        images, sample_s = sys.modules[path.stem].Images, options.sample_ms / 1000
-        images.works_s = sample_s * options.busy
-        images.waits_s = sample_s - images.works_s
-        for count in map(int, options.loaders.split(",")):
-            told = _told(_times(spec, options.rounds, count))
-            rows.append([f"{options.sample_ms:g} ms", f"{count}", *told])
-    sys.stdout.write(table(["a sample takes", "loaders", "a round, median", "least"], rows))
+        images = sys.modules[path.stem].Images
+        variants = [(0.0, 0), *((options.sample_ms, int(n)) for n in options.loaders.split(","))]
+        medians = [list[float]() for _ in variants]
+        for _ in range(options.runs):
+            for (sample_ms, count), runs in zip(variants, medians, strict=True):
+                images.works_s = sample_ms / 1000 * options.busy
+                images.waits_s = sample_ms / 1000 - images.works_s
+                runs.append(median(_times(spec, options.rounds, count)))
+    rows = [
+        [f"{sample_ms:g} ms", f"{count}", spread(runs, "ms", 0)]
+        for (sample_ms, count), runs in zip(variants, medians, strict=True)
+    ]
+    sys.stdout.write(table(["read time per sample", "loaders", "round"], rows))
     return 0
 
 
@@ -130,10 +136,6 @@ def _times(spec: JobSpec, rounds: int, count: int) -> list[float]:
     for loaders in made:
         loaders.close()
     return times[WARM_UP:]
-
-
-def _told(times: list[float]) -> list[str]:
-    return [f"{time_ms:.0f} ms" for time_ms in (median(times), min(times))]
 
 
 if __name__ == "__main__":

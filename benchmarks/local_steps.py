@@ -44,7 +44,7 @@ from network.cluster import BedCluster, CommandError
 from network.commands import BedError, refuse_unless_possible
 from network.programs import tell
 from network.topology import QUEUE_MS, Node, Topology
-from report import output_path, table
+from report import output_path, spread, table
 from training import Trace, followed
 
 MODELS: Final = Path(__file__).parent / "models"
@@ -90,6 +90,8 @@ class Timed(msgspec.Struct, frozen=True):
 
     way: str
     seconds: float
+    rounds_s: list[float]
+    """Seconds per 1,000 samples in each timed round."""
 
 
 def measure(case: Case, peer_python: str) -> list[Timed]:
@@ -99,9 +101,9 @@ def measure(case: Case, peer_python: str) -> list[Timed]:
     local = ["--local-steps", str(case.steps), "--batch", str(STEP)]
     plain = ["--batch", str(NODES * STEP), "--together"]
     ways = {
-        "plain rounds": (plain, 1, case.rounds),
-        "plain rounds, int8": ([*plain, "--reduction", "int8"], 1, case.rounds),
-        f"{case.steps} local steps, int8": (
+        "data-parallel": (plain, 1, case.rounds),
+        "data-parallel, int8": ([*plain, "--reduction", "int8"], 1, case.rounds),
+        f"local SGD, {case.steps} steps, int8": (
             [*local, "--reduction", "int8"],
             case.steps,
             case.local_rounds,
@@ -160,7 +162,7 @@ def _timed(way: str, trace: Trace, steps: int) -> Timed:
     samples = NODES * STEP * steps * (len(trace.ends_s) - 1)
     seconds = (trace.ends_s[-1] - trace.ends_s[0]) * 1000 / samples
     tell(f"{way}: {seconds:.2f} s for a thousand samples")
-    return Timed(way, seconds)
+    return Timed(way, seconds, [s * 1000 / (NODES * STEP * steps) for s in trace.steps_s()])
 
 
 def compare_losses(names: Sequence[str], seeds: Sequence[int], epochs: int) -> float:
@@ -181,7 +183,7 @@ def compare_losses(names: Sequence[str], seeds: Sequence[int], epochs: int) -> f
             )
             rows.append([name, str(steps), f"{plain:.3f}", f"{local:.3f}", *more])
             worst = max(worst, local / plain - 1)
-    head = "model", "steps", "plain rounds", "local steps, int8", "difference", "of single seeds"
+    head = "model", "local steps", "data-parallel", "local SGD, int8", "difference", "range"
     sys.stdout.write(table(head, rows))
     return worst
 
@@ -266,9 +268,10 @@ def main() -> int:
         sys.stderr.write(f"local_steps: {error}\n")
         return 1
     plain, local = found[0].seconds, found[2].seconds
-    rows = [f"| {each.way} | {each.seconds:.2f} s | {plain / each.seconds:.1f} |" for each in found]
-    head = "| way | a thousand samples | times as fast |\n| --- | ---: | ---: |"
-    sys.stdout.write("\n".join([head, *rows]) + "\n")
+    rows = [
+        [each.way, spread(each.rounds_s, "s", 1), f"{plain / each.seconds:.1f}"] for each in found
+    ]
+    sys.stdout.write(table(["method", "time per 1,000 samples", "speedup"], rows))
     if options.output:
         whole = {"machine": describe(), "cases": found}
         options.output.write_bytes(msgspec.json.format(msgspec.json.encode(whole), indent=1))

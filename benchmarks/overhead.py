@@ -10,7 +10,6 @@ an entry of the log. lone: one daemon trains, in turn with a plain loop over the
 import argparse
 import sys
 import time
-from statistics import median
 from typing import Final
 
 import numpy as np
@@ -24,7 +23,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import MNIST_2NN
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
-from report import failed, table
+from report import failed, spread, table
 from support import Training
 
 TURNS: Final = 9
@@ -51,8 +50,8 @@ def entry() -> str:
             used_s = sum(sum(daemon.cpu_times()[:2]) for daemon in daemons) / len(daemons)
             looks.append((used_s, 2 * job.round_at(cluster.first)))  # an evaluation follows each
     found = [1000 * used_s / entries for used_s, entries in np.diff(looks, axis=0)]
-    row = ["of a daemon for an entry", *(f"{of(found):.2f} ms" for of in (median, min, max))]
-    return table(["processor time", "median", "least", "most"], [row])
+    row = [str(len(daemons)), spread(found, "ms")]
+    return table(["daemons", "CPU time per daemon and log entry"], [row])
 
 
 def lone() -> str:
@@ -67,9 +66,9 @@ def lone() -> str:
             job.wait_for_end([cluster.first], JOB_S)
             began_s, ended_s, _ = job_times_s(cluster.first)
             turns.append((ended_s - began_s, loop_s()))
-    times = (f"{median(side):.2f} s" for side in zip(*turns, strict=True))
-    row = [MNIST_2NN, *times, f"{median(own / plain for own, plain in turns):.2f}"]
-    return table(["model", "a lone member", "a loop", "times as long"], [row])
+    times = (spread(side, "s") for side in zip(*turns, strict=True))
+    row = [MNIST_2NN, *times, spread(own / plain for own, plain in turns)]
+    return table(["model", "single member", "plain loop", "time ratio"], [row])
 
 
 def loop_s() -> float:

@@ -4,7 +4,7 @@
     python benchmarks/packed_sums.py loss mnist-2nn --seeds 1,2,3 --nodes 4
     python benchmarks/packed_sums.py links --mbit 20 --nodes 4
 
-``price`` prints the least milliseconds of processor time for each megabyte of float32, beside those
+``price`` prints the milliseconds of processor time for each megabyte of float32, beside those
 of float32 itself. ``loss`` trains a model with its default options and prints the loss on held-out
 samples at the end. The nodes have equal shares and stand in a chain, where sums are rounded most
 often. ``links`` starts daemons whose links send so much and receive five times as much. They train
@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
-from statistics import mean
 from typing import Final
 
 import numpy as np
@@ -37,7 +36,7 @@ from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.kernels import lines, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
-from report import table
+from report import spread, table
 from support import Training
 
 TURNS: Final = 30
@@ -92,7 +91,7 @@ def main() -> int:
     elif options.what == "links":
         times_s = [first_round(reduction, options.nodes, options.mbit) for reduction in RIVALS]
         row = [f"{options.mbit:g} Mbit/s", *(f"{time_s:.1f} s" for time_s in times_s)]
-        sys.stdout.write(table(["each machine sends", *RIVALS], [row]))
+        sys.stdout.write(table(["uplink", *RIVALS], [row]))
     else:
         compare(options.kind, [int(seed) for seed in options.seeds.split(",")], options.nodes)
     return 0
@@ -102,13 +101,13 @@ def tell_price() -> None:
     """Time each step that a sum goes through."""
     values = np.random.default_rng(0).standard_normal(FLOATS).astype(np.float32)
     packed = aligned_floats(lines.lines_of(FLOATS) * 16)
-    rows = [["the own sum", "-", _told(lambda: lines.pack(values, packed))]]
+    rows = [["quantize the local gradient", "-", _told(lambda: lines.pack(values, packed))]]
     for children in CHILDREN:
         floats = _told(_adding(summation.sum_slots, values, children))
         packs = _told(_adding(lines.sum_line_slots, packed, children))
-        rows.append([f"with {children} that came in", floats, packs])
-    rows.append(["the result", "-", _told(lambda: lines.unpack(packed, values))])
-    sys.stdout.write(table(["a megabyte of", *RIVALS], rows))
+        rows.append([f"add partial sums, {children} received", floats, packs])
+    rows.append(["dequantize the result", "-", _told(lambda: lines.unpack(packed, values))])
+    sys.stdout.write(table(["operation", *RIVALS], rows))
 
 
 def compare(kind: str, seeds: list[int], nodes: int) -> None:
@@ -119,8 +118,8 @@ def compare(kind: str, seeds: list[int], nodes: int) -> None:
             found[reduction].append(held_out_loss(kind, reduction, seed, nodes))
         told = ", ".join(f"{reduction} {losses[-1]:.4f}" for reduction, losses in found.items())
         sys.stderr.write(f"{kind}, seed {seed}: {told}\n")
-    row = [kind, *(f"{mean(losses):.4f}" for losses in found.values())]
-    sys.stdout.write(table(["held-out loss, mean", *RIVALS], [row]))
+    row = [kind, *(spread(losses, digits=4) for losses in found.values())]
+    sys.stdout.write(table(["model", *RIVALS], [row]))
 
 
 def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
@@ -186,12 +185,12 @@ def _adding(add: Add, vector: Floats, children: int) -> Callable[[], None]:
 
 
 def _told(work: Callable[[], None]) -> str:
-    least = float("inf")
+    times_ms: list[float] = []
     for _ in range(TURNS):
         began = time.thread_time()
         work()
-        least = min(least, time.thread_time() - began)
-    return f"{least * 1e3 / (4 * FLOATS / 1e6):.2f} ms"
+        times_ms.append((time.thread_time() - began) * 1e3 / (4 * FLOATS / 1e6))
+    return spread(times_ms, "ms")
 
 
 if __name__ == "__main__":

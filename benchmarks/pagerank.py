@@ -91,8 +91,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=150)
     options = parser.parse_args()
     counts = [int(count) for count in options.nodes.split(",")]
-    columns = [f"{count} node{'s' * (count > 1)}, ms" for count in counts]
-    _print_row(["graph", "nodes", "edges", "difference", "bits", *columns])
+    columns = [f"{count} daemon{'s' * (count > 1)}, ms" for count in counts]
+    _print_row(["graph", "nodes", "edges", "L1 distance", "replicas", *columns])
     _print_row(["---", "---:", "---:", "---:", "---", *("---:" for _ in counts)])
     for path in [str(graph.absolute()) for graph in options.graphs] or [""]:
         graph = load_graph(path, weighted=False)
@@ -101,7 +101,7 @@ def main() -> None:
         difference = np.abs(found.ranks[np.argsort(found.nodes)] - ranks_of_networkx(graph)).sum()
         same = len(frozenset[str]().union(*(one.digests for one in runs))) == 1
         cells = [Path(path).name or "embedded", f"{len(graph.ids):,}", f"{len(graph.sources):,}"]
-        cells += [f"{difference:.1e}", "same" if same else "DIFFER"]
+        cells += [f"{difference:.1e}", "identical" if same else "DIFFER"]
         _print_row([*cells, *(_spread(one.times_ms) for one in runs)])
         if not same:
             sys.exit(1)

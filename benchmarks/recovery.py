@@ -18,21 +18,20 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
-from statistics import median
 from typing import Final
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from report import report, table
+from report import report, spread, table
 from support import LoggedCommit, RelayNetwork, Training, commits_of, round_s, since
 
-ROLES: Final = {"leader": "the leader", "founder": "the founder", "other": "another one"}
+ROLES: Final = {"leader": "the leader", "founder": "the founder", "other": "another member"}
 COLUMNS: Final = {
-    "pace_s": "a round before",
-    "next_s": "last survivor's next commit",
-    "round_s": "its commit after that",
-    "start_s": "started",
-    "rejoin_s": "rejoined",
+    "pace_s": "round before the crash",
+    "next_s": "first commit",
+    "round_s": "second commit",
+    "start_s": "process start",
+    "rejoin_s": "time to rejoin",
 }
 WAIT_S: Final = 60.0
 SETTLE_ROUNDS: Final = 25
@@ -134,13 +133,13 @@ def measure(*, nodes: int, repetitions: int, batch: int, mbit: float) -> list[Lo
 
 
 def print_table(losses: Sequence[Loss]) -> None:
-    """Print one line per role: median and largest, in milliseconds."""
+    """Print one line per role: median and range, in milliseconds."""
     rows: list[list[str]] = []
     for role, told in ROLES.items():
         rows.append([told])
         for name in COLUMNS:
             values = [1000 * float(asdict(loss)[name]) for loss in losses if loss.role == role]
-            rows[-1].append(f"{median(values):,.0f} / {max(values):,.0f}")
+            rows[-1].append(spread(values, "ms", 0))
     sys.stdout.write(table(["killed", *COLUMNS.values()], rows))
 
 

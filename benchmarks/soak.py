@@ -28,13 +28,13 @@ from support import Training
 
 NAMES: Final = {
     "founder": "founder",
-    "stayer": "one that stayed",
-    "restarter": "one that was restarted",
-    "returner": "one that left and was invited again",
+    "stayer": "permanent member",
+    "restarter": "restarted member",
+    "returner": "member that left and rejoined",
 }
 COLUMNS: Final = {
-    "rss_mib": "memory, MiB",
-    "worker_mib": "its worker, MiB",
+    "rss_mib": "daemon memory, MiB",
+    "worker_mib": "worker memory, MiB",
     "descriptors": "descriptors",
     "tasks": "tasks",
 }

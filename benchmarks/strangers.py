@@ -28,7 +28,7 @@ from network.commands import BedError
 from network.peers import clean_environment
 from network.programs import tell
 from network.topology import Node, Topology
-from report import failed, output_path
+from report import failed, output_path, spread
 from support import Training
 
 STRANGER: Final = Path(__file__).parent / "peers" / "stranger.py"
@@ -91,7 +91,7 @@ def measure(per_second: float, seconds: float, repetitions: int) -> list[Turn]:
         for _ in range(repetitions):
             turns.append(flood.turn(per_second, seconds))
             tell(f"{turns[-1].calm:.1f} rounds/s, flooded {turns[-1].flooded:.1f}")
-            tell(f"the stranger's connections: {turns[-1].ends}")
+            tell(f"connections of the unauthenticated client: {turns[-1].ends}")
     return turns
 
 
@@ -121,8 +121,9 @@ def main() -> int:
     except KeyboardInterrupt:
         return 130
     slower = median(1 - turn.flooded / turn.calm for turn in turns)
+    lost = spread((100 * (1 - turn.flooded / turn.calm) for turn in turns), "%", 1)
     verdict = "met" if slower < GOAL else "missed"
-    sys.stdout.write(f"slower by {slower:.1%} (median; goal: under {GOAL:.0%}, {verdict})\n")
+    sys.stdout.write(f"Throughput lost: {lost}. Goal: under {GOAL:.0%}, {verdict}.\n")
     text = msgspec.json.encode({"schema": 1, "machine": describe(), "turns": turns})
     options.output.write_bytes(msgspec.json.format(text, indent=1) + b"\n")
     return 0

@@ -35,7 +35,7 @@ from network.cluster import BedCluster, CommandError
 from network.commands import BedError, refuse_unless_possible
 from network.programs import tell
 from network.topology import Topology, TopologyError, load
-from report import output_path
+from report import output_path, spread, table
 from support import ENDED
 
 PROGRAM: Final = Path(__file__).parent / "models" / "digits_cnn.py"
@@ -76,7 +76,11 @@ class Trace(msgspec.Struct, frozen=True):
 
     def step_s(self) -> float:
         """Return the median time of a step."""
-        return median(end - begin for begin, end in pairwise(self.ends_s))
+        return median(self.steps_s())
+
+    def steps_s(self) -> list[float]:
+        """Return the time of each step except the first."""
+        return [end - begin for begin, end in pairwise(self.ends_s)]
 
     def _smoothed(self) -> list[float]:
         last = len(self.losses) - SMOOTHED + 1
@@ -90,8 +94,8 @@ class Compared(msgspec.Struct, frozen=True):
     loss: float
     greedw_s: float
     peer_s: float
-    greedw_step_s: float
-    peer_step_s: float
+    greedw_steps_s: list[float]
+    peer_steps_s: list[float]
 
     @property
     def times_faster(self) -> float:
@@ -103,19 +107,23 @@ class Compared(msgspec.Struct, frozen=True):
         """Compare two traces at the lowest loss that both have reached."""
         loss = max(own.lowest(), peer.lowest())
         seconds = own.seconds_to(loss), peer.seconds_to(loss)
-        return cls(topology, loss, *seconds, own.step_s(), peer.step_s())
+        return cls(topology, loss, *seconds, own.steps_s(), peer.steps_s())
 
     def told(self) -> str:
         """Return a line of a table."""
+        own, peer = (
+            spread((1000 * step_s for step_s in steps_s), "ms", 0)
+            for steps_s in (self.greedw_steps_s, self.peer_steps_s)
+        )
         return (
             f"| {self.topology} | {self.loss:.3f} | {self.greedw_s:.1f} s | {self.peer_s:.1f} s |"
-            f" {self.greedw_step_s * 1e3:.0f} ms | {self.peer_step_s * 1e3:.0f} ms |"
-            f" {self.times_faster:.2f} |"
+            f" {own} | {peer} | {self.times_faster:.1f} |"
         )
 
 
 HEAD: Final = (
-    "| topology | loss | greedw | DistributedDataParallel | its round | its step | times faster |\n"
+    "| topology | smoothed loss | greedw | DistributedDataParallel | greedw round"
+    " | DistributedDataParallel step | speedup |\n"
     "| --- | ---: | ---: | ---: | ---: | ---: | ---: |"
 )
 
@@ -196,8 +204,8 @@ def followed(daemon: DaemonProcess, job: str, steps: int) -> Trace:
         time.sleep(LOOK_S)
 
 
-def alone(options: argparse.Namespace) -> tuple[float, float, float]:
-    """Return the median time of a round of greedw and of the plain loop, and that of their ratio.
+def alone(options: argparse.Namespace) -> tuple[list[float], list[float], list[float]]:
+    """Return, for each run, the time of a round of greedw and of the plain loop, and their ratio.
 
     Each ratio is of two runs that followed each other: a machine's speed may change meanwhile.
     """
@@ -216,7 +224,7 @@ def alone(options: argparse.Namespace) -> tuple[float, float, float]:
             plain.append(msgspec.json.decode(_run(command), type=Trace).step_s())
             tell(f"turn {turn + 1}: {own[-1] * 1e3:.1f} and {plain[-1] * 1e3:.1f} ms")
     ratios = [one / other for one, other in zip(own, plain, strict=True)]
-    return median(own), median(plain), median(ratios)
+    return own, plain, ratios
 
 
 def _run(command: Sequence[str]) -> str:
@@ -262,12 +270,11 @@ def main() -> int:
     prepare_process()
     try:
         if options.alone:
-            own_s, plain_s, ratio = alone(options)
-            sys.stdout.write(
-                f"greedw {own_s * 1e3:.1f} ms a round, the plain loop {plain_s * 1e3:.1f} ms:"
-                f" {ratio - 1:+.1%}\n"
-            )
-            return int(ratio > ALONE_GOAL)
+            own_s, plain_s, ratios = alone(options)
+            times = (spread((1000 * s for s in side), "ms", 0) for side in (own_s, plain_s))
+            head = "nodes", "greedw round", "PyTorch loop step", "time ratio"
+            sys.stdout.write(table(head, [["1", *times, spread(ratios)]]))
+            return int(median(ratios) > ALONE_GOAL)
         refuse_unless_possible()
         topologies = [load(name) for name in options.topologies]
         found = [compare(topology, options) for topology in topologies]

@@ -15,15 +15,10 @@ from statistics import median
 from typing import Any, Final
 
 from network.peers import clean_environment
-from report import failed, table
+from report import failed, spread, table
 
 SAMPLES: Final = 12_800
 """Of all steps of a run together."""
-
-
-def spread(ratios: Sequence[float]) -> str:
-    """Return the median of some ratios, and how far they go."""
-    return f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def row_of(kind: str, runs: Sequence[dict[str, Any]]) -> list[str]:
@@ -67,8 +62,8 @@ def main() -> int:
         kinds = [kind for kind, step in runs[0]["steps"].items() if step["batch"] == batch]
         rows += [row_of(kind, runs) for kind in kinds]
     head = (
-        "model", "samples", "one thread", "of PyTorch's time", "two threads",
-        "of its time with two", "gain by two", "PyTorch's gain",
+        "model", "samples", "1 thread", "ratio to PyTorch, 1 thread", "2 threads",
+        "ratio to PyTorch, 2 threads", "speedup from 2 threads", "PyTorch's speedup",
     )  # fmt: skip
     sys.stdout.write(table(head, rows))
     return 0

@@ -29,7 +29,7 @@ RIVALS: Final = {
 }
 """Plan, shares, division (a gradient is sent while it is computed) and stealing, by name."""
 
-HEAD: Final = ("model", "plan", "shares", "division", "stealing", "round", "idle", "to the target")
+HEAD: Final = ("model", "plan", "shares", "overlap", "stealing", "round", "idle", "time to target")
 SPEEDS: Final = ({"count": 2}, {"slow": 2}, {"slow": 4})
 
 

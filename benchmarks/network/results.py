@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from report import spread as spread_cell
+
 SCHEMA: Final = 1
 GREEDW: Final = "greedw"
 PREDICTION_WITHIN: Final = 0.15
@@ -185,7 +187,14 @@ def _goal_against_peers(case: Case) -> tuple[float | None, float]:
 def markdown(run: Run) -> str:
     """Return all of a run as a document: the table, memory, goals missed, machine."""
     programs = _programs(run.cases)
-    head = ["topology", "size", "bound", *programs, "faster than the best peer", "predicted"]
+    head = [
+        "topology",
+        "size",
+        "bound",
+        *programs,
+        "speedup over the best peer",
+        "predicted / measured",
+    ]
     rows = [_row(case, programs) for case in run.cases]
     parts = [_table(head, ["---", "---:", *["---:"] * (len(head) - 2)], rows), _EXPLANATION]
     parts += _memory_part(run.cases)
@@ -206,9 +215,9 @@ def markdown(run: Run) -> str:
 
 
 _EXPLANATION: Final = (
-    "Figures are medians: the time over the bound, which knows the set rates; limits count whole"
-    " frames, so 1.046 is the least that TCP can reach. The last column is greedw's own prediction"
-    " over what was measured."
+    "Each cell has the median and the range of the time divided by the bound, which follows from"
+    " the configured bandwidths. The limits count whole frames, so TCP cannot get below 1.046. The"
+    " last column is the time that greedw predicted, divided by the measured time."
 )
 
 
@@ -231,20 +240,19 @@ def _cell(case: Case, program: str) -> str:
     spread = case.programs.get(program)
     if spread is None:
         return "-"
-    ratio = case.ratio(program)
-    if ratio is None:
-        return f"{1000 * spread.median_s:.3g} ms"
-    return f"{ratio:.2f} ({spread.median_s:.4g} s)"
+    if not case.bound_s:
+        return spread_cell((1000 * time_s for time_s in spread.times_s), "ms", 1)
+    return spread_cell(time_s / case.bound_s for time_s in spread.times_s)
 
 
 def _memory_part(cases: Sequence[Case]) -> list[str]:
     told = [case for case in cases if case.memory is not None]
     if not told:
         return []
-    head = ["topology", "size", "daemon idle", "grown by", "worker", "shared (buffers)"]
+    head = ["topology", "size", "idle daemon", "daemon growth", "worker", "shared buffers"]
     rows = [[case.topology, megabytes(case.nbytes), *_memory_cells(case.memory)] for case in told]
     table = _table(head, ["---", *["---:"] * (len(head) - 1)], rows)
-    return ["Memory of the node that has most, in MiB without what is shared:\n\n" + table]
+    return ["Peak memory of any node in MiB, with shared memory listed separately:\n\n" + table]
 
 
 def _memory_cells(memory: Memory | None) -> list[str]:

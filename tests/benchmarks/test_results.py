@@ -117,9 +117,9 @@ def test_document_has_a_row_per_case_and_greedw_first() -> None:
     run = Run({"cpu": "that one"}, "7 repetitions", cases, {"openmpi": "no mpirun"})
     head, _, first, second, *rest = results.markdown(run).splitlines()
     assert head.split(" | ")[3:5] == ["greedw", "gloo"]
-    assert "1.06 (17 s)" in first
+    assert "1.06 (1.06 to 1.06)" in first
     assert "2.00 (gloo)" in first
-    assert second.startswith("| unshaped4 | 100 MB | - | - | 300 ms")
+    assert second.startswith("| unshaped4 | 100 MB | - | - | 300.0 ms (300.0 to 300.0)")
     assert "Not run: openmpi: no mpirun." in rest
     assert "7 repetitions. Machine: cpu that one." in rest
     assert "No goal was missed." in rest

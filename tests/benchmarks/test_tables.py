@@ -6,7 +6,7 @@ import changes
 import recovery
 import soak
 from network.following import Followed
-from report import table
+from report import spread, table
 
 
 def test_table_has_names_on_the_left_and_figures_on_the_right() -> None:
@@ -15,7 +15,15 @@ def test_table_has_names_on_the_left_and_figures_on_the_right() -> None:
     )
 
 
-def test_losses_are_told_by_role_as_median_and_largest(capsys: pytest.CaptureFixture[str]) -> None:
+def test_spread_is_the_median_and_the_range() -> None:
+    assert spread([1500.0, 20.0, 10.0], "ms", 0) == "20 ms (10 to 1,500)"
+
+
+def test_spread_has_no_range_when_there_is_one_value() -> None:
+    assert spread([1.5]) == "1.50"
+
+
+def test_losses_are_told_by_role_as_median_and_range(capsys: pytest.CaptureFixture[str]) -> None:
     losses = [
         recovery.Loss(role, pace_s=0.03, next_s=next_s, round_s=0.09, start_s=2.0, rejoin_s=3.25)
         for role in recovery.ROLES
@@ -23,10 +31,9 @@ def test_losses_are_told_by_role_as_median_and_largest(capsys: pytest.CaptureFix
     ]
     recovery.print_table(losses)
     head, _, leader, *others = capsys.readouterr().out.splitlines()
-    assert head.startswith("| killed | a round before | last survivor's next commit |")
-    assert leader == (
-        "| the leader | 30 / 30 | 20 / 1,500 | 90 / 90 | 2,000 / 2,000 | 3,250 / 3,250 |"
-    )
+    assert head.startswith("| killed | round before the crash | first commit |")
+    assert leader.startswith("| the leader | 30 ms (30 to 30) | 20 ms (10 to 1,500) |")
+    assert leader.endswith("| 3,250 ms (3,250 to 3,250) |")
     assert len(others) == 2
 
 
