@@ -1,1 +1,1 @@
-"""Jobs on this node: each with its worker and its part in the attempts of the log."""
+"""Job execution on this node: workers, job data, and participation in attempts."""

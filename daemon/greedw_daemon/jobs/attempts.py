@@ -1,4 +1,4 @@
-"""A job's attempts, in the data plane's terms."""
+"""Conversions between a job's attempts and the data plane's specs and reports."""
 
 from functools import lru_cache
 from typing import Final
@@ -21,20 +21,21 @@ from greedw_p2p.work.events import AddOwnSums, StretchEnded
 from greedw_p2p.work.shares import Figures
 
 NO_BUCKETS: Final = BucketLayout(())
-"""Nothing is summed in an evaluation but its figures."""
+"""Empty gradient layout for evaluations, which reduce only their metrics."""
 
 
 def parts_of(me: MemberId, finished: AddOwnSums) -> tuple[Contribution, ...]:
-    """Return this node's part in the sum; an empty run where no sample is its own."""
+    """Return this node's contributions to the sum, or one empty run if it had no samples."""
     first = finished.order.start
     parts = tuple(Contribution(me, run.start - first, run.units) for run in finished.runs)
     return parts or (Contribution(me, 0, 0),)
 
 
 def report_of(around: JobSurroundings, finished: AddOwnSums, cost: FixedCost) -> RoundReport:
-    """Return what this node tells of its share and of the attempt before, and learn from it.
+    """Return this node's round report and update ``cost`` with the new timings.
 
-    ``cost`` is what its computations cost whatever the share is.
+    The report covers the share just computed and the transfers of the previous attempt. ``cost``
+    estimates the overhead of a computation that does not depend on the size of the share.
     """
     plane, figures = around.data_plane, finished.figures
     tally, order = figures.tally, finished.order
@@ -70,9 +71,10 @@ def report_of(around: JobSurroundings, finished: AddOwnSums, cost: FixedCost) ->
 def stretch_finished(
     around: JobSurroundings, ended: StretchEnded, cost: FixedCost
 ) -> AttemptFinished:
-    """Return what an attempt has come to that is this node's alone.
+    """Return the event that completes a solo segment.
 
-    Its report is that of a mean round: by that others know how fast it is.
+    The event's report describes the segment's mean round, from which the other members estimate
+    this node's throughput.
     """
     order, told = ended.order, ended.report
     rounds, tally = max(told.rounds, 1), told.tally
@@ -86,9 +88,10 @@ def stretch_finished(
         is_plain=told.rounds > 0,
     )
     finished = AddOwnSums(order, (UnitRun(order.start, units),), mean)
-    # What the data plane tells of is an earlier round, and would count again with each stretch.
+    # The data plane's measurements are from an earlier round, and every segment would count them
+    # again.
     unsent = {"wait_us": 0, "transfer_us": 0, "sent_bytes": 0}
-    # Applying is a part of what was timed.
+    # The compute time already includes the time to apply updates.
     report = replace(
         report_of(around, finished, cost), **unsent, apply_us=0, lone_rounds=told.rounds
     )
@@ -109,7 +112,7 @@ def stretch_finished(
 
 
 def attempt_order(order: BeginAttempt, me: MemberId, gradient: BucketLayout) -> AttemptOrder:
-    """Return this node's places in the trees of the attempt's stripes."""
+    """Return the data plane's spec of an attempt, with this node's place in each tree."""
     plan = order.plan
     layout = gradient if order.kind is EntryKind.ROUND else NO_BUCKETS
     return AttemptOrder(
@@ -131,11 +134,11 @@ def attempt_order(order: BeginAttempt, me: MemberId, gradient: BucketLayout) -> 
 
 
 def stripe_orders(plan: Plan, me: NodeId, layout: BucketLayout) -> tuple[StripeOrder, ...]:
-    """Return the stripes that carry anything of ``layout``, and number 0."""
+    """Return the specs of stripe 0 and of every stripe that carries a part of ``layout``."""
     return _stripe_orders(plan.nodes, plan.stripes, me, layout)
 
 
-@lru_cache(4)  # of rounds and of evaluations; the trees seldom change
+@lru_cache(4)  # for rounds and evaluations; the trees rarely change
 def _stripe_orders(
     nodes: tuple[NodeId, ...], stripes: tuple[Stripe, ...], me: NodeId, layout: BucketLayout
 ) -> tuple[StripeOrder, ...]:

@@ -1,4 +1,4 @@
-"""The jobs that this node remembers across its lives, and what was counted of each."""
+"""The job history: records of recent jobs, persisted across incarnations of this node."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
@@ -17,16 +17,16 @@ from greedw_p2p.log.history import JOBS_KEPT, DataFound, JobHistory, JobRecord
 from greedw_p2p.node.telling.report import job_status
 
 INTERRUPTED: Final = "interrupted"
-"""How a job is shown that ran when this node knew of it last."""
+"""Displayed state of a job that was still running in this node's last record of it."""
 
 log = get_logger()
 
 
 class JobBook:
-    """Keeps the newest jobs; the file is written in a thread, and holds what was known then."""
+    """Records of the most recent jobs. A background thread writes snapshots to disk."""
 
     def __init__(self, directory: StateDir) -> None:
-        """Read what earlier lives have written; a damaged file is named, and begun anew."""
+        """Load the history file. If it is damaged, log a warning and start empty."""
         self._directory = directory
         self._records: dict[JobId, JobRecord] = {}
         self._data: dict[JobId, DataFound] = {}
@@ -44,7 +44,7 @@ class JobBook:
             self._data = {found.job: found for found in history.data}
 
     def committed(self, job: JobState | None, records: Callable[[], Iterable[JobRecord]]) -> None:
-        """Note the end of a job, once; ``records`` gives what the node remembers then."""
+        """Record the end of a job once. ``records`` returns the node's current job records."""
         if job is None or job.phase is JobPhase.RUNNING:
             return
         known = self._records.get(job.spec.id)
@@ -52,7 +52,7 @@ class JobBook:
             self.note(records())
 
     def note(self, records: Iterable[JobRecord]) -> None:
-        """Take over what a node remembers, the newest last, and have it written."""
+        """Merge the node's job records, oldest first, and schedule a write."""
         for record in records:
             job = record.state.spec.id
             known = self._records.pop(job, None)
@@ -61,43 +61,43 @@ class JobBook:
             del self._records[next(iter(self._records))]
         self._is_stale = True
         if self._writing is None:
-            self._writing = self._tasks.start(self._write(), "write the history of jobs")
+            self._writing = self._tasks.start(self._write(), "write the job history")
 
     def data_found(self, job: JobId, lines: Sequence[str]) -> None:
-        """Keep what was found in the data of a job that begins; it is written with the job."""
+        """Store the description of a new job's data. It is written with the job's record."""
         self._data[job] = DataFound(job, tuple(lines))
         while len(self._data) > JOBS_KEPT:
             del self._data[next(iter(self._data))]
 
     def about(self, job: JobId) -> list[str]:
-        """Return what was found in the data of a job, if it was started here."""
+        """Return the description of a job's data, or nothing if it was submitted elsewhere."""
         found = self._data.get(job)
         return [] if found is None else list(found.lines)
 
     async def close(self) -> None:
-        """Wait until all is written."""
+        """Wait for the pending write."""
         if self._writing is not None:
             await asyncio.wait((self._writing,))
 
     def described(self, listed: set[str]) -> list[dict[str, Any]]:
-        """Describe the jobs, but for those that are ``listed``, as a status does."""
+        """Return the status entries of all recorded jobs except those in ``listed``."""
         records = {job: record for job, record in self._records.items() if job not in listed}
         return [_described(record) | {"about": self.about(job)} for job, record in records.items()]
 
     def audit(
         self, job: str, records: Iterable[JobRecord], name_of: Callable[[NodeId], str]
     ) -> dict[str, Any]:
-        """Return the audit of a job, by what the node or else this book remembers.
+        """Return a job's audit report, from the node's ``records`` or from the history.
 
         Raises:
-            DaemonError: neither knows the job.
+            DaemonError: neither contains the job.
         """
         known = {**self._records, **{record.state.spec.id: record for record in records}}
         found = known.get(JobId(job))
         if found is None:
             raise DaemonError(
                 f"this node does not know the job {job!r}",
-                hint="greedw jobs lists those it knows; ask another member",
+                hint="greedw jobs lists the jobs known to this node; or try another member",
             )
         before = self._records.get(JobId(job))
         report: dict[str, Any] = msgspec.to_builtins(
@@ -106,7 +106,7 @@ class JobBook:
         return report
 
     def rounds_of(self, job: JobId | None, records: Iterable[JobRecord]) -> int:
-        """Return how many rounds of a job are known to have been done; 0 of an unknown one."""
+        """Return the number of rounds that a job is known to have completed, or 0."""
         known = (*self._records.values(), *records)
         return max((r.state.next_round for r in known if r.state.spec.id == job), default=0)
 
@@ -118,7 +118,8 @@ class JobBook:
                 await asyncio.to_thread(self._directory.write_history, history)
                 self._is_failing = False
         except StateDirError as error:
-            # Once: a disk that is full stays so, and the next end of a job tries again.
+            # Warn only once: a full disk usually stays full. The write is retried when the next job
+            # ends.
             if not self._is_failing:
                 log.warning("history of jobs not written", reason=str(error), hint=error.hint)
             self._is_failing = True
@@ -127,7 +128,7 @@ class JobBook:
 
 
 def _better(known: JobRecord, record: JobRecord) -> JobRecord:
-    """Return the new record of a job, unless it knows less of the same end."""
+    """Return the new record, unless it has the same state but lacks the audit trail."""
     knows_less = record.trail is None and known.trail is not None
     return known if knows_less and record.state == known.state else record
 
@@ -138,8 +139,8 @@ def _described(record: JobRecord) -> dict[str, Any]:
     reason = state.reason
     if is_cut:
         reason = (
-            "it ran when this node stopped; if no other node goes on with it: "
-            f"greedw resume {state.spec.id}"
+            "it was running when this node stopped; if no other node continues it: greedw resume "
+            f"{state.spec.id}"
         )
     name = INTERRUPTED if is_cut else state.phase.value
     described: dict[str, Any] = msgspec.to_builtins(job_status(state.spec, name, state, {}, reason))

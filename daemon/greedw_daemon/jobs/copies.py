@@ -1,8 +1,8 @@
-"""Copies of committed states: for peers that fetch them, and for checkpoints.
+"""Copies of committed states, for state transfers to peers and for checkpoints.
 
-A state goes on changing, so whoever needs one for longer gets a copy. It is made slice by slice, so
-that one of hundreds of MB does not hold up heartbeats; until it is whole, the original is read, and
-the worker does not write it.
+Training overwrites the committed state, so a reader that needs it for longer gets a copy. The copy
+is made in slices, so that a state of hundreds of MB does not delay heartbeats. Until the copy is
+complete, readers use the original, and the worker does not overwrite it.
 """
 
 import asyncio
@@ -27,18 +27,18 @@ from greedw_p2p.reduction.content import block_digest, blocks_of, joined_digest
 log = get_logger()
 
 SLICE_BYTES: Final = MIB
-"""Copied or hashed before the event loop gets its turn: less than a millisecond, the page faults of
-new memory included."""
+"""Bytes copied or hashed before yielding to the event loop. A slice takes less than 1 ms, including
+the page faults of new memory."""
 
 COPIES_MAX: Final = 2
-"""Kept for peers: the newest state and one before, which somebody is still fetching."""
+"""Maximum number of copies for peers: the newest state and an older one still being fetched."""
 
 IDLE_S: Final = 30.0
-"""A copy that nobody has asked for meanwhile is dropped."""
+"""Time without a request after which a copy is discarded."""
 
 
 Read = Callable[[], tuple[memoryview, Callable[[], None]]]
-"""Returns a committed state, which stays as it is until the second value is called."""
+"""Function that pins the committed state and returns it with a callback that unpins it."""
 
 
 @dataclass(slots=True)
@@ -46,13 +46,13 @@ class _Kept:
     view: memoryview
     used_s: float
     copying: "asyncio.Task[None] | None" = None
-    """Makes the copy; until then the original is read, and is not written."""
+    """Task that makes the copy. Until it finishes, ``view`` is the pinned original."""
 
 
 class ServedCopies:
-    """The copies that are kept for peers, by digest: the newest ones, while somebody asks.
+    """LRU cache of the states served to peers, keyed by digest. Idle entries expire.
 
-    ``load`` brings a state from a checkpoint on the disk, or None where none there has it.
+    ``load`` reads a state from a local checkpoint, and returns None if no checkpoint contains it.
     """
 
     def __init__(self, load: Callable[[StateDigest], Awaitable[memoryview | None]]) -> None:
@@ -64,7 +64,7 @@ class ServedCopies:
         return len(self._kept)
 
     def keep(self, digest: StateDigest, read: Read) -> memoryview:
-        """Keep the committed state that can be ``read``, whose digest this is; return it."""
+        """Cache and return the committed state, which ``read`` provides and ``digest`` names."""
         kept = self._kept.get(digest)
         if kept is None:
             view, done = read()
@@ -74,17 +74,17 @@ class ServedCopies:
         return kept.view
 
     def keep_stored(self, digest: StateDigest) -> None:
-        """Keep a state that only a checkpoint on the disk has, as soon as it is read."""
+        """Load a state from a local checkpoint into the cache, in the background."""
         if digest not in self._kept:
             self._tasks.start(self._read(digest), "read state")
 
     def hold(self, digest: StateDigest, view: memoryview) -> None:
-        """Keep a state that was brought here."""
+        """Cache a state that was fetched or loaded by the caller."""
         if digest not in self._kept:
             self._add(digest, view)
 
     def find(self, digest: bytes) -> memoryview | None:
-        """Return a state that is kept, for now: ask again for each piece of it."""
+        """Return a cached state, or None. The view may be replaced, so call this per piece."""
         kept = self._kept.get(digest)
         if kept is None:
             return None
@@ -92,7 +92,7 @@ class ServedCopies:
         return kept.view
 
     async def load(self, digest: StateDigest) -> memoryview | None:
-        """Return a state that is on this node, kept or on the disk."""
+        """Return a state from the cache or from a local checkpoint, or None."""
         kept = self._kept.get(digest)
         if kept is None:
             return await self._load(digest)
@@ -101,20 +101,20 @@ class ServedCopies:
         return kept.view
 
     def copy(self, read: Read) -> "asyncio.Future[memoryview]":
-        """Return a copy of the committed state as it is now, when it is made."""
+        """Start copying the current committed state and return a future for the copy."""
         view, done = read()
         whole: asyncio.Future[memoryview] = asyncio.get_running_loop().create_future()
         self._tasks.start(_deliver(view, done, whole), "copy state")
         return whole
 
     def expire(self) -> None:
-        """Drop what nobody has asked for in a while."""
+        """Discard the copies that have not been requested for ``IDLE_S`` seconds."""
         oldest_s = time.monotonic() - IDLE_S
         for digest in [d for d, kept in self._kept.items() if kept.used_s < oldest_s]:
             del self._kept[digest]
 
     async def close(self) -> None:
-        """Drop everything."""
+        """Cancel the background tasks and discard all copies."""
         await self._tasks.close()
         self._kept.clear()
 
@@ -151,7 +151,7 @@ async def _deliver(
 
 
 async def copied(source: memoryview) -> memoryview:
-    """Return a copy of memory, made without holding up the event loop."""
+    """Return a read-only copy of a buffer, yielding to the event loop between slices."""
     if not source:
         return memoryview(b"")
     target = memoryview(mmap.mmap(-1, len(source)))
@@ -160,7 +160,7 @@ async def copied(source: memoryview) -> memoryview:
 
 
 async def copy_slowly(target: memoryview, source: memoryview) -> None:
-    """Copy memory without holding up the event loop."""
+    """Copy a buffer, yielding to the event loop between slices."""
     for start in range(0, len(source), SLICE_BYTES):
         stop = start + SLICE_BYTES
         target[start:stop] = source[start:stop]
@@ -168,7 +168,7 @@ async def copy_slowly(target: memoryview, source: memoryview) -> None:
 
 
 async def digest_slowly(source: memoryview) -> bytes:
-    """Return the digest by which states go, without holding up the event loop."""
+    """Return the digest that identifies a state, yielding to the event loop between slices."""
     digest = xxhash.xxh3_128()
     for start in range(0, len(source), SLICE_BYTES):
         digest.update(source[start : start + SLICE_BYTES])
@@ -177,7 +177,7 @@ async def digest_slowly(source: memoryview) -> bytes:
 
 
 async def content_digest_slowly(source: memoryview) -> ContentDigest:
-    """Return the digest by which results go, without holding up the event loop."""
+    """Return the digest that identifies a result, yielding to the event loop between blocks."""
     digests: list[bytes] = []
     for block in blocks_of(source):
         digests.append(block_digest(block))
@@ -188,20 +188,20 @@ async def content_digest_slowly(source: memoryview) -> ContentDigest:
 async def bring_state(
     around: JobSurroundings, copies: ServedCopies, digest: StateDigest, holder: NodeId, size: int
 ) -> tuple[memoryview, int]:
-    """Return a state's bytes, checked, and the microseconds that they took to come.
+    """Return a verified state and its transfer time in microseconds (0 if it was local).
 
     Raises:
-        PeerError: they do not come, or are not what they should be.
+        PeerError: the state cannot be fetched, or its digest does not match.
     """
     held = await copies.load(digest)
     if held is not None and len(held) == size:
         return held, 0
     if holder == around.me.node:
-        raise PeerError("no checkpoint on this node has it")
+        raise PeerError("no checkpoint on this node contains the state")
     try:
         buffer = memoryview(mmap.mmap(-1, max(size, 1)))[:size]
     except OSError as error:
-        raise PeerError(f"no memory for its {size} bytes: {error.strerror}") from error
+        raise PeerError(f"cannot allocate {size} bytes for the state: {error.strerror}") from error
     began_us = monotonic_us()
     await around.fetch(holder, digest, buffer)
     elapsed_us = monotonic_us() - began_us
@@ -210,10 +210,10 @@ async def bring_state(
 
 
 def begins_alike(order: LoadJob) -> bool:
-    """Tell whether this node can make a job's first state itself, most likely to the last bit.
+    """Return whether this node can probably compute a job's initial state bit for bit.
 
-    Then nothing has to be sent, if the digests agree. Word vectors are a file of the machine
-    where the job was started.
+    If the digests then match, no state transfer is needed. A job with pretrained embeddings does
+    not qualify, because their file exists only on the submitting machine.
     """
     spec = order.spec
     reads_vectors = spec.text is not None and bool(spec.text.embeddings)
@@ -221,6 +221,6 @@ def begins_alike(order: LoadJob) -> bool:
 
 
 def check_digest(found: bytes, wanted: bytes) -> None:
-    """Raise a PeerError unless bytes that came are those that were wanted."""
+    """Raise PeerError unless the digest of the received bytes is the expected one."""
     if found != wanted:
-        raise PeerError(f"the bytes that came have digest {found.hex()}, not {wanted.hex()}")
+        raise PeerError(f"the received bytes have digest {found.hex()}, expected {wanted.hex()}")

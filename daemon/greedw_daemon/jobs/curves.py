@@ -1,7 +1,7 @@
-"""A job's metrics as curves that are thinned while they grow: a month's job fits on a screen.
+"""A job's metrics as curves, downsampled as they grow so that any job fits on a screen.
 
-``JobCurves`` takes the lines of a metrics log, one by one. It is written beside that log for the
-lines that are kept no longer, and read by whoever shows the whole job.
+``JobCurves`` consumes a metrics log line by line. The curves of the lines that were rotated out of
+the log are stored next to it, and commands that display the whole job read both.
 """
 
 import contextlib
@@ -14,24 +14,25 @@ DIRECTORY: Final = "metrics"
 SUFFIX: Final = ".jsonl"
 OLD_SUFFIX: Final = ".old.jsonl"
 THIN_SUFFIX: Final = ".thin.jsonl"
-"""Where the metrics of a job are: the newest lines, those before, and the curves of all others."""
+"""Suffixes of a job's metrics files: the current log, the rotated log, and the downsampled curves
+of all older lines."""
 
 POINTS_MAX: Final = 500
-"""Of a curve; more would not show on a screen."""
+"""Maximum number of points per curve. A screen cannot resolve more."""
 
 THINNING: Final = 3
-"""Points are merged until the job's time has at most ``POINTS_MAX`` / ``THINNING`` full ones. There
-are never more than twice as many, and new ones have room."""
+"""Downsampling factor. Points are merged into intervals of which ``POINTS_MAX`` / ``THINNING``
+cover the job's duration. At most twice that many points remain, which leaves room for new ones."""
 
 
 class Point(msgspec.Struct, gc=False):
-    """Rounds, or evaluations, that followed each other.
+    """Aggregate of consecutive rounds or evaluations.
 
-    At ``begin_s`` the first of them had ended, and ``begun`` rounds were done; at ``end_s`` it was
-    ``round`` of them. ``samples`` and ``total`` are summed over the ``count`` values. Of the job's
-    time until then, evaluations had taken ``measured_s`` in the beginning, and ``measuring_s`` in
-    the end. ``weight`` is the sum of the weights that the values in ``total`` are multiplied by;
-    older files lack it, and their values have weight 1.
+    The first one ended at ``begin_s`` with ``begun`` rounds completed, and the last one at
+    ``end_s`` with ``round`` completed. ``samples`` and ``total`` are sums over the ``count``
+    values. ``measured_s`` and ``measuring_s`` are the job's cumulative evaluation time at the start
+    and at the end of the interval. ``total`` is a weighted sum, and ``weight`` is the sum of its
+    weights. Older files lack ``weight``, and their values have weight 1.
     """
 
     begin_s: float
@@ -62,7 +63,7 @@ class Point(msgspec.Struct, gc=False):
 
 
 class Curve(msgspec.Struct):
-    """Points over time, none of them longer than ``span_s``."""
+    """Time series whose points each cover at most ``span_s`` seconds."""
 
     points: list[Point] = []
     span_s: float = 0.0
@@ -76,9 +77,9 @@ class Curve(msgspec.Struct):
         measured_s: float = 0.0,
         weight: float = 1.0,
     ) -> None:
-        """Take in a round or an evaluation."""
+        """Append the value of a round or an evaluation."""
         if self.points:
-            time_s = max(time_s, self.points[-1].end_s)  # the clock was turned back
+            time_s = max(time_s, self.points[-1].end_s)  # the wall clock may have been set back
         sums = 1, samples, value * weight
         new = Point(time_s, number, time_s, number, *sums, measured_s, measured_s, weight)
         if self.points and time_s - self.points[-1].begin_s <= self.span_s:
@@ -100,7 +101,7 @@ class Curve(msgspec.Struct):
 
 
 class _Line(msgspec.Struct):
-    """What a line of the log may have; a loss that is no number is null there."""
+    """A line of the metrics log. A loss that is not finite is logged as null."""
 
     event: str
     time: float
@@ -116,33 +117,33 @@ _LINE: Final = msgspec.json.Decoder(_Line)
 
 
 class JobCurves(msgspec.Struct):
-    """Of each round the loss, or the change of the ranks; of each evaluation accuracy and loss."""
+    """A job's curves: loss (or rank change) per round, accuracy and loss per evaluation."""
 
     rounds: Curve = msgspec.field(default_factory=Curve)
     accuracy: Curve = msgspec.field(default_factory=Curve)
     held_out: Curve = msgspec.field(default_factory=Curve)
     measured_s: float = 0.0
-    """How long all evaluations took: each since the round before."""
+    """Total evaluation time. Each evaluation counts from the preceding round or evaluation."""
 
     @classmethod
     def read(cls, path: Path) -> Self:
-        """Return what is kept in a file; nothing where there is none, or a damaged one."""
+        """Return the curves stored in a file, or empty curves if it is missing or damaged."""
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             return msgspec.json.decode(path.read_bytes(), type=cls)
         return cls()
 
     def write(self, path: Path) -> None:
-        """Replace the file.
+        """Replace the file atomically.
 
         Raises:
-            OSError: it cannot be written.
+            OSError: the file cannot be written.
         """
         beside = path.with_name(f".{path.name}.new")
         beside.write_bytes(msgspec.json.encode(self) + b"\n")
         beside.replace(path)
 
     def add(self, line: bytes, after_s: float = 0.0) -> None:
-        """Take in a line of the log, unless it is damaged or not later than ``after_s``."""
+        """Add a line of the log, unless it is damaged or its time is at most ``after_s``."""
         try:
             told = _LINE.decode(line)
         except msgspec.MsgspecError:
@@ -162,5 +163,5 @@ class JobCurves(msgspec.Struct):
 
     @property
     def end_s(self) -> float:
-        """When the newest of its rounds ended; 0 without one."""
+        """End time of the latest round, or 0 if there is none."""
         return self.rounds.points[-1].end_s if self.rounds.points else 0.0

@@ -1,8 +1,8 @@
-"""Serving the data of jobs here to members that lack it.
+"""Serve the data sets of local jobs to members that lack them.
 
-Only listings and files of data sets can be asked for that a job here has opened, each by a key that
-follows from the data's digest. Files are read in a thread, some pieces at a time: a disk may take
-long, and the loop must not wait for it.
+A member can request only the listing and the files of a data set that a local job has opened, using
+keys derived from the data set's digest. Files are read in a thread, in batches of pieces, so that a
+slow disk does not block the event loop.
 """
 
 import asyncio
@@ -28,16 +28,17 @@ from greedw_p2p.jobs.data_files import (
 from greedw_p2p.wire.messages import Bytes, ContentMessage, GetBytes
 
 PIECES_AT_ONCE: Final = 16
-"""1 MiB: so much is read before the next of the requests is looked at."""
+"""Number of pieces (1 MiB in total) read per batch."""
 
 REQUESTS_MAX: Final = 512
-"""Of one member, that wait: four times what a fetch has under way. More are dropped."""
+"""Maximum number of queued requests per member: four times what one fetch has in flight. Further
+requests are dropped."""
 
 log = get_logger()
 
 Send = Callable[[MemberId, ContentMessage, bytes], None]
 Signature = tuple[int, int, int]
-"""Size, time of the last change, and inode."""
+"""A file's size, modification time and inode number, used to detect changes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +49,7 @@ class _File:
 
 @dataclass(frozen=True, slots=True)
 class _Offer:
-    """What a job here has opened: its listing, and its files by their keys."""
+    """A data set that a local job has opened: its listing, and its files by key."""
 
     key: bytes
     listing: bytes
@@ -56,7 +57,7 @@ class _Offer:
 
 
 class DataServer:
-    """Answers requests for the data of the jobs here."""
+    """Server for requests for the data sets of local jobs."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -65,15 +66,15 @@ class DataServer:
         self._tasks = TaskSet()
 
     def offer(self, job: JobId, kind: str, data: ContentDigest, data_dir: str) -> None:
-        """Serve the data that a job has just opened at a path, until that job is ``withdrawn``."""
+        """Serve the data set that a job has opened at ``data_dir``, until ``withdraw``."""
         self._tasks.start(self._offer(job, kind, data, data_dir), f"list the data of {job}")
 
     def withdraw(self, job: JobId) -> None:
-        """Serve the data of a job no more."""
+        """Stop serving a job's data set."""
         self._offers.pop(job, None)
 
     def requested(self, peer: MemberId, request: GetBytes) -> bool:
-        """Answer a request soon, if it is for data that is served here."""
+        """Answer or queue a request. Return False if its key belongs to no served data set."""
         listing = next((o.listing for o in self._offers.values() if o.key == request.digest), None)
         if listing is not None:
             piece = listing[request.offset : request.offset + request.size]
@@ -90,7 +91,7 @@ class DataServer:
         return True
 
     async def close(self) -> None:
-        """Serve nothing more."""
+        """Stop serving."""
         await self._tasks.close()
 
     async def _offer(self, job: JobId, kind: str, data: ContentDigest, data_dir: str) -> None:
@@ -108,7 +109,7 @@ class DataServer:
             log.warning("data cannot be given to members", job=job, reason=str(error))
 
     def _read(self, requests: Iterable[GetBytes]) -> list[tuple[int, bytes]]:
-        """Return the size of each request's file, and the piece that is asked for."""
+        """Return the file size and the requested piece for each request."""
         return [
             piece
             for key, group in groupby(requests, key=lambda request: request.digest)
@@ -120,7 +121,7 @@ class DataServer:
         return next((file for file in files if file is not None), None)
 
     async def _serve(self, peer: MemberId, waiting: deque[GetBytes]) -> None:
-        """Answer a member's requests in their order, until none waits."""
+        """Answer a member's requests in order until its queue is empty."""
         try:
             while waiting:
                 taken = [waiting.popleft() for _ in range(min(len(waiting), PIECES_AT_ONCE))]
@@ -132,10 +133,10 @@ class DataServer:
 
 
 def _pieces_of(file: _File | None, requests: Sequence[GetBytes]) -> list[tuple[int, bytes]]:
-    """Return the size of a file and the piece for each request; 0 if it is gone or has changed.
+    """Return the file size and the piece for each request; size 0 if it is gone or changed.
 
-    Pieces that follow each other are read at once: after each system call, a thread may have to
-    wait until a busy event loop lets it go on.
+    Adjacent pieces are read with one system call, because after each call the thread may have to
+    wait for a busy event loop to release the GIL.
     """
     start = requests[0].offset
     size = sum(request.size for request in requests)

@@ -1,12 +1,12 @@
-"""The data of jobs on this node: at the job's own path, kept from before, or fetched.
+"""Locate a job's data set: at the job's own path, in the local store, or at a member.
 
 Rules:
 
-- A job is opened on the data at its own path, if that is the job's. Else on a copy that came from
-  another member before, or comes now. A worker compares the digest of what it reads each time.
-- Whom to ask, and again, is decided by the node (``greedw_p2p.node.jobs.job_data``).
-- A copy that is not the job's data is removed, and its holder not asked again.
-- While a job runs, data that comes leaves most of the links' time to its sums.
+- A job uses the data at its own path if the digest matches. Otherwise it uses a stored copy, or
+  fetches one from another member. The worker verifies the digest every time it reads the data.
+- The node decides which member to ask and when to retry (``greedw_p2p.node.jobs.job_data``).
+- A copy with the wrong digest is deleted, and its source is not asked again.
+- While a job is running, fetches are throttled to leave most of the bandwidth to the all-reduce.
 """
 
 import asyncio
@@ -43,20 +43,21 @@ from greedw_p2p.node.events import (
 )
 
 PART_WINDOWS: Final = 16
-"""A part of a file has so many windows at most: between two parts, one round trip is lost."""
+"""Maximum size of a file part, in fetch windows. Each part boundary costs one idle round trip."""
 
 PART_BYTES_MIN: Final = 256 * KIB
 PART_BYTES_MAX: Final = 8 * MIB
 
 GENTLE_QUEUE_US: Final = 5_000
-"""How long data may wait in a queue of the network while a job runs: sums wait behind it."""
+"""Maximum queueing delay that a fetch may cause while a job is running, since all-reduce traffic
+waits in the same network queue."""
 
 REST_TIMES: Final = 3
-"""After each part, data rests for so many times as long as that took, while a job runs. Without
-rests, rounds took half as long again where all links had 100 Mbit/s."""
+"""Pause after each part while a job is running, as a multiple of the part's transfer time. Without
+pauses, rounds took 50% longer on 100 Mbit/s links."""
 
 REST_S_MAX: Final = 10.0
-"""A part that took longer did not come from a holder that was well."""
+"""Maximum pause. A part that would call for a longer one came from an unhealthy holder."""
 
 CLEAN_EVERY_US: Final = 3_600_000_000
 
@@ -64,7 +65,7 @@ ResultT = TypeVar("ResultT")
 
 
 class Fetch(Protocol):
-    """Fills memory with content that another node has, or a part of it; raises PeerError."""
+    """Function that fetches content from another node into a buffer; raises PeerError."""
 
     async def __call__(
         self,
@@ -75,12 +76,12 @@ class Fetch(Protocol):
         has_had: bool = False,
         part: ContentPart | None = None,
     ) -> None:
-        """Fetch it."""
+        """Fill ``target`` with the content, or with the given ``part`` of it."""
         ...
 
 
 class DataSets:
-    """Finds the data for the jobs here, and gives it to members that lack it."""
+    """Locates the data sets of local jobs and serves them to members that lack them."""
 
     def __init__(
         self,
@@ -91,37 +92,38 @@ class DataSets:
         *,
         is_busy: Callable[[], bool],
     ) -> None:
-        """``post`` tells the node; ``is_busy`` tells whether a job runs."""
+        """``post`` sends an event to the node; ``is_busy`` returns whether a job is running."""
         self._store = store
         self._server = server
         self._fetch = fetch
         self._post = post
         self._is_busy = is_busy
         self._used: dict[JobId, ContentDigest] = {}
-        """The data of the jobs here."""
+        """Data set digest of each local job."""
 
         self._copies: dict[JobId, str] = {}
-        """Which of them read a copy that came from another member, and where it is."""
+        """Path of the fetched copy, for each job that uses one."""
 
         self._orders: dict[JobId, asyncio.Queue[FetchData]] = {}
-        """What the node says of data that is missing here."""
+        """The node's fetch instructions, for each job whose data is missing."""
 
         self._tasks = TaskSet()
         self._clean_in_us = 0
 
     def placed(self, spec: JobSpec) -> JobSpec:
-        """Return the spec as a worker of this machine takes it: with the path of the data here."""
+        """Return the spec for a local worker, with the local path of the data."""
         return msgspec.structs.replace(spec, data_dir=self._copies.get(spec.id, spec.data_dir))
 
     async def opened(
         self, spec: JobSpec, holder: NodeId, open_it: Callable[[], Awaitable[ResultT]]
     ) -> ResultT:
-        """Return what ``open_it`` does with the ``placed`` spec of a job, once its data is found.
+        """Call ``open_it`` until it accepts the data, fetching it if needed; return the result.
 
-        ``holder`` has the data for sure; this node itself stands for nobody.
+        ``open_it`` must use the spec that ``placed`` returns. ``holder`` is a member known to have
+        the data, or this node's own id if none is known.
 
         Raises:
-            DataSetError: nobody has it, or this machine's owner does not want so much.
+            DataSetError: no member provides the data, or it exceeds this machine's limits.
         """
         if not travels(spec):
             return await open_it()
@@ -142,10 +144,10 @@ class DataSets:
     async def look(
         self, spec: JobSpec, holder: NodeId, probe: Callable[[str], Awaitable[DataSetFacts]]
     ) -> DataSetFacts:
-        """Return what ``probe`` finds at the path of a job's data, once that is found.
+        """Locate a job's data and return the result of ``probe`` on its path.
 
         Raises:
-            DataSetError: as ``opened``.
+            DataSetError: as for ``opened``.
         """
 
         async def look_here() -> DataSetFacts:
@@ -157,37 +159,37 @@ class DataSets:
         return await self.opened(spec, holder, look_here)
 
     def offer(self, spec: JobSpec) -> None:
-        """Give the data of a job that is open here to members that lack it."""
+        """Serve the data of an open job to members that lack it."""
         if travels(spec):
             path = self.placed(spec).data_dir
             self._server.offer(spec.id, spec.kind, spec.data_digest, path)
 
     def withdraw(self, job: JobId) -> None:
-        """Forget a job that has ended here; its data stays for the next one."""
+        """Release a job that has ended on this node. Its data stays stored for later jobs."""
         self._server.withdraw(job)
         self._used.pop(job, None)
         self._copies.pop(job, None)
 
     def ordered(self, order: FetchData) -> None:
-        """Take what the node says of data that is missing here."""
+        """Queue the node's instruction for fetching a job's missing data."""
         orders = self._orders.get(order.job)
         if orders is not None:
             orders.put_nowait(order)
 
     def tick(self, elapsed_us: int) -> None:
-        """Let time pass: what nobody uses is removed when it is old."""
+        """Advance the timer that periodically deletes old, unused data sets."""
         self._clean_in_us -= elapsed_us
         if self._clean_in_us <= 0:
             self._clean_in_us = CLEAN_EVERY_US
             work = asyncio.to_thread(self._store.clean, tuple(self._used.values()))
-            self._tasks.start(work, "clean the data")
+            self._tasks.start(work, "clean the data store")
 
     async def close(self) -> None:
-        """End what is under way."""
+        """Cancel the background tasks and stop the server."""
         await self._tasks.close()
         await self._server.close()
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     async def _replace(
         self,
@@ -197,7 +199,7 @@ class DataSets:
         own: DataSetError,
         error: DataSetError,
     ) -> NodeId | None:
-        """Find other data than that which a worker has refused; return where it was fetched."""
+        """Replace data that the worker rejected. Return the source, or None for a stored copy."""
         job, data = spec.id, spec.data_digest
         was_copy = self._copies.pop(job, None) is not None
         if was_copy:
@@ -209,13 +211,13 @@ class DataSets:
             self._orders.setdefault(job, asyncio.Queue())
             self._post(DataMissing(job, holder, str(own)))
         else:
-            told = f"what it has is other data: {error}"
+            told = f"its copy is not the job's data: {error}"
             self._post(DataNotFetched(job, source, told, is_wrong=True))
         while True:
             order = await self._orders[job].get()
             if order.holder is None:
                 raise DataSetError(
-                    f"{own}; and no member gives it: {order.reason}", hint=own.hint
+                    f"{own}; and no member provides the data: {order.reason}", hint=own.hint
                 ) from own
             try:
                 self._copies[job] = await self._fetched(spec, order.holder)
@@ -227,11 +229,11 @@ class DataSets:
                 return order.holder
 
     async def _fetched(self, spec: JobSpec, holder: NodeId) -> str:
-        """Fetch the files of a job's data from a member; return the path for a reader.
+        """Fetch a job's data files from a member and return the path to read them from.
 
         Raises:
-            PeerError: it does not have them, or no more.
-            DataSetError: there is no room for them here.
+            PeerError: the member does not have the files, or the transfer fails.
+            DataSetError: this machine has no room for them.
         """
         data = spec.data_digest
         told = bytearray(LISTING_BYTES)
@@ -255,7 +257,7 @@ class DataSets:
     async def _bring_part(
         self, data: ContentDigest, file: DataFile, start: int, holder: NodeId, window: FetchWindow
     ) -> int:
-        """Fetch the next part of a file and write it; return its bytes."""
+        """Fetch and write the next part of a file. Return its size in bytes."""
         most = min(int(PART_WINDOWS * window.size), max(start, PART_BYTES_MIN), PART_BYTES_MAX)
         content = memoryview(bytearray(min(most, file.nbytes - start)))
         part = ContentPart(start, file.nbytes, window)

@@ -1,12 +1,12 @@
-"""Data of jobs that came from other members, in the state directory.
+"""On-disk store, in the state directory, for data sets fetched from other members.
 
-A data set has a folder, by the digest of what a reader makes of it::
+Each data set has a directory, named after the digest of its parsed contents::
 
-    data/<digest>/listing     which files it has
-                  files/      the files, as they are at the member they came from
-                  whole       there when all have come; it is as old as their last use
+    data/<digest>/listing     the list of its files
+                  files/      the files, identical to those of the source member
+                  whole       marks a complete data set; its mtime is the time of last use
 
-All methods block, and none is at work while another one is.
+All methods block, and a lock serializes them.
 """
 
 import os
@@ -35,17 +35,17 @@ log = get_logger()
 
 
 class DataStore:
-    """The data sets of one node that came from others."""
+    """The data sets that this node has fetched from other members."""
 
     def __init__(self, state_dir: Path, name: str, limits: Callable[[], DataLimits]) -> None:
-        """``name`` is the node's; ``limits`` gives those that hold now."""
+        """``name`` is the node's name; ``limits`` returns the current limits."""
         self._folder = state_dir / FOLDER
         self._name = name
         self._limits = limits
         self._lock = threading.Lock()
 
     def find(self, data: ContentDigest) -> str:
-        """Return the path of a data set that is whole, for a reader; empty if there is none."""
+        """Return the path of a complete data set and mark it as used; empty if there is none."""
         with self._lock:
             folder = self._folder / data.hex()
             try:
@@ -57,12 +57,12 @@ class DataStore:
     def begin(
         self, data: ContentDigest, listing: DataListing, needed: Collection[ContentDigest]
     ) -> dict[DataFile, int]:
-        """Prepare for the files of a data set; return how much of each is here from before.
+        """Prepare to receive a data set and return the bytes already stored of each file.
 
-        Data that nobody uses makes room for it, but not what is ``needed``.
+        Unused data sets are evicted to make room, except those in ``needed``.
 
         Raises:
-            DataSetError: this machine's owner does not want so much, or there is no room.
+            DataSetError: the data set exceeds the configured limit, or the disk is too full.
         """
         with self._lock:
             folder, told = self._folder / data.hex(), pack_listing(listing)
@@ -81,10 +81,10 @@ class DataStore:
             return here
 
     def write(self, data: ContentDigest, file: DataFile, start: int, content: memoryview) -> None:
-        """Write a part of a file, behind what is here of it.
+        """Write a part of a file at ``start``, the end of the bytes stored so far.
 
         Raises:
-            DataSetError: there is no room.
+            DataSetError: the disk is too full, or the write fails.
         """
         with self._lock:
             self._check_free(len(content))
@@ -97,10 +97,10 @@ class DataStore:
                 raise self._failed(error) from error
 
     def complete(self, data: ContentDigest, listing: DataListing) -> str:
-        """Note that all files have come; return the path for a reader.
+        """Sync the files, mark the data set as complete, and return the path to read it from.
 
         Raises:
-            DataSetError: they cannot be written out.
+            DataSetError: the files cannot be synced.
         """
         with self._lock:
             folder = self._folder / data.hex()
@@ -115,32 +115,35 @@ class DataStore:
             return _read_at(folder)
 
     def drop(self, data: ContentDigest) -> None:
-        """Remove a data set: it is not what it should be."""
+        """Delete a data set that failed verification."""
         with self._lock:
             shutil.rmtree(self._folder / data.hex(), ignore_errors=True)
 
     def clean(self, needed: Collection[ContentDigest]) -> None:
-        """Remove what no job has used for as long as it is kept, but for the ``needed`` sets."""
+        """Delete the data sets unused for the retention period, except those in ``needed``."""
         with self._lock:
             oldest_s = time.time() - self._limits().kept_s
             for used_s, folder in self._unused(needed):
                 if used_s < oldest_s:
                     self._remove(folder)
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _check_size(self, nbytes: int) -> None:
         accepted = self._limits().accepted_bytes
         if nbytes <= accepted:
             return
-        told = f"takes up to {shown_size(accepted)} for a job" if accepted else "takes none"
+        told = f"accepts at most {shown_size(accepted)} per job" if accepted else "accepts no data"
         raise DataSetError(
-            f"the job's data has {shown_size(nbytes)}, and {self._name} {told} from other members",
-            hint=f"greedwd --accept-data SIZE allows more there; or copy the data to {self._name}",
+            f"the job's data is {shown_size(nbytes)}, but {self._name} {told} from other members",
+            hint=(
+                f"raise the limit on {self._name} with greedwd --accept-data SIZE, or copy the "
+                "data there"
+            ),
         )
 
     def _make_room(self, nbytes: int, needed: Collection[ContentDigest]) -> None:
-        """Remove unused data, the oldest first, until there is room; or refuse."""
+        """Evict unused data sets in LRU order until ``nbytes`` fit, or raise DataSetError."""
         for _, folder in self._unused(needed):
             if self._free() >= nbytes + self._limits().free_bytes:
                 break
@@ -152,18 +155,20 @@ class DataStore:
         if free >= nbytes + kept_free:
             return
         raise DataSetError(
-            f"{self._name} has no room for the job's data: {shown_size(nbytes)} are to come,"
-            f" {shown_size(free)} are free on the disk of {self._folder.parent}, and"
-            f" {shown_size(kept_free)} must stay free",
-            hint=f"free some space on {self._name}; greedwd --free-disk SIZE says how much must"
-            " stay free there",
+            f"{self._name} has no room for the job's data: {shown_size(nbytes)} are needed, "
+            f"{shown_size(free)} are free on the disk of {self._folder.parent}, and "
+            f"{shown_size(kept_free)} must stay free",
+            hint=(
+                f"free some space on {self._name}, or lower the reserve there with greedwd "
+                "--free-disk SIZE"
+            ),
         )
 
     def _free(self) -> int:
         return shutil.disk_usage(self._folder.parent).free
 
     def _unused(self, needed: Collection[ContentDigest]) -> list[tuple[float, Path]]:
-        """Return the folders that no job uses, the one first that was used last the longest ago."""
+        """Return the directories that no job uses, least recently used first."""
         names = {data.hex() for data in needed}
         folders = list(self._folder.iterdir()) if self._folder.is_dir() else []
         return sorted((_used_s(folder), folder) for folder in folders if folder.name not in names)
@@ -174,17 +179,17 @@ class DataStore:
 
     def _failed(self, error: OSError) -> DataSetError:
         why = error.strerror or str(error)
-        return DataSetError(f"{self._name} cannot keep the job's data in {self._folder}: {why}")
+        return DataSetError(f"{self._name} cannot store the job's data in {self._folder}: {why}")
 
 
 def _read_at(folder: Path) -> str:
-    """Return what a reader is to be given: the folder of files, or the only file."""
+    """Return the path to read a data set from: its only file, or the directory of files."""
     single = folder / _FILES / SINGLE
     return path_text(single if single.exists() else folder / _FILES)
 
 
 def _used_s(folder: Path) -> float:
-    """Return when a data set was used last, or begun if it is not whole."""
+    """Return the time of a data set's last use, or of its creation if it is incomplete."""
     for path in (folder / _WHOLE, folder / _FILES, folder):
         try:
             return path.stat().st_mtime

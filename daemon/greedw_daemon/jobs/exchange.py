@@ -1,4 +1,4 @@
-"""Drives stealing for one share: its timer, its messages, and what comes of them."""
+"""Driver for the work-stealing state machine of one share: timer, messages and actions."""
 
 import asyncio
 from collections.abc import Sequence
@@ -18,10 +18,10 @@ log = get_logger()
 
 
 class Exchange:
-    """What becomes of one share between its first block and the end of its attempt."""
+    """Work stealing for this node's share, from its first block to the end of the attempt."""
 
     def __init__(self, around: JobSurroundings, effect: OfferShare, memory: JobMemory) -> None:
-        """Begin with the share that is this node's by the plan."""
+        """Start with the share that the plan assigns to this node."""
         order, me = effect.order, around.me
         runs = [UnitRun(span.start, span.units) for span in order.plan.spans_of(me.node)]
         self._key = order.index, order.ballot
@@ -34,7 +34,7 @@ class Exchange:
 
     @property
     def runs(self) -> tuple[UnitRun, ...]:
-        """The samples that the share consists of now."""
+        """The runs of samples that the share currently consists of."""
         return tuple(
             UnitRun(self._first + run.start, run.units) for run in self._share.runs if run.units
         )
@@ -44,7 +44,7 @@ class Exchange:
         self._act(self._stealing.on_message(sender, message, monotonic_us()))
 
     def end(self) -> None:
-        """Leave the share as it is; who asks for a part of it is still answered."""
+        """Freeze the share. Steal requests from peers are still answered."""
         self._timer.cancel()
         self._stealing.end()
 

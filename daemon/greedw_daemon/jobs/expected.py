@@ -1,10 +1,11 @@
-"""A worker for the job that another member is about to submit.
+"""Prestart a worker for a job that another member has announced but not yet submitted.
 
-That member reads the data and makes the first state before it can ask the others. Meanwhile they
-start a worker and load greedw's own code, which is most of the time that a small job takes to load.
+The submitting member must read the data and create the initial state before it can ask the others
+to load the job. Meanwhile they start a worker and load greedw's own code, which accounts for most
+of a small job's load time.
 
-Nothing depends on it: a worker that is not there when the job comes is started then, and what is
-wrong is told then. Neither a user's program nor the job's data is touched.
+This is only an optimization: if no worker is ready when the job arrives, one is started then, and
+any error is reported then. Prestarting touches neither a user's program nor the job's data.
 """
 
 from typing import Final
@@ -14,11 +15,12 @@ from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.ids import JobId
 
 KEPT_US: Final = 120_000_000
-"""Then it is ended: the other member may have died, and else a second more does not count."""
+"""Lifetime of an unclaimed worker. By then the announcing member has either died or is so slow that
+another second of startup does not matter."""
 
 
 class ExpectedJob:
-    """Keeps a worker for the newest job that was announced."""
+    """Holder of the prestarted worker for the most recently announced job."""
 
     def __init__(self) -> None:
         self._hosted: HostedJob | None = None
@@ -27,35 +29,35 @@ class ExpectedJob:
         self._tasks = TaskSet()
 
     def expect(self, hosted: HostedJob, kind: str) -> None:
-        """Start a job's worker, in the place of any other."""
+        """Start a job's worker, replacing any other prestarted worker."""
         self._drop()
         self._hosted, self._kind, self._age_us = hosted, kind, 0
         hosted.preload(kind)
 
     def take(self, job: JobId, kind: str) -> HostedJob | None:
-        """Hand over what there is of a job that has come; no other one will come now."""
+        """Return the prestarted job if it matches. Otherwise stop it and return None."""
         if self._hosted is not None and (self._hosted.id, self._kind) != (job, kind):
             self._drop()
         found, self._hosted = self._hosted, None
         return found
 
     def forget(self, job: JobId) -> None:
-        """End the worker of a job that does not come."""
+        """Stop the worker of an announced job that will not be submitted."""
         if self._hosted is not None and self._hosted.id == job:
             self._drop()
 
     def tick(self, elapsed_us: int) -> None:
-        """Let time pass."""
+        """Advance the clock, and stop the worker once it is ``KEPT_US`` old."""
         self._age_us += elapsed_us
         if self._age_us >= KEPT_US:
             self._drop()
 
     async def close(self) -> None:
-        """End all that was not handed over."""
+        """Stop the unclaimed worker and wait for it to exit."""
         self._drop()
         await self._tasks.finish()
 
     def _drop(self) -> None:
         dropped, self._hosted = self._hosted, None
         if dropped is not None:
-            self._tasks.start(dropped.stop(), f"forget {dropped.id}")
+            self._tasks.start(dropped.stop(), f"discard {dropped.id}")

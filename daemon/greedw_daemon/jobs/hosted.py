@@ -1,8 +1,8 @@
-"""One job on this node: it carries out what the machine of the job's work decides.
+"""An active job on this node: the I/O driver of the job's executor state machine.
 
-The node says what to do, the worker and the data plane report, and all of that is passed to the
-machine (``greedw_p2p.work``), which knows regions of memory by number. Here are the bytes, the
-worker's process, and the transfers.
+Commands from the node and reports from the worker and the data plane are passed to the state
+machine (``greedw_p2p.work``), which refers to memory regions only by number. This module performs
+its effects, and owns the shared memory, the worker process and the transfers.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ log = get_logger()
 
 
 class HostedJob:
-    """One job; implements what its worker reports to."""
+    """A job that is loading or running on this node. Receives its worker's reports."""
 
     def __init__(
         self, job: JobId, around: JobSurroundings, copies: ServedCopies, printed: Printed
@@ -70,14 +70,15 @@ class HostedJob:
         self.id = job
         self.spec: JobSpec | None = None
         self.stage = "starting the worker"
-        """How far its preparation is, for people."""
+        """Human-readable stage of the job's preparation."""
 
         self.lacks_program = False
-        """It was refused for what the machine's owner can give while the job runs."""
+        """Whether the job's program is still missing, for example for lack of program permission,
+        which the machine's owner can grant while the job runs."""
 
         self._wanted: LoadJob | None = None
         self._note = ""
-        """What the job's user should know of this machine, after its name."""
+        """Warning about this machine for the job's user, displayed after the machine's name."""
 
         self._around = around
         self._copies = copies
@@ -91,7 +92,8 @@ class HostedJob:
         self._exchange: Exchange | None = None
         self._order: BeginAttempt | None = None
         self._brought: tuple[memoryview, asyncio.Future[None]] | None = None
-        """A state that is to be written into the memory, and who waits for that."""
+        """A state waiting to be copied into shared memory, and the future that signals completion.
+        """
 
         self._preloading: asyncio.Task[None] | None = None
         self._installing: asyncio.Task[None] | None = None
@@ -106,27 +108,30 @@ class HostedJob:
 
     @property
     def is_here(self) -> bool:
-        """Tell whether this node has the job's memory, be there a worker or not."""
+        """Whether the job's shared memory is mapped, with or without a running worker."""
         return self._memory is not None and self._memory.is_mapped
 
     @property
     def memory(self) -> JobMemory | None:
-        """What it holds in memory, and what is known of it; None before and after its worker."""
+        """The job's shared memory and its layout; None before ``start`` and after ``stop``."""
         return self._memory
 
     @property
     def progress(self) -> int:
-        """Grows with what the worker reports, and while it computes no longer than it may."""
+        """Progress counter.
+
+        It grows with worker reports and during computations not yet overdue.
+        """
         return self._work.progress
 
-    # -- its beginning and its end -------------------------------------------------------------
+    # -- start and stop ------------------------------------------------------------------------
 
     async def start(self, kind: str) -> Worker:
-        """Start the worker for a kind of job, unless it runs.
+        """Start a worker for the given job kind, unless one is running.
 
         Raises:
-            WorkerError: it does not come up.
-            DataSetError: programs cannot run where this machine's owner wants them to.
+            WorkerError: the worker does not start.
+            DataSetError: the Python environment configured for programs lacks this greedw version.
         """
         self._memory = self._memory or JobMemory()
         if self._worker is None or self._worker.has_ended:
@@ -134,62 +139,65 @@ class HostedJob:
         return self._worker
 
     def preload(self, kind: str) -> None:
-        """Start the worker before the job is known. What fails shows again in ``load``."""
+        """Start the worker before the spec is known. Errors are ignored and recur in ``load``."""
 
         async def begin() -> None:
             with suppress(DataSetError, WorkerError):
                 (await self.start(kind)).ask(Preload(kind))
 
-        self._preloading = self._tasks.start(begin(), f"expect {self.id}")
+        self._preloading = self._tasks.start(begin(), f"prestart {self.id}")
 
     async def found(self, kind: str, data_dir: str, use: DataUse | None = None) -> DataSetFacts:
-        """Start the worker for a job that a user submits here, and look at its data.
+        """Start the worker for a job submitted on this node, and probe the job's data.
 
         Raises:
-            WorkerError, DataSetError, JobError: it cannot be done.
+            WorkerError, DataSetError, JobError: the worker fails, or the data is unusable.
         """
         worker = await self.start(kind)
         return await worker.probe_data(kind, data_dir, use)
 
     async def time_step(self, spec: JobSpec) -> int:
-        """Return the nanoseconds that a local step of the submitted job takes here.
+        """Return the duration of one local step of the submitted job, in nanoseconds.
 
         Raises:
-            WorkerError, DataSetError: it cannot be done.
+            WorkerError, DataSetError: the worker fails, or the job cannot be loaded.
         """
-        assert self._worker is not None, "it was started"
+        assert self._worker is not None, "the worker was started"
         return await self._worker.time_step(await self._placed(spec))
 
     async def initialise(self, spec: JobSpec) -> StateDigest:
-        """Load and compile the submitted job and make its initial state; return the digest.
+        """Load and compile the submitted job, create its initial state and return the digest.
 
         Raises:
-            WorkerError, DataSetError: it cannot be done.
+            WorkerError, DataSetError: the worker fails, or the job cannot be loaded.
         """
         state = await self._prepare(spec, initialise=True)
-        assert state is not None, "it was asked for"
+        assert state is not None, "initialization was requested"
         self.tell(ev.Loaded(state))
         return state
 
     async def restore(self, spec: JobSpec, digest: StateDigest, state: memoryview) -> None:
-        """Load and compile a job that goes on from a checkpoint, whose state is verified.
+        """Load and compile a resumed job, and install the verified state of its checkpoint.
 
-        Its worker runs already.
+        The worker must already be running.
 
         Raises:
-            WorkerError, DataSetError: it cannot be done.
+            WorkerError, DataSetError: the job cannot be loaded, or the state has the wrong size.
         """
         await self._open(spec, self._around.me.node, initialise=False)
         size = self._mapped().layout.state_bytes
         if len(state) != size:
-            raise WorkerError(f"the checkpoint's state has {len(state)} bytes, the job's {size}")
+            raise WorkerError(
+                f"the checkpoint's state has {len(state)} bytes, but the job needs {size}"
+            )
         await self._put(digest, state)
 
     async def load(self, order: LoadJob) -> str:
-        """Start the worker for a job of another node, fetch its initial state, and tell.
+        """Load a job submitted elsewhere, obtain its initial state, and notify the node.
 
         Returns:
-            Why it cannot be done, and the worker is gone then; empty if it is done.
+            An empty string on success. Otherwise the reason for the refusal; the worker is then
+                stopped.
         """
         self._wanted, spec = order, order.spec
         try:
@@ -201,7 +209,7 @@ class HostedJob:
                 await self._preloading
             await self.start(spec.kind)
             made = await self._open(spec, order.holder, initialise=begins_alike(order))
-            order = self._wanted  # its data may have come so late that the job runs
+            order = self._wanted  # the job may have started while its data was being fetched
             if order.state not in {NO_STATE, made}:
                 state, _ = await self._bring(order.state, order.holder)
                 await self._put(order.state, state)
@@ -219,12 +227,12 @@ class HostedJob:
         return refusal
 
     def load_again(self, order: LoadJob) -> None:
-        """Tell the node again that the job is loaded, as soon as it is."""
+        """Handle a repeated load request: notify the node again as soon as the job is loaded."""
         self._wanted = order
         self.tell(order)
 
     async def stop(self) -> None:
-        """End the worker and forget its memory."""
+        """Stop the worker and release the shared memory."""
         self._around.data_sets.withdraw(self.id)
         if self._exchange is not None:
             self._exchange.end()
@@ -238,14 +246,14 @@ class HostedJob:
             if memory is not None:
                 memory.close()
 
-    # -- what happens --------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------
 
     def begin(self, order: BeginAttempt) -> None:
         """Take part in an attempt."""
         if self._memory is None:
-            return  # the job is being ended
+            return  # the job is being stopped
         self._notes.attempt_begins(order)
-        # Nothing is sent any more of what the worker writes over.
+        # Stop sending from the buffers that the worker is about to overwrite.
         self._around.data_plane.make_way()
         self._close_share()
         self._exchange, self._order = None, order
@@ -253,12 +261,12 @@ class HostedJob:
         self.tell(ev.AttemptBegan(order, fixed_units, self._around.politeness.percent))
 
     def received(self, sender: MemberId, message: StealingMessage) -> None:
-        """Handle what another participant says of the units of a round."""
+        """Handle a work-stealing message from another participant."""
         if self._exchange is not None:
             self._exchange.received(sender, message)
 
     def heard(self, report: Report) -> None:
-        """Take what the worker reports."""
+        """Handle a report from the worker."""
         if isinstance(report, StageReached):
             self.stage = report.stage.value
         if self._recorder.is_on:
@@ -266,20 +274,20 @@ class HostedJob:
         self.tell(report)
 
     def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
-        """Pass on the last state, which the worker has come to by itself."""
+        """Forward the final state of a solo run as the job's provisional result."""
         if self._memory is not None:
             self._around.early_results.trained(report, state, self._memory.legend)
 
     def said(self, text: str) -> None:
-        """Take a line that the worker printed."""
+        """Store a line that the worker printed."""
         self._printed.add(self.id, text)
 
     def ended(self, reason: str, *, has_raised: bool) -> None:
-        """Take note that the worker is gone."""
+        """Handle the exit of the worker."""
         self.tell(ev.WorkerGone(reason, has_raised))
 
     def tell(self, event: ev.Event) -> None:
-        """Have the machine handle an event, when all that followed from those before it is done."""
+        """Pass an event to the state machine, after the effects of all earlier events."""
         if self._memory is None:
             return  # the job was stopped
         events = self._events
@@ -322,7 +330,7 @@ class HostedJob:
                 if self._brought is not None and not self._brought[1].done():
                     self._brought[1].set_result(None)
             case ev.StartWorker():
-                self._tasks.start(self._start_again(), "start the worker again")
+                self._tasks.start(self._start_again(), "restart the worker")
             case ev.EndWorker(reason):
                 if worker is not None:
                     worker.end(reason)
@@ -341,7 +349,7 @@ class HostedJob:
                 self._around.post(effect)
             case _:
                 if worker is None:
-                    return  # the job is being ended
+                    return  # the job is being stopped
                 if isinstance(effect, BeginEarly) and worker.is_crowded():
                     self.tell(ev.Crowded(effect.ticket))
                     return
@@ -350,7 +358,7 @@ class HostedJob:
                 worker.ask(effect)
 
     def _join(self, effect: ev.JoinAttempt) -> None:
-        """Take part in the all-reduce, with this job's memory."""
+        """Join the all-reduce, using this job's shared memory as its buffers."""
         around, memory = self._around, self._mapped()
         order = attempt_order(effect.order, around.me, memory.layout.gradient)
         regions = AttemptMemory(memory.sums[effect.own], memory.results[effect.region])
@@ -360,7 +368,7 @@ class HostedJob:
         self.tell(ev.ResultBucket(bucket))
 
     def _close_share(self) -> None:
-        """Let nobody have units of the share any more; who asks for some is still answered."""
+        """Stop giving away units of the share. Steal requests are still answered."""
         if self._exchange is not None:
             self._exchange.end()
             self.tell(ev.ShareClosed(self._exchange.runs))
@@ -368,7 +376,7 @@ class HostedJob:
     # -- results -------------------------------------------------------------------------------
 
     def finished(self, event: AttemptFinished) -> None:
-        """Take note that an attempt's result is whole."""
+        """Handle the completion of an attempt's result."""
         self._notes.attempt_finished(event)
         self.tell(event)
 
@@ -389,22 +397,23 @@ class HostedJob:
     # -- states and content ---------------------------------------------------------------------
 
     def install(self, order: InstallState) -> None:
-        """Bring a state into the committed copy, and tell; a later order replaces this one."""
+        """Install a state as the committed copy and notify the node. Cancels an earlier install."""
         self._installing = self._instead_of(self._installing, self._install(order))
 
     def keep_state(self) -> None:
-        """Keep a copy of the committed state for peers."""
+        """Cache a copy of the committed state for peers."""
         if self.is_here:
             self._copies.keep(self.state, self._read)
 
     def copy_state(self) -> "asyncio.Future[memoryview] | None":
-        """Return a copy of the committed state as it is now, when it is made."""
+        """Return a future for a copy of the current committed state; None without memory."""
         return self._copies.copy(self._read) if self.is_here else None
 
     def content(self, digest: bytes) -> memoryview | None:
-        """Return the bytes with this digest, if this job has them: its state or a result.
+        """Return the job's state or result with this digest, or None.
 
-        They may change later on: whoever serves pieces of them asks again for each.
+        The bytes may be overwritten later, so a caller that serves pieces must call this for each
+        piece.
         """
         if not self.is_here or not digest:
             return None
@@ -416,12 +425,12 @@ class HostedJob:
         return self._result(region, is_state=self._work.holds_state(region)).toreadonly()
 
     def _result(self, region: int, *, is_state: bool) -> memoryview:
-        """Return the bytes of a result, or where they are to go."""
+        """Return the writable buffer of a result region."""
         memory = self._mapped()
         return memory.state_result(region) if is_state else bytes_of(memory.results[region])
 
     def _read(self) -> tuple[memoryview, Callable[[], None]]:
-        """Return the committed copy, which stays as it is until the second value is called."""
+        """Pin the committed copy and return it with a callback that unpins it."""
         copy = self._work.copy
         self.tell(ev.ReadBegan(copy))
         return self._mapped().state(copy).toreadonly(), lambda: self.tell(ev.ReadEnded(copy))
@@ -441,12 +450,12 @@ class HostedJob:
         return await bring_state(self._around, self._copies, digest, holder, size)
 
     async def _put(self, digest: StateDigest, state: memoryview) -> None:
-        """Make these bytes the committed state; the one in force stays whole until they are there.
+        """Commit these bytes as the state. The current state stays intact until they are copied.
 
-        Waits for a worker, and goes on with the next one if it is lost meanwhile.
+        Waits for a worker, and continues with its replacement if the worker is lost.
 
         Raises:
-            WorkerError: there will be none any more.
+            WorkerError: the worker has failed permanently.
         """
         if self._work.worker is WorkerState.FAILED:
             raise WorkerError(f"the worker of job {self.id} has failed")
@@ -466,12 +475,12 @@ class HostedJob:
     # -- the worker -----------------------------------------------------------------------------
 
     async def _open(self, spec: JobSpec, holder: NodeId, *, initialise: bool) -> StateDigest | None:
-        """Load and compile a job, on data that may have to be fetched; see ``Worker.prepare``."""
+        """Load and compile a job, fetching its data if needed; see ``Worker.prepare``."""
         prepare = partial(self._prepare, spec, initialise=initialise)
         return await self._around.data_sets.opened(spec, holder, prepare)
 
     async def _prepare(self, spec: JobSpec, *, initialise: bool) -> StateDigest | None:
-        assert self._worker is not None, "it was started"
+        assert self._worker is not None, "the worker was started"
         self.spec = spec
         state = await self._worker.prepare(await self._placed(spec), initialise=initialise)
         self._note = self._worker.note
@@ -486,7 +495,7 @@ class HostedJob:
         self.tell(ev.Opened(spec, len(memory.results), copy, memory.begins_early, memory.round_us))
 
     async def _placed(self, spec: JobSpec) -> JobSpec:
-        """Return the spec as a worker takes it; each time, a program must be allowed here."""
+        """Return the spec for a local worker. Each call checks the program permission."""
         if spec.kind == PROGRAM:
             return await self._around.programs.placed(spec)
         return self._around.data_sets.placed(spec)
@@ -496,9 +505,9 @@ class HostedJob:
         return await Worker.start(self.id, self, memory, self._around.worker_threads, equipment)
 
     async def _start_again(self) -> None:
-        """Start another worker on the same memory."""
+        """Start a replacement worker on the same shared memory."""
         assert self.spec is not None, "the job was open"
-        self.stage = "starting the worker again"
+        self.stage = "restarting the worker"
         self._worker = None
         try:
             self._worker = await self._start_worker(self._mapped(), self.spec.kind)
@@ -512,7 +521,7 @@ class HostedJob:
         else:
             self._opened(self.spec, copy)
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _mapped(self) -> JobMemory:
         assert self._memory is not None, "the job was stopped"
@@ -521,14 +530,14 @@ class HostedJob:
     def _instead_of(
         self, before: asyncio.Task[None] | None, work: Coroutine[Any, Any, None]
     ) -> asyncio.Task[None]:
-        """Do something in the place of what was to be done before."""
+        """Cancel the task ``before``, if any, and start ``work`` in its place."""
         if before is not None:
             before.cancel()
-        return self._tasks.start(work, f"bring what {self.id} lacks")
+        return self._tasks.start(work, f"transfer for {self.id}")
 
 
 def refusal_of(error: DataSetError | WorkerError | PeerError) -> str:
-    """Return what failed, and what to do about it."""
+    """Return the reason for refusing a job: the error with its hint or details."""
     match error:
         case DataSetError():
             return f"{error}. {error.hint}" if error.hint else str(error)

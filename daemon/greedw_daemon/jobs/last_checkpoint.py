@@ -1,7 +1,7 @@
-"""The last checkpoint of a job: commands report the job's end only when it is on this disk.
+"""Delay the reported end of a job until its final checkpoint is on the local disk.
 
-The log ends a job before this machine has written its final state, or has fetched it from the
-member that trained alone. An ``export`` or ``resume`` in that interval would read an older round.
+The log ends a job before this machine has written the final state, or has fetched it from the solo
+trainer. An ``export`` or ``resume`` in that interval would read an older round.
 """
 
 import asyncio
@@ -16,20 +16,20 @@ from greedw_p2p.node.core import Node
 from greedw_p2p.node.states.last_state import SaveStatus
 
 SAVE_S: Final = 55.0
-"""Limit of a call that waits for the last checkpoint. ``greedw stop`` waits 60 s for the answer."""
+"""Timeout for calls that wait for the last checkpoint. ``greedw stop`` waits 60 s for the reply."""
 
 _DELAYED: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
 
 
 class LastCheckpoint:
-    """Delays the reported end of the newest job until its final state is saved here."""
+    """Delays the reported end of the latest job until its final state is saved locally."""
 
     def __init__(self, node: Node, early: EarlyResults) -> None:
         self._node = node
         self._early = early
 
     def described(self, job: dict[str, Any]) -> dict[str, Any]:
-        """Return a job of the status with ``saving`` and ``save_error``; it runs while it saves."""
+        """Add ``saving`` and ``save_error`` to a job's status. Show a saving job as running."""
         status = self.status(job["id"])
         job = job | {"saving": False, "save_error": status.error}
         if status.pending and job["state"] in _DELAYED:
@@ -38,14 +38,14 @@ class LastCheckpoint:
         return job
 
     def status(self, job: JobId) -> SaveStatus:
-        """Return the progress of a job's last checkpoint. An early result counts as one."""
+        """Return the progress of a job's last checkpoint. A provisional result counts as saved."""
         return SaveStatus() if self._early.is_on_disk(job) else self._node.save_status(job)
 
     async def wait(self, job: JobId, began_us: int) -> SaveStatus:
-        """Wait until the checkpoint is written or has failed, ``SAVE_S`` from ``began_us`` at most.
+        """Wait until the checkpoint is written or fails, at most ``SAVE_S`` after ``began_us``.
 
         Raises:
-            DaemonError: the time is up.
+            DaemonError: the timeout expired.
         """
         while (status := self.status(job)).pending:
             if monotonic_us() >= began_us + SAVE_S * 1e6:

@@ -1,4 +1,4 @@
-"""What ``greedw trace`` notes of a job's work on this node."""
+"""Trace spans of a job's work on this node, for ``greedw trace``."""
 
 from greedw_daemon.spans import Doing, SpanRecorder
 from greedw_daemon.system.clock import monotonic_us
@@ -19,7 +19,7 @@ from greedw_p2p.work.requests import (
 
 
 class WorkNotes:
-    """Notes when what was done for which entry, while somebody traces."""
+    """Records a span for each phase of a log entry's work while tracing is on."""
 
     def __init__(self, recorder: SpanRecorder) -> None:
         self._recorder = recorder
@@ -29,7 +29,7 @@ class WorkNotes:
         self._fetching_us: int | None = None
 
     def attempt_begins(self, order: BeginAttempt) -> None:
-        """Take note of the attempt that takes what is computed from now on."""
+        """Set the attempt to which subsequent spans belong."""
         self._order = order
         if self._recorder.is_on:
             if order.kind is not EntryKind.EVALUATION:
@@ -37,7 +37,7 @@ class WorkNotes:
             self._began_us = monotonic_us()
 
     def attempt_finished(self, event: AttemptFinished) -> None:
-        """Note a round, from the order to take part in it to its whole result."""
+        """Record the span of a round, from the start of its attempt to its complete result."""
         order = self._order
         if not self._recorder.is_on or order is None or order.kind is not EntryKind.ROUND:
             return
@@ -45,14 +45,14 @@ class WorkNotes:
             self._recorder.add(Doing.ROUND, self._began_us, order.index)
 
     def fetch_begins(self, order: FetchResult) -> None:
-        """Count what another node has trained alone as a round here, too: its state is fetched."""
+        """Start timing the fetch of a solo segment's state, which is traced as a round."""
         self._fetching_us = None
         if self._recorder.is_on and order.is_state:
             self._recorder.round_begins()
             self._fetching_us = monotonic_us()
 
     def fetched(self, order: FetchResult, nbytes: int) -> None:
-        """Note that such a state is here."""
+        """Record the spans of a completed state fetch."""
         if self._fetching_us is not None:
             self._recorder.add(
                 Doing.TAKE_RESULT,
@@ -64,29 +64,29 @@ class WorkNotes:
             self._recorder.add(Doing.ROUND, self._fetching_us, order.index)
 
     def asked(self, request: Request) -> None:
-        """Take note of what is asked of the worker."""
+        """Record the time of a request to the worker."""
         if isinstance(request, Compute | Evaluate):
             self._asked_us = monotonic_us()
         elif isinstance(request, Apply):
-            # What is applied as it comes in is a part of what is done early.
+            # An incremental apply is part of the speculative round's spans.
             self._applying_us = None if request.early else monotonic_us()
 
     def applied(self) -> None:
-        """Note that a result was applied."""
+        """Record the span of applying a result."""
         if self._applying_us is not None:
             self._recorder.add(Doing.APPLY, self._applying_us, self._index)
 
     def heard(self, report: Report) -> None:
-        """Note what the worker has done."""
+        """Record the spans that a worker report describes."""
         match report:
             case BucketReady(bucket=bucket):
                 self._recorder.add(Doing.BUCKET, monotonic_us(), self._index, part=bucket)
             case Computed(compute_us=compute_us):
-                # What was done of it before it was asked for is noted by itself.
+                # Speculative work done before the request has its own spans.
                 began_us = max(monotonic_us() - compute_us, self._asked_us)
                 self._recorder.add(Doing.COMPUTE, began_us, self._index)
             case TrainedAlone(rounds=rounds, compute_us=compute_us) if rounds:
-                # It may have begun while the others fetched the state before.
+                # The segment may have started while the other members fetched the previous state.
                 began_us = monotonic_us() - compute_us
                 self._recorder.add(Doing.COMPUTE, began_us, self._index, part=rounds)
                 self._recorder.add(Doing.ROUND, self._began_us, self._index)

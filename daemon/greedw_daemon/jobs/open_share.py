@@ -1,4 +1,4 @@
-"""The daemon's end of a share that its worker computes block by block."""
+"""The daemon's access to a stealable share, which the worker computes block by block."""
 
 import fcntl
 import os
@@ -12,13 +12,13 @@ from greedw_p2p.node.jobs.stealing import ShareProgress
 from greedw_p2p.reduction.parts import UnitRun
 
 LOCK_TRIES: Final = 200
-"""A worker has the lock for some microseconds, unless it was stopped just then."""
+"""Attempts to take the lock. A worker holds it for microseconds, unless it is descheduled."""
 
 
 class SharedShare:
-    """Implements ``greedw_p2p.node.jobs.stealing.OpenShare`` for one computation.
+    """Implementation of ``greedw_p2p.node.jobs.stealing.OpenShare`` for one computation.
 
-    ``runs`` are the share's units as they are now, counted from the round's first.
+    ``runs`` are the share's current units, counted from the round's first unit.
     """
 
     def __init__(
@@ -29,14 +29,14 @@ class SharedShare:
         grain: int,
         runs: Sequence[UnitRun],
     ) -> None:
-        """Prepare for the next computation in this memory.
+        """Prepare for the next computation in the job's shared memory.
 
         Args:
-            memory: the job's.
-            ticket: tells that computation from all before it.
+            memory: the job's shared memory.
+            ticket: number that distinguishes this computation from earlier ones.
             first: position of the round's first unit.
-            grain: no run begins but at a multiple of it.
-            runs: the share's, each begun by nobody yet.
+            grain: micro-batch size. Every run starts at a multiple of it.
+            runs: the share's runs, none of them started yet.
         """
         self.ticket: Final = ticket
         self.runs = list(runs)
@@ -46,7 +46,7 @@ class SharedShare:
         self._grain = grain
 
     def progress(self) -> ShareProgress | None:
-        """Tell how far the worker is; None before it begins and once it is in its last block."""
+        """Return the worker's progress; None before its first block and from its last block on."""
         with self._open() as is_open:
             board = self._board
             if not is_open or not board[Word.BLOCK]:
@@ -61,7 +61,7 @@ class SharedShare:
             )
 
     def hold(self) -> bool:
-        """Have the worker begin no last block until ``release``; False if it has begun it."""
+        """Keep the worker from starting its last block until ``release``; False if impossible."""
         with self._open() as is_open:
             if is_open and self._board[Word.RUNS] < RUNS_MAX:
                 self._board[Word.IS_HELD] = 1
@@ -69,32 +69,32 @@ class SharedShare:
             return False
 
     def release(self) -> None:
-        """Let the worker end the share. Nobody else writes this word while it is held."""
+        """Let the worker finish the share. Needs no lock: only the daemon writes a held flag."""
         if self._board[Word.TICKET] == self.ticket:
             self._board[Word.IS_HELD] = 0
 
     def cede(self, units: int) -> UnitRun | None:
-        """Take at most so many samples off the end and return them; None if it cannot be."""
+        """Remove up to ``units`` samples from the end and return them; None if none can go."""
         with self._open() as is_open:
             board = self._board
             at = FIRST_RUN + 2 * (int(board[Word.RUNS]) - 1)
             count = min(units, int(board[at + 1])) if is_open else 0
             start = self.runs[-1].start
             stop = start + self.runs[-1].units
-            # The last run may end in the middle of a grain, but none begins there.
+            # The last run may end inside a micro-batch, but no run may start inside one.
             first = -(-(stop - count) // self._grain) * self._grain
             if first >= stop:
                 return None
             board[at + 1] -= stop - first
             self.runs[-1] = UnitRun(start, first - start)
             if first == start:
-                # Nothing of this run was begun, so what is before it is next to be had.
+                # The whole run was ceded, so the next units are taken from the previous run.
                 board[Word.RUNS] -= 1
                 del self.runs[-1]
             return UnitRun(first, stop - first)
 
     def add(self, run: UnitRun) -> bool:
-        """Add samples to a share that is held; False if the worker has ended it."""
+        """Append samples to a held share. Return False if the share is closed or not held."""
         with self._open() as is_open:
             board = self._board
             if not is_open or not board[Word.IS_HELD]:
@@ -107,7 +107,7 @@ class SharedShare:
 
     @contextmanager
     def _open(self) -> Generator[bool]:
-        """Lock the board; False where it cannot be at once, or where the share has ended on it."""
+        """Lock the board. Yield False if the lock is busy or the share is not open on the board."""
         if not self._lock():
             yield False
             return

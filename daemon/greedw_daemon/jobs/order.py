@@ -1,4 +1,4 @@
-"""What a user may say about a job, checked; and the spec that follows when the data is known."""
+"""Job requests: validation of the user's options, and the spec that results from them."""
 
 from typing import Annotated, Any, Final, Self, TypeVar
 
@@ -46,10 +46,10 @@ from greedw_p2p.optim.settings import (
 from greedw_p2p.programs.settings import Findings, Precision, ProgramSettings, ProgramUse
 
 STEPS: Final = 3
-"""Different learning rates of a schedule of steps where the user does not say how long each is."""
+"""Default number of distinct learning rates in a step schedule."""
 
 WHOLE_BATCH_MAX: Final = 65_536
-"""The largest ``Grain``."""
+"""Maximum size of a batch that cannot be split; the upper bound of ``Grain``."""
 
 LeftOut = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 Fields = tuple[str, ...]
@@ -59,14 +59,14 @@ _HAS_NOT: Final[dict[OptimizerKind, Fields]] = {
     + (() if kind in ADAPTIVE else ("beta1", "beta2", "epsilon"))
     for kind in OptimizerKind
 }
-"""What each optimizer has no use for: to take it in silence would hide a mistake."""
+"""Options that each optimizer does not use. Silently ignoring them would hide mistakes."""
 
 OrderT = TypeVar("OrderT", bound=msgspec.Struct)
 NumberT = TypeVar("NumberT", int, float)
 
 
 class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A job as a user asks for it. What is None takes the default of the kind or the optimizer."""
+    """A user's request for a training job. None selects the kind's or optimizer's default."""
 
     kind: str
     data_dir: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
@@ -92,7 +92,7 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     plan: PlanStyle = PlanStyle.AUTO
     stealing: bool | None = None
     together: bool = False
-    """Whether all train together also where one alone would be done sooner."""
+    """Whether to force data-parallel mode even if single-node mode would be faster."""
 
     shares: Shares = Shares.ADAPTIVE
     divides: bool = True
@@ -100,43 +100,43 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     static: bool = False
     max_share: Annotated[float, msgspec.Meta(ge=0.01, le=1)] = 1.0
     program: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?\Z")] = ""
-    """The digest of a user's program that was handed over before; and its file's name."""
+    """Digest of a previously uploaded program. ``program_name`` is its file name."""
 
     program_name: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
     program_bytes: int = 0
-    """Filled in by the daemon, which has it."""
+    """Size of the packed program. Set by the daemon."""
 
     micro_batch: Grain | None = None
     precision: Precision | None = None
     without: LeftOut = ()
-    """Members that take no part: names or ids, and ids alone once the daemon has looked."""
+    """Members excluded from the job, by name or id. The daemon resolves names to ids."""
 
     local_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] | None = None
-    """Steps that each node takes by itself in a round; 0 until the daemon has chosen how many."""
+    """Local SGD steps per node and round; 0 until the daemon has chosen the number."""
 
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
-    """How many take part. Filled in by the daemon, for local steps."""
+    """Number of participants. Set by the daemon for local SGD."""
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
-        """Check what a command sent.
+        """Validate a command's arguments.
 
         Raises:
-            DaemonError: a value is out of range, or of no use to the optimizer or the schedule, or
-                there is no such kind of job (exit 2).
+            DaemonError: a value is out of range or does not apply to the optimizer or schedule, or
+                the job kind is unknown (exit 2).
         """
         order = _converted("train", arguments, cls)
         if order.kind not in DEFAULTS and not (order.kind == PROGRAM and order.program):
             raise DaemonError(
-                f"there is no job called {order.kind!r}",
-                hint=f"there are: {', '.join(training_kinds())}",
+                f"unknown job kind {order.kind!r}",
+                hint=f"choose one of: {', '.join(training_kinds())}",
                 exit_code=Exit.WRONG_USAGE,
             )
         _check_use(order, order.rule, _HAS_NOT[order.rule])
         if order.kind != TEXT_CNN and (order.embeddings or order.static):
             raise DaemonError(
-                f"{order.kind} has no embedding",
-                hint=f"leave embeddings and static out, or train {TEXT_CNN}",
+                f"{order.kind} has no embedding layer",
+                hint=f"omit embeddings and static, or train {TEXT_CNN}",
                 exit_code=Exit.WRONG_USAGE,
             )
         if order.schedule is not ScheduleKind.STEP:
@@ -147,39 +147,39 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return order
 
     def check_program(self) -> None:
-        """Refuse what only programs have for other models, and data for a program.
+        """Reject program-only options for built-in models, and a data path for a program.
 
         Raises:
-            DaemonError: it has no use (exit 2).
+            DaemonError: an option does not apply (exit 2).
         """
         if self.kind == PROGRAM and self.data_dir:
             raise DaemonError(
-                "a program reads its data itself, in data()",
-                hint="leave data out",
+                "a program reads its own data, in data()",
+                hint="omit the data option",
                 exit_code=Exit.WRONG_USAGE,
             )
         if self.kind != PROGRAM and (self.micro_batch is not None or self.precision is not None):
             raise DaemonError(
-                f"{self.kind} is no program of yours",
-                hint="leave micro-batch and precision out",
+                f"{self.kind} is a built-in model, not a program",
+                hint="omit micro-batch and precision",
                 exit_code=Exit.WRONG_USAGE,
             )
 
     @property
     def name(self) -> str:
-        """What the job's id begins with."""
+        """Prefix of the job's id."""
         return self.program_name.removesuffix(".py") or self.kind
 
     @property
     def max_share_percent(self) -> int:
-        """What one node computes of a round at most."""
+        """Largest share of a round that one node may compute, in percent."""
         return round(100 * self.max_share)
 
     def check_members(self, count: int) -> None:
-        """Refuse a bound on shares with which so many members cannot compute a round.
+        """Check that ``count`` members can cover a round without exceeding ``max_share``.
 
         Raises:
-            DaemonError: there are too few of them.
+            DaemonError: there are too few members (exit 2).
         """
         if count * self.max_share_percent >= 100:
             return
@@ -187,24 +187,26 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         raise DaemonError(
             f"with max-share {self.max_share:g} a round needs {needed} members, and {count} can "
             "take part",
-            hint=f"--max-share {-(-100 // max(count, 1)) / 100:g} or more; or bring in machines: "
-            "greedw invite",
+            hint=(
+                f"use --max-share {-(-100 // max(count, 1)) / 100:g} or more, or add machines: "
+                "greedw invite"
+            ),
             exit_code=Exit.WRONG_USAGE,
         )
 
     @property
     def rule(self) -> OptimizerKind:
-        """The optimizer that is asked for, or the one that suits the model."""
+        """The requested optimizer, or the default for the model or for local SGD."""
         usual = defaults_of(self.kind).optimizer
         return self.optimizer or (usual if self.local_steps is None else LOCAL_OPTIMIZER)
 
     def without_local_steps(self, steps: int, size: int, *, for_all: bool) -> Self:
-        """Return the order of the same training in plain rounds, with all that was given.
+        """Return the equivalent request without local SGD, keeping all given options.
 
         Args:
-            steps: of each member in a round as it was told: other numbers of rounds follow.
-            size: samples of a step.
-            for_all: whether a round has a step's samples for each member, or for one.
+            steps: local steps per member and round, by which options given in rounds are rescaled.
+            size: samples per step.
+            for_all: whether a round has ``size`` samples per member instead of ``size`` in total.
         """
         times = self.members if for_all else 1
         rounds = steps * self.members // times
@@ -218,7 +220,7 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def data_use(self) -> TextUse | ProgramUse | None:
-        """Return the options that a model of texts or a program is examined with."""
+        """Return the options needed to examine a text data set or a program."""
         if self.kind == PROGRAM:
             given = {
                 "lr": self.learning_rate is not None,
@@ -247,17 +249,18 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def spec(self, job: JobId, facts: DataSetFacts) -> JobSpec:
-        """Return the complete spec of the job on a data set.
+        """Return the job's complete spec for a data set.
 
         Raises:
-            DaemonError: a round would need more samples than there are, or the job would end before
-                its warm-up does (exit 2).
+            DaemonError: a round needs more samples than the data set has, or the warm-up is at
+                least as long as the job (exit 2).
         """
         defaults = defaults_of(self.kind)
         if self.batch is not None and self.batch > facts.samples:
             raise DaemonError(
-                f"a round of {self.batch:,} samples is too large: there are {facts.samples:,}",
-                hint=f"--batch {facts.samples} takes all of them in each round",
+                f"a round of {self.batch:,} samples is too large: the data set has "
+                f"{facts.samples:,}",
+                hint=f"--batch {facts.samples} uses all samples in every round",
                 exit_code=Exit.WRONG_USAGE,
             )
         batch = _given(self.batch, min(self._usual_batch, facts.samples))
@@ -300,7 +303,7 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             spec = with_local_steps(spec, steps, self.members, steals=steals)
         if self.warmup_rounds >= spec.rounds:
             raise DaemonError(
-                f"a warm-up of {self.warmup_rounds:,} rounds leaves nothing of the job's "
+                f"a warm-up of {self.warmup_rounds:,} rounds is too long: the job has only "
                 f"{spec.rounds:,}",
                 exit_code=Exit.WRONG_USAGE,
             )
@@ -311,13 +314,13 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return defaults_of(self.kind).batch if self.local_steps is None else LOCAL_BATCH
 
     def _grain(self, batch: int, findings: Findings | None) -> int:
-        """Return how many samples go through a model at once; a program may mix them."""
+        """Return the micro-batch size: the whole batch if the program's samples interact."""
         if findings is not None and not findings.is_splittable and self.micro_batch is None:
             if batch > WHOLE_BATCH_MAX or (self.max_share < 1 and self.local_steps is None):
                 raise DaemonError(
-                    f"{self.program_name} needs each batch whole on one machine: --max-share cannot"
-                    f" divide it, and it may have {WHOLE_BATCH_MAX:,} samples at most",
-                    hint="--micro-batch N splits it all the same, which changes the result",
+                    f"{self.program_name} needs each whole batch on one machine: --max-share "
+                    f"cannot split it, and it can have at most {WHOLE_BATCH_MAX:,} samples",
+                    hint="--micro-batch N splits it anyway, which changes the result",
                     exit_code=Exit.WRONG_USAGE,
                 )
             return batch
@@ -353,7 +356,7 @@ class JobOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AllReduceOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An all-reduce as a user asks for it: bytes, rounds, and which plans they may have."""
+    """A user's request for an all-reduce benchmark: payload size, rounds and plan style."""
 
     payload_bytes: Annotated[int, msgspec.Meta(ge=4, lt=2**40)]
     rounds: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
@@ -361,18 +364,18 @@ class AllReduceOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
-        """Check what a command sent.
+        """Validate a command's arguments.
 
         Raises:
-            DaemonError: a value is out of range, or there is no such plan (exit 2).
+            DaemonError: a value is out of range, or the plan style is unknown (exit 2).
         """
         return _converted("allreduce", arguments, cls)
 
     def spec(self, job: JobId, units: int) -> JobSpec:
-        """Return the complete spec of the job, of a unit for each node.
+        """Return the job's complete spec, with one work unit per node.
 
-        Each round is an epoch of its own, so an evaluation follows it: in that, everybody tells
-        whether the result was right.
+        Each round is a separate epoch, so an evaluation follows it, in which every node reports
+        whether the result was correct.
         """
         return JobSpec(
             id=job,
@@ -393,9 +396,10 @@ class AllReduceOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PageRankOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A PageRank as a user asks for it; ``data_dir`` is the file of edges, empty: the embedded one.
+    """A user's request for a PageRank job.
 
-    It ends after a round whose change is at most ``tolerance``, or after ``rounds``.
+    ``data_dir`` is the edge file, or empty for the bundled graph. The job ends after a round whose
+    rank change is at most ``tolerance``, or after ``rounds`` rounds.
     """
 
     data_dir: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
@@ -412,7 +416,7 @@ class PageRankOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
-        """Check what a command sent.
+        """Validate a command's arguments.
 
         Raises:
             DaemonError: a value is out of range (exit 2).
@@ -426,15 +430,15 @@ class PageRankOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def name(self) -> str:
-        """What the job's id begins with."""
+        """Prefix of the job's id."""
         return self.kind
 
     def data_use(self) -> GraphUse:
-        """Return what is to be made of the edges."""
+        """Return the options for reading the edges."""
         return GraphUse(self.undirected)
 
     def spec(self, job: JobId, facts: DataSetFacts) -> JobSpec:
-        """Return the complete spec of the job on a graph: each round takes all of its edges."""
+        """Return the job's complete spec for a graph. Every round processes all edges."""
         return JobSpec(
             id=job,
             kind=self.kind,
@@ -460,13 +464,13 @@ class PageRankOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def _check_use(order: JobOrder, choice: OptimizerKind | ScheduleKind, fields: Fields) -> None:
-    """Raise DaemonError (exit 2) if one of the fields is set, of which a choice has no use."""
+    """Raise DaemonError (exit 2) if any of ``fields``, which ``choice`` ignores, is set."""
     for field in fields:
         if getattr(order, field) is not None:
             name = field.replace("_", "-")
             raise DaemonError(
-                f"{choice.value} has no {name}",
-                hint=f"leave {name} out, or choose another of: {', '.join(type(choice))}",
+                f"{choice.value} does not use {name}",
+                hint=f"omit {name}, or choose another of: {', '.join(type(choice))}",
                 exit_code=Exit.WRONG_USAGE,
             )
 
@@ -480,8 +484,9 @@ def _converted(call: str, arguments: dict[str, Any], kind: type[OrderT]) -> Orde
         msgspec.json.encode(arguments)
     except UnicodeEncodeError as error:
         raise DaemonError(
-            f"{call}: members tell each other text in UTF-8, and this is none: {error.object!r}",
-            hint="a path of other bytes is told as a URL: file:///srv/caf%E9",
+            f"{call}: text sent to other members must be valid UTF-8, but this is not: "
+            f"{error.object!r}",
+            hint="give a non-UTF-8 path as a URL: file:///srv/caf%E9",
             exit_code=Exit.WRONG_USAGE,
         ) from error
     try:

@@ -1,6 +1,7 @@
-"""What programs print on this machine, for the commands that follow their jobs.
+"""Recent output of programs on this machine, for commands that follow a job.
 
-The daemon's log has the same lines, and no more: a worker that prints without end is cut there.
+The buffer gets the same lines as the daemon's log, so the log's limit on a worker's output also
+applies to it.
 """
 
 from collections import deque
@@ -9,21 +10,21 @@ from typing import Any, Final
 from greedw_p2p.ids import JobId
 
 LINES_KEPT: Final = 400
-"""Newest lines of each job: more than a command misses between two looks."""
+"""Lines kept per job: more than a command misses between two polls."""
 
 JOBS_KEPT: Final = 4
-"""As many as there are workers at a time."""
+"""Number of jobs whose output is kept; equal to the maximum number of concurrent workers."""
 
 
 class Printed:
-    """The newest lines of the newest jobs; they are numbered from 1."""
+    """The latest output lines of the latest jobs. Each job's lines are numbered from 1."""
 
     def __init__(self) -> None:
         self._lines: dict[JobId, deque[str]] = {}
         self._counts: dict[JobId, int] = {}
 
     def add(self, job: JobId, text: str) -> None:
-        """Keep a line."""
+        """Append a line to a job's output."""
         if job not in self._lines:
             self._lines[job] = deque(maxlen=LINES_KEPT)
             for forgotten in list(self._lines)[:-JOBS_KEPT]:
@@ -33,7 +34,7 @@ class Printed:
         self._counts[job] = self._counts.get(job, 0) + 1
 
     def after(self, job: JobId, number: int) -> dict[str, Any]:
-        """Return the lines after a number, how many of them are gone, and the newest number."""
+        """Return the lines after line ``number``, the dropped count and the last line number."""
         newest, kept = self._counts.get(job, 0), self._lines.get(job, ())
         wanted = max(0, newest - number)
         lines = list(kept)[-wanted:] if wanted else []

@@ -1,11 +1,11 @@
-"""Users' programs in a state directory, by digest, and whether they may run on this machine.
+"""On-disk store of users' programs, keyed by digest, and the program permission check.
 
-They have a folder each::
+Each program has a directory in the state directory::
 
-    programs/<digest>/packed      as it travels
-                      own         there if it was handed over on this machine
-                      files/      unpacked: a worker runs it there
-                      models/     for each job, what export needs beside a checkpoint
+    programs/<digest>/packed      the bundle, as sent between members
+                      own         marks a program that was uploaded on this machine
+                      files/      the unpacked bundle, where a worker runs it
+                      models/     per job, what export needs in addition to a checkpoint
 
 All methods block.
 """
@@ -30,48 +30,49 @@ _PACKED: Final = "packed"
 _OWN: Final = "own"
 _FILES: Final = "files"
 _NEWEST_MODELS: Final = 4
-"""Model files that are kept without a checkpoint: their jobs may not have written one yet."""
+"""Number of recent model files kept without a checkpoint, which may not be written yet."""
 
 log = get_logger()
 
 
 class ProgramFiles:
-    """The programs of one node. ``check`` comes before whatever else is done with one."""
+    """This node's stored programs. Call ``check`` before any other use of a program."""
 
     def __init__(self, state_dir: Path, name: str, allows_members: Callable[[], bool]) -> None:
-        """``allows_members`` tells whether programs may run here that other members started."""
+        """``allows_members`` returns whether other members' programs may run on this machine."""
         self._folder = state_dir / FOLDER
         self._checkpoints = CheckpointStore(state_dir)
         self._name = name
         self._allows_members = allows_members
 
     def check(self, spec: JobSpec) -> ContentDigest:
-        """Return the digest of a job's program, if that may run here.
+        """Return the digest of a job's program after checking that it may run on this machine.
 
         Raises:
-            DataSetError: this machine's owner has not allowed it, or the spec names none.
+            DataSetError: the machine's owner has not permitted it, or the spec has no program.
         """
         program = spec.program
         if program is None or len(program.digest) != DIGEST_BYTES:
-            raise DataSetError(f"{spec.id} names no program")
+            raise DataSetError(f"{spec.id} specifies no program")
         self.check_digest(program.digest)
         return program.digest
 
     def check_digest(self, digest: ContentDigest) -> None:
-        """Refuse a program that this machine's owner has not allowed.
+        """Check that a program may run on this machine.
 
         Raises:
-            DataSetError: so it is; it names the command that allows it.
+            DataSetError: the machine's owner has not permitted it. The hint names the command that
+                grants the permission.
         """
         if self._allows_members() or (self._folder / digest.hex() / _OWN).exists():
             return
         raise DataSetError(
-            f"{self._name} runs no programs that were started on other machines",
-            hint=f"If its owner trusts the members, type on {self._name}: greedw join --programs",
+            f"{self._name} does not run programs submitted on other machines",
+            hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs",
         )
 
     def kept(self, digest: ContentDigest) -> bytes | None:
-        """Return a packed program from the disk, None if it is not there or damaged."""
+        """Return a stored packed program, or None if it is missing or damaged."""
         try:
             packed = read_file(self._folder / digest.hex() / _PACKED)
         except StateDirError as error:
@@ -80,10 +81,10 @@ class ProgramFiles:
         return packed if packed is not None and digest_of(packed) == digest else None
 
     def keep(self, digest: ContentDigest, packed: bytes, *, is_own: bool) -> None:
-        """Write a packed program; on return it is on the disk.
+        """Store a packed program durably.
 
         Raises:
-            DataSetError: there is no room for it.
+            DataSetError: the program cannot be written.
         """
         folder = self._folder / digest.hex()
         try:
@@ -92,12 +93,12 @@ class ProgramFiles:
             if is_own:
                 write_file(folder / _OWN, b"")
         except OSError as error:
-            raise DataSetError(f"the program cannot be kept in {folder}: {error}") from error
+            raise DataSetError(f"cannot store the program in {folder}: {error}") from error
         except StateDirError as error:
             raise DataSetError(str(error), hint=error.hint) from error
 
     def main_of(self, digest: ContentDigest) -> str:
-        """Return where ``lay_out`` puts a program's main file, without writing anything."""
+        """Return the path at which ``lay_out`` puts a program's main file, without writing."""
         packed = self.kept(digest)
         return str(
             self._folder
@@ -107,10 +108,10 @@ class ProgramFiles:
         )
 
     def lay_out(self, digest: ContentDigest) -> tuple[bytes, str]:
-        """Return a packed program and the path of its main file, which is there with all others.
+        """Unpack a program if needed, and return its packed bytes and its main file's path.
 
         Raises:
-            DataSetError: it is not kept here, or cannot be unpacked.
+            DataSetError: the program is not stored on this machine, or cannot be unpacked.
         """
         packed = self.kept(digest)
         if packed is None:
@@ -129,13 +130,13 @@ class ProgramFiles:
             raise DataSetError(f"the program cannot be unpacked: {error}") from error
         except UnicodeEncodeError as error:
             raise DataSetError(
-                f"{folder} is no path in UTF-8",
-                hint="programs need a state directory that is: greedwd --state-dir DIR",
+                f"the path {folder} is not valid UTF-8",
+                hint="programs need a state directory with a UTF-8 path: greedwd --state-dir DIR",
             ) from error
         return packed, main
 
     def remove_unneeded(self, needed: Collection[ContentDigest]) -> None:
-        """Remove the programs of which no checkpoint is left, but for the ``needed`` ones."""
+        """Delete the programs that no checkpoint refers to, except those in ``needed``."""
         names = {digest.hex() for digest in needed}
         jobs = set(self._checkpoints.jobs())
         models = sorted(self._folder.glob(f"*/{MODELS_FOLDER}/*"), key=lambda p: p.stat().st_mtime)
@@ -156,7 +157,7 @@ def unpacked(packed: bytes) -> Bundle:
     """Return the files of a packed program.
 
     Raises:
-        DataSetError: it is none, though it has its digest.
+        DataSetError: the bytes are not a valid bundle, although their digest matched.
     """
     try:
         return unpack(packed)
@@ -165,7 +166,7 @@ def unpacked(packed: bytes) -> Bundle:
 
 
 def _is_whole(bundle: Bundle, folder: Path) -> bool:
-    """Tell whether all files are as they came: a power cut may have left some of them empty."""
+    """Return whether all unpacked files are intact. A power failure can leave some empty."""
     try:
         return all((folder / name).read_bytes() == data for name, data in bundle.files.items())
     except OSError:

@@ -1,12 +1,12 @@
-"""The programs that users bring, on this node: taken from a command, and from and for members.
+"""Distribution of users' programs: upload from a command, and transfer between members.
 
 Rules:
 
-- A program comes to a worker by ``own``, ``bring`` and ``placed`` alone. Each begins with the
-  question whether it may run here (``ProgramFiles.check``); before that, nothing of it is fetched,
-  unpacked or imported.
-- What is kept is only what has its digest, and what is run is only what was kept. No path that a
-  member names is ever opened.
+- A program reaches a worker only through ``own``, ``bring`` and ``placed``. Each of them first
+  checks the program permission (``ProgramFiles.check``). Nothing is fetched, unpacked or imported
+  before that check.
+- Only bytes with a verified digest are stored, and only stored programs are run. A path supplied by
+  a member is never opened.
 - The daemon itself never imports a program.
 """
 
@@ -26,10 +26,10 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.programs.bundle import PACKED_BYTES_MAX, digest_of
 
 RECENT_MAX: Final = 4
-"""Programs that are held in memory, to be sent on; as many as there are workers at a time."""
+"""Number of programs cached in memory for peers; equal to the maximum number of workers."""
 
 FETCH_S: Final = 20.0
-"""How long members are asked again for a program that none of them has yet."""
+"""Time for which fetching is retried while no member has the program."""
 
 _AGAIN_S: Final = 0.5
 
@@ -37,7 +37,7 @@ Fetch = Callable[[NodeId, bytes, memoryview], Awaitable[None]]
 
 
 class ProgramPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A part of a packed program, as a command hands it over; ``data`` is Base64 in JSON."""
+    """A part of a packed program that a command uploads. ``data`` is Base64 in JSON."""
 
     digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{32}\Z")]
     nbytes: Annotated[int, msgspec.Meta(ge=1, le=PACKED_BYTES_MAX)]
@@ -46,10 +46,10 @@ class ProgramPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> "ProgramPart":
-        """Check what a command sent.
+        """Validate a command's arguments.
 
         Raises:
-            DaemonError: it is no part of a program (exit 2).
+            DaemonError: the arguments do not describe a program part (exit 2).
         """
         try:
             return msgspec.convert(arguments, cls)
@@ -58,12 +58,12 @@ class ProgramPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Programs:
-    """The programs of one node."""
+    """Receives, fetches and serves the programs of this node's jobs."""
 
     def __init__(
         self, files: ProgramFiles, fetch: Fetch, peers: Callable[[], Iterable[NodeId]]
     ) -> None:
-        """``fetch`` fills memory with content that one of the ``peers`` has."""
+        """``fetch`` fills a buffer with content from one of the ``peers``."""
         self._files = files
         self._fetch = fetch
         self._peers = peers
@@ -71,14 +71,14 @@ class Programs:
         self._recent: deque[tuple[ContentDigest, bytes]] = deque(maxlen=RECENT_MAX)
         self._writing = asyncio.Lock()
 
-    # -- on this machine ------------------------------------------------------------------------
+    # -- local submission -----------------------------------------------------------------------
 
     async def hand_over(self, part: ProgramPart) -> None:
-        """Take the next part of a program that somebody starts on this machine.
+        """Receive the next part of a program that is being submitted on this machine.
 
         Raises:
-            DaemonError: it does not follow the one before, or all together are something else.
-            DataSetError: there is no room for it.
+            DaemonError: the part is out of sequence, or the complete program has the wrong digest.
+            DataSetError: the program cannot be stored.
         """
         coming = bytearray() if part.offset == 0 else self._coming.pop(part.digest, bytearray())
         if part.offset != len(coming) or part.offset + len(part.data) > part.nbytes:
@@ -92,15 +92,17 @@ class Programs:
         packed = bytes(coming)
         digest = digest_of(packed)
         if digest.hex() != part.digest:
-            raise DaemonError("program: what came has another digest", hint="start the job again")
+            raise DaemonError(
+                "program: the uploaded bytes do not match the digest", hint="start the job again"
+            )
         async with self._writing:
             await asyncio.to_thread(self._files.keep, digest, packed, is_own=True)
 
     async def own(self, order: JobOrder) -> tuple[JobOrder, str]:
-        """Return an order for a program that was handed over here, and where its main file is.
+        """Unpack an uploaded program. Return the request with its size, and the main file's path.
 
         Raises:
-            DataSetError: it was not, or it is damaged.
+            DataSetError: the program was not uploaded, or is damaged.
         """
         digest = ContentDigest(bytes.fromhex(order.program))
         self._files.check_digest(digest)
@@ -108,13 +110,13 @@ class Programs:
         packed, main = await self._lay_out(digest)
         return msgspec.structs.replace(order, program_bytes=len(packed)), main
 
-    # -- of a job -------------------------------------------------------------------------------
+    # -- programs of jobs -----------------------------------------------------------------------
 
     async def bring(self, spec: JobSpec, holder: NodeId) -> None:
-        """Have the program of a job here, from the holder or from any other member.
+        """Fetch a job's program from the holder or any other member, unless it is stored.
 
         Raises:
-            DataSetError: it may not run here, or does not come.
+            DataSetError: the program is not permitted on this machine, or cannot be fetched.
         """
         digest = self._files.check(spec)
         if await asyncio.to_thread(self._files.kept, digest) is None:
@@ -124,22 +126,22 @@ class Programs:
                 await asyncio.to_thread(self._files.keep, digest, packed, is_own=False)
 
     async def placed(self, spec: JobSpec) -> JobSpec:
-        """Return the spec as a worker of this machine takes it: with the path of the main file.
+        """Return the spec for a local worker, with the path of the program's main file.
 
         Raises:
-            DataSetError: the program may not run here, is not here, or cannot be unpacked.
+            DataSetError: the program is not permitted, is not stored, or cannot be unpacked.
         """
         _, main = await self._lay_out(self._files.check(spec))
         return msgspec.structs.replace(spec, data_dir=main)
 
     def content(self, digest: bytes) -> memoryview | None:
-        """Return a packed program that a job here has, for a member."""
+        """Return a cached packed program to serve to a member, or None."""
         return next((memoryview(packed) for one, packed in self._recent if one == digest), None)
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     async def _lay_out(self, digest: ContentDigest) -> tuple[bytes, str]:
-        """Unpack a program, and hold it for members."""
+        """Unpack a program and cache its packed bytes for peers."""
         async with self._writing:
             packed, main = await asyncio.to_thread(self._files.lay_out, digest)
         if self.content(digest) is None:
@@ -147,16 +149,16 @@ class Programs:
         return packed, main
 
     async def _make_room(self, coming: ContentDigest) -> None:
-        """Remove what no job needs that is kept; the newest ones may not have a checkpoint yet."""
+        """Delete unused programs. Recent ones are kept, as they may not have a checkpoint yet."""
         needed = coming, *(digest for digest, _ in self._recent)
         async with self._writing:
             await asyncio.to_thread(self._files.remove_unneeded, needed)
 
     async def _fetched(self, spec: JobSpec, digest: ContentDigest, holder: NodeId) -> bytes:
-        """Return a packed program that members have: one that joins names itself as the holder."""
+        """Fetch a packed program, trying all peers: a joining node names itself as the holder."""
         nbytes = 0 if spec.program is None else spec.program.nbytes
         if not 0 < nbytes <= PACKED_BYTES_MAX:
-            raise DataSetError(f"the program of {spec.id} is said to have {nbytes:,} bytes")
+            raise DataSetError(f"the program of {spec.id} has an invalid size of {nbytes:,} bytes")
         until_s = time.monotonic() + FETCH_S
         why = "no member is connected"
         while True:
@@ -171,10 +173,10 @@ class Programs:
                 packed = bytes(buffer)
                 if digest_of(packed) == digest:
                     return packed
-                why = "the bytes that came have another digest"
+                why = "the received bytes do not match the digest"
             if time.monotonic() > until_s:
                 raise DataSetError(
-                    f"the program of {spec.id} does not come from any member: {why}",
+                    f"cannot fetch the program of {spec.id} from any member: {why}",
                     hint="start the job again from the program's file: greedw train FILE",
                 )
             await asyncio.sleep(_AGAIN_S)

@@ -1,4 +1,4 @@
-"""Going on from a checkpoint: which one a user means, and the job that follows from it."""
+"""Resuming a job: select the checkpoint and derive the spec of the new job."""
 
 import os
 import re
@@ -19,23 +19,23 @@ from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.optim.settings import LEARNING_RATE_MAX
 
 _NAME_CHARS_MAX: Final = 30
-"""Of a program's name in the ids of its jobs, which people type."""
+"""Maximum length of a program's name within a job id, which users have to type."""
 
 _ELSEWHERE: Final = (
-    "another member may have one: try there, or copy the directory here; if greedw jobs shows that "
-    "the job runs, wait for it; one that ended before its first checkpoint is to be started "
-    "again: greedw train"
+    "another member may have one: try there, or copy the directory here; if greedw jobs shows the "
+    "job as running, wait for it; if it ended before its first checkpoint, start it again: greedw "
+    "train"
 )
 
 
 class ResumeOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a user wants to go on with.
+    """A user's request to resume a job.
 
-    ``job`` is an id or its beginning, empty for the job of the newest checkpoint; ``checkpoint`` a
-    directory to use instead; ``epochs`` replaces the number of epochs of the whole job, and
-    ``learning_rate`` that of the rounds to come; ``local_steps`` how many a round has from then on.
-    Members ``without`` which it goes on are added to
-    those that it was started without, unless ``all_members`` are taken in again.
+    ``job`` is a job id or a prefix of one; empty selects the job of the newest checkpoint.
+    ``checkpoint`` names a checkpoint directory to use instead. ``epochs`` replaces the job's total
+    number of epochs. ``learning_rate`` and ``local_steps`` apply to the remaining rounds. The
+    members in ``without`` are excluded in addition to those that the job already excluded, unless
+    ``all_members`` clears the earlier exclusions.
     """
 
     job: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
@@ -48,7 +48,7 @@ class ResumeOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
-        """Check what a command sent.
+        """Validate a command's arguments.
 
         Raises:
             DaemonError: a value is out of range (exit 2).
@@ -62,15 +62,15 @@ class ResumeOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def choose_checkpoint(
     store: CheckpointStore, order: ResumeOrder, damaged: dict[str, str] | None = None
 ) -> StoredCheckpoint:
-    """Return the checkpoint that a user means, verified. Blocks while it is read.
+    """Return the verified checkpoint that a request selects. Blocks while reading it.
 
     Args:
-        store: the checkpoints of this node.
-        order: what the user wants.
-        damaged: filled with the directories that were passed over, and why.
+        store: this node's checkpoints.
+        order: the user's request.
+        damaged: filled with the path of each skipped checkpoint and the reason.
 
     Raises:
-        DaemonError: there is none, it is damaged, or it is not clear which one is meant.
+        DaemonError: there is no checkpoint, it is damaged, or the job id is ambiguous.
     """
     if order.checkpoint:
         return _given(store, order)
@@ -89,31 +89,31 @@ def choose_checkpoint(
 
 
 def resumed_spec(stored: StoredCheckpoint, order: ResumeOrder) -> JobSpec:
-    """Return the spec of the job that goes on from a checkpoint, under an id of its own.
+    """Return the spec of the job that resumes from a checkpoint, with a new job id.
 
     Raises:
-        DaemonError: nothing is left to do, or fewer epochs are asked for than are done.
+        DaemonError: the job is already complete, or has done more epochs than requested.
     """
     job = stored.checkpoint.entry.job
     if job is None:
-        raise DaemonError(f"{stored.path} holds no job", exit_code=Exit.WRONG_USAGE)
+        raise DaemonError(f"{stored.path} contains no job", exit_code=Exit.WRONG_USAGE)
     spec = job.spec
     if order.epochs is None and job.has_reached_target:
         target = "target accuracy" if spec.held_out else "tolerance"
         raise DaemonError(
             f"nothing is left to do: the job {spec.id} has reached its {target}",
-            hint=f"to go on without one: greedw resume {spec.id} --epochs {spec.epochs}",
+            hint=f"to continue without a target: greedw resume {spec.id} --epochs {spec.epochs}",
             exit_code=Exit.WRONG_USAGE,
         )
     if order.learning_rate is not None and spec.kind not in {*training_kinds(), PROGRAM}:
-        raise DaemonError(f"a job of {spec.kind} has no learning rate", exit_code=Exit.WRONG_USAGE)
+        raise DaemonError(f"a {spec.kind} job has no learning rate", exit_code=Exit.WRONG_USAGE)
     epochs = spec.epochs if order.epochs is None else order.epochs
     if epochs * spec.rounds_per_epoch < job.next_round or _is_done(job, epochs):
         done = -(-job.next_round // spec.rounds_per_epoch)
         raise DaemonError(
-            f"nothing is left to do: the job {spec.id} stands after round {job.next_round} in "
-            f"epoch {done}, and {epochs} epochs are asked for",
-            hint=f"to train on: greedw resume {spec.id} --epochs N, with N above {done}",
+            f"nothing is left to do: the job {spec.id} has completed round {job.next_round} in "
+            f"epoch {done}, and {epochs} epochs were requested",
+            hint=f"to train further: greedw resume {spec.id} --epochs N, with N above {done}",
             exit_code=Exit.WRONG_USAGE,
         )
     program = spec.program
@@ -136,7 +136,7 @@ def resumed_spec(stored: StoredCheckpoint, order: ResumeOrder) -> JobSpec:
 def resumed_answer(
     spec: JobSpec, stored: StoredCheckpoint, warnings: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Return what a command is told of the job that goes on."""
+    """Return the reply to a resume command."""
     return {
         "job": spec.id,
         "resumed_from": spec.resumed_from,
@@ -151,51 +151,55 @@ def resumed_answer(
 def warnings_of(
     spec: JobSpec, order: ResumeOrder, damaged: Mapping[str, str], stood_at: int
 ) -> tuple[str, ...]:
-    """Return what a user should know of a job that goes on, and that nobody asked for.
+    """Return warnings about skipped checkpoints and about rounds that will be repeated.
 
     Args:
-        spec: the job that goes on.
-        order: what the user wants.
-        damaged: the checkpoints that were passed over, and why.
-        stood_at: the rounds that the job before is known here to have done.
+        spec: the resumed job.
+        order: the user's request.
+        damaged: the path of each skipped checkpoint and the reason.
+        stood_at: the number of rounds that the original job completed, as far as this node knows.
     """
-    told = [f"a damaged checkpoint was passed over: {reason}" for reason in damaged.values()]
+    told = [f"skipped a damaged checkpoint: {reason}" for reason in damaged.values()]
     if stood_at > spec.first_round:
-        which = "this checkpoint" if order.checkpoint else "the newest sound checkpoint here"
+        which = (
+            "this checkpoint"
+            if order.checkpoint
+            else "the newest intact checkpoint on this machine"
+        )
         told.append(
-            f"the job stood at round {stood_at:,}; {which} is of round {spec.first_round:,}; "
-            "another member may have a newer one: greedw resume there"
+            f"the job had reached round {stood_at:,}, but {which} is from round "
+            f"{spec.first_round:,}; another member may have a newer one: run greedw resume there"
         )
     return tuple(told)
 
 
 def new_job_id(name: str) -> JobId:
-    """Return an id that no job has yet, named after its kind or after a user's program."""
+    """Return a new job id: the job kind or program name with a random suffix."""
     plain = re.sub(r"[^0-9a-z]+", "-", name.lower()).strip("-")[:_NAME_CHARS_MAX].strip("-")
     return JobId(f"{plain or PROGRAM}-{os.urandom(3).hex()}")
 
 
 def _given(store: CheckpointStore, order: ResumeOrder) -> StoredCheckpoint:
-    """Return the checkpoint in the directory that a user names."""
+    """Return the checkpoint in the directory that the user named."""
     try:
         stored = store.read(Path(order.checkpoint))
     except CheckpointError as error:
         raise DaemonError(
             f"the checkpoint cannot be used: {error}",
-            hint=f"this node's own are in {store.root}, a directory for each",
+            hint=f"this node's checkpoints are subdirectories of {store.root}",
         ) from error
     job = stored.checkpoint.entry.job
     if job is None or not job.spec.id.startswith(order.job):
         found = "no job" if job is None else f"the job {job.spec.id}"
         raise DaemonError(
-            f"{stored.path} is a checkpoint of {found}, not of {order.job or 'one'}",
+            f"{stored.path} is a checkpoint of {found}, not of {order.job or 'a job'}",
             exit_code=Exit.WRONG_USAGE,
         )
     return stored
 
 
 def _job_of(store: CheckpointStore, given: str) -> JobId:
-    """Return the job with a checkpoint here whose id is, or begins with, what a user gave."""
+    """Return the job with a local checkpoint whose id equals or starts with ``given``."""
     known = store.jobs()
     if given in known:
         return JobId(given)
@@ -206,7 +210,7 @@ def _job_of(store: CheckpointStore, given: str) -> JobId:
         )
     if len(found) > 1:
         raise DaemonError(
-            f"{given!r} is the beginning of more than one id",
+            f"{given!r} matches more than one job id",
             hint=f"give one of: {', '.join(found)}",
             exit_code=Exit.WRONG_USAGE,
         )
@@ -231,7 +235,7 @@ def _newest(
 
 
 def _is_done(job: JobState, epochs: int) -> bool:
-    """Tell whether a job has neither a round nor the last look at the accuracy before it."""
+    """Return whether a job has completed all rounds and its final evaluation."""
     spec = job.spec
     is_scored = spec.held_out == 0 or job.evaluated == job.next_round
     return epochs * spec.rounds_per_epoch == job.next_round and is_scored

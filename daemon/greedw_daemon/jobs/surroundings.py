@@ -1,4 +1,4 @@
-"""What a job on this node needs of the node around it."""
+"""The interface through which a job uses the services of its node."""
 
 from collections.abc import Collection
 from typing import Protocol
@@ -15,39 +15,43 @@ from greedw_p2p.wire.messages import JobExpected, StealingMessage
 
 
 class JobSurroundings(Protocol):
-    """What a job needs of the node around it."""
+    """The node services and settings that a job depends on."""
 
     me: MemberId
     data_plane: DataPlane
     politeness: Politeness
     worker_threads: int
-    """How many threads a worker's libraries may use; 0 is ``auto``."""
+    """Number of threads that a worker's libraries may use; 0 means ``auto``."""
 
     equipment: Equipment
-    """What the workers of programs get of this machine."""
+    """The resources of this machine that workers of programs may use."""
 
     programs: Programs
     data_sets: DataSets
     early_results: EarlyResults
 
     def post(self, event: Event) -> None:
-        """Tell the node that something happened."""
+        """Send an event to the node."""
         ...
 
     def tell(self, to: MemberId, message: StealingMessage) -> None:
-        """Send a message to another participant of a round; dropped if it is not connected."""
+        """Send a message to another participant of a round. Dropped if it is not connected."""
         ...
 
     def announce(self, message: JobExpected, without: Collection[str]) -> None:
-        """Send a message to all peers but the nodes that a job is ``without``."""
+        """Send a message to all peers except the nodes in ``without``."""
         ...
 
     async def fetch(
         self, holder: NodeId, digest: bytes, target: memoryview, *, has_had: bool = False
     ) -> None:
-        """Fill ``target`` with content that another node has, or ``has_had``; raises PeerError."""
+        """Fill ``target`` with content from another node; raises PeerError.
+
+        ``has_had`` means that the holder is known to have had the content, so a refusal is not
+        retried.
+        """
         ...
 
     async def load_state(self, digest: StateDigest) -> memoryview | None:
-        """Return a state from a checkpoint on this node's disk, None where none has it."""
+        """Return a state from a local checkpoint, or None if no checkpoint contains it."""
         ...

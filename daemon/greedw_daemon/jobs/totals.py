@@ -1,4 +1,4 @@
-"""What rounds came to, summed up as they are decided: counters and means of the status."""
+"""Counters and moving averages over the committed rounds, for the node's status."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -14,15 +14,16 @@ from greedw_p2p.log.entry import Entry, floats_of
 from greedw_p2p.view import RoundReport
 
 ROUNDS: Final = 32
-"""Over so many rounds: a single one may have met a busy machine."""
+"""Number of rounds in the time breakdown. A single round may have hit a busy machine."""
 
 
 class WorkTime(msgspec.Struct, frozen=True):
-    """Parts of the time of all nodes in the newest rounds, together 1.
+    """Breakdown of all nodes' time in recent rounds, as fractions that sum to 1.
 
-    All begin a round together, and none can end it before the slowest has computed its share. So
-    who is done earlier has waited for that one until then; what is left of the round after it goes
-    by while sums and results travel. What travels meanwhile costs nothing, and counts nowhere.
+    All nodes start a round together, and none can finish it before the slowest has computed its
+    share. A node that is done earlier counts as waiting until then. The rest of the round counts as
+    transferring gradients and results. Communication that overlaps with computation costs no time
+    and is not counted.
     """
 
     computing: float
@@ -31,17 +32,17 @@ class WorkTime(msgspec.Struct, frozen=True):
 
 
 class WorkTimes:
-    """What was told of the newest rounds."""
+    """Sliding window of the nodes' reports for recent rounds."""
 
     def __init__(self) -> None:
         self._rounds: deque[Sequence[RoundReport]] = deque(maxlen=ROUNDS)
 
     def add(self, reports: Sequence[RoundReport]) -> None:
-        """Take in what the nodes told of a round."""
+        """Add the nodes' reports for one round."""
         self._rounds.append(reports)
 
     def shown(self) -> WorkTime | None:
-        """Return the parts of their time; None while nobody has told anything."""
+        """Return the time breakdown, or None if no time has been reported."""
         computing = waiting = transferring = 0
         for reports in self._rounds:
             told = [report for report in reports if report.units]
@@ -55,32 +56,33 @@ class WorkTimes:
         return WorkTime(computing / whole, waiting / whole, transferring / whole) if whole else None
 
 
-# The loss of one round is that of one batch, and jumps from batch to batch by more than it changes
-# in dozens of rounds. A plain mean over one epoch has each sample once, so that it does not depend
-# on which came when. A straight line through the newest three epochs tells the trend: one epoch
-# alone has too few rounds to tell a slow change from chance.
+# The loss of a round is that of one batch, and its noise exceeds the real change over dozens of
+# rounds. A plain mean over one epoch includes every sample once, so it does not depend on the
+# sample order. The trend is a linear fit over the last three epochs, because one epoch has too few
+# rounds to distinguish a slow change from noise.
 ROUNDS_MIN: Final = 16
-"""Where an epoch is shorter, the mean is over so many rounds."""
+"""Minimum window of the mean, in rounds, for jobs with shorter epochs."""
 
 ROUNDS_MAX: Final = 64
-"""Where an epoch is longer: what was learned meanwhile counts more than the samples left out."""
+"""Maximum window of the mean, in rounds. Beyond it, lag matters more than omitted samples."""
 
 TREND_SPANS: Final = 3
-"""The line goes through so many times the rounds of the mean."""
+"""Length of the trend's window, as a multiple of the mean's window."""
 
 SURE_ROUNDS: Final = 8
-"""Before so many, nothing is said of a trend."""
+"""Minimum number of rounds before a trend is reported."""
 
 SURE_ERRORS: Final = 3.0
-"""The line counts as level if its slope is within so many standard errors of 0: chance alone passes
-that once in some hundred looks."""
+"""The trend is level if the slope is within this many standard errors of 0. Noise alone exceeds the
+threshold once in a few hundred checks."""
 
 LEVEL_PART: Final = 0.01
-"""So is a change over all these rounds by less than this part of the mean, however sure it is."""
+"""The trend is also level if the change over the window is at most this fraction of the mean,
+however significant it is."""
 
 
 class SmoothedLoss(msgspec.Struct, frozen=True):
-    """The mean of the newest ``rounds``; ``trend`` is falling, level, rising, or not known yet."""
+    """Mean loss of the last ``rounds`` rounds; ``trend`` is falling, level, rising or empty."""
 
     mean: float
     trend: str
@@ -88,7 +90,7 @@ class SmoothedLoss(msgspec.Struct, frozen=True):
 
 
 class LossWindow:
-    """The newest losses of one job."""
+    """Sliding window of one job's recent losses."""
 
     def __init__(self, rounds_per_epoch: int) -> None:
         self._span = min(max(rounds_per_epoch, ROUNDS_MIN), ROUNDS_MAX)
@@ -96,13 +98,13 @@ class LossWindow:
         self._weights: deque[float] = deque(maxlen=self._span)
 
     def add(self, loss: float, weight: float = 1.0) -> None:
-        """Add the next round's mean loss, and the weight that it is the mean over."""
+        """Add the next round's mean loss and the total weight of its samples."""
         if isfinite(loss) and isfinite(weight) and weight > 0:
             self._losses.append(loss)
             self._weights.append(weight)
 
     def shown(self) -> SmoothedLoss | None:
-        """Return their weighted mean and trend; None while there was none that is a number."""
+        """Return the weighted mean and the trend, or None if there is no finite loss yet."""
         count = min(len(self._losses), self._span)
         if not count:
             return None
@@ -111,14 +113,16 @@ class LossWindow:
         return SmoothedLoss(mean, self._trend(), count)
 
     def _trend(self) -> str:
-        """Fit a line by least squares, and see whether its slope is more than chance."""
+        """Fit a line by least squares and classify its slope; empty with too few rounds."""
         count = len(self._losses)
         if count < SURE_ROUNDS:
             return ""
         mean, middle = sum(self._losses) / count, (count - 1) / 2
         squares = count * (count * count - 1) / 12
         slope = sum((x - middle) * y for x, y in enumerate(self._losses)) / squares
-        spread = sum((y - mean) * (y - mean) for y in self._losses)  # ** raises where * gives inf
+        spread = sum(
+            (y - mean) * (y - mean) for y in self._losses
+        )  # ** raises on overflow; * gives inf
         error = sqrt(max(0.0, spread - slope * slope * squares) / (count - 2) / squares)
         if abs(slope) <= SURE_ERRORS * error or abs(slope) * count <= LEVEL_PART * abs(mean):
             return "level"
@@ -126,19 +130,20 @@ class LossWindow:
 
 
 JOBS_KEPT: Final = 64
-"""Jobs whose smoothed loss is still known after they have ended."""
+"""Number of jobs whose smoothed loss is retained after they end."""
 
 
 class RoundTotals(msgspec.Struct, dict=True):
-    """Totals over all rounds that this node saw decided in this life; they only grow.
+    """Monotonic counters over all rounds committed during this incarnation of the node.
 
-    ``samples`` are those of all nodes. The rest is this node's own part, of rounds and evaluations,
-    as it reported it: known one entry later. ``transfer_us`` is from the end of its computation to
-    the last byte of the result, ``wait_us`` the part of it in which nothing had come yet.
+    ``samples`` covers all nodes. The times and ``sent_bytes`` are this node's own, for rounds and
+    evaluations, taken from its reports, which are committed one entry later. ``transfer_us`` is the
+    time from the end of its computation to the last byte of the result, and ``wait_us`` is the part
+    of that time before anything arrived.
 
-    Beside them is what people are shown of the newest rounds, because a single one says little:
-    ``work`` for all nodes, ``losses`` by job. ``shown`` works that out: rounds may follow each
-    other within milliseconds, and nobody looks so often.
+    ``work`` (for all nodes) and ``losses`` (per job) are averages over recent rounds for display,
+    since a single round is noisy. ``shown`` computes them on demand, because rounds can be
+    milliseconds apart and the status is read far less often.
     """
 
     rounds: int = 0
@@ -151,13 +156,13 @@ class RoundTotals(msgspec.Struct, dict=True):
     losses: dict[JobId, SmoothedLoss] = {}
 
     def __post_init__(self) -> None:
-        """Begin with nothing seen; this is no field, and no part of the status."""
+        """Create the sliding windows, which are not fields and so not part of the status."""
         self._job: JobId | None = None
         self._times = WorkTimes()
         self._window = LossWindow(0)
 
     def committed(self, entry: Entry, me: NodeId) -> None:
-        """Take in a decided entry of the log."""
+        """Add a committed log entry to the totals."""
         if entry.kind.trains and entry.job is not None and entry.outcome is not None:
             losses = _losses_of(entry)
             self.rounds += len(losses)
@@ -171,7 +176,7 @@ class RoundTotals(msgspec.Struct, dict=True):
                 self.sent_bytes += report.sent_bytes
 
     def shown(self) -> Self:
-        """Return the totals with ``work`` and ``losses`` as of the newest round."""
+        """Update ``work`` and ``losses`` to the latest round and return the totals."""
         self.work = self._times.shown()
         self._show_loss()
         return self
@@ -179,8 +184,8 @@ class RoundTotals(msgspec.Struct, dict=True):
     def _keep(
         self, spec: JobSpec, reports: Sequence[RoundReport], losses: Sequence[tuple[float, float]]
     ) -> None:
-        """Take in what a round tells of its job and of the nodes' time."""
-        if spec.id != self._job:  # one runs at a time
+        """Add an entry's reports and losses to the sliding windows."""
+        if spec.id != self._job:  # only one job runs at a time
             self._show_loss()
             self._job = spec.id
             self._times, self._window = WorkTimes(), LossWindow(spec.rounds_per_epoch)
@@ -198,9 +203,10 @@ class RoundTotals(msgspec.Struct, dict=True):
 
 
 def _losses_of(entry: Entry) -> list[tuple[float, float]]:
-    """Return the mean loss of each round that an entry has decided, and its weight.
+    """Return the mean loss and the weight of each round that an entry commits.
 
-    The weight is the program's, or else the number of samples that the loss covers.
+    The weight is the one that the program reported, or else the number of samples that the loss
+    covers.
     """
     job, outcome = entry.job, entry.outcome
     if job is None or outcome is None:
