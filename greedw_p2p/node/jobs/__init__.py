@@ -1,1 +1,1 @@
-"""What users ask of jobs, and whose workers can do it."""
+"""Job control on a node: user requests, job data, failed workers and work stealing."""

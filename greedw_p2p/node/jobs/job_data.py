@@ -1,15 +1,15 @@
-"""The data of jobs: from whom this node fetches what it lacks, and who else lacks it.
+"""Fetching of job data: source selection, and tracking of the nodes that lack the data.
 
 Rules:
 
-1. Who lacks a job's data asks those first of whom it knows that they have it, the nearest first.
-   The shell fetches, verifies, and says what has come of it.
-2. A holder that fails is asked again when all have failed, after a pause. One that gave other data
-   than the job's is not.
-3. A job that has not begun is refused here when nothing has come for a while. One that runs can
-   wait for its data as long as it runs.
-4. Each node tells the members how far it is. A job does not wait for long for it, if the others are
-   a quorum: then it begins without the node, which catches up with it as a newcomer does.
+1. A node that lacks a job's data first asks the peers that are known to have it, nearest first. The
+   daemon downloads and verifies the data, and reports the outcome.
+2. A failed source is retried after a pause, once all sources have failed. A source that delivered
+   the wrong data is never retried.
+3. This node refuses a job that has not started if no bytes arrive for ``GIVEN_UP_US``. For a
+   running job, it keeps trying until the job ends.
+4. Each node reports its progress to the members. If the others are a quorum, a job waits only
+   ``PATIENCE_US`` and then starts without the node, which catches up like a joining node.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,22 +32,22 @@ from greedw_p2p.sizes import shown_size
 from greedw_p2p.wire.messages import DataLacking
 
 PATIENCE_US: Final = 5_000_000
-"""How long a job's beginning waits for data: less than a newcomer needs to catch up."""
+"""Time that a job's start waits for data. It is less than a joining node needs to catch up."""
 
 AGAIN_US: Final = 2_000_000
-"""Pause when all who could have the data have failed."""
+"""Pause after all possible sources have failed."""
 
 GIVEN_UP_US: Final = 20_000_000
-"""Without a byte; then a job that has not begun is refused for want of data."""
+"""Time without progress after which a job that has not started is refused for lack of data."""
 
 TELL_US: Final = 4 * TICK_US
 FORGET_US: Final = 5 * TELL_US
-"""How often a node says that it lacks data, and after which silence that is not believed."""
+"""Interval of a node's progress reports, and the time after which a report expires."""
 
 
 @dataclass(slots=True)
 class _Search:
-    """What this node does about data that it lacks."""
+    """State of this node's download of one job's data."""
 
     hint: NodeId
     began_us: int
@@ -65,32 +65,35 @@ class _Search:
 
 @dataclass(frozen=True, slots=True)
 class _Lack:
-    """What another node has told."""
+    """A node's newest report that it lacks data."""
 
     message: DataLacking
     heard_us: int
 
 
 class JobData:
-    """Seeks data for the jobs here, and knows who else does."""
+    """Fetches missing job data, and tracks which other nodes are fetching it."""
 
     def __init__(self, context: Context, runs: Callable[[JobId], bool]) -> None:
-        """``runs`` tells whether a job is in the log, and has not ended."""
+        """Initialize the tracker.
+
+        ``runs`` returns whether a job is in the log and has not ended.
+        """
         self._context = context
         self._runs = runs
         self._searches: dict[JobId, _Search] = {}
         self._lacks: dict[JobId, dict[MemberId, _Lack]] = {}
 
-    # -- what happens ---------------------------------------------------------------------------
+    # -- events ---------------------------------------------------------------------------------
 
     def handle(self, event: DataEvent) -> None:
-        """Handle what the shell says of data that is missing here."""
+        """Handle the daemon's report about missing data."""
         search = self._searches.get(event.job)
         match event:
             case DataMissing():
                 self._begin(event)
             case _ if search is None:
-                pass  # it was given up meanwhile
+                pass  # the download was aborted in the meantime
             case DataComing(came=came, nbytes=nbytes):
                 if came != search.came:
                     search.moved_us = self._context.now_us
@@ -104,7 +107,7 @@ class JobData:
                 self._end(job, search)
 
     def tick(self) -> None:
-        """Ask again, give up, and tell the members."""
+        """Retry or abort downloads, report progress, and expire the reports of other nodes."""
         now_us = self._context.now_us
         for job in sorted(self._searches):
             search = self._searches[job]
@@ -120,7 +123,7 @@ class JobData:
                 del self._lacks[job]
 
     def on_lacking(self, sender: MemberId, message: DataLacking) -> None:
-        """Note that a node lacks the data of a job, or lacks it no more."""
+        """Record that a node lacks a job's data, or has stopped fetching it."""
         lacks = self._lacks.setdefault(message.job, {})
         before = lacks.pop(sender, None)
         if not message.lacks:
@@ -136,18 +139,18 @@ class JobData:
                 size=shown_size(message.nbytes),
             )
 
-    # -- who lacks what -------------------------------------------------------------------------
+    # -- queries --------------------------------------------------------------------------------
 
     def is_lacking(self, job: JobId, member: MemberId) -> bool:
-        """Tell whether a member fetches the data of a job."""
+        """Return whether a member is fetching a job's data."""
         return member in self._lacks.get(job, {})
 
     def is_coming(self, job: JobId) -> bool:
-        """Tell whether any node fetches the data of a job."""
+        """Return whether any node is fetching a job's data."""
         return bool(self._lacks.get(job))
 
     def text_of(self, job: JobId) -> str:
-        """Say who lacks the data of a job and how far that is; empty if nobody does."""
+        """Describe which nodes lack a job's data and their progress; empty if none does."""
         lacks = self._lacks.get(job, {})
         if not lacks:
             return ""
@@ -160,7 +163,7 @@ class JobData:
         size = shown_size(max(lack.message.nbytes for lack in lacks.values()))
         return f"{who} the data: sending {size} to {names}, {percent} % done"
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _begin(self, event: DataMissing) -> None:
         context, is_new = self._context, event.job not in self._searches
@@ -175,7 +178,7 @@ class JobData:
             self._tell(event.job, search)
 
     def _seek(self, job: JobId, search: _Search) -> None:
-        """Have the data fetched from the next node that may have it, if there is one."""
+        """Fetch from the next candidate source. If none is left, abort or schedule a retry."""
         context = self._context
         holders = self._holders(job, search)
         search.holder = holders[0].node if holders else None
@@ -188,12 +191,12 @@ class JobData:
             search.again_us = context.now_us + AGAIN_US
 
     def _is_in_vain(self, search: _Search) -> bool:
-        """Tell whether to give up; at once where nobody is known to have the data."""
+        """Return whether to abort: after the timeout, or immediately if no source is known."""
         is_over = self._context.now_us - search.moved_us >= GIVEN_UP_US
         return is_over or search.hint == self._context.me.node
 
     def _holders(self, job: JobId, search: _Search) -> Sequence[MemberId]:
-        """Return whom to ask: those that have the data for sure, then who may have it."""
+        """Return the candidate sources: first those known to have the data, then the others."""
         context = self._context
         likely: list[MemberId] = []
         others: list[MemberId] = []
@@ -208,15 +211,16 @@ class JobData:
         return [*nearest_first(links, me, likely), *nearest_first(links, me, others)]
 
     def _fail(self, search: _Search, event: DataNotFetched) -> None:
-        """Go on with another holder."""
+        """Record a failed source and try the next one."""
         if event.holder != search.holder:
             return
         (search.wrong if event.is_wrong else search.failed).add(event.holder)
         name = self._context.name_of(event.holder)
         if not search.why or event.holder == search.hint or event.is_wrong:
-            search.why = f"{name}: {event.reason}"  # the others may never have had it
+            search.why = f"{name}: {event.reason}"  # other sources may never have had the data
         self._seek(event.job, search)
-        # Others may never have had any. Who should is asked again and again, but told of once.
+        # Other sources may never have had the data. The expected source is retried repeatedly, but
+        # its failure is logged only once.
         is_news = event.holder == search.hint and not search.has_hint_failed
         search.has_hint_failed |= is_news
         if event.is_wrong or search.came or is_news:
@@ -250,12 +254,12 @@ class JobData:
         self._send(DataLacking(job, search.came, search.nbytes, lacks=True))
 
     def _send(self, message: DataLacking) -> None:
-        """Tell all members, and note it here in the same way."""
+        """Send a message to all members, including this node."""
         me, config = self._context.id, self._context.config
         members = () if config is None else config.ids
         self._context.out.send_all(members if me in members else (*members, me), message)
 
 
 def listed(names: Sequence[str]) -> str:
-    """Return ``a``, ``a and b``, ``a, b and c``."""
+    """Join names as ``a``, ``a and b``, or ``a, b and c``."""
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)

@@ -1,4 +1,4 @@
-"""What people are told when a job begins and when it ends."""
+"""Log events for the start and the end of a job."""
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import JobId
@@ -8,7 +8,7 @@ from greedw_p2p.node.effects import Severity
 
 
 def note_beginning(context: Context, spec: JobSpec, config: Config) -> None:
-    """Tell that a job has entered the log, and how many members it does not leave out."""
+    """Log that a job has entered the log, with the number of members that it includes."""
     context.out.note(
         Severity.INFO,
         "job started",
@@ -19,7 +19,7 @@ def note_beginning(context: Context, spec: JobSpec, config: Config) -> None:
 
 
 def note_end(context: Context, ended: JobState | None) -> None:
-    """Tell how a job has ended, loudly if it is to be looked after."""
+    """Log the end of a job, as an error if the job failed or paused."""
     if ended is None:
         return
     context.out.note(
@@ -34,10 +34,12 @@ def note_end(context: Context, ended: JobState | None) -> None:
 
 
 def note_missing_state(context: Context, job: JobId, reason: str) -> None:
-    """Tell that this node goes on without the last state of a job that has ended."""
+    """Log that this node continues without the final state of an ended job."""
     context.out.note(
         Severity.WARNING,
         "last state missing",
         job=job,
-        reason=f"{reason}; export or resume {job} on another member, for what is here is older",
+        reason=(
+            f"{reason}; export or resume {job} on another member, because the local state is older"
+        ),
     )

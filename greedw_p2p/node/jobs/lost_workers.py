@@ -1,8 +1,8 @@
-"""Members that the running job goes on without: their worker has failed, or they are left out.
+"""Members that do not compute the running job: excluded, or with a failed worker.
 
-Who loses its worker for good says so to the leader, again and again, for another one may lead.
-What it lacked may be there later, such as its owner's word: then it catches up with the job, and
-is counted again as soon as it can compute.
+A node whose worker has failed permanently reports that to the leader every tick, because the leader
+may change. The cause may be resolved later, for example when the machine's owner grants the program
+permission. The node then catches up with the job, and counts again as soon as it can compute.
 """
 
 from collections.abc import Callable, Collection
@@ -18,7 +18,7 @@ from greedw_p2p.wire.messages import Propose, RequestKind
 
 
 class LostWorkers:
-    """Tells the leader of this node's lost worker; the leader's knows of those of all."""
+    """Reports this node's worker failure. On the leader, tracks the failures of all members."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -26,7 +26,7 @@ class LostWorkers:
         self._told: dict[JobId, dict[MemberId, str]] = {}
 
     def lose(self, job: JobId, why: str) -> None:
-        """Go on without the job's worker, and tell the leader."""
+        """Record that the job's worker has failed permanently, and notify the leader."""
         # Every message that quotes the reason already says that the worker has failed.
         why = why.removeprefix(f"worker of job {job} failed: ")[:4000]
         self._mine = (job, why)
@@ -37,7 +37,7 @@ class LostWorkers:
         self.tick()
 
     def may_load(self, job: JobId) -> None:
-        """Begin anew with a job that could not be loaded here: what it lacked is there."""
+        """Retry a job that failed to load on this node, because the cause has been resolved."""
         context = self._context
         running = self._running()
         if running is None or running.spec.id != job or context.lost_job != job:
@@ -50,7 +50,7 @@ class LostWorkers:
         context.out.note(Severity.INFO, "job is loaded after all", job=job)
 
     def tick(self) -> None:
-        """Repeat to the leader what has become of this node's worker."""
+        """Resend this node's worker failure to the leader."""
         context, running = self._context, self._running()
         if self._mine is None or context.leader is None or not context.is_member:
             return
@@ -60,7 +60,7 @@ class LostWorkers:
             context.out.send(context.leader, propose)
 
     def on_told(self, sender: MemberId, message: Propose) -> None:
-        """Remember who cannot compute any more, and tell of it once."""
+        """Record a member's worker failure, and log it once."""
         running = self._running()
         if running is None or running.spec.id != message.job:
             return
@@ -74,7 +74,7 @@ class LostWorkers:
         told[sender] = message.reason
 
     def all(self) -> dict[MemberId, str]:
-        """Return which members do not compute the running job any more, or never will, and why."""
+        """Return the members that are excluded from the running job or failed, with reasons."""
         running, config = self._running(), self._context.config
         if running is None or config is None:
             return {}
@@ -98,12 +98,12 @@ class LostWorkers:
         return grouped(Fault.parse(why, name) for name, why in named)
 
     def summary(self, job: JobState) -> str:
-        """Return why members do not compute the job: each error once, then those left out."""
+        """Return why members do not compute the job: each error once, then the excluded members."""
         left_out = (why for m, why in self.all().items() if self._context.leaves_out(m.node))
         return "\n".join((*map(str, job.with_earlier_machines(self.faults())), *left_out))
 
     def committed(self, job: JobState, *, begins: bool) -> None:
-        """Note that a job begins without this node, or that one has ended."""
+        """Record that a job starts without this node, or discard the failures of an ended job."""
         context = self._context
         if begins and context.leaves_out(context.me.node):
             context.lost_job, context.why_lost = job.spec.id, WHY
@@ -113,7 +113,7 @@ class LostWorkers:
                 self._mine = None
 
     def _computes_again(self, member: MemberId) -> bool:
-        """Tell whether a member says that it can, after it had said that it cannot."""
+        """Return whether a member that reported a failure is able to compute again."""
         if member == self._context.id:
             return self._context.is_capable
         peer = self._context.peers.get(member)
@@ -130,7 +130,7 @@ WHY: Final = "it was started without this machine (--without)"
 def too_few_left(
     config: Config, without: Collection[NodeId], name_of: Callable[[NodeId], str]
 ) -> str:
-    """Say why a job cannot do without some nodes; empty if the members that are left suffice."""
+    """Return why a job cannot exclude the given nodes; empty if the rest are a quorum."""
     left = [member for member in config.ids if member.node not in without]
     if config.is_quorum(left):
         return ""

@@ -14,17 +14,18 @@ from greedw_p2p.node.jobs.job_data import listed
 from greedw_p2p.node.jobs.lost_workers import too_few_left
 
 TOGETHER_US: Final = 2_000_000
-"""How long the leader waits for any other member's answer after the first refusal."""
+"""Time that the leader waits for the other members' answers after the first refusal."""
 
 LOADING_US: Final = 60_000_000
-"""How long it waits for members that are loading a user's program or data. A member without
-consent refuses at once, but a missing file shows only after PyTorch has been imported."""
+"""Time that the leader waits for members that are loading a user's program or data. A member
+without program permission refuses immediately, but a missing file is detected only after PyTorch
+has been imported."""
 
 _AROUND_CHARS: Final = 100
-"""What stands around a reason, beside names."""
+"""Characters reserved for the text around each reason, excluding the names."""
 
 _UNPACKED: Final = re.compile(r"/[^\s'\"]*/programs/[0-9a-f]{32}/files/")
-"""The folder of a program's files. It is in the state directory, so it differs between members."""
+"""Directory of a program's files. It is in the state directory, so it differs between members."""
 
 
 def needs_all_answers(spec: JobSpec) -> bool:
@@ -34,19 +35,22 @@ def needs_all_answers(spec: JobSpec) -> bool:
 
 @dataclass(slots=True)
 class Refusals:
-    """The members that cannot run a job which is to start, and why."""
+    """The members that cannot run a submitted job, with their reasons."""
 
     reasons: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
     _since_us: int = 0
 
     def add(self, member: MemberId, reason: str, now_us: int) -> None:
-        """Note what a member says."""
+        """Record a member's refusal."""
         if not self.reasons:
             self._since_us = now_us
         self.reasons[member] = reason
 
     def are_due(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
-        """Return whether to decline the job now; ``is_loading`` if an awaited member is."""
+        """Return whether to decline the job now.
+
+        ``is_loading`` means that an awaited member is still loading the job.
+        """
         is_over = now_us - self._since_us >= (LOADING_US if is_loading else TOGETHER_US)
         return bool(self.reasons) and (is_over or not awaited)
 
@@ -58,7 +62,7 @@ class Refusals:
         ending = _way_out(context, spec, origin, self.reasons)
         if awaited and needs_all_answers(spec):
             names = listed(sorted(context.name_of(member.node) for member in awaited))
-            ending = f"\nNot checked, for lack of an answer in time: {names}{ending}"
+            ending = f"\nNot checked (no answer in time): {names}{ending}"
         room = (TEXT_CHARS_MAX - len(ending)) // len(groups)
         lines = [
             f"{names} cannot run it: {reason[: max(room - len(names) - _AROUND_CHARS, 0)]}"
@@ -68,11 +72,12 @@ class Refusals:
 
 
 def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
-    """Merge (name, reason) pairs whose reasons differ only in the member's name or folder."""
+    """Merge (name, reason) pairs that differ only in the member's name or directory."""
     plain = [_UNPACKED.sub("", reason) for _, reason in reasons]
     groups: dict[str, list[tuple[str, str]]] = {}
     for (name, reason), text in zip(reasons, plain, strict=True):
-        # A name may also be a word, such as "a": a text that several members share names none.
+        # A name may also be an ordinary word, such as "a". A text that several members share cannot
+        # contain a member's name.
         own_name = rf"(?:^|(?<=\bon )|(?<=\band )){re.escape(name)}(?=[ :;,.]|$)"
         general = text if plain.count(text) > 1 else re.sub(own_name, "each", text)
         groups.setdefault(general, []).append((name, reason))
@@ -85,7 +90,7 @@ def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
 def _way_out(
     context: Context, spec: JobSpec, origin: MemberId, refused: Collection[MemberId]
 ) -> str:
-    """Say how a job starts without some members, if it is one of trainings and can."""
+    """Return a hint to train without the refusing members, if the job allows that."""
     config = context.config
     can_be_told = spec.kind in {*training_kinds(), PROGRAM} and origin not in refused
     without = {*spec.without, *(member.node for member in refused)}

@@ -1,20 +1,21 @@
-"""Stealing: units that a node has not begun go to those who would be done before it.
+"""Work stealing: a straggler's unstarted units move to nodes that finish them sooner.
 
-Shares are made so that all are done together. A node that becomes slow in the middle of a round
-would hold everybody up; the shares of the next round follow, those of this one do not. So:
+Shares are sized so that all nodes finish together. A node that slows down in the middle of a round
+would delay all others, because only the shares of later rounds adapt. The protocol:
 
-1. Each node looks now and then how far its worker is. Who will be late by a fifth of the round
-   or more shares the units that it has not begun out anew, by the same rule as plans do, and tells
-   each node that would get some of them (``FellBehind``).
-2. That node keeps its own share open, asks for them (``TakeUnits``) and gets them, or what is left
-   of them (``UnitsCeded``). Who is asked takes them from its own worker first, so a unit is never
-   begun at both ends.
-3. Nothing here is agreed on, and no result depends on it being right: who has computed which units
-   is told with the sums, and a round in which they do not come out exactly once is not accepted.
-4. Whoever asked and hears nothing cannot know whether units are its own now. It breaks the attempt,
-   with its share still held so that no sum leaves without them, and nobody steals in a later
-   attempt at the same entry: that one is sure to end.
-5. Nobody steals while it waits for an answer, and nobody takes units who is late itself.
+1. Each node periodically checks its worker's progress. If it will be late by at least a fifth of
+   the round, it redistributes its unstarted units with the planner's rule, and notifies each node
+   that would get some (``FellBehind``).
+2. A notified node holds its own share open, requests the units (``TakeUnits``), and receives those
+   that are still unstarted (``UnitsCeded``). The straggler first removes them from its own worker,
+   so a unit is never started on both nodes.
+3. No consensus is involved, and correctness does not depend on this protocol. The partial sums list
+   the units that each node computed, and a round is accepted only if it covers every unit exactly
+   once.
+4. A node whose request is not answered cannot know whether it owns the units. It aborts the attempt
+   while its share is still held, so that no partial sum is sent without them. Later attempts at the
+   same entry do not steal, which guarantees that they end.
+5. A node does not steal while it waits for an answer, or if it is late itself.
 """
 
 from dataclasses import dataclass
@@ -28,28 +29,29 @@ from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.wire.messages import FellBehind, StealingMessage, TakeUnits, UnitsCeded
 
 LATE_PARTS: Final = 5
-"""Who will be late by a fifth of the round's time gives units away: less may be noise."""
+"""A node cedes units if it will be late by a fifth of the round time. Less may be noise."""
 
 LAGGING_PARTS: Final = 10
-"""And only who is a tenth of that time behind by now, since one slow block tells little of the
-next; and only if it would be done a tenth of that time earlier."""
+"""The node must also be a tenth of the round time behind already, because one slow block does not
+predict the next. Ceding must save at least a tenth of the round time."""
 
 SILENT_PARTS: Final = 4
-"""Who said so says it again after a quarter of the round's time at the earliest."""
+"""A straggler repeats its notice after a quarter of the round time at the earliest."""
 
 ASKING_US: Final = 2_000
-"""What it takes until the first unit is begun elsewhere: a notice, a question and its answer."""
+"""Delay until another node starts the first stolen unit: the notice, the request and the reply."""
 
 ANSWER_US: Final = 1_000_000
-"""How long an answer is waited for. The connection stands, or the attempt would have ended."""
+"""Timeout for a reply. The connection is up, or the attempt would have been aborted."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShareProgress:
-    """How far a worker is: ``left`` units are not begun.
+    """A worker's progress in its share, of which ``left`` units are unstarted.
 
-    It began the share at ``opened_us``, and after ``done`` units, at ``began_us``, a block of so
-    many; ``unit_ns`` is the pace of the block before, 0 in the first one.
+    The worker started the share at ``opened_us``. After ``done`` units, at ``began_us``, it started
+    the current block of ``block`` units. ``unit_ns`` is the time per unit in the previous block,
+    and 0 during the first block.
     """
 
     left: int
@@ -61,36 +63,36 @@ class ShareProgress:
 
 
 class OpenShare(Protocol):
-    """The units of this node's share, from which its worker takes one block after the other.
+    """This node's share of units, which its worker consumes block by block.
 
-    Every call is decided at once, against whatever the worker does at that moment. Units are
-    counted from the first one of the round.
+    Every call is non-blocking and atomic with respect to the worker. Units are counted from the
+    first unit of the round.
     """
 
     def progress(self) -> ShareProgress | None:
-        """Tell how far the worker is; None before it begins and once it is in its last block."""
+        """Return the worker's progress; None before it starts and during its last block."""
         ...
 
     def hold(self) -> bool:
-        """Have the worker begin no last block until ``release``; False if it has begun it."""
+        """Keep the worker from starting its last block until ``release``; False if too late."""
         ...
 
     def release(self) -> None:
-        """Let the worker end the share."""
+        """Allow the worker to finish the share."""
         ...
 
     def cede(self, units: int) -> UnitRun | None:
-        """Take at most so many units off the end and return them; None if it cannot be."""
+        """Remove up to ``units`` units from the end and return them; None if impossible."""
         ...
 
     def add(self, run: UnitRun) -> bool:
-        """Add units to a share that is held; False if the worker has ended it."""
+        """Add units to a held share. Return False if the worker has finished the share."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Tell:
-    """Send a message to a participant."""
+    """Action: send a message to a participant."""
 
     to: MemberId
     message: StealingMessage
@@ -98,7 +100,7 @@ class Tell:
 
 @dataclass(frozen=True, slots=True)
 class BreakOff:
-    """Give the attempt up: nobody can tell whose some units are."""
+    """Action: abort the attempt, because the owner of some units is unknown."""
 
     peer: NodeId
     reason: str
@@ -108,7 +110,7 @@ Action = Tell | BreakOff
 
 
 class Stealing:
-    """One node's part in moving units between the participants of an attempt."""
+    """One node's side of work stealing between the participants of an attempt."""
 
     def __init__(
         self, me: MemberId, order: BeginAttempt, division: Division, share: OpenShare
@@ -118,40 +120,40 @@ class Stealing:
         self._division = division
         self._share = share
         self._late_us = 0
-        """By how much later it will be done for units that it took over."""
+        """Extra time that this node needs for the units that it has stolen."""
 
         self._silent_until_us = 0
-        """When it may say again that it fell behind: who could take units has heard it."""
+        """Earliest time of the next ``FellBehind``; the nodes that could help have the last one."""
 
         self._portions: dict[NodeId, int] = {}
-        """Units that others were told of, and have not asked for yet."""
+        """Number of units offered to each node that has not requested them yet."""
 
         self._asked: tuple[MemberId, int] | None = None
-        """Who was asked for units, and until when its answer is waited for."""
+        """The node from which units were requested, and the deadline for its reply."""
 
         self._questions = 0
         self._answered: dict[NodeId, int] = {}
-        """The newest question of each other node that was answered."""
+        """Number of the newest answered request of each node."""
 
     @property
     def look_every_us(self) -> int:
-        """How often ``look`` is to be called."""
+        """Interval at which ``look`` must be called."""
         return self._division.due_us // 16
 
     def end(self) -> None:
-        """Let the own share end as it is: the attempt is over."""
+        """Release this node's share unchanged, because the attempt has ended."""
         if self._asked is not None:
             self._asked = None
             self._share.release()
 
     def look(self, now_us: int) -> list[Action]:
-        """See whether the worker is late, or an answer."""
+        """Check whether the worker is late, or a reply is overdue."""
         if self._asked is not None:
             peer, until_us = self._asked
             if now_us < until_us:
                 return []
             self._asked = peer, now_us + ANSWER_US
-            return [BreakOff(peer.node, "it did not say which units it has ceded")]
+            return [BreakOff(peer.node, "it did not report which units it ceded")]
         progress = self._share.progress()
         if progress is None or not progress.left or now_us < self._silent_until_us:
             return []
@@ -161,7 +163,7 @@ class Stealing:
         return self._offer(progress, now_us)
 
     def on_message(self, sender: MemberId, message: StealingMessage, now_us: int) -> list[Action]:
-        """Handle a message of another participant; one of another attempt says nothing here."""
+        """Handle a participant's message. Messages of other attempts are ignored."""
         order = self._order
         attempt = (order.lineage, order.index, order.ballot)
         told = (message.lineage, message.index, message.ballot)
@@ -182,12 +184,12 @@ class Stealing:
                 return self._take(sender, UnitRun(start, units))
 
     def _pace_ns(self, progress: ShareProgress, now_us: int) -> int:
-        """Return what a unit takes here now: as in the block before, or longer if this one does."""
+        """Return the time per unit: that of the previous block, or more if this block is slower."""
         before = progress.unit_ns or self._division.paces[self._me][1]
         return max(before, (now_us - progress.began_us) * 1000 // progress.block)
 
     def _ends_us(self, progress: ShareProgress, now_us: int) -> tuple[int, int]:
-        """Return when the block in progress will be done, and when all will."""
+        """Return the predicted end times of the current block and of the whole share."""
         pace_ns = self._pace_ns(progress, now_us)
         block_us = max(progress.began_us + progress.block * pace_ns // 1000, now_us)
         return block_us, block_us + progress.left * pace_ns // 1000
@@ -205,7 +207,7 @@ class Stealing:
         )
 
     def _offer(self, progress: ShareProgress, now_us: int) -> list[Action]:
-        """Share out anew what is not begun, and tell who would get some of it."""
+        """Redistribute the unstarted units, and notify the nodes that would get some."""
         division = self._division
         nodes = tuple(division.paces)
         block_us, ends_us = self._ends_us(progress, now_us)
@@ -229,7 +231,7 @@ class Stealing:
         return [Tell(member, notice) for member in order.participants if member.node in given]
 
     def _ask(self, sender: MemberId, ends_us: int, now_us: int) -> list[Action]:
-        """Ask for units, if this node will be done earlier and can still add any."""
+        """Request units if this node will finish earlier and its share can still grow."""
         if self._asked is not None:
             return []
         progress = self._share.progress()
@@ -243,17 +245,17 @@ class Stealing:
         return [Tell(sender, TakeUnits(order.lineage, order.index, order.ballot, self._questions))]
 
     def _cede(self, sender: MemberId) -> UnitRun:
-        """Take from the own worker what the sender is to have of it."""
+        """Remove the units that were offered to the sender from this node's share."""
         portion = self._portions.pop(sender.node, 0)
         ceded = self._share.cede(portion) if portion else None
         return UnitRun(0, 0) if ceded is None else ceded
 
     def _take(self, sender: MemberId, run: UnitRun) -> list[Action]:
-        """Add units that are this node's now, and let its worker go on."""
+        """Add the stolen units to this node's share, and release the share."""
         total, grain = self._order.stop - self._order.start, self._division.grain
         fits = not run.start % grain and run.start + run.units <= total
         if run.units and not (fits and self._share.add(run)):
-            reason = f"it ceded {run.units} units from {run.start} on, which cannot be"
+            reason = f"it ceded an invalid range of {run.units} units starting at {run.start}"
             return [BreakOff(sender.node, reason)]
         self._asked = None
         self._share.release()

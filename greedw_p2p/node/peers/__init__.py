@@ -1,1 +1,1 @@
-"""Who is there: connections, silence, measurements, versions, and ways out."""
+"""Peer handling: connections, failure detection, link measurement, leaving, eviction."""

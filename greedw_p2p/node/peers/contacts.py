@@ -1,20 +1,20 @@
-"""Contacts: dialling, heartbeats and gossip, of measurements too.
+"""Peer connections: dialing, heartbeats, and gossip of membership and link measurements.
 
 Rules:
 
-1. Of a pair of nodes the one with the smaller id dials; the other one does after a grace, and a
-   newcomer always does, because nobody knows it yet.
-2. Heartbeats go to the connected peers, as ``membership.heartbeat`` says; they carry the echo that
-   measures round trips.
-3. Over a new connection each side first tells all that it knows of nodes, and what it measured
-   itself: who is connected with everybody then knows everything, and n nodes send n³ figures, not
-   n⁴, to come together. Later news is told a bounded number of times to a few peers a tick, and
-   one full exchange in ``FULL_EXCHANGE_TICKS`` mends losses.
-4. Who was known when this node started, or was left out of its history, is dialled for ever, if
-   only once a minute: two histories of one cluster must find out about each other.
-5. What was measured of a node goes when the node does: of a lost peer what is half done, of one
-   that is no member any more everything. A member takes no word of such a node from others, or
-   they would tell each other of it for ever.
+1. In each pair, the node with the smaller id dials. The other node dials after a grace period. A
+   joining node always dials immediately, because no other node knows it yet.
+2. Heartbeats go to the connected peers on the schedule of ``membership.heartbeat``. They echo the
+   peer's timestamp to measure the round-trip time.
+3. On a new connection, each side sends all its membership updates but only its own link
+   measurements. A fully connected node then knows everything, and forming a cluster of n nodes
+   takes n³ values rather than n⁴. Later updates are retransmitted a bounded number of times, to a
+   few peers per tick. A full exchange every ``FULL_EXCHANGE_TICKS`` repairs losses.
+4. Nodes that were known at startup, or were dropped from this node's history, are dialed
+   indefinitely, at least once a minute. Two histories of one cluster must discover each other.
+5. Incomplete measurements of a peer are discarded when it disconnects, and all its measurements
+   when it is removed. Members ignore gossiped measurements of a removed node, which would otherwise
+   circulate forever.
 """
 
 from dataclasses import dataclass, field
@@ -37,10 +37,10 @@ from greedw_p2p.wire.messages import CatchUp, Gossip
 DIAL_GRACE_TICKS = 4
 DIAL_BACKOFF_TICKS_MAX = 16
 DIAL_TRIES_MAX = 10
-"""Tries at a node that is no member; members are tried for ever."""
+"""Maximum number of attempts to dial a non-member. Members are dialed indefinitely."""
 
 TRACE_EVERY_US = 60_000_000
-"""Between tries at a node that once belonged to this one's cluster (rule 4)."""
+"""Interval between attempts to dial a former member of this cluster (rule 4)."""
 
 GOSSIP_FANOUT = 3
 FULL_EXCHANGE_TICKS = 40
@@ -49,7 +49,7 @@ CELLS_PER_MESSAGE = 256
 
 @dataclass(slots=True)
 class _Target:
-    """A node to be connected with, and when to try next."""
+    """A node to connect to, and the time of the next attempt."""
 
     member: Member
     next_us: int
@@ -58,7 +58,7 @@ class _Target:
 
 @dataclass(slots=True)
 class _Clockwork:
-    """Echo of one peer's clock: its newest stamp, and when it came in."""
+    """A peer's newest heartbeat timestamp and its arrival time, for the echo."""
 
     stamp_us: int = 0
     received_us: int = 0
@@ -71,7 +71,7 @@ class _Memory:
 
 
 class Contacts:
-    """Keeps this node connected and heard."""
+    """Dials peers and exchanges heartbeats and gossip with them."""
 
     def __init__(self, context: Context, measuring: Measuring) -> None:
         self._context = context
@@ -84,7 +84,7 @@ class Contacts:
             self._want(member)
 
     def tick(self) -> None:
-        """Do what each tick asks for."""
+        """Update the dial targets, then dial, send heartbeats, gossip and request entries."""
         self._ticks += 1
         self._collect_targets()
         self._forget_strangers()
@@ -96,7 +96,7 @@ class Contacts:
         self._ask_for_entries()
 
     def connected(self, member: Member) -> None:
-        """Greet a peer over a new connection."""
+        """Send the first heartbeat and gossip on a new connection."""
         context = self._context
         context.roster.saw(member)
         self._want(member)
@@ -106,11 +106,11 @@ class Contacts:
         context.out.send(member.id, Gossip(context.roster.everything(), own, answer=False))
 
     def disconnected(self, peer: MemberId) -> None:
-        """Forget the clock that was read over the connection."""
+        """Discard the timestamp that was received on the closed connection."""
         self._memory.clocks.pop(peer, None)
 
     def dial_failed(self, node: NodeId) -> None:
-        """Wait longer before the next try."""
+        """Schedule the next attempt with exponential backoff and jitter."""
         target = self._memory.targets.get(node)
         if target is not None:
             target.failures += 1
@@ -120,7 +120,7 @@ class Contacts:
             target.next_us = self._context.now_us + wait_us + self._context.rng.randrange(TICK_US)
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
-        """Take the round trip from the echo, and remember the stamp to echo."""
+        """Measure the round-trip time from the echo, and store the timestamp to echo back."""
         now_us = self._context.now_us
         if heartbeat.echo_us:
             rtt_us = now_us - heartbeat.echo_us - heartbeat.held_us
@@ -130,7 +130,7 @@ class Contacts:
         self._memory.clocks[sender] = _Clockwork(heartbeat.sent_us, now_us)
 
     def on_gossip(self, sender: MemberId, gossip: Gossip) -> None:
-        """Merge what a peer knows, and answer if it asks."""
+        """Merge a peer's gossip, and reply with the full state if the peer requests it."""
         context = self._context
         for member in context.roster.merge(gossip.rumours):
             self._want(member)
@@ -139,18 +139,18 @@ class Contacts:
             self._tell_everything(sender, answer=False)
 
     def publish_measurements(self) -> None:
-        """Bring the table up to date and tell the others; the next attempt takes the news along."""
+        """Add this node's measurements to the link table, for gossip and the next attempt."""
         self._take_in(self._measuring.cells())
 
     def _take_in(self, cells: tuple[LinkCell, ...]) -> None:
-        """Merge cells, and tell those on that are news."""
+        """Merge cells into the link table, and queue the new ones for gossip."""
         news = self._context.links.merge(cells)
         self._context.ages.heard(news, self._context.now_us)
         for cell in news:
             self._cell_news.put((cell.writer, cell.peer), cell)
 
     def _want(self, member: Member) -> None:
-        """Take a node up as one to be connected with, at its newest address."""
+        """Add a node to the dial targets, or update it to its newest incarnation."""
         context = self._context
         if member.node == context.me.node:
             return
@@ -164,7 +164,7 @@ class Contacts:
             target.failures = 0
 
     def _collect_targets(self) -> None:
-        """Want every member; forget strangers that never answer or have left."""
+        """Add all members as targets; drop non-members that have left or never respond."""
         config = self._context.config
         for member in () if config is None else config.members:
             self._want(member)
@@ -182,17 +182,20 @@ class Contacts:
                 self._measuring.forget(node)
 
     def _is_wanted(self, node: NodeId) -> bool:
-        """Tell whether this node cannot do without another one: a member, or anybody's help."""
+        """Return whether to keep dialing a node at the normal rate.
+
+        This applies to every member, and to every node while this node is not a member.
+        """
         config = self._context.config
         return not self._context.is_member or (config is not None and config.find(node) is not None)
 
     def _traces(self) -> frozenset[NodeId]:
-        """Return who once belonged to this node's cluster, as far as it knows (rule 4)."""
+        """Return the nodes that are known to have belonged to this cluster (rule 4)."""
         known = (*self._context.boot.contacts, *self._context.durable.left_out)
         return frozenset(member.node for member in known)
 
     def _forget_strangers(self) -> None:
-        """Keep the roster within one message; members and who is connected stay in it."""
+        """Trim the roster to fit into one message, keeping members and connected peers."""
         context = self._context
         config = context.config
         spare = len(context.roster) - MEMBERS_MAX
@@ -209,7 +212,7 @@ class Contacts:
                 return
 
     def _forget_measurements(self) -> None:
-        """Drop what is half done with lost peers, and now and then all of nodes that have gone."""
+        """Discard incomplete measurements of lost peers, and periodically all of removed nodes."""
         for node in sorted(self._memory.targets):
             peer = self._context.peers.find(node)
             if peer is None or not peer.connected:
@@ -223,7 +226,7 @@ class Contacts:
         return frozenset((*self._memory.targets, self._context.me.node))
 
     def _of_known_nodes(self, cells: tuple[LinkCell, ...]) -> tuple[LinkCell, ...]:
-        """Return the cells to take in; a newcomer, which knows nobody yet, takes all."""
+        """Return the cells between known nodes. A joining node knows no nodes yet and takes all."""
         if not self._context.is_member:
             return cells
         known = self._known_nodes()
@@ -235,12 +238,13 @@ class Contacts:
             peer = context.peers.find(node)
             if (peer is not None and peer.connected) or context.now_us < target.next_us:
                 continue
-            # Counts as a failure until it succeeds, so that a lost answer is tried again too.
+            # Count the attempt as failed until it succeeds, so that it is also retried if no result
+            # arrives.
             self.dial_failed(node)
             context.out.emit(Dial(node, target.member.address))
 
     def send_heartbeats(self) -> None:
-        """Tell every connected peer how this node is, now."""
+        """Send a heartbeat to every connected peer immediately."""
         heartbeat = self._heartbeat()
         for peer in self._connected():
             self._context.out.send(peer.member.id, self._echoing(heartbeat, peer.member.id))
@@ -253,11 +257,11 @@ class Contacts:
             self._context.out.send(peer, self._echoing(heartbeat, peer))
 
     def send_heartbeat(self, to: MemberId) -> None:
-        """Tell one peer how this node is, now."""
+        """Send a heartbeat to one peer immediately."""
         self._context.out.send(to, self._echoing(self._heartbeat(), to))
 
     def _echoing(self, heartbeat: Heartbeat, peer: MemberId) -> Heartbeat:
-        """Return a heartbeat with the echo of a peer's clock."""
+        """Return the heartbeat with an echo of the peer's newest timestamp."""
         clock = self._memory.clocks.get(peer)
         if clock is None or not clock.stamp_us:
             return heartbeat
@@ -310,7 +314,7 @@ class Contacts:
                 context.out.send(peer.member.id, Gossip(rumours, cells, answer=False))
 
     def _tell_everything(self, to: MemberId, *, answer: bool) -> None:
-        """Send all that is known, in messages of bounded size; only the last asks for an answer."""
+        """Send all known state in messages of bounded size. Only the last may request a reply."""
         context = self._context
         cells = context.links.cells()
         pieces = [
@@ -323,7 +327,7 @@ class Contacts:
         context.out.send(to, Gossip(context.roster.everything(), last, answer))
 
     def _ask_for_entries(self) -> None:
-        """Ask the peer that is furthest ahead for what this node lacks."""
+        """Request missing log entries from the peer that is furthest ahead."""
         context = self._context
         mine = -1 if context.ledger is None else context.ledger.index
         ahead = [

@@ -1,10 +1,10 @@
-"""Departure: how a node leaves, and when it may stop.
+"""Graceful leave: the conditions under which a leaving node may stop.
 
-A member that leaves keeps voting and serving until its removal is committed and a quorum of those
-who stay know it; only then does it stop, so that nobody is left without the entry that removed it.
-The only member stays while others that it hears wait to be admitted: nobody else could let them in.
-A node that has restarted, and whose former life is a member still, stays until the others can go on
-without it: where they are no quorum, they need its word that the former life is over.
+A leaving member keeps voting and serving until its removal is committed and a quorum of the
+remaining members knows that entry, so that the entry cannot be lost with it. The only member stays
+while a reachable node is waiting for admission, which no other node could grant. A restarted node
+whose previous incarnation is still a member stays until the others can continue without it: if they
+are not a quorum, they need its proof that the previous incarnation is dead.
 """
 
 from collections.abc import Callable
@@ -21,14 +21,14 @@ from greedw_p2p.node.standing import known_record, quorum_is_in_sight
 from greedw_p2p.wire.messages import RequestFault
 
 LEAVE_WITHIN_US = 15_000_000
-"""How long a user's wish to leave waits for a leader that can act, before it is given up."""
+"""Time that a user's leave request waits for a working leader before it is aborted."""
 
 OUTSIDE_TICKS = 4
-"""How long a node that is no member says that it leaves before it stops."""
+"""Number of ticks for which a non-member announces its leave before it stops."""
 
 
 class Departure:
-    """This node's way out."""
+    """State machine of this node's leave."""
 
     def __init__(self, context: Context, is_saving: Callable[[], bool]) -> None:
         self._context = context
@@ -41,10 +41,10 @@ class Departure:
         self._stopped = False
 
     def begin(self, request: int | None) -> None:
-        """Start to leave; ``tick`` stops the node when it may go."""
+        """Start leaving. ``tick`` stops the node as soon as that is safe."""
         context = self._context
         if self._request is not None and request is not None:
-            context.out.emit(Reply(request, "this node is leaving already"))
+            context.out.emit(Reply(request, "this node is already leaving"))
             return
         self._request = request if self._request is None else self._request
         if not context.leaving:
@@ -54,7 +54,7 @@ class Departure:
         context.out.note(Severity.INFO, "leaving")
 
     def stuck_us(self, now_us: int) -> int:
-        """Return for how long this node's leave has waited for more than the round in progress."""
+        """Return the time that the leave has waited, excluding the wait for the current round."""
         ledger = self._context.ledger
         if ledger is None or ledger.running_job is None:
             return now_us - self._begun_us
@@ -62,32 +62,33 @@ class Departure:
         return now_us - min(could_us, self._round_over_us or could_us)
 
     def tick(self) -> None:
-        """Stop when it is time; give up a request that nobody answers."""
+        """Stop the node if that is safe, or abort a leave request that has timed out."""
         context = self._context
         if not context.leaving or self._stopped:
             return
         if self._may_stop():
             self._stop()
         elif self._removed_at is not None:
-            # Those who stay should learn of it from here; whoever is not heard for so long will
-            # have to learn it elsewhere.
+            # Keep serving the removal entry to the remaining members. If they stay unreachable
+            # until the deadline, they must get it from another node.
             if self._hears_who_stays():
                 self._deadline_us = context.now_us + LEAVE_WITHIN_US
             elif context.now_us >= self._deadline_us:
                 self._stop()
         elif context.leader_will_act and self._hears_who_stays():
-            # It comes when the round in progress has ended, and the others have the job's state.
+            # The removal follows once the current round has ended and the others have the job's
+            # state.
             self._deadline_us = context.now_us + LEAVE_WITHIN_US
         elif self._request is not None and context.now_us >= self._deadline_us:
             self._give_up(self._request)
 
     def committed(self, entry: Entry) -> None:
-        """Note the entry that removed this node."""
+        """Record the end of the current round, and the entry that removes this node."""
         context = self._context
         if context.leaving and self._round_over_us is None:
             self._round_over_us = context.now_us
         if context.id in entry.config:
-            # Of a lineage that goes on from before the removal.
+            # A new lineage may continue from before the removal.
             self._removed_at = None
         elif context.leaving and self._removed_at is None:
             self._removed_at = entry.index
@@ -100,26 +101,29 @@ class Departure:
             return not self._is_needed()
         if self._removed_at is None:
             if context.is_member:
-                # Nobody goes on without the only member: what it has computed is not to be lost.
+                # The cluster stops with its only member, so that member's state must be saved
+                # first.
                 is_last = len(ledger.config.members) == 1
                 is_awaited = bool(self._newcomers()) or self._is_awaited(ledger)
                 return is_last and not self._is_saving() and not is_awaited
-            # The entry that admits it may be on its way: as a dead member it would be missed.
+            # An entry that admits this node may be in flight. Stopping now would leave a dead
+            # member in the config.
             waited = context.now_us >= self._begun_us + OUTSIDE_TICKS * TICK_US
             return waited and not self._is_needed()
         if ledger.index > self._removed_at:
             return True
-        # All may leave together: what one that has gone itself said in the end holds. It need not
-        # have known: who is admitted while it is away, and does not learn it, just goes.
+        # All members may leave together, so the final heartbeat of a stopped peer counts too. That
+        # peer may not have known the entry: a node that is admitted while partitioned, and never
+        # learns of it, simply stops.
         told = [(peer.member.id, peer.heartbeat or peer.farewell) for peer in context.peers.all()]
         return ledger.config.is_quorum(
             member for member, last in told if last and last.committed >= self._removed_at
         )
 
     def _is_awaited(self, ledger: Ledger) -> bool:
-        """Tell whether somebody who leaves too does not know yet that it is out: nobody else does.
+        """Return whether another leaving node still needs its removal entry from this node.
 
-        Not for longer than a user waits.
+        No other node has that entry. The wait is limited to the timeout of a user's request.
         """
         return self._context.now_us < self._begun_us + LEAVE_WITHIN_US and any(
             peer.heartbeat is not None
@@ -130,9 +134,10 @@ class Departure:
         )
 
     def _newcomers(self) -> list[Peer]:
-        """Return who waits to be admitted, as far as it is heard.
+        """Return the peers that request admission and are not suspected.
 
-        Also those that do not hear this node, or are asked whether they live: it may have slept.
+        This includes peers that do not receive this node's heartbeats and peers that are being
+        pinged, because this node may have been suspended.
         """
         config = self._context.config
         return [
@@ -143,21 +148,22 @@ class Departure:
         ]
 
     def _is_needed(self) -> bool:
-        """Tell whether the others may need the word of this life that a former one is over."""
+        """Return whether the others may need proof that this node's old incarnation is dead."""
         context = self._context
         record = known_record(context)
         named = record.config is not None and record.config.find(context.me.node) is not None
         return named and not quorum_is_in_sight(context)
 
     def _hears_who_stays(self) -> bool:
-        """Tell whether enough of the others are heard to go on without this node."""
+        """Return whether enough other nodes are reachable to continue without this node."""
         context = self._context
         config = context.config
         if config is None:
             return False
         if config.ids == (context.id,):
-            # It waits for nobody but itself, or for who gets in when the round in progress has
-            # ended. How long the others need for the job's state nobody knows.
+            # The only member waits for itself, or for a joining node that is admitted after the
+            # current round. The time that other joining nodes need to fetch the job's state is
+            # unknown.
             newcomers = self._newcomers()
             return not newcomers or any(
                 peer.heartbeat is not None
@@ -169,14 +175,15 @@ class Departure:
         return stays.is_quorum(m for m in stays.ids if context.peers.is_reachable(m))
 
     def _give_up(self, request: int) -> None:
-        """Stay: nobody is there to take this node out, or they need it."""
+        """Abort the leave, because no leader can remove this node or the others need it."""
         context = self._context
         leader = "unknown" if context.leader is None else context.name_of(context.leader.node)
         seconds = LEAVE_WITHIN_US // 1_000_000
         if not context.is_member:
             error = (
-                "this node has restarted, and the others are no quorum: they need it to go on, and "
-                f"did not within {seconds} s. It stays; greedw status says who is missing"
+                "this node has restarted, and the other members are not a quorum without it. "
+                f"They did not recover within {seconds} s, so it keeps running; greedw status "
+                "lists the missing members"
             )
         else:
             error = self._why_member_stays(leader, seconds)
@@ -190,16 +197,21 @@ class Departure:
         if context.config is not None and context.config.ids == (context.id,):
             names = ", ".join(context.name_of(peer.member.node) for peer in self._newcomers())
             return (
-                f"only this node can admit who waits for it ({names}), and they were not ready "
-                f"within {seconds} s; leave when they are members, or stop them first. This node "
+                f"only this node can admit the joining nodes ({names}), and they were not ready "
+                f"within {seconds} s; leave after they have joined, or stop them first. This node "
                 "stays a member"
             )
         return (
-            f"those who would stay could not go on: too few of them were reachable for {seconds} "
-            "s; remove who is gone with greedw evict first. This node stays a member"
+            (
+                "the remaining members could not continue: too few of them were reachable for "
+                f"{seconds} s; remove lost members with greedw evict first. This node stays a "
+                "member"
+            )
             if context.leader_acts
-            else f"the leader ({leader}) is not reachable, or reaches no quorum, for {seconds} s; "
-            "this node stays a member"
+            else (
+                f"the leader ({leader}) has been unreachable or without a quorum for {seconds} s; "
+                "this node stays a member"
+            )
         )
 
     def _stop(self) -> None:
@@ -210,7 +222,7 @@ class Departure:
 
 
 def phase_of(entry: OpenEntry | None, ledger: Ledger | None) -> str:
-    """Return what a node is doing, for the log and for people."""
+    """Return a human-readable description of the node's current phase."""
     if ledger is None or entry is None:
         return "joining"
     job = ledger.running_job
@@ -218,7 +230,7 @@ def phase_of(entry: OpenEntry | None, ledger: Ledger | None) -> str:
         return "idle"
     step = f"round {job.next_round + 1} of {job.spec.rounds}"
     if entry.attempt is None:
-        return f"{step}, waiting for its start"
+        return f"{step}, waiting to start"
     if not entry.attempt.finished:
         return f"{step}, compute and all-reduce"
-    return f"{step}, agreement"
+    return f"{step}, consensus"

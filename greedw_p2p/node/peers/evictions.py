@@ -1,15 +1,16 @@
-"""Evictions: members that are gone for good, removed after a while or at an operator's word.
+"""Eviction of permanently lost members, after a timeout or on an operator's request.
 
 Rules:
 
-1. Only a member that nobody hears can be evicted: before it is proposed, a quorum of the config,
-   the proposer included, says that it does not hear it.
-2. Unasked it is removed once that has lasted for ``EVICT_AFTER_US``; where an operator asks, at
-   once. The node that is asked must not hear it either: the shell sees to that, for it ends all
-   connections to the member first, and has the others do so (``find`` says whether it may).
-3. The leader proposes it, or who takes the place of one that is gone.
-4. What is removed is one life. To the log a machine that comes back is a newcomer; one that an
-   operator evicted does not get so far.
+1. Only an unreachable member can be evicted. Before its removal is proposed, a quorum of the config
+   that includes the proposer must report it as unreachable.
+2. The member is removed automatically after ``EVICT_AFTER_US`` in that condition, and immediately
+   on an operator's request. It must also be unreachable from the node that receives the request.
+   The daemon ensures that: if ``find`` allows the eviction, it first closes all connections to the
+   member and has the other members do the same.
+3. The leader proposes the removal, or the member that takes over from a failed leader.
+4. The entry removes one incarnation. The log treats a returning machine as a joining node. A
+   machine that an operator evicted is rejected before that.
 """
 
 from dataclasses import dataclass
@@ -24,15 +25,15 @@ from greedw_p2p.node.events import EvictMember
 from greedw_p2p.wire.messages import Evict, RequestFault
 
 ANSWER_WITHIN_US = 15_000_000
-"""How long a request waits for a quorum to notice the loss, and for a leader that can act."""
+"""Time that a request waits for a quorum to detect the loss, and for a working leader."""
 
 WANTED_TICKS = 8
-"""How long a word counts at the leader; whoever was asked repeats it each tick."""
+"""Lifetime of a request at the leader. The requesting node repeats it every tick."""
 
 
 @dataclass(slots=True)
 class _Request:
-    """An operator's request, made here."""
+    """An operator's eviction request on this node."""
 
     member: Member
     deadline_us: int
@@ -40,14 +41,14 @@ class _Request:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why a member cannot be evicted."""
+    """The reason why a member cannot be evicted."""
 
     reason: str
     fault: RequestFault = RequestFault.FAILED
 
 
 class Evictions:
-    """Takes requests to evict, repeats them, and says whom the next entry should remove."""
+    """Tracks and forwards eviction requests, and selects the members to remove."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -56,10 +57,10 @@ class Evictions:
         self._unheard_since_us: dict[MemberId, int] = {}
 
     def request(self, event: EvictMember) -> None:
-        """Take an operator's request, or say why it cannot be."""
+        """Accept an operator's request, or reply with the reason for refusing it."""
         member = self.find(event.who)
         if isinstance(member, Member) and self._context.peers.is_reachable(member.id):
-            member = Refusal(f"{event.who} is alive and heard; run greedw leave there")
+            member = Refusal(f"{event.who} is alive and reachable; run greedw leave there")
         if isinstance(member, Refusal):
             self._context.out.emit(Reply(event.request, member.reason, fault=member.fault))
             return
@@ -71,11 +72,11 @@ class Evictions:
         self._repeat()
 
     def on_evict(self, message: Evict) -> None:
-        """Take what another member's operator wants, for a while."""
+        """Record an eviction request for ``WANTED_TICKS``."""
         self._wanted_until_us[message.member] = self._context.now_us + WANTED_TICKS * TICK_US
 
     def tick(self) -> None:
-        """Repeat requests; give up those that cannot be carried out; see who is not heard."""
+        """Track unreachable members, resend pending requests, and fail those that timed out."""
         context = self._context
         self._unheard_since_us = {
             member: self._unheard_since_us.get(member, context.now_us) for member in self._unheard()
@@ -97,7 +98,10 @@ class Evictions:
                 )
 
     def due(self) -> tuple[MemberId, ...]:
-        """Return the members that an entry may remove now: wanted, and unheard by a quorum."""
+        """Return the members that an entry may remove now.
+
+        They are unreachable from a quorum, and their eviction was requested or is overdue.
+        """
         now_us = self._context.now_us
         overdue = [m for m, t in self._unheard_since_us.items() if now_us - t >= EVICT_AFTER_US]
         if not overdue and not self._wanted_until_us:
@@ -105,21 +109,21 @@ class Evictions:
         return tuple(m for m in self._unheard() if m in overdue or m in self._wanted_until_us)
 
     def committed(self, entry: Entry) -> None:
-        """Answer the operators whose member is gone now."""
+        """Complete the requests whose member is not in the entry's config."""
         for request in sorted(self._requests):
             if self._requests[request].member.id not in entry.config:
                 del self._requests[request]
                 self._context.out.emit(Reply(request))
 
     def _unheard(self) -> tuple[MemberId, ...]:
-        """Return the members that a quorum of the config does not hear, this node included."""
+        """Return the members that are unreachable from a quorum that includes this node."""
         config = self._context.config
         if config is None or not self._context.is_member:
             return ()
         return tuple(m for m in config.ids if self._context.peers.is_gone(m, config))
 
     def _repeat(self) -> None:
-        """Tell the leader, and remember here too: this node may have to act itself."""
+        """Send pending requests to the leader, and record them in case this node takes over."""
         context, leader = self._context, self._context.leader
         for request in sorted(self._requests):
             message = Evict(self._requests[request].member.id)
@@ -128,14 +132,14 @@ class Evictions:
                 context.out.send_all(context.successors or (leader,), message)
 
     def find(self, who: str) -> Member | Refusal:
-        """Return the member that an operator means, or why it cannot be evicted.
+        """Return the member with the given name or id, or the reason why it cannot be evicted.
 
-        It may be alive, but those that this node hears must be a quorum without it.
+        The member may be alive, but the reachable members must be a quorum without it.
         """
         context = self._context
         config = context.config
         if config is None or not context.is_member:
-            return Refusal("this node is no member itself")
+            return Refusal("this node is not a member")
         found = [
             member
             for member in config.members
@@ -149,22 +153,24 @@ class Evictions:
         member = found[0]
         if member.id == context.id:
             return Refusal(
-                "a node does not evict itself; greedw leave takes it out", RequestFault.USAGE
+                "a node cannot evict itself; use greedw leave instead", RequestFault.USAGE
             )
         heard = [m for m in config.ids if m != member.id and context.peers.is_reachable(m)]
         if not config.is_quorum(heard):
-            return Refusal(f"{who} cannot be evicted: without it, this node does not hear a quorum")
+            return Refusal(
+                f"{who} cannot be evicted: without it, this node does not reach a quorum"
+            )
         return member
 
     def evictable(self, who: str) -> tuple[NodeId, ...]:
-        """Return the member that an operator may evict by that name or id; none if it may not."""
+        """Return the member with the given name or id if it may be evicted, else an empty tuple."""
         member = self.find(who)
         return (member.node,) if isinstance(member, Member) else ()
 
     def outsider(self, who: str) -> NodeId | None:
-        """Return the node that an operator means, if it is no member: gone, or not admitted yet.
+        """Return the non-member with the given name or id: a removed or a joining node.
 
-        One that this node has never heard of goes by its id alone.
+        A node that is not in the roster can only be identified by its id.
         """
         context = self._context
         members = () if context.config is None else context.config.nodes
@@ -186,5 +192,7 @@ class Evictions:
         context = self._context
         name = context.name_of(member.node)
         if not context.hears_quorum:
-            return f"{name} cannot be evicted: this node does not hear a quorum of the members"
-        return f"{name} was not evicted within 15 s: other members still hear it, or do not answer"
+            return f"{name} cannot be evicted: this node does not reach a quorum of the members"
+        return (
+            f"{name} was not evicted within 15 s: other members still reach it, or do not respond"
+        )

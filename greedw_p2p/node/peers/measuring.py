@@ -1,16 +1,16 @@
-"""Measuring: what this node learns of its links and of itself, and the cells it publishes.
+"""Link measurement: probes, bottleneck attribution, and this node's link table cells.
 
 Rules:
 
-1. At most one probe is under way per node and tick. While rounds are run one is sent at most right
-   after a round: to check a limit, or now and then for a pair that is not well known or looks bad.
-   One that arrives while a round's attempt runs shows no link to be slower.
-2. Where a node is known to be the limit, a probe says nothing of the link.
-3. Of flows that the network held back in an attempt both ends learn whose limit it was
+1. A node sends at most one scheduled probe per tick. While rounds run, it probes only right after a
+   round: to verify a limit, or occasionally for a link that is poorly measured or appears slow. A
+   probe that arrives during an attempt never lowers a link's estimate.
+2. A probe that ran at the known capacity of either node gives only a lower bound for the link.
+3. If the network limited a flow during an attempt, its two ends identify the bottleneck together
    (``links.blame``).
-4. Where that leaves a doubt about a node (``links.doubt``), another way is probed at once, even
-   while an attempt runs.
-5. Pairs between which no connection comes about are published as such (``node.shut_pairs``).
+4. If it stays unclear whether a node is the bottleneck (``links.doubt``), another path is probed
+   immediately, even during an attempt.
+5. Pairs that cannot connect are published as unreachable (``ShutPairs``).
 """
 
 from collections.abc import Iterable
@@ -50,11 +50,11 @@ from greedw_p2p.wire.messages import (
 AnswerableMessage = ProbeTimed | ProbeRated | ProbeMe | FlowHeld | FlowJudged
 
 LOOK_US = 50_000
-"""Where rounds follow each other faster, it is not asked after each whether a probe is due."""
+"""Minimum interval between checks of the probe schedule while rounds run."""
 
 
 class Measuring:
-    """Measures, and asks others to."""
+    """Measures this node's links, and requests probes from peers."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -68,10 +68,10 @@ class Measuring:
         self._kernel_rates: dict[NodeId, int] = {}
         self._shut_pairs = ShutPairs(context)
         self.dials_only = False
-        """Whether nobody can dial this node, as far as the shell has found out."""
+        """Whether the daemon has found that no peer can dial this node."""
 
     def cells(self) -> tuple[LinkCell, ...]:
-        """Return this node's cells as they are now."""
+        """Return this node's current link table cells."""
         context = self._context
         for capacity in (self._estimator.up, self._estimator.down):
             capacity.age(context.now_us)
@@ -80,9 +80,9 @@ class Measuring:
         return self._estimator.cells(context.links, shut, dials_only=dials_only)
 
     def probe(self, *, quiet: bool) -> None:
-        """Send a probe to one of the connected peers, if one is due.
+        """Send a probe to a connected peer if one is scheduled.
 
-        ``quiet``: no rounds are run; else only what matters now is probed.
+        ``quiet`` means that no rounds are running. Otherwise only urgent probes are sent.
         """
         context = self._context
         if not quiet:
@@ -101,7 +101,7 @@ class Measuring:
         self._send(probe, peers)
 
     def has_rough_links(self) -> bool:
-        """Tell whether a link from here is so new that its figure may be far off."""
+        """Return whether the estimate of an outgoing link is still provisional."""
         links, now_us = self._context.links, self._context.now_us
         return any(self._schedule.is_rough(peer.node, links, now_us) for peer in self._reached())
 
@@ -110,21 +110,21 @@ class Measuring:
         return [peer.member for peer in peers if peer.connected and not peer.silent]
 
     def took_round_trip(self, peer: NodeId, rtt_us: int) -> None:
-        """Take in a round trip of a heartbeat."""
+        """Record a heartbeat's round-trip time."""
         self._estimator.add_rtt(peer, rtt_us, self._context.now_us)
 
     def saw_round_trips(self, seen: RoundTripsSeen) -> None:
-        """Take in what the kernel says of round trips, and peers of dialling this node."""
+        """Record the kernel's round-trip times, and whether peers can dial this node."""
         self.dials_only = seen.dials_only
         for peer, rtt_us in seen.rtt_us:
             self._estimator.saw_rtt(peer, rtt_us)
 
     def saw_traffic(self, seen: TrafficSeen) -> None:
-        """Take in what an attempt's flows did, and tell the receivers of those that were held."""
+        """Record an attempt's traffic, and report network-limited flows to their receivers."""
         context = self._context
         episode = episode_of(seen.windows)
         for peer, peak in episode.received_peaks:
-            if peak.windows >= 2:  # a single one may be a burst
+            if peak.windows >= 2:  # a single window may be a burst
                 self._estimator.reached(peer, peak.codes)
                 context.ages.measured(context.me.node, peer, context.now_us)
         context.ages.measured(context.me.node, context.me.node, context.now_us)
@@ -142,7 +142,7 @@ class Measuring:
                 context.out.send(member.member.id, message)
 
     def on_message(self, sender: MemberId, message: AnswerableMessage, *, quiet: bool) -> None:
-        """Take in a message about a probe or a flow; ``quiet``: no attempt runs."""
+        """Handle a message about a probe or a flow. ``quiet`` means that no attempt is running."""
         match message:
             case ProbeTimed():
                 self._on_probe_timed(sender, message)
@@ -158,7 +158,7 @@ class Measuring:
                 self._ask_others()
 
     def on_probe(self, sender: MemberId, chunk: ProbeChunk) -> None:
-        """Time a probe's second half, and tell its sender."""
+        """Time the second half of an incoming probe, and report the result to its sender."""
         sample = self._receiver.arrived(sender.node, chunk, self._context.now_us)
         if sample is not None:
             self._timed[sender.node] = chunk.probe
@@ -166,11 +166,11 @@ class Measuring:
             self._context.out.send(sender, timed)
 
     def saw_delivery_rate(self, seen: DeliveryRateSeen) -> None:
-        """Keep what the kernel says of a probe until its receiver's answer is here."""
+        """Store the kernel's delivery rate for a probe until the receiver's timing arrives."""
         self._kernel_rates[seen.peer] = seen.bytes_per_s
 
     def _on_probe_timed(self, receiver: MemberId, timed: ProbeTimed) -> None:
-        """Take in that this node could send at a probe's rate, and tell its receiver what it is."""
+        """Record a probe's rate as a lower bound on the uplink, and send it to the receiver."""
         kernel = self._kernel_rates.pop(receiver.node, None)
         sample = Sample(timed.nbytes, timed.elapsed_us)
         trust = Trust.UNCHECKED
@@ -191,7 +191,7 @@ class Measuring:
         self._context.out.send(receiver, message)
 
     def _on_probe_rated(self, sender: MemberId, message: ProbeRated, *, quiet: bool) -> None:
-        """Take in a probe that was timed here."""
+        """Record the sender's final rate for a probe that this node timed."""
         context = self._context
         if self._timed.pop(sender.node, None) != message.probe:
             return
@@ -213,7 +213,7 @@ class Measuring:
             self._estimator.down.reached(Level(codes, 2), context.now_us)
 
     def _on_held(self, sender: MemberId, message: FlowHeld) -> None:
-        """Keep a sender's word until it can be judged."""
+        """Store a sender's report of a limited flow until its bottleneck can be attributed."""
         held = Held(
             message.number,
             message.nbytes,
@@ -225,11 +225,11 @@ class Measuring:
         self._blamer.complained(sender.node, held, self._context.now_us)
 
     def forget(self, peer: NodeId) -> None:
-        """Drop a node that is a member no more."""
+        """Discard the estimates for a removed node."""
         self._estimator.forget(peer)
 
     def forget_half_done(self, peer: NodeId) -> None:
-        """Drop what is not complete with a peer that was lost."""
+        """Discard incomplete measurements of a disconnected peer."""
         self._receiver.forget(peer)
         self._timed.pop(peer, None)
         self._kernel_rates.pop(peer, None)
@@ -247,7 +247,7 @@ class Measuring:
         self._ask_others()
 
     def _ask_others(self) -> None:
-        """Have another way probed at once where a slow one leaves a doubt about this node."""
+        """Probe another path immediately if this node may be the bottleneck of a slow one."""
         up, down = self._blamer.up_doubt, self._blamer.down_doubt
         if (level := up.ask()) is not None:
             peer = self._elsewhere(level, up.peer, is_from_here=True)
@@ -261,7 +261,7 @@ class Measuring:
     def _elsewhere(
         self, slow: Level, avoided: NodeId | None, *, is_from_here: bool
     ) -> MemberId | None:
-        """Return the peer of the best way that was much faster, of the idle ones if there are."""
+        """Return the peer of the best path that was clearly faster, preferring idle paths."""
         me, links = self._context.me.node, self._context.links
         found: list[tuple[bool, int, MemberId]] = []
         for peer in self._context.peers.all():
@@ -275,7 +275,7 @@ class Measuring:
         return min(found)[2] if found else None
 
     def _probe_now(self, node: NodeId) -> None:
-        """Probe a peer out of turn, but not again and again."""
+        """Probe a peer outside the schedule, subject to a rate limit."""
         context = self._context
         peer = context.peers.find(node)
         if peer is None:
@@ -289,7 +289,7 @@ class Measuring:
         return None if cell is None or cell.cost == CODE_UNKNOWN else float(cell.cost)
 
     def _is_limited_elsewhere(self, sender: NodeId, codes: float) -> bool:
-        """Tell whether a probe's rate is all that the sender, or this node, can do anyway."""
+        """Return whether a probe ran at the known capacity of its sender or of this node."""
         about = self._context.links.get(writer=sender, peer=sender)
         down = self._estimator.down
         limits: list[float] = []
@@ -306,25 +306,27 @@ class Measuring:
             self._context.out.send(to, chunk)
 
 
-# Of two machines behind routers or firewalls neither can dial the other. Nobody can tell that from
-# a machine that is down but by asking a third one.
+# Two machines behind NAT or firewalls cannot dial each other. Only a third node can distinguish
+# that from a machine that is down.
 #
 # Rules:
 #
-# 1. A member counts as shut when this node has not heard it for a while, in all of which somebody
-#    here did: longer than it takes to dial it anew, so that nobody is shut who only restarts.
-# 2. It stays shut while it is not heard at all: what is down may come back, but not the way to it.
-# 3. As soon as it is heard here, it is not shut any more.
+# 1. A member forms an unreachable pair with this node if it has been unreachable for
+#    ``SHUT_AFTER_TICKS``, while some reachable peer reached it throughout. That is longer than
+#    redialing takes, so a member that only restarts is not affected.
+# 2. The pair stays unreachable if no node reaches the member: the machine may return, but the path
+#    to it will not.
+# 3. The pair is cleared as soon as this node reaches the member.
 SHUT_AFTER_TICKS: Final = 24
-"""Dials follow each other after 16 ticks at most, and one of them may have been under way for
-nothing."""
+"""Ticks until a pair counts as unreachable. Dials are at most 16 ticks apart, and one of them may
+have been in flight and failed."""
 
 PAUSE_TICKS: Final = 4
-"""A node that has not looked for so long has stood still, and does not know what it has missed."""
+"""A longer gap between two updates means that this node stalled, so the timers restart."""
 
 
 class ShutPairs:
-    """Keeps count of whom others hear and this node does not."""
+    """Tracks the members that other nodes reach but this node does not."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -333,7 +335,7 @@ class ShutPairs:
         self._looked_us = 0
 
     def look(self) -> frozenset[NodeId]:
-        """Return the members that this node cannot connect with; to be called every tick."""
+        """Return the members that this node cannot connect to. Must be called every tick."""
         context, config = self._context, self._context.config
         if config is None:
             return frozenset()

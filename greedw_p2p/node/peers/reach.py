@@ -1,12 +1,14 @@
-"""Reach: whom each member hears, so that one leads whom everybody can follow.
+"""Reachability between members, used to choose a leader that all nodes can reach.
 
 Rules:
 
-1. A link may be down for good while both its ends are up. Who does not hear the leader takes part
-   in no round, and is not admitted. So the lead goes to who misses the fewest of the others.
-2. What this node misses counts after a while: connections come one by one, and a pause ends.
-3. Machines behind routers hear only those that all can dial. They take part all the same: what a
-   quorum decides is what the leader that they hear decides with it.
+1. A link may stay down while both its ends are up. A node that cannot reach the leader can neither
+   take part in rounds nor be admitted. The member that fails to reach the fewest nodes therefore
+   becomes the leader.
+2. A node that this node does not reach counts only after ``MISSED_TICKS``, because connections are
+   established one by one and stalls end.
+3. Machines behind NAT reach only the nodes that everyone can dial. They still take part, because
+   their leader reaches a quorum and relays its decisions.
 """
 
 from collections.abc import Iterable, Sequence
@@ -25,20 +27,20 @@ MISSED_TICKS: Final = 12
 
 
 def is_in_touch(context: Context) -> bool:
-    """Tell whether this member hears a quorum, or a leader that does."""
+    """Return whether this member reaches a quorum, or a leader that does."""
     return context.hears_quorum or (context.is_member and context.leader_acts)
 
 
 def dials_only(context: Context, node: NodeId) -> bool:
-    """Tell whether a node has found out that nobody can dial it."""
+    """Return whether a node has published that no peer can dial it."""
     word = context.links.get(writer=node, peer=node)
     return word is not None and word.is_shut
 
 
 def met_through(context: Context, node: NodeId) -> tuple[NodeId, ...]:
-    """Return through whom this node meets a member that it cannot connect with, by its view.
+    """Return the peers that reach a member to which, by the view, this node cannot connect.
 
-    Nobody if they can connect, or if nobody here hears the member either.
+    The result is empty if the two can connect, or if no reachable peer reaches the member.
     """
     ledger, me = context.ledger, context.me.node
     if ledger is None or not is_shut(ledger.view, me, node):
@@ -47,9 +49,9 @@ def met_through(context: Context, node: NodeId) -> tuple[NodeId, ...]:
 
 
 def heard_by(context: Context, node: NodeId) -> tuple[NodeId, ...]:
-    """Return who of those that this node hears says that it hears a member, in whatever life.
+    """Return the reachable peers that report reaching any incarnation of a member.
 
-    One that does not follow the log yet knows of no members, and says nothing of them.
+    Peers that do not follow the log yet are skipped, because they know no members.
     """
     return tuple(
         peer.member.node
@@ -65,7 +67,10 @@ def heard_by(context: Context, node: NodeId) -> tuple[NodeId, ...]:
 def split_by_reach(
     context: Context, holder: MemberId
 ) -> tuple[tuple[MemberId, ...], tuple[MemberId, ...]]:
-    """Return the members that can fetch from one of them, and those that have said they cannot."""
+    """Split the members into those that can fetch from ``holder`` and those that cannot.
+
+    A member cannot fetch if either side reports the other as unreachable.
+    """
     ids, deaf = () if context.config is None else context.config.ids, context.peers.deaf
     far = tuple(
         member
@@ -76,7 +81,7 @@ def split_by_reach(
 
 
 def meeting_concerns(context: Context) -> tuple[Concern, ...]:
-    """Say who cannot meet any more because no machine is left that they all can dial."""
+    """Return a health warning if members are cut off because no dialable machine is left."""
     ledger = context.ledger
     if ledger is None or not context.is_member or is_in_touch(context):
         return ()
@@ -87,23 +92,23 @@ def meeting_concerns(context: Context) -> tuple[Concern, ...]:
     return (
         Concern(
             "network",
-            f"{context.my_name} cannot connect with {listed(apart, context.name_of)} by itself: "
-            "they meet through a machine that all of them can dial, and none is here",
-            "start that machine again, or let the others dial one of these: greedw doctor on it "
-            "says how",
+            f"{context.my_name} cannot connect to {listed(apart, context.name_of)} directly: they "
+            "need a machine that all of them can dial, and none is reachable",
+            "restart that machine, or make one of these machines accept connections: greedw "
+            "doctor on it explains how",
         ),
     )
 
 
 class Reach:
-    """Counts live nodes that a possible leader does not hear, or that do not hear it."""
+    """Counts the live nodes that each leader candidate cannot reach in both directions."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._missed: dict[NodeId, int] = {}
 
     def tick(self) -> None:
-        """Note since when this node, if it leads, misses whom others hear."""
+        """On the leader, record since when nodes that others reach have been unreachable."""
         context = self._context
         if context.ledger is None or context.ledger.leader != context.me.node:
             self._missed = {}
@@ -113,12 +118,12 @@ class Reach:
 
     @property
     def strands_newcomers(self) -> bool:
-        """Tell whether somebody waits to be admitted whom this node does not hear."""
+        """Whether a joining node that others reach has stayed unreachable from this node."""
         config = self._context.config
         return config is not None and any(config.find(node) is None for node in self._lasting())
 
     def best_of(self, members: Sequence[MemberId]) -> MemberId:
-        """Return who of possible leaders misses the fewest live nodes; of equal ones the first."""
+        """Return the candidate that fails to reach the fewest live nodes; the first on a tie."""
         context = self._context
         waiting = context.peers.waiting(context.config)
         if not (waiting or context.peers.deaf or self._missed):
@@ -126,7 +131,7 @@ class Reach:
         return min(members, key=lambda member: self._misses(member, waiting))
 
     def _misses(self, member: MemberId, waiting: Sequence[NodeId]) -> int:
-        """Return how many live nodes a member would not reach, those that wait included."""
+        """Return the number of live nodes, joining ones included, that a member does not reach."""
         if member == self._context.id:
             return len(self._lasting())
         peers = self._context.peers
@@ -141,7 +146,7 @@ class Reach:
         return [node for node, missed_us in self._missed.items() if missed_us <= since_us]
 
     def _heard_elsewhere(self) -> list[NodeId]:
-        """Return members and newcomers that somebody in reach hears and this node does not."""
+        """Return the members and joining nodes that a reachable peer reaches, but not this node."""
         peers, config = self._context.peers, self._context.config
         if config is None:
             return []
@@ -160,9 +165,9 @@ class Reach:
 
 
 def nearest_first(links: LinkTable, me: NodeId, members: Iterable[MemberId]) -> list[MemberId]:
-    """Sort members by what bytes from them cost, then by how far they are; ties by id.
+    """Sort members by the cost of their link to this node, then by latency, then by id.
 
-    Who was measured comes first. A latency is known long before a cost: for a newcomer it decides.
+    Measured links come first. Latency is known long before cost, so it decides on a joining node.
     """
 
     def rank(member: MemberId) -> tuple[bool, int, bool, int, MemberId]:

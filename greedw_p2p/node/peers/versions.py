@@ -1,7 +1,8 @@
-"""Versions: nodes of this cluster that are up and run another version of greedw.
+"""Tracking of nodes in this cluster that are up but run another protocol version.
 
-They refuse each other's connections, so no message comes from them. But they answer: what they have
-is not lost, and nothing of it may be given up. For people; the agreement does not depend on it.
+Such nodes refuse connections with this node, so no message arrives from them. The refusal shows
+that they are alive, so their state is not lost and must not be abandoned. This information is
+diagnostic only; consensus does not depend on it.
 """
 
 from greedw_p2p.ids import NodeId
@@ -13,24 +14,24 @@ from greedw_p2p.node.status import Concern
 from greedw_p2p.wire.messages import PROTOCOL_VERSION
 
 SEEN_WITHIN_US = 90_000_000
-"""Who has not shown up for so long is not said to be up: tries at others are a minute apart."""
+"""Time after its last handshake for which a node counts as up. Dials may be a minute apart."""
 
 
 class Versions:
-    """Remembers who runs another version; the shell asks it whether to follow them."""
+    """Tracks nodes with another version, so that the daemon can decide whether to upgrade."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     @property
     def is_left_behind(self) -> bool:
-        """Tell whether others have gone over to a newer greedw, and this node can only follow."""
+        """Whether other nodes run a newer greedw and this node reaches no quorum without them."""
         context = self._context
         has_newer = any(not other.is_older for other in context.other_versions.values())
         return has_newer and not context.hears_quorum
 
     def differs(self, event: VersionDiffers) -> None:
-        """Take note of a node that was refused, or has refused this one, for its version."""
+        """Record a node whose handshake failed in either direction because of its version."""
         context = self._context
         is_older = event.version < PROTOCOL_VERSION
         known = context.other_versions.get(event.node)
@@ -47,12 +48,12 @@ class Versions:
             )
 
     def _name_of(self, node: NodeId) -> str:
-        """Return a node's name, also of one that is no member any more."""
+        """Return a node's name, even if it is no longer a member."""
         told = (member.name for member in self._context.boot.contacts if member.node == node)
         return next(told, None) or self._context.name_of(node)
 
     def tick(self) -> None:
-        """Forget who has come in since, and who has not shown up for a while."""
+        """Discard nodes that have connected since, or have not been seen for ``SEEN_WITHIN_US``."""
         context = self._context
         for node, other in list(context.other_versions.items()):
             peer = context.peers.find(node)
@@ -62,24 +63,26 @@ class Versions:
 
 
 def who_differs(context: Context) -> str:
-    """Say who runs another version, empty where nobody does."""
+    """Describe which nodes run another version; return an empty string if none does."""
     told = [_told(context, is_older=is_older) for is_older in (True, False)]
     return "; ".join(text for text in told if text)
 
 
 def what_to_upgrade(context: Context) -> str:
-    """Say which machines need another version."""
+    """Return advice on which machines to upgrade."""
     older = _names(context, is_older=True)
     if _names(context, is_older=False):
-        return "install the newer greedw on this machine too: its daemon then restarts by itself"
+        return (
+            "install the newer greedw on this machine too: its daemon then restarts automatically"
+        )
     return (
         f"install this machine's version on {_listing(older)} too, and restart greedwd there: "
-        "nothing is lost meanwhile"
+        "nothing is lost in the meantime"
     )
 
 
 def version_concerns(context: Context) -> tuple[Concern, ...]:
-    """Return what people should know of it."""
+    """Return a health warning if any node runs another version."""
     who = who_differs(context)
     return (Concern("versions", who, what_to_upgrade(context)),) if who else ()
 

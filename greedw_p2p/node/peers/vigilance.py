@@ -1,16 +1,18 @@
-"""Vigilance: asking a silent peer, and others about it, before it is suspected; waking up.
+"""Peer probing (SWIM): direct and indirect pings before suspicion, and stall handling.
 
 Rules:
 
-1. Who is late is asked each tick, directly and through up to ``HELPERS`` others that are heard;
-   who is suspected already, or a member without a connection, now and then, through others.
-2. Who is asked about a third node asks it, and answers once it has spoken.
-3. A suspicion is spread as a rumour, so that its subject can refute it. A peer that others reach is
-   not suspected: its link to here is down.
-4. Of a life that is said to have a successor nothing more is expected at once; it is dead unless it
-   answers now.
-5. A node that stood still for longer than it takes to be suspected gives up its attempt and takes
-   nobody for alive that does not answer it anew. What it missed it has to catch up with first.
+1. A peer whose heartbeat is overdue is pinged every tick, directly and through up to ``HELPERS``
+   reachable peers. A suspected peer is pinged only every ``SELDOM_TICKS``. So is a disconnected
+   member, through other peers.
+2. A node that receives an indirect probe pings the target, and replies once any message from the
+   target arrives.
+3. A suspicion is gossiped, so that the suspected node can refute it. A peer that others reach is
+   not suspected: only its link to this node is down.
+4. If gossip reports a newer incarnation of a peer, this node immediately stops waiting for the old
+   one, which counts as dead unless it answers a new ping.
+5. A node that stalled for longer than the suspicion timeout aborts its attempt, and treats no peer
+   as alive until that peer answers a new ping. It must first catch up on what it missed.
 """
 
 from collections.abc import Callable
@@ -28,36 +30,36 @@ from greedw_p2p.node.standing import quorum_needed
 from greedw_p2p.wire.messages import Ping, PingFor, Pong, PongFor
 
 HELPERS: Final = 3
-"""K of SWIM: how many others are asked about a silent peer."""
+"""SWIM's k: the number of peers that probe a silent peer indirectly."""
 
 SELDOM_TICKS: Final = 4
-"""Pause between two questions about who is suspected or not connected."""
+"""Interval between probes of a suspected or disconnected peer."""
 
 FROZEN_TICKS: Final = 2
-"""Ticks without a quorum before that is told: a node that woke up hears nobody for a moment."""
+"""Ticks without a quorum before that is logged. A node that resumes briefly reaches no peer."""
 
 ABSENT_ASKED_MAX: Final = 8
-"""Members without a connection that are asked about at a time, in turn."""
+"""Maximum number of disconnected members that are probed at a time, in round-robin order."""
 
 ASLEEP_US: Final = SUSPECT_AFTER_TICKS * TICK_US
-"""Who stood still for so long is suspected by others, and knows nothing of them."""
+"""Stall duration after which peers suspect this node and its knowledge of them is stale."""
 
 RELAY_US: Final = 4_000_000
-"""How long an answer is waited for on another node's behalf."""
+"""Timeout of an indirect probe."""
 
 RELAYS_MAX: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class _Question:
-    """Another node's question about a third one."""
+    """A pending indirect probe that this node performs for another node."""
 
     nonce: int
     until_us: int
 
 
 class Vigilance:
-    """Sends and answers pings, direct and indirect, and says who is lost."""
+    """Sends and answers direct and indirect pings, and reports lost peers."""
 
     def __init__(
         self,
@@ -78,7 +80,7 @@ class Vigilance:
         self._turn = 0
 
     def tick(self, lag_us: int, heard: tuple[NodeId, ...]) -> None:
-        """Judge who is silent, and ask who is late."""
+        """Run the failure detector, and ping the peers whose heartbeats are overdue."""
         context = self._context
         self._ticks += 1
         context.peers.stood_still(context.now_us, lag_us)
@@ -99,7 +101,7 @@ class Vigilance:
         self._forget_questions()
 
     def heard(self, sender: MemberId, *, comes_back: bool) -> None:
-        """Answer those who asked about a peer that speaks; note the end of a suspicion."""
+        """Answer pending indirect probes of a message's sender, and log the end of a suspicion."""
         context = self._context
         questions = self._questions.pop(sender, None)
         for asker, question in sorted(questions.items()) if questions else ():
@@ -109,13 +111,13 @@ class Vigilance:
             self._note_return(peer.member)
 
     def on_message(self, sender: MemberId, message: Ping | Pong | PingFor | PongFor) -> None:
-        """Answer, relay, or take an answer in."""
+        """Answer a ping, relay an indirect probe, or record a reply."""
         context = self._context
         match message:
             case Ping(nonce):
                 context.out.send(sender, Pong(nonce))
             case Pong(nonce):
-                # The nonce is this node's clock when it asked: it needs no memory of that.
+                # The nonce is this node's clock at the time of the ping, so pings need no state.
                 if context.peers.answered(sender, nonce, context.now_us):
                     self.heard(sender, comes_back=True)
             case PingFor(nonce, target):
@@ -125,7 +127,7 @@ class Vigilance:
                     context.peers.detector.reached_by(target, sender, context.now_us)
 
     def on_rumours(self, rumours: tuple[Rumour, ...]) -> None:
-        """Look for news of lives that have ended, and of a second process of this node."""
+        """Check gossip for replaced incarnations, and for a second process with this node's id."""
         for rumour in rumours:
             if rumour.member.node == self._context.me.node:
                 self._meet_copy(rumour.member)
@@ -145,7 +147,7 @@ class Vigilance:
             context.out.emit(GiveUpOn(peer.member.id, "its daemon has restarted", hang_up=False))
 
     def _meet_copy(self, member: Member) -> None:
-        """Say that this node's id is in use elsewhere: by a later life, or at another address."""
+        """Log an error if a later incarnation or another address uses this node's id."""
         context = self._context
         mine = context.me
         is_later = member.incarnation > mine.incarnation
@@ -158,8 +160,10 @@ class Vigilance:
             "identity met elsewhere",
             address=str(member.address),
             incarnation=member.incarnation,
-            reason="two processes run on copies of one state directory: stop one of them, and "
-            "start it on a new, empty one",
+            reason=(
+                "two processes are running on copies of one state directory: stop one of them, "
+                "and restart it with a new, empty directory"
+            ),
         )
 
     def _wake(self, lag_us: int) -> None:
@@ -167,10 +171,10 @@ class Vigilance:
         seconds = lag_us / 1e6
         context.out.note(Severity.WARNING, "woke up", seconds=round(seconds, 1))
         context.peers.doubt_all(context.now_us)
-        self._on_awake(f"this machine stood still for {seconds:.1f} s")
+        self._on_awake(f"this machine was stalled for {seconds:.1f} s")
 
     def _feel_missed(self) -> None:
-        """Take it as a sign of own slowness that others have suspected this node."""
+        """Penalize this node's local health if others have suspected it, as it may be slow."""
         refuted = self._context.roster.refutations
         if refuted > self._refuted:
             self._context.peers.detector.health.trouble(self._context.now_us)
@@ -185,7 +189,7 @@ class Vigilance:
             context.roster.declare(peer.member, Liveness.SUSPECT)
         reason = "its daemon has restarted" if is_over else "silent"
         if through:
-            reason = f"link down, {self._names(through)} reach it"
+            reason = f"link down, reachable through {self._names(through)}"
         self._on_lost(peer.member, reason)
         context.out.emit(GiveUpOn(peer.member.id, reason, hang_up=is_over))
 
@@ -200,7 +204,7 @@ class Vigilance:
             self._ask_others(target)
 
     def _ask_about_absent(self) -> None:
-        """Ask about members to which there is no connection: the link may be down, not they."""
+        """Probe disconnected members indirectly, because only the link may be down."""
         context = self._context
         config = context.config
         if config is None or self._ticks % SELDOM_TICKS:
@@ -252,7 +256,7 @@ class Vigilance:
         )
 
     def _note_indirect(self) -> None:
-        """Tell once that a member is reached by others only."""
+        """Log once that a member is reachable only through other nodes."""
         context = self._context
         members = () if context.config is None else context.config.members
         now = {m.id for m in members if context.peers.condition(m.id) is Condition.INDIRECT}
@@ -268,7 +272,7 @@ class Vigilance:
         self._indirect = now
 
     def _note_quorum(self) -> None:
-        """Tell when a member loses sight of a quorum, and when it is back."""
+        """Log when this member loses or regains a quorum."""
         context = self._context
         config = context.config
         if config is None or not context.is_member:
@@ -280,7 +284,8 @@ class Vigilance:
             self._heard_quorum_of, self._unheard_ticks = context.lineage, 0
             return
         self._unheard_ticks += 1
-        # Who has never heard one in this lineage has just come, and connections come one by one.
+        # A node that has never reached a quorum in this lineage has just joined, and is still
+        # establishing its connections.
         if self._heard_quorum_of == context.lineage and self._unheard_ticks == FROZEN_TICKS:
             context.out.note(
                 Severity.WARNING,

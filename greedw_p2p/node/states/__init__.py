@@ -1,1 +1,1 @@
-"""How a node gets the state of a job, keeps it on the disk, and compares it with others'."""
+"""State synchronization: catch-up, checkpoints, and detection of diverged replicas."""

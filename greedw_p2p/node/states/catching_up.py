@@ -1,28 +1,27 @@
-"""Catching up: how a node gets the state of a running job that entries alone do not give it.
+"""Catch-up: state transfer to a node that cannot get a running job's state from entries.
 
-That is a newcomer, a member that slept for longer than entries are kept, a member of a new lineage
-without its state, or one that begins from a checkpoint. Rules:
+This applies to a joining node, a member that has missed more entries than the log retains, a member
+of a new lineage without its state, and a member that starts from a checkpoint. Rules:
 
-1. A node that lacks the state goes on committing entries without it, so that it knows who the
-   members are and can vote on what needs no state. It loads the job meanwhile.
-2. Then it asks the nearest peer that has the state for a snapshot, or takes the checkpoint on its
-   own disk if that is the very state. It adopts the snapshot's entry, never a lower one. From its
-   question on it commits no round before the state has come, or it knows that it does not.
-3. Then it follows entry by entry, with results fetched by digest. It has measured by then how long
-   a result takes to come in, and asks the leader to let rounds follow each other a little more
-   slowly than that (``Admissions``): so it gains on them.
-4. What has fewer bytes is fetched: the results it has not got, or the state once more. The first
-   state is often too old when it is here, because no round was held back meanwhile. If results are
-   not kept any more, it lacks the state again.
-5. Whoever follows tells the leader of each entry at once: it is admitted, or takes part again, in
-   the moment in which it holds the newest state.
-6. Who followed more slowly than rounds were made, and fell behind again, leaves the others alone
-   for a while, and longer each time. That ends as soon as their log stands still: they may be
-   waiting for this very node, and nothing is in a hurry any more.
-7. Who rests by the view follows no round. It fetches the state now and then, as a copy that goes to
-   its disk, and in whatever time that takes; and at once when the others' log stands still.
-8. A snapshot is served of committed state alone, by whoever has that state: also by one whose
-   worker has failed, for it may be the only one left. It is asked after those that compute.
+1. A node that lacks the state keeps committing entries, so that it knows the members and can vote
+   on entries that need no state. Meanwhile it loads the job.
+2. It then requests a snapshot from the nearest peer that has the state, or uses its own checkpoint
+   if that holds exactly this state. It adopts the snapshot's entry, but never an older entry than
+   its own. After the request, it commits no round until the transfer has succeeded or failed.
+3. It then follows the log entry by entry, fetching results by digest. It measures the time per
+   result, and asks the leader to space rounds slightly wider than that (``Admissions``), so that it
+   gains on the cluster.
+4. It fetches whichever is smaller: the missed results or a newer state. The first state is often
+   too old on arrival, because rounds were not slowed during its transfer. If the results are no
+   longer retained, the node needs a new state.
+5. A following node reports each entry to the leader immediately, so that it is admitted or takes
+   part again as soon as it holds the newest state.
+6. A node that followed too slowly and fell behind again backs off exponentially. The backoff ends
+   as soon as the log stalls: the cluster may be waiting for this node, and is not outrunning it.
+7. A standby member follows no rounds. It periodically fetches the state, however long that takes,
+   and writes it as a checkpoint. It fetches immediately if the log stalls.
+8. Only committed state is served, by any node that has it. This includes a node with a failed
+   worker, which may be the last holder. Such a node is asked after those that compute.
 """
 
 from collections.abc import Callable
@@ -46,31 +45,31 @@ from greedw_p2p.node.states.last_state import LastState
 from greedw_p2p.wire.messages import CatchUp, Entries, GetSnapshot, Snapshot
 
 ANSWER_TICKS = 8
-"""How long a peer may take to say which snapshot it serves; it computes one step at most first."""
+"""Timeout for a peer to announce its snapshot. The peer computes at most one step first."""
 
 LOAD_AGAIN_US = 15_000_000
-"""A worker that loads does not begin anew when it is asked again."""
+"""Interval between load requests. A repeated request does not restart a worker that is loading."""
 
 AGAIN_TICKS = 4
-"""Pause when every peer in reach has failed, unless another one comes."""
+"""Pause after all reachable holders have failed. A new holder is asked immediately."""
 
 REST_S_MAX = 64
-"""Longest rest of a node for which rounds are held back no longer, and that fell behind again."""
+"""Maximum backoff of a node that fell behind again although rounds were slowed for it."""
 
 COPY_EVERY_US = 30_000_000
-"""How old the state of a node that rests becomes, at least, before it fetches another one."""
+"""Minimum interval between the state transfers of a standby member."""
 
 COPY_PARTS = 8
-"""It spends no more than such a part of its time on that."""
+"""A standby member pauses for at least this multiple of the last transfer's duration."""
 
 STANDSTILL_TICKS = 2
-"""The others' log stands still when nothing was committed for so long, and for longer than this
-node takes to follow a round."""
+"""The log counts as stalled if nothing was committed for this many ticks, and for longer than this
+node needs to follow a round."""
 
 
 @dataclass(slots=True)
 class _Load:
-    """The job's worker here, asked for by this part of the node."""
+    """A request to load the job's worker for the catch-up."""
 
     job: JobId
     is_ready: bool = False
@@ -89,11 +88,11 @@ class _Coming:
     spec: JobSpec
     state: StateDigest
     is_paced: bool
-    """Rounds were held back for this node while it came."""
+    """Whether rounds were slowed for this node during the transfer."""
 
 
 class CatchingUp:
-    """Asks for a snapshot, follows from there, and serves one."""
+    """Requests a snapshot and follows the log from it, and serves snapshots to peers."""
 
     def __init__(
         self,
@@ -105,26 +104,27 @@ class CatchingUp:
         self._context = context
         self._voting = voting
         self._last_state = last_state
-        """It takes over where the job has ended."""
+        """Handles state transfers once the job has ended."""
 
         self._tell = tell
-        """Sends a heartbeat now."""
+        """Callback that sends a heartbeat immediately."""
 
         self._load: _Load | None = None
         self._asked: _Asked | None = None
         self._coming: _Coming | None = None
         self._failed: set[MemberId] = set()
-        """Peers that did not give the state, since one of them last did or all had failed."""
+        """Peers that failed to deliver the state. Cleared after a success, or when all have failed.
+        """
 
         self._again_us: int | None = None
-        """When those that failed are asked again, once all have."""
+        """Time at which the failed peers are retried, once all have failed."""
 
         self._rests_until_us = self._copy_again_us = 0
-        """Until when it leaves the others alone: after it fell behind, and while it rests by the
-        view. Who is called back from that does not wait for the next copy."""
+        """End of the backoff after falling behind, and time of the next standby transfer. A member
+        that is recalled from standby does not wait for the latter."""
 
         self._moved: tuple[EntryIndex, int] | None = None
-        """The newest entry that was committed while the state is missing, and when."""
+        """The newest entry that was committed while the state is missing, and its commit time."""
 
         self._follows = False
         self._was_paced = False
@@ -136,7 +136,7 @@ class CatchingUp:
     # -- serving --------------------------------------------------------------------------------
 
     def on_get_snapshot(self, sender: MemberId) -> None:
-        """Serve the newest committed state, as soon as it is computed."""
+        """Queue a request for the newest committed state, to be served once it is computed."""
         if sender not in self._askers:
             self._askers.append(sender)
 
@@ -148,7 +148,8 @@ class CatchingUp:
             return
         never_comes = context.is_blind and context.state is None
         if never_comes or context.awaits_state:
-            # It has not heard of it yet. From the newest entry it sees what it can do.
+            # The requester does not know that this node lacks the state. Send the newest entry,
+            # from which it can decide how to proceed.
             for asker in askers:
                 context.out.send(asker, Entries((ledger.entry,), ledger.view))
             return
@@ -160,25 +161,25 @@ class CatchingUp:
         for asker in askers:
             context.out.send(asker, Snapshot(checkpoint))
 
-    # -- what happens ---------------------------------------------------------------------------
+    # -- events ---------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Give up on who does not answer, and on who is not heard any more."""
+        """Fail a source that timed out or is unreachable, and request new entries."""
         self._last_state.tick()
         context = self._context
         asked, coming = self._asked, self._coming
         if asked is not None and context.now_us >= asked.deadline_us:
-            self._fail(asked.holder, "it did not answer")
-        # If nobody else has the state, what has come of it may be the last there is.
+            self._fail(asked.holder, "it did not respond")
+        # If no other peer has the state, keep the transfer: its bytes may be the last copy.
         others = [] if coming is None or context.ledger is None else self._holders(context.ledger)
         if coming is not None and others and not context.peers.is_reachable(coming.holder):
-            self._fail(coming.holder, "it is not heard any more")
+            self._fail(coming.holder, "it is no longer reachable")
         if self._follows and context.ledger is not None:
-            # What the leader says between two ticks may be all that is missing.
+            # Ask on every tick: the entries since the last tick may be the only missing ones.
             self._ask_for_entries(context.leader, context.ledger)
 
     def advance(self) -> None:
-        """Do what can be done now; called after every event."""
+        """Advance the catch-up and serve pending requests. Called after every event."""
         context = self._context
         ledger = context.ledger
         job = None if ledger is None else ledger.running_job
@@ -187,23 +188,23 @@ class CatchingUp:
         if ledger is not None and self._askers:
             self._serve(ledger)
         if ledger is None or job is None or job.spec.id == context.lost_job:
-            self._load = None  # if the job may be loaded after all, that happens at once
+            self._load = None  # if the job is retried, it is loaded immediately
             self._end()
             return
         if not context.awaits_state:
-            self._asked = self._coming = None  # it was for a job that has ended, or came
+            self._asked = self._coming = None  # the state has arrived, or its job has ended
         if context.lacks_state:
             self._seek(ledger, job)
         elif self._follows:
             self._follow(ledger, job)
 
     def loaded(self, event: JobLoaded) -> None:
-        """Go on: the worker is ready."""
+        """Record that the worker is ready."""
         if self._load is not None and self._load.job == event.spec.id:
             self._load.is_ready = True
 
     def on_snapshot(self, sender: MemberId, message: Snapshot) -> None:
-        """Take a committed state over, unless this node's log is further on."""
+        """Adopt a snapshot of committed state, unless this node's log is further ahead."""
         self._last_state.on_snapshot(sender, message)
         context, asked, checkpoint = self._context, self._asked, message.checkpoint
         ledger = context.ledger
@@ -224,14 +225,14 @@ class CatchingUp:
             ledger.trail = checkpoint.trail
         running = ledger.running_job
         if running is None:
-            return  # what was held of the log has ended it
+            return  # buffered entries have ended the job
         if is_loaded and context.awaits_state:
             self._install(running, checkpoint.state, sender)
         else:
             self._voting.lack_state()
 
     def installed(self, event: StateInstalled) -> None:
-        """The state is here: follow the log from it."""
+        """Start following the log from the installed state, unless that state is too old."""
         self._last_state.installed(event)
         context, coming, ledger = self._context, self._coming, self._context.ledger
         if coming is None or ledger is None or coming.state != event.state:
@@ -253,7 +254,7 @@ class CatchingUp:
         )
         if not coming.is_paced and self._is_too_old(ledger, coming.spec):
             if coming.holder == context.id:
-                self._failed.add(context.id)  # the checkpoint on disk gets no younger
+                self._failed.add(context.id)  # the local checkpoint will stay too old
             self._voting.lack_state()
             self._tell_leader()
             return
@@ -267,13 +268,13 @@ class CatchingUp:
         self._ask_for_entries(source, ledger)
 
     def not_installed(self, event: StateNotInstalled) -> None:
-        """The state did not come: ask another node."""
+        """Handle a failed state transfer, so that another peer is tried."""
         self._last_state.not_installed(event)
         coming = self._coming
         if coming is not None and coming.state == event.state:
             self._fail(coming.holder, event.reason)
 
-    # -- asking ---------------------------------------------------------------------------------
+    # -- fetching -------------------------------------------------------------------------------
 
     def _seek(self, ledger: Ledger, job: JobState) -> None:
         context = self._context
@@ -289,24 +290,24 @@ class CatchingUp:
         here = self._checkpoint_of(ledger, job)
         if here is not None and context.id not in self._failed:
             if ledger.trail is None:
-                ledger.trail = here.trail  # a state says nothing of the rounds that led to it
+                ledger.trail = here.trail  # the audit trail cannot be derived from the state
             self._install(job, here.state, context.id)
             return
         holders = self._holders(ledger)
         if not holders:
-            self._say(f"no peer in reach has the state of job {job.spec.id} yet")
+            self._say(f"no reachable peer has the state of job {job.spec.id} yet")
         untried = self._untried(holders)
         if not untried:
             return
         holder = untried[0]
         self._asked = _Asked(holder, context.now_us + ANSWER_TICKS * TICK_US)
         self._say(f"asking {context.name_of(holder.node)} for the state of job {job.spec.id}")
-        # From here on it stays where it is, or the answer would be older than its log.
+        # Stop committing rounds, or the snapshot would be older than this node's log.
         self._voting.await_state()
         context.out.send(holder, GetSnapshot())
 
     def _ask_to_load(self, load: _Load, spec: JobSpec) -> None:
-        """Have the job loaded; ask now and then, for an earlier worker may be on its way out."""
+        """Request the job's worker periodically, because an earlier one may still be exiting."""
         context = self._context
         if context.now_us < load.again_us:
             return
@@ -315,7 +316,10 @@ class CatchingUp:
         context.out.emit(LoadJob(spec, NO_STATE, context.me.node))
 
     def _rests(self, ledger: Ledger) -> bool:
-        """Tell whether to leave the others alone for now, for they get on too fast."""
+        """Return whether to postpone the transfer, during a backoff or between standby copies.
+
+        A stalled log ends the wait.
+        """
         now_us = self._context.now_us
         if self._moved is None or self._moved[0] != ledger.index:
             self._moved = ledger.index, now_us
@@ -328,7 +332,7 @@ class CatchingUp:
         return False
 
     def _untried(self, holders: list[MemberId]) -> list[MemberId]:
-        """Return whom to ask: who has not failed; after a moment, all whom there are then."""
+        """Return the holders that have not failed. If none is left, return all after a pause."""
         now_us = self._context.now_us
         untried = [member for member in holders if member not in self._failed]
         if untried or not self._failed:
@@ -342,9 +346,9 @@ class CatchingUp:
         return untried
 
     def _holders(self, ledger: Ledger) -> list[MemberId]:
-        """Return the peers that have a state that is not older than this node's log.
+        """Return the peers whose state is at least as new as this node's log, nearest first.
 
-        Those without a worker come last: what they have is left behind by the next round.
+        Peers without a worker come last, because the next round makes their state stale.
         """
         context = self._context
         capable: list[MemberId] = []
@@ -361,7 +365,7 @@ class CatchingUp:
         return [*nearest_first(links, me, capable), *nearest_first(links, me, holding)]
 
     def _checkpoint_of(self, ledger: Ledger, job: JobState) -> Checkpoint | None:
-        """Return the checkpoint here, if it is of the state after the newest entry."""
+        """Return the local checkpoint if it holds the state after the newest entry."""
         here = self._context.boot.checkpoint
         if here is None or not here.state or here.state != ledger.named_state:
             return None
@@ -379,7 +383,7 @@ class CatchingUp:
         context.out.emit(InstallState(job.spec, state, holder.node))
 
     def _fail(self, holder: MemberId, reason: str) -> None:
-        """Go on without this holder."""
+        """Record that a holder failed, and return to the search for the state."""
         context = self._context
         self._failed.add(holder)
         self._asked = self._coming = None
@@ -394,16 +398,17 @@ class CatchingUp:
     # -- following ------------------------------------------------------------------------------
 
     def _follow(self, ledger: Ledger, job: JobState) -> None:
-        """Tell the leader of each step, until this node takes part again as the others do."""
+        """Report each followed entry to the leader, until this node takes part in rounds."""
         context, entry = self._context, self._voting.open
         if entry is not None and entry.attempt is not None and context.state is not None:
             self._end()
             return
         newest = self._newest_heard(ledger)
         context.is_behind = newest > ledger.index or context.state is None
-        # The view may have an earlier life of this node: this one is still to be admitted then.
+        # The view may list an earlier incarnation of this node. The current one then still needs to
+        # be admitted.
         if ledger.view.alone is not None and context.is_member and not context.is_behind:
-            self._end()  # no attempt will ask for it
+            self._end()  # single-node mode has no attempts that this node could join
             return
         self._say(f"following job {job.spec.id}: entry {ledger.index} of {newest}")
         has_result = ledger.entry.kind.trains
@@ -424,16 +429,16 @@ class CatchingUp:
         return EntryIndex(newest)
 
     def _is_too_old(self, ledger: Ledger, spec: JobSpec) -> bool:
-        """Tell whether the results since this node's newest entry are more bytes than a state."""
+        """Return whether the results after this node's newest entry are larger than a state."""
         layout = layout_of(spec)
         missing = self._newest_heard(ledger) - ledger.index
         return missing * layout.gradient.nbytes > layout.state_bytes
 
     def _measure(self, spec: JobSpec, elapsed_us: int) -> None:
-        """Estimate from a state how long following a round takes, until that is measured."""
+        """Estimate the time to follow a round from a state transfer, until it is measured."""
         context, layout = self._context, layout_of(spec)
         if context.rests:
-            return  # no round waits for it
+            return  # rounds do not wait for a standby member
         leader = context.leader
         cell = (
             None if leader is None else context.links.get(writer=context.me.node, peer=leader.node)
@@ -445,7 +450,7 @@ class CatchingUp:
         context.pace_us = self._stride.pace_us
 
     def _fell_behind(self, ledger: Ledger) -> None:
-        """Note that results were gone before they were fetched: rounds must slow down."""
+        """Handle results that expired before they were fetched: back off, and slow the rounds."""
         context = self._context
         self._follows = False
         context.is_behind = False
@@ -480,7 +485,7 @@ class CatchingUp:
         self._context.catching_up = text
 
     def _end(self) -> None:
-        """Stop: this node is up to date, or the job has ended or is lost to it."""
+        """End the catch-up: this node is up to date, or the job has ended or failed here."""
         context = self._context
         if self._follows and context.ledger is not None and context.ledger.running_job is not None:
             context.out.note(Severity.INFO, "caught up", entry=context.ledger.index)
@@ -495,36 +500,37 @@ class CatchingUp:
 
 
 PACE_PERCENT: Final = 107
-"""Rounds may follow each other after so many hundredths of the time that it takes to follow one: of
-fifteen, one is gained. With the newcomer in them they take as long."""
+"""Requested round interval, as a percentage of the time to follow a round. The node gains one round
+in 15. Rounds take about as long once it takes part."""
 
 PACE_PERCENT_MAX: Final = 400
 
 NEAR: Final = 2
-"""Entries that a node lags behind for good that follows as fast as rounds are made, and is so far
-away that the next one is made while it fetches the result."""
+"""Steady lag, in entries, of a distant node that follows as fast as rounds are produced: the next
+round completes while it fetches a result."""
 
 NEAR_ROUNDS_MAX: Final = 8
-"""After so many rounds like that it asks for more time."""
+"""Number of consecutive rounds within that lag after which the node asks for more time."""
 
 
 class Stride:
-    """Measures it: the transfer of a result, applying it, and all that lies between.
+    """Mean time that a lagging node needs to fetch and apply one round's result.
 
-    Only rounds count that were there to be followed when the one before was done; else the time
-    would contain a wait for the others. It is the mean of all of them: a node that keeps up with
-    the mean keeps up.
+    A round counts only if it was already available when the previous one was applied. Otherwise its
+    time would include waiting for the cluster. The estimate is the mean of all such rounds, because
+    a node that keeps up on average does not fall behind.
     """
 
     def __init__(self) -> None:
         self._percent = PACE_PERCENT
         self.expected_us = 0
-        """What counts before a round does: where others are far away, none may ever do."""
+        """Estimate to use until a round has been measured, which may never happen on a distant
+        node."""
 
         self.begin()
 
     def begin(self) -> None:
-        """Measure anew: another state is here to go on from."""
+        """Reset the measurement, because a new state was installed."""
         self._rounds = self._near = 0
         self._sum_us = 0
         self._index: EntryIndex | None = None
@@ -532,22 +538,22 @@ class Stride:
         self._has_next = False
 
     def slower(self) -> None:
-        """Ask for more time from now on: with what was asked for, this node has not got there."""
+        """Raise the requested round interval, because the node did not catch up with it."""
         if self._percent < PACE_PERCENT_MAX:
             self._percent = self._percent * 3 // 2
 
     @property
     def us(self) -> int:
-        """Microseconds, 0 where nothing is known."""
+        """Time to follow one round in microseconds, or 0 if unknown."""
         return -(-self._sum_us // self._rounds) if self._rounds else self.expected_us
 
     @property
     def pace_us(self) -> int:
-        """How long rounds should take then, 0 where nothing is known."""
+        """Round interval to request from the leader, or 0 if unknown."""
         return self.us * self._percent // 100
 
     def step(self, index: EntryIndex, newest: EntryIndex, now_us: int, *, has_result: bool) -> None:
-        """Take note of the newest entry that was followed, and of the newest that there is."""
+        """Record the newest followed entry and the newest known entry."""
         if index == self._index:
             return
         if self._has_next and has_result:
@@ -556,7 +562,7 @@ class Stride:
         self._near = self._near + 1 if newest - index <= NEAR else 0
         if self._near == NEAR_ROUNDS_MAX:
             self._near = 0
-            if self._rounds or self._percent == PACE_PERCENT:  # else it may never get there
+            if self._rounds or self._percent == PACE_PERCENT:  # otherwise it may never catch up
                 self.slower()
         self._index, self._since_us = index, now_us
         self._has_next = newest > index

@@ -1,17 +1,19 @@
-"""Checkpointing: when the committed state is written to this node's disk.
+"""Checkpoint policy: the times at which this node writes the committed state to disk.
 
 Rules:
 
-1. Only a committed state whose digest is known is written, together with the entry that it stands
-   after, the view, and the audit trail.
-2. It is written at the end of each epoch, at the end of the job, every 30 s in between, and when
-   this node begins to leave. A life that gives up its votes writes its state itself (``rebirth``).
-3. A checkpoint that is due while the state is still computed is written as soon as it is.
-4. Nothing is written of a job that only measures: it would disturb what it measures.
-5. Nothing is written while a job's newest rounds are passed over, or when it pauses for that: if it
-   is the state that spoils them, it must not take the place of a good one.
-6. A disk that fails does not hold up the job. People are told when it begins to fail, and when it
-   works again. The last state of a job that has ended may still be written then.
+1. Only a committed state with a known digest is written, together with the entry that produced it,
+   the view and the audit trail.
+2. A checkpoint is written at the end of each epoch, at the end of the job, every 30 s in between,
+   and when this node starts to leave. A node that starts a new incarnation writes its state
+   separately (``rebirth``).
+3. If a checkpoint is scheduled while the state is still being computed, it is written as soon as
+   the state is ready.
+4. Benchmark jobs write no checkpoints, which would disturb the measurement.
+5. Nothing is written while a job's newest rounds are being skipped, or when the job pauses because
+   of that. If the state causes the non-finite gradients, it must not replace a good checkpoint.
+6. A failing disk does not delay the job. The node logs the first failure and the recovery. The
+   final state of an ended job may still be written after the recovery.
 """
 
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
@@ -26,8 +28,8 @@ from greedw_p2p.node.events import CheckpointEnded
 from greedw_p2p.node.status import CheckpointStatus
 
 CHECKPOINT_EVERY_US = 30_000_000
-"""Longest stretch of training that the loss of power at every node can take away, with the time of
-one write."""
+"""Checkpoint interval. A cluster-wide power failure loses at most this much training, plus the
+duration of one write."""
 
 
 class Checkpointing:
@@ -40,13 +42,13 @@ class Checkpointing:
         self._ordered_us = context.now_us
         self._orders: dict[EntryIndex, Checkpoint] = {}
         self._unwritten: Checkpoint | None = None
-        """The newest last state of a job that could not be written yet."""
+        """The newest final state of a job that could not be written yet."""
 
         self._written: tuple[Checkpoint, int] | None = None
         self._error = ""
 
     def tick(self) -> None:
-        """Write one if the last one is old."""
+        """Write a checkpoint if the last one is older than the interval."""
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
         if job is None:
@@ -56,7 +58,7 @@ class Checkpointing:
         self.advance()
 
     def committed(self, entry: Entry) -> None:
-        """Write one at the end of an epoch; a job that begins has nothing worth it yet."""
+        """Write a checkpoint at the end of an epoch, but none before the job's first round."""
         job = entry.job
         if job is None or job.next_round == job.spec.first_round:
             self._is_due = False
@@ -65,17 +67,17 @@ class Checkpointing:
         self.advance()
 
     def leaving(self) -> None:
-        """Write one now: the others may go on without this node, or stop."""
+        """Write a checkpoint before leaving: the others may continue without this node, or stop."""
         self._is_due = True
         self.advance()
 
     def job_ended(self) -> None:
-        """Write the last state of a job, which is about to be forgotten."""
+        """Write a job's final state before it is discarded."""
         self._is_due = True
         self.advance()
 
     def advance(self) -> None:
-        """Write what is due, if its digest is known by now."""
+        """Write the pending checkpoint once the state's digest is known."""
         context = self._context
         ledger = context.ledger
         if not self._is_due or ledger is None:
@@ -89,34 +91,34 @@ class Checkpointing:
             self._write(ledger, state)
 
     def write_fetched(self, state: StateDigest) -> None:
-        """Write the newest job's state after the newest entry, which another member had."""
-        assert self._context.ledger is not None, "a job is in it"
+        """Write a state that was fetched from another member and belongs to the newest entry."""
+        assert self._context.ledger is not None, "a fetched state requires a ledger"
         self._write(self._context.ledger, state)
 
     def last_state(self, job: JobState) -> StateDigest:
-        """Return the state after a job's end, if it is on this disk; else it is empty."""
+        """Return the digest of a job's final state if it is on this disk, else an empty digest."""
         written = None if self._written is None else self._written[0]
         known = (written, self._context.boot.checkpoint)
         return next((c.state for c in known if c is not None and c.entry.job == job), NO_STATE)
 
     def is_writing(self, job: JobState) -> bool:
-        """Tell whether the state after a job's end is on its way to the disk."""
+        """Return whether a job's final state is being written."""
         return any(checkpoint.entry.job == job for checkpoint in self._orders.values())
 
     def error_of(self, job: JobState) -> str:
-        """Return why the state after a job's end could not be written; empty if nothing failed."""
+        """Return the error from writing a job's final state; empty if there was none."""
         failed = self._unwritten
         return self._error if failed is not None and failed.entry.job == job else ""
 
     def waits_for_state(self) -> bool:
-        """Tell whether one is due whose state is about to be computed."""
+        """Return whether a pending checkpoint is waiting for the state to be computed."""
         context = self._context
         ledger = context.ledger
         runs = ledger is not None and ledger.running_job is not None
         return self._is_due and runs and context.state is None and not context.is_blind
 
     def ended(self, event: CheckpointEnded) -> None:
-        """Note how it went."""
+        """Record the outcome of a write."""
         checkpoint = self._orders.pop(event.index, None)
         if checkpoint is None and self._unwritten and self._unwritten.index == event.index:
             checkpoint = self._unwritten
@@ -127,7 +129,7 @@ class Checkpointing:
             self._unwritten = checkpoint
         error_before, self._error = self._error, event.error
         if event.error:
-            # A disk that is full stays so for a while: once is enough.
+            # A full disk usually stays full, so log each error only once.
             if event.error != error_before:
                 self._note(Severity.WARNING, "checkpoint failed", job, event.error)
             return
@@ -136,12 +138,12 @@ class Checkpointing:
         self._note(severity, "checkpoint written", job, "")
 
     def status(self) -> CheckpointStatus | None:
-        """Return how it stands, for people; None before the first one."""
+        """Return the human-readable checkpoint status; None before the first write."""
         if self._written is None:
             return CheckpointStatus(None, 0, 0, self._error) if self._error else None
         checkpoint, written_us = self._written
         job = checkpoint.entry.job
-        assert job is not None, "nothing is written without a job"
+        assert job is not None, "every checkpoint belongs to a job"
         age_ms = (self._context.now_us - written_us) // 1000
         return CheckpointStatus(job.spec.id, job.next_round, age_ms, self._error)
 
@@ -159,12 +161,12 @@ class Checkpointing:
 
 
 def leaves_last_state(job: JobState) -> bool:
-    """Tell whether the members have written the state after a job's end."""
+    """Return whether members write a checkpoint of this job's final state."""
     return not only_measures(job.spec.kind) and not _may_be_spoilt(job)
 
 
 def _may_be_spoilt(job: JobState) -> bool:
-    """Tell whether the job's state may be why gradients are not finite, and is not its last."""
+    """Return whether the state of an unfinished job may be causing non-finite gradients."""
     return job.passed_over > 0 and job.phase in {JobPhase.RUNNING, JobPhase.PAUSED}
 
 
@@ -173,9 +175,9 @@ def _has_evaluation(entry: Entry) -> bool:
 
 
 def _ends_epoch_unevaluated(entry: Entry, job: JobState) -> bool:
-    """Tell whether a round ends an epoch after which the job is not evaluated.
+    """Return whether a round ends an epoch that is not followed by an evaluation.
 
-    Where each round is an epoch, none is an occasion: they may take a millisecond.
+    Epochs of a single round do not count, because they may take only a millisecond.
     """
     length = job.spec.rounds_per_epoch
     is_last = entry.kind.trains and length > 1 and job.next_round % length == 0

@@ -1,17 +1,17 @@
-"""The last state of a job: how a node gets it that was behind when the job ended, and who gives it.
+"""Transfer of a job's final state to nodes that were behind when the job ended.
 
 Rules:
 
-1. Nothing waits for it. The job's worker ends with the job, and other jobs begin: by then the state
-   is only bytes, which go from a checkpoint there to a checkpoint here.
-2. A node misses it if the job ended in this life of it, if the job has left an older checkpoint
-   here, or if an earlier life was a member: it was down when the job ended. It does not if it was
-   left out or its worker had failed, nor where the job leaves no last state.
-3. Of the peers that show the state in their heartbeats, the nearest is asked first. It answers as
-   soon as it has written its own checkpoint, for its worker has ended, too.
-4. Who has failed is asked again after a pause, but not for ever. After that, or when another job
-   begins, the node goes on without the state and says so once. A peer that appears later is still
-   asked.
+1. Nothing waits for this transfer. The job's worker exits with the job and other jobs may start, so
+   the state is copied as plain bytes from a peer's checkpoint to a local one.
+2. A node needs the final state if the job ended during its current incarnation, if it has an older
+   checkpoint of the job, or if an earlier incarnation was a member and was down when the job ended.
+   It does not if it was excluded, if its worker had failed, or if the job saves no final state.
+3. Of the peers that announce the state in their heartbeats, the nearest is asked first. That peer
+   has no worker either, so it replies once it has written its own checkpoint.
+4. Failed peers are retried after a pause, for up to ``PATIENCE_US``. After that, or when another
+   job starts, the node continues without the state and logs that once. After the timeout, a peer
+   that appears later is still asked.
 """
 
 from collections import Counter
@@ -31,20 +31,20 @@ from greedw_p2p.node.states.checkpointing import Checkpointing, leaves_last_stat
 from greedw_p2p.wire.messages import Entries, GetSnapshot, Snapshot
 
 ANSWER_TICKS = 20
-"""How long a peer may take to say that it serves the state: it may be writing it to a slow disk."""
+"""Timeout for a peer to announce its snapshot. It may be writing the state to a slow disk."""
 
 AGAIN_TICKS = 4
-"""Pause when every peer in reach has failed."""
+"""Pause after all reachable holders have failed."""
 
 PATIENCE_US = 120_000_000
-"""How long those that have failed are asked again."""
+"""Period during which failed peers are retried."""
 
 
 @dataclass(frozen=True, slots=True)
 class SaveStatus:
-    """The progress of a job's last checkpoint: the ``pending`` step, or why it is missing.
+    """Status of a job's final checkpoint: the ``pending`` step, or the ``error``.
 
-    Both are empty if it is written, or if this node is not expected to have one.
+    Both are empty if the checkpoint is written, or if this node is not expected to have one.
     """
 
     pending: str = ""
@@ -53,28 +53,28 @@ class SaveStatus:
 
 @dataclass(slots=True)
 class _Search:
-    """A last state that is missing here."""
+    """State of the search for a missing final state."""
 
     job: JobState
     until_us: int
-    """Who has failed is not asked again after this."""
+    """Time after which failed peers are not retried."""
 
     failed: set[MemberId] = field(default_factory=set[MemberId])
     again_us: int = 0
-    reason: str = "nobody in reach has it"
+    reason: str = "no reachable peer has it"
     is_told: bool = False
     asked: MemberId | None = None
-    """Who is to give it now."""
+    """The peer from which the state is currently requested."""
 
     state: StateDigest = NO_STATE
-    """What that one shows."""
+    """The state digest that the asked peer announces."""
 
     answer_until_us: int = 0
     is_coming: bool = False
 
 
 class LastState:
-    """Looks for the last state of the newest job, if it is missing here, and serves it if not."""
+    """Fetches the newest job's final state if it is missing, and serves it otherwise."""
 
     def __init__(self, context: Context, checkpointing: Checkpointing) -> None:
         self._context = context
@@ -82,16 +82,16 @@ class LastState:
         self._search: _Search | None = None
         self._knows_log = False
         self._older: JobId | None = None
-        """The job that had ended when this life came to know the log."""
+        """The job that had already ended when this incarnation first saw the log."""
 
     def serve(self, ledger: Ledger, askers: list[MemberId]) -> list[MemberId]:
-        """Answer who asks for a state while no job runs; return who has to wait a little."""
+        """Answer snapshot requests while no job runs. Return the requesters that must wait."""
         context, job = self._context, ledger.job
         if job is not None and self._checkpointing.is_writing(job):
             return askers
         state = NO_STATE if job is None else self._checkpointing.last_state(job)
         if not state:
-            # It may not have heard that the job has ended. From the newest entry it sees that.
+            # The requester may not know that the job has ended. The newest entry shows it.
             for asker in askers:
                 context.out.send(asker, Entries((ledger.entry,), ledger.view))
             return []
@@ -102,7 +102,7 @@ class LastState:
         return []
 
     def save_status(self, job_id: JobId) -> SaveStatus:
-        """Return the progress of a job's last checkpoint, if it is the newest job and has ended."""
+        """Return the status of a job's final checkpoint, if it is the newest job and has ended."""
         context, checkpointing, search = self._context, self._checkpointing, self._search
         job = None if context.ledger is None else context.ledger.job
         if job is None or job.spec.id != job_id or job.phase is JobPhase.RUNNING:
@@ -114,31 +114,31 @@ class LastState:
             return SaveStatus(pending="this machine is writing its last checkpoint")
         if search is None or search.job != job:
             return SaveStatus(error=checkpointing.error_of(job))
-        # The holders of a job that ended before this life may all be switched off.
+        # If the job ended before this incarnation, all holders of its state may be switched off.
         if search.is_told or job_id == self._older:
-            return SaveStatus(error=f"its last state was not fetched: {search.reason}")
-        return SaveStatus(pending="this machine is fetching its last state")
+            return SaveStatus(error=f"its final state was not fetched: {search.reason}")
+        return SaveStatus(pending="this machine is fetching its final state")
 
     def tick(self) -> None:
-        """Ask the next one; give up on who does not answer, or is not heard any more."""
+        """Ask the next peer, or fail the current one if it timed out or is unreachable."""
         context, search = self._context, self._search
         if search is None:
             return
         if search.asked is None:
             self._ask(search)
         elif not context.peers.is_reachable(search.asked):
-            if not search.is_coming or self._holders()[1]:  # else what has come may be the last
-                self._fail(search, "it is not heard any more")
+            if not search.is_coming or self._holders()[1]:  # else its bytes may be the last copy
+                self._fail(search, "it is no longer reachable")
         elif not search.is_coming and context.now_us >= search.answer_until_us:
-            self._fail(search, "it did not answer")
+            self._fail(search, "it did not respond")
 
     def advance(self, ledger: Ledger) -> None:
-        """Ask for the newest job's last state, if it is missing; called after every event."""
+        """Request the newest job's final state if it is missing. Called after every event."""
         context, job, search = self._context, ledger.job, self._search
         if search is not None and search.job != job:
             self._search = None
             if job is not None and job.spec.id != search.job.spec.id:
-                self._give_up(search)  # else a successor of the lineage goes on with it
+                self._give_up(search)  # otherwise a new lineage continues the same job
         has_ended = job is not None and job.phase is not JobPhase.RUNNING
         if not self._knows_log:
             self._knows_log, self._older = True, job.spec.id if job and has_ended else None
@@ -150,7 +150,7 @@ class LastState:
             self._ask(self._search)
 
     def on_snapshot(self, sender: MemberId, message: Snapshot) -> None:
-        """Have the state's bytes brought, if it is the one that was asked for."""
+        """Start the transfer if the snapshot holds the requested state."""
         context, search, found = self._context, self._search, message.checkpoint
         ledger = context.ledger
         if search is None or search.asked != sender or search.is_coming or ledger is None:
@@ -160,7 +160,7 @@ class LastState:
             search.job,
             search.state,
         ):
-            self._fail(search, "it has another state by now")
+            self._fail(search, "it now has a different state")
             return
         if ledger.trail is None:
             ledger.trail = found.trail
@@ -168,11 +168,11 @@ class LastState:
         context.out.emit(InstallState(search.job.spec, search.state, sender.node, is_last=True))
 
     def installed(self, event: StateInstalled) -> None:
-        """Write the state to the disk: this node has it now."""
+        """Write the fetched state as a checkpoint."""
         context, search = self._context, self._search
         if search is None or not search.is_coming or search.state != event.state:
             return
-        assert search.asked is not None, "somebody has given it"
+        assert search.asked is not None, "an installed state has a source"
         self._search = None
         context.shown_state = event.state
         self._checkpointing.write_fetched(event.state)
@@ -186,17 +186,17 @@ class LastState:
         )
 
     def keep_copy(self, state: StateDigest) -> None:
-        """Write a state of a job whose rounds are made without this node."""
+        """Write a standby member's copy of the running job's state as a checkpoint."""
         self._checkpointing.write_fetched(state)
 
     def not_installed(self, event: StateNotInstalled) -> None:
-        """Ask another peer."""
+        """Handle a failed transfer, so that another peer is tried."""
         search = self._search
         if search is not None and search.is_coming and search.state == event.state:
             self._fail(search, event.reason)
 
     def _misses(self, job: JobState) -> bool:
-        """Tell whether this node should have the last state of a job that has ended."""
+        """Return whether this node should have the final state of an ended job."""
         context, spec = self._context, job.spec
         if spec.id == context.lost_job or context.me.node in spec.without:
             return False
@@ -220,7 +220,7 @@ class LastState:
             search.failed.clear()
 
     def _holders(self) -> tuple[StateDigest, list[MemberId]]:
-        """Return the last state that most peers show, and who does, the nearest first."""
+        """Return the final state that most peers announce, and those peers, nearest first."""
         context, ledger = self._context, self._context.ledger
         if ledger is None:
             return NO_STATE, []
@@ -238,23 +238,23 @@ class LastState:
         return state, nearest_first(context.links, context.me.node, holders)
 
     def _fail(self, search: _Search, reason: str) -> None:
-        """Go on without who was asked."""
-        assert search.asked is not None, "somebody was asked"
+        """Record that the asked peer failed."""
+        assert search.asked is not None, "a request is pending"
         context, name = self._context, self._context.name_of(search.asked.node)
         search.failed.add(search.asked)
         search.asked, search.is_coming = None, False
         search.again_us = context.now_us + AGAIN_TICKS * TICK_US
-        search.reason = f"{name} was asked last: {reason}"
+        search.reason = f"the last request went to {name}: {reason}"
         context.out.note(Severity.DEBUG, "last state not fetched", peer=name, reason=reason)
 
     def _give_up(self, search: _Search) -> None:
-        """Go on without it: the others serve the states of another job now."""
+        """Abandon the search, because the peers now serve the states of another job."""
         if search.is_coming:
             self._context.out.emit(UnloadJob(search.job.spec.id, None))
-        self._tell(search, "another job has begun")
+        self._tell(search, "another job has started")
 
     def _tell(self, search: _Search, reason: str) -> None:
-        """Say once that the state stays away."""
+        """Log once that the final state is missing."""
         if search.is_told:
             return
         search.is_told = True

@@ -1,18 +1,18 @@
-"""Replicas: whether this node's state is that of the others, and what becomes of it if it is not.
+"""Detection and replacement of a diverged replica.
 
-Everybody applies the same bytes to the same state, so all states are the same. Where one is not, a
-machine has computed or remembered something wrong. Rules:
+All nodes apply the same bytes to the same state, so all replicas are identical. A replica that
+differs has suffered a compute or memory error. Rules:
 
-1. A node votes for no entry that names another state than it has.
-2. It drops its state once such an entry is chosen.
-3. A quorum of the others that has another state after the same entry can go on without it: it
-   drops its state then, too. If it has voted for an entry that names its own state, it may not take
-   that back, so it keeps out of their way until they have decided: it neither proposes, computes
-   nor promises.
-4. Where no state has a quorum, for others are away, the state of whoever proposes holds: who has
-   refused it for a while drops its own.
-5. Who has dropped its state fetches it from another member and takes part again, once for each job.
-   If its state differs once more, the job ends on this node, and the daemon goes on.
+1. A node never votes for an entry that starts from a state other than its own.
+2. It discards its state once such an entry is chosen.
+3. It also discards its state if a quorum of the others has another state after the same entry,
+   because they can continue without it. It cannot withdraw a vote for an entry that starts from its
+   own state. In that case it stays passive until the others have decided: it neither proposes,
+   computes nor promises.
+4. If no state has a quorum because members are down, the proposer's state wins. A node that has
+   rejected it for ``GIVE_IN_US`` discards its own.
+5. A node that has discarded its state fetches it from another member and rejoins, once per job.
+   After a second mismatch the job ends on this node, and the daemon keeps running.
 """
 
 from collections.abc import Callable
@@ -28,11 +28,12 @@ from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.status import Concern
 
 GIVE_IN_US: Final = 24 * TICK_US
-"""How long another state is refused where none has a quorum: the rarest heartbeats come by then."""
+"""Time for which a node rejects the proposer's state if no state has a quorum. Even the least
+frequent heartbeats arrive within it."""
 
 
 class Replicas:
-    """Compares states, and drops this node's if it is the wrong one."""
+    """Compares state digests with peers, and discards this node's state if it has diverged."""
 
     def __init__(
         self,
@@ -44,17 +45,19 @@ class Replicas:
         self._context = context
         self._voting = voting
         self._end_job = end_job
-        """Has the job go on without this node."""
+        """Callback that ends the job on this node only."""
 
         self._tell = tell
-        """Sends heartbeats now: the others plan by what this node can do."""
+        """Callback that sends heartbeats immediately, because peers plan by this node's abilities.
+        """
 
         self._told: set[MemberId] = set()
         self._dropped: tuple[JobId, int, int] | None = None
-        """The newest job whose state was dropped here, how often, and after which round."""
+        """The newest job whose state was discarded, the number of times, and the last such round.
+        """
 
     def heard(self, sender: MemberId, heartbeat: Heartbeat) -> None:
-        """Raise the alarm, once, if a replica at the same entry has another state."""
+        """Log an error, once per peer, if a replica has another state after the same entry."""
         context, ledger = self._context, self._context.ledger
         if ledger is None or not context.state or ledger.running_job is None:
             return
@@ -71,7 +74,7 @@ class Replicas:
             )
 
     def tick(self) -> None:
-        """See whether the others have another state, and can go on with it."""
+        """Check whether the others have another state and can continue with it."""
         context, ledger, entry = self._context, self._context.ledger, self._voting.open
         was_outvoted, context.is_outvoted = context.is_outvoted, False
         mine = context.state
@@ -93,7 +96,7 @@ class Replicas:
             self.drop(None)
 
     def concerns(self) -> tuple[Concern, ...]:
-        """Say what became of this node's state, as long as the job runs."""
+        """Return a health warning about a discarded state while its job is running."""
         context, ledger = self._context, self._context.ledger
         job = None if ledger is None else ledger.running_job
         if self._dropped is None or job is None or job.spec.id != self._dropped[0]:
@@ -102,29 +105,31 @@ class Replicas:
         if times > 1:
             text = f"job {job.spec.id} has ended on {name}: {_why(after, again=True)}"
             advice = (
-                f"the others go on without it. Test the memory and the processor of {name}; then"
-                " restart greedwd there"
+                f"the others continue without it. Test the memory and the processor of {name}, "
+                "then restart greedwd there"
             )
         else:
-            text = f"{name} has dropped its copy of job {job.spec.id}: {_why(after, again=False)}"
+            text = (
+                f"{name} has discarded its replica of job {job.spec.id}: {_why(after, again=False)}"
+            )
             advice = (
-                f"it takes the state over from another member by itself. {name} has computed or"
-                " remembered something wrong: test its memory when you can"
+                f"it fetches the state from another member automatically. {name} has had a "
+                "compute or memory error: test its memory when you can"
             )
         return (Concern("replica", text, advice),)
 
     def drop(self, theirs: StateDigest | None) -> None:
-        """Go on without the state, which is not the others'; fetch it anew, but only once."""
+        """Discard the diverged state. It is fetched again only after the job's first mismatch."""
         context, ledger = self._context, self._context.ledger
         job = None if ledger is None else ledger.running_job
-        assert ledger is not None, "states are compared by members"
-        assert job is not None, "no state is compared without a job"
+        assert ledger is not None, "only members compare states"
+        assert job is not None, "comparing states requires a running job"
         known = self._dropped
         times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
         self._dropped = job.spec.id, times, job.next_round
         self._told.clear()
         context.is_outvoted = False
-        other = "those of the others" if theirs is None else short(theirs)
+        other = "the other replicas" if theirs is None else short(theirs)
         context.out.note(
             Severity.ERROR,
             "replica diverged",
@@ -141,9 +146,9 @@ class Replicas:
         self._tell()
 
     def _holders(self, ledger: Ledger) -> dict[StateDigest, list[MemberId]]:
-        """Return who has which state after the newest entry, as far as heard; this node too."""
+        """Group this node and its reachable peers by their state after the newest entry."""
         context = self._context
-        assert context.state is not None, "it is compared with the others'"
+        assert context.state is not None, "comparing states requires a local state"
         holders = {context.state: [context.id]}
         for peer in context.peers.all():
             told, member = peer.heartbeat, peer.member.id
@@ -155,5 +160,5 @@ class Replicas:
 
 
 def _why(after: int, *, again: bool) -> str:
-    once_more = " once more" if again else ""
-    return f"after round {after} its state differed{once_more} from that of the others"
+    once_more = " again" if again else ""
+    return f"after round {after} its state differed{once_more} from the other replicas"
