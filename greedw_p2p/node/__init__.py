@@ -1,12 +1,10 @@
-"""The node: everything a greedw daemon decides, as one state machine without I/O.
+"""The node: all decisions of a greedw daemon, as one state machine without I/O.
 
-- ``agreement``: One entry of the log after the other: attempts, votes, and who leads.
-- ``jobs``: What users ask of jobs, and whose workers can do it.
-- ``states``: How a node gets the state of a job, keeps it on the disk, and compares it with
-  others'.
-- ``peers``: Who is there: connections, silence, measurements, versions, and ways out.
-- ``recovery``: How a history goes on whose quorum has lost its memory.
-- ``noted``: What a node notes for people while it works. Nothing depends on it; ``telling`` reads
-  it.
-- ``telling``: What a node answers when people ask: status, topology, explanations. Changes nothing.
+- ``agreement``: Consensus on each log entry: attempts, voting and leader takeover.
+- ``jobs``: Job requests from users, and the readiness of the members' workers.
+- ``states``: Fetching a job's state, checkpointing it, and comparing it with other replicas.
+- ``peers``: Connections, failure detection, link measurements, versions, leaving and eviction.
+- ``recovery``: Choosing a successor lineage after a quorum has restarted and lost its votes.
+- ``noted``: Diagnostic statistics. No decision depends on them; ``telling`` reads them.
+- ``telling``: Read-only reports for users: status, topology and explanations.
 """

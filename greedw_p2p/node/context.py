@@ -1,4 +1,4 @@
-"""What the parts of a node share: who it is, what it knows, and where its effects go."""
+"""State shared by a node's components: its identity, log, peers and outbox."""
 
 import random
 from dataclasses import dataclass, field
@@ -31,12 +31,13 @@ from greedw_p2p.node.outbox import Outbox
 
 @dataclass(frozen=True, slots=True)
 class Boot:
-    """The durable part of a node's state, or what an invitation told.
+    """A node's startup state, read from disk or taken from an invitation.
 
-    ``durable.config`` is the founder's own at the beginning, None for a newcomer, and one with an
-    older life of this node after a restart. ``contacts`` are whom to dial first. ``checkpoint`` is
-    the newest one of the lineage that verifies; the shell finds its bytes by their digest.
-    ``follows_upgrade`` is set if the previous life ended for an upgrade; it affects messages only.
+    ``durable.config`` contains only the founder in a new cluster, is None for a joining node, and
+    contains an earlier incarnation of this node after a restart. ``contacts`` are the nodes to dial
+    first. ``checkpoint`` is the lineage's newest checkpoint that passes verification; the runtime
+    finds its bytes by their digest. ``follows_upgrade`` is set if the previous incarnation ended
+    for an upgrade; it affects only diagnostic messages.
     """
 
     cluster: ClusterId
@@ -48,13 +49,13 @@ class Boot:
 
     @property
     def lineage(self) -> LineageId:
-        """The history that this node knows of."""
+        """The lineage in the durable record."""
         return self.durable.lineage
 
 
 @dataclass(slots=True)
 class Context:
-    """State that more than one part of the node reads. Each field has one part that writes it."""
+    """State that several of the node's components read. Each field has one writer."""
 
     me: Member
     boot: Boot
@@ -69,117 +70,119 @@ class Context:
     now_us: int
     leaving: bool = False
     follows_upgrade: bool = False
-    """This life began with an upgrade, and has not been a member yet."""
+    """Whether this incarnation started with an upgrade and has not been a member yet."""
 
     state: StateDigest | None = NO_STATE
     """Digest of the running job's state after the newest committed entry; None until computed."""
 
     shown_state: StateDigest = NO_STATE
-    """Digest of the newest job's state, also after the job has ended."""
+    """Digest of the newest job's state; kept after the job has ended."""
 
     progress: int = 0
-    """What the shell last told of its progress in the running attempt."""
+    """The running attempt's progress counter, as last reported by the runtime."""
 
     allowed_percent: int = 100
-    """How much of its speed the host gives."""
+    """Percentage of the host's CPU speed that this node may use."""
 
     free_mib: int = 0
-    """How much memory a job could have here; 0 where that is not known."""
+    """Memory available to a job on this machine; 0 if unknown."""
 
     timed: tuple[JobId, int] | None = None
-    """The job that was loaded last, and the microseconds that a round of it would take here."""
+    """The most recently loaded job, and its estimated round time on this node in microseconds."""
 
     pace_us: int = 0
-    """How fast rounds may follow each other while this node catches up; 0 while it does not."""
+    """Minimum interval between rounds that this node requests while it catches up; otherwise 0."""
 
     lost_job: JobId | None = None
-    """The newest job that goes on without this node, which does not compute its state: the worker
-    has failed, or the job was started without it."""
+    """The newest job whose state this node does not compute, because its worker has failed or the
+    job excludes this node."""
 
     why_lost: str = ""
-    """What became of that worker, or why there is none; for people."""
+    """The worker's failure, or the reason why there is no worker; diagnostic only."""
 
     lacks_state: bool = False
-    """The running job's state is not here: entries are committed without it until it comes."""
+    """Whether the running job's state is missing, so that entries are committed without it."""
 
     awaits_state: bool = False
-    """A state is on its way into the worker: rounds are not committed until it is here."""
+    """Whether a state is being installed in the worker; no round is committed until it arrives."""
 
     worker_down: JobId | None = None
-    """The job whose worker died and is being started again; its state is in memory."""
+    """The job whose worker died and is being restarted; its state is still in memory."""
 
     is_outvoted: bool = False
-    """A quorum of the others has another state than this node, which keeps out of their way."""
+    """Whether a quorum of the others has a different state; this node then stays passive."""
 
     is_behind: bool = False
-    """This node catches up, and has not seen the newest entry yet."""
+    """Whether this node is catching up and has not seen the newest entry yet."""
 
     newest_heard: int = 0
-    """The newest entry that a message of the agreement has shown to be committed."""
+    """Highest entry index that a consensus message has shown to be committed."""
 
     no_round: str = ""
-    """Why nobody can start a round of the running job, as far as known here; for people."""
+    """The reason why no node can start a round of the running job, if known; diagnostic only."""
 
     catching_up: str = ""
-    """How far this node is on its way to the running job's state; for people."""
+    """This node's progress in catching up with the running job's state; diagnostic only."""
 
     outlook: Outlook | None = None
-    """What this node waits for while no quorum is in sight."""
+    """The stall reason while no live quorum is visible."""
 
     apart: dict[NodeId, str] = field(default_factory=dict[NodeId, str])
-    """Nodes that were met and follow another history for good, and how that came; for people."""
+    """Connected nodes whose lineage has permanently diverged, with the cause; diagnostic only."""
 
     other_versions: dict[NodeId, OtherVersion] = field(default_factory=dict[NodeId, OtherVersion])
-    """Nodes of this cluster that are up and run another version of greedw; for people."""
+    """Running nodes of this cluster with a different version of greedw; diagnostic only."""
 
     measurements: Measurements = field(default_factory=Measurements)
     troubles: Troubles = field(default_factory=Troubles)
     final_digests: dict[JobId, dict[str, str]] = field(
         default_factory=dict[JobId, "dict[str, str]"]
     )
-    """State digests of ended jobs by member, as far as they were heard; for people."""
+    """Final state digests of finished jobs, by the members that reported one; diagnostic only."""
 
     ages: FigureAges = field(default_factory=FigureAges)
-    """How old the links' figures are; for people."""
+    """Ages of the link measurements; diagnostic only."""
 
     id: MemberId = field(init=False)
-    """This very life."""
+    """The member id of this incarnation."""
 
     def __post_init__(self) -> None:
         self.id = self.me.id
 
     @property
     def config(self) -> Config | None:
-        """The committed config, None before the first entry is known."""
+        """The committed config, or None before the first entry is known."""
         return None if self.ledger is None else self.ledger.config
 
     @property
     def is_member(self) -> bool:
-        """Tell whether this very life is in the committed config."""
+        """Whether this incarnation is in the committed config."""
         return self.ledger is not None and self.id in self.ledger.config
 
     @property
     def is_blind(self) -> bool:
-        """Tell whether the running job is one whose state this node does not compute."""
+        """Whether a job is running and this node follows the log without computing its state."""
         job = None if self.ledger is None else self.ledger.running_job
         return job is not None and not self.computes(job.spec.id)
 
     def computes(self, job: JobId) -> bool:
-        """Tell whether this node has, or is about to have, the state of a job.
+        """Return whether this node has, or is about to have, the state of a job.
 
-        A member need not, and who is not admitted yet may: it follows the results.
+        This is independent of membership: a member may lack the state, and a joining node may
+        compute it by applying the results.
         """
         return job != self.lost_job and not self.lacks_state
 
     def leaves_out(self, node: NodeId) -> bool:
-        """Tell whether the running job was started without this node."""
+        """Return whether the running job excludes ``node``."""
         job = None if self.ledger is None else self.ledger.running_job
         return job is not None and node in job.spec.without
 
     def doubts(self, state: StateDigest) -> bool:
-        """Tell whether more members have another state, where this node has none to compare.
+        """Return whether this node has no state digest and most peers contradict ``state``.
 
-        Its vote for a wrong one would bind those who propose next, and the others refuse it.
+        Only reachable peers that report a digest after the same entry count. A vote for a wrong
+        state would bind later proposers to an entry that the other members reject.
         """
         if self.state is not None or not state or self.ledger is None:
             return False
@@ -195,7 +198,7 @@ class Context:
 
     @property
     def rests(self) -> bool:
-        """Tell whether the running job's rounds are made without this node, to be sooner done."""
+        """Whether this node is on standby, because rounds are faster without it."""
         job = None if self.ledger is None else self.ledger.running_job
         return (
             job is not None and self.ledger is not None and self.me.node in self.ledger.view.resting
@@ -203,12 +206,12 @@ class Context:
 
     @property
     def works(self) -> bool:
-        """Tell whether a job runs whose rounds may use this node's links."""
+        """Whether a job is running and this node is not on standby, so rounds may use its links."""
         return self.ledger is not None and self.ledger.running_job is not None and not self.rests
 
     @property
     def is_capable(self) -> bool:
-        """Tell whether this node can take part in the next round of the running job."""
+        """Whether this node can take part in the next round of the running job."""
         job = None if self.ledger is None else self.ledger.running_job
         return (
             job is not None
@@ -220,7 +223,7 @@ class Context:
         )
 
     def lack_state(self) -> None:
-        """Go on without the running job's state, until another one comes."""
+        """Continue without the running job's state until another state is installed."""
         self.state = None
         self.shown_state = NO_STATE
         self.lacks_state = True
@@ -228,13 +231,13 @@ class Context:
 
     @property
     def leader(self) -> MemberId | None:
-        """The leader of the next entry, as far as known here."""
+        """The leader of the next entry according to the local log."""
         member = None if self.ledger is None else self.ledger.config.find(self.ledger.leader)
         return None if member is None else member.id
 
     @property
     def leader_acts(self) -> bool:
-        """Tell whether the leader is heard and hears a quorum, so that it does what is asked."""
+        """Whether the leader is reachable and reaches a quorum, so that it can serve requests."""
         leader = self.leader
         if leader is None or not self.peers.is_reachable(leader):
             return False
@@ -245,9 +248,10 @@ class Context:
 
     @property
     def successors(self) -> tuple[MemberId, ...]:
-        """Who may end the running job's round in the place of a leader that is gone for a quorum.
+        """The members that may finish the running job's round for a failed leader.
 
-        That takes as long as the round does, and only its entry names another leader.
+        Empty unless the leader is unreachable from a quorum. The takeover lasts as long as the
+        round, because only the round's entry names a new leader.
         """
         leader, ledger = self.leader, self.ledger
         if leader is None or ledger is None or ledger.running_job is None:
@@ -258,14 +262,15 @@ class Context:
 
     @property
     def leader_will_act(self) -> bool:
-        """Tell whether what is asked for is done once the round in progress has ended."""
+        """Whether requests will be served once the current round has ended."""
         return self.leader_acts or bool(self.successors)
 
     @property
     def hears_quorum(self) -> bool:
-        """Tell whether this node hears a quorum of the committed config, both ways.
+        """Whether this node reaches a quorum of the committed config in both directions.
 
-        Who is no member hears of one: members may reach it, and not each other.
+        A non-member relies on the members' heartbeats instead, because the members may reach it
+        without reaching each other.
         """
         if self.ledger is None:
             return False
@@ -277,11 +282,11 @@ class Context:
 
     @property
     def my_name(self) -> str:
-        """This node's name for people."""
+        """This node's display name."""
         return self.name_of(self.me.node)
 
     def name_of(self, node: NodeId) -> str:
-        """Return a node's name for people, with its short id where two members share a name."""
+        """Return a node's display name, with its short id if two members share the name."""
         name = self._own_name_of(node)
         if name is None:
             return short(node)
@@ -296,27 +301,27 @@ class Context:
         peer = self.peers.find(node)
         if peer is not None:
             return peer.member.name
-        # While too few are here, the log may not be known, but what is on the disk is.
+        # Without a quorum the log may be unknown, so fall back to the config on disk.
         known = (config.find(node) for config in (self.config, self.durable.config) if config)
         return next((member.name for member in known if member is not None), None)
 
     def persist(self, index: EntryIndex, config: Config) -> None:
-        """Write a committed config, if it is news; the shell syncs before the next effect."""
+        """Persist a committed config if it changed; the runtime syncs before the next effect."""
         self._write_news(self.durable.knowing(index, config))
 
     def persist_vote(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None
     ) -> None:
-        """Write the config that votes on the entry after ``index``, and the change voted for."""
+        """Persist the config that votes on the entry after ``index``, and the accepted change."""
         self._write_news(self.durable.voting(index, config, accepted))
 
     def _write_news(self, new: Durable) -> None:
         old = self.durable
         if (new.config, new.accepted) != (old.config, old.accepted):
-            # The index of an unchanged config need not be written: no fsync in normal rounds.
+            # The index of an unchanged config need not be written, so normal rounds need no fsync.
             self.write(new)
 
     def write(self, durable: Durable) -> None:
-        """Replace what is on the disk; it is synced before the next effect."""
+        """Replace the durable record; the runtime syncs it before the next effect."""
         self.durable = durable
         self.out.emit(Persist(durable))

@@ -1,4 +1,7 @@
-"""What can happen to a node. The shell turns sockets, timers and processes into these."""
+"""A node's input events.
+
+The runtime (the daemon or the simulator) derives them from sockets, timers and processes.
+"""
 
 import msgspec
 
@@ -23,14 +26,15 @@ from greedw_p2p.wire.messages import ControlMessage
 
 
 class Ticked(msgspec.Struct, frozen=True):
-    """A heartbeat interval has passed. ``lag_us`` is how late the shell's loop ran.
+    """A heartbeat interval has passed.
 
-    That includes time for which the process was stopped or the machine was suspended.
-    ``progress`` grows with every chunk that the running attempt moves and while the worker
-    computes in the time that it may take. ``heard`` are the nodes from which bytes came in since
-    the tick before, on any connection, whole messages or not: a clogged link is slow, not dead.
-    ``allowed_percent`` is how much of its speed the host gives now, ``free_mib`` how much memory
-    a job could have there.
+    ``lag_us`` is the delay of the runtime's event loop, including time during which the process was
+    stopped or the machine was suspended. ``progress`` increases with every chunk that the running
+    attempt transfers, and while the worker computes within its time limit. ``heard`` lists the
+    nodes that delivered bytes since the previous tick, on any connection, including partial
+    messages: a congested link is slow, not dead. ``allowed_percent`` is the percentage of the
+    host's CPU speed that this node may currently use, and ``free_mib`` the memory available to a
+    job.
     """
 
     lag_us: int = 0
@@ -41,17 +45,17 @@ class Ticked(msgspec.Struct, frozen=True):
 
 
 class Woken(msgspec.Struct, frozen=True):
-    """The time of a ``WakeAfter`` has passed: look again at what waited for it."""
+    """The timer of a ``WakeAfter`` has expired; the node rechecks its pending work."""
 
 
 class PeerConnected(msgspec.Struct, frozen=True):
-    """A control connection to ``member`` is open, the handshake done."""
+    """A control connection to ``member`` has completed its handshake."""
 
     member: Member
 
 
 class PeerDisconnected(msgspec.Struct, frozen=True):
-    """The control connection to ``peer`` ended. ``reason`` says how, for people."""
+    """The control connection to ``peer`` closed. ``reason`` is diagnostic only."""
 
     peer: MemberId
     reason: str
@@ -65,9 +69,9 @@ class DialFailed(msgspec.Struct, frozen=True):
 
 
 class VersionDiffers(msgspec.Struct, frozen=True):
-    """A node of this cluster is up, and speaks another version of the protocol.
+    """A running node of this cluster uses a different protocol version.
 
-    ``name`` is empty where only this node has dialled.
+    ``name`` is empty if only this node has dialed.
     """
 
     node: NodeId
@@ -76,7 +80,7 @@ class VersionDiffers(msgspec.Struct, frozen=True):
 
 
 class MessageReceived(msgspec.Struct, frozen=True):
-    """A peer's message; ``lineage`` is the one in its envelope."""
+    """A message from a peer; ``lineage`` is the lineage id in its envelope."""
 
     sender: MemberId
     lineage: LineageId
@@ -84,12 +88,13 @@ class MessageReceived(msgspec.Struct, frozen=True):
 
 
 class AttemptFinished(msgspec.Struct, frozen=True):
-    """This node holds the attempt's whole result, and its digest is the one that the root named.
+    """This node has the attempt's complete result, and its digest matches the root's.
 
-    Only the root gets ``contributions``, ``reports`` and ``links``, of all participants. Of a
-    stretch there are so many ``rounds``, their ``losses``, and the ``evaluations`` that were due.
-    ``last_loss`` is the last of them, unrounded: it may end the job. ``weights`` are as in an
-    entry.
+    Only the root receives ``contributions``, ``reports`` and ``links``, which cover all
+    participants. For a solo segment, ``rounds`` is the number of rounds, ``losses`` has their
+    losses, and ``evaluations`` has the evaluations scheduled within the segment. ``last_loss`` is
+    the final loss, unrounded, because it may end the job. ``weights`` has the same meaning as in
+    ``Entry``.
     """
 
     index: EntryIndex
@@ -107,9 +112,9 @@ class AttemptFinished(msgspec.Struct, frozen=True):
 
 
 class AttemptBroken(msgspec.Struct, frozen=True):
-    """The attempt cannot end: a tree edge broke, or a peer sent what the plan does not allow.
+    """The attempt failed: a tree edge broke, or a peer sent data that violates the plan.
 
-    ``phase`` says what the node was doing ("reduce, waiting for chunk 3 of lab-2").
+    ``phase`` describes what the node was doing ("reduce, waiting for chunk 3 of lab-2").
     """
 
     index: EntryIndex
@@ -120,9 +125,10 @@ class AttemptBroken(msgspec.Struct, frozen=True):
 
 
 class TrafficSeen(msgspec.Struct, frozen=True):
-    """What this node's bulk connections carried in an attempt, or in a part of a long one.
+    """Traffic on this node's bulk connections during an attempt, or part of a long one.
 
-    Or in a series of short ones, pauses included: that only shows what is possible at least.
+    If ``is_series`` is set, the windows span several short attempts and the pauses between them, so
+    they give only a lower bound on the bandwidth.
     """
 
     windows: tuple[Window, ...]
@@ -130,20 +136,20 @@ class TrafficSeen(msgspec.Struct, frozen=True):
 
 
 class RoundTripsSeen(msgspec.Struct, frozen=True):
-    """The least round trips, in microseconds, that the kernel has seen to connected peers of late.
+    """The kernel's recent minimum round-trip times to connected peers, in microseconds.
 
-    They are shorter than those of heartbeats: no process has to wake up for them.
+    They are shorter than heartbeat round trips, because they include no process wake-up.
     """
 
     rtt_us: tuple[tuple[NodeId, int], ...]
     dials_only: bool = False
-    """Whether nobody can dial this node, as peers say who were asked to."""
+    """Whether this node is outbound-only, according to the peers that were asked to dial it."""
 
 
 class DeliveryRateSeen(msgspec.Struct, frozen=True):
-    """The rate at which the kernel last saw bytes that waited arrive at a peer; 0 if unknown.
+    """The kernel's latest delivery rate of queued bytes to a peer; 0 if unknown.
 
-    Comes before the peer's answer to a probe. No process has to run in time for it.
+    This event precedes the peer's reply to a probe. The rate does not depend on process scheduling.
     """
 
     peer: NodeId
@@ -151,14 +157,14 @@ class DeliveryRateSeen(msgspec.Struct, frozen=True):
 
 
 class ResultFetched(msgspec.Struct, frozen=True):
-    """The bytes of a result that was to be fetched are here. Its figures come with its entry."""
+    """The bytes of a requested result have arrived. Its metrics come with its entry."""
 
     index: EntryIndex
     digest: ContentDigest
 
 
 class ResultNotFetched(msgspec.Struct, frozen=True):
-    """``holder`` did not give the bytes of a result that was to be fetched of it."""
+    """``holder`` did not deliver the bytes of a requested result."""
 
     index: EntryIndex
     digest: ContentDigest
@@ -167,11 +173,11 @@ class ResultNotFetched(msgspec.Struct, frozen=True):
 
 
 class JobLoaded(msgspec.Struct, frozen=True):
-    """The worker has the job's data and compiled code, and this node holds the initial state.
+    """The worker has the job's data and compiled code, and this node has the initial state.
 
-    ``state`` is the digest of the initial state's bytes. For the node where the job was submitted,
-    ``spec`` is complete now (data digest, sizes). ``note`` is what its user should know of this
-    machine, after its name. A round takes it ``round_us`` by itself, 0 where that is not known.
+    ``state`` is the digest of the initial state's bytes. On the submitting node, loading completes
+    ``spec`` (data digest, sizes). ``note`` is a remark about this machine for the job's user, shown
+    after the machine's name. ``round_us`` is the time of a round on this node alone, 0 if unknown.
     """
 
     spec: JobSpec
@@ -181,22 +187,23 @@ class JobLoaded(msgspec.Struct, frozen=True):
 
 
 class JobRefused(msgspec.Struct, frozen=True):
-    """This node cannot run the job: data missing or different, code that fails, no memory."""
+    """This node cannot run the job: missing or different data, failing code, or no memory."""
 
     job: JobId
     reason: str
 
 
 class JobMayLoad(msgspec.Struct, frozen=True):
-    """What a node lacked when it refused a job that runs is there now, such as its owner's word."""
+    """The cause of refusing a running job is resolved, such as a missing program permission."""
 
     job: JobId
 
 
 class DataMissing(msgspec.Struct, frozen=True):
-    """A job's data is not on this machine, or there is another one at its path: ``reason`` says so.
+    """A job's data is missing on this machine or differs at its path; ``reason`` has details.
 
-    ``holder`` is a node that has it, or this one where none is known. Answered by FetchData.
+    ``holder`` is a node that has the data, or this node if none is known. The node responds with
+    ``FetchData``.
     """
 
     job: JobId
@@ -205,7 +212,7 @@ class DataMissing(msgspec.Struct, frozen=True):
 
 
 class DataComing(msgspec.Struct, frozen=True):
-    """So many bytes have come of the data that this machine lacks, of ``nbytes`` in all."""
+    """Download progress of a job's missing data: ``came`` of ``nbytes`` bytes have arrived."""
 
     job: JobId
     came: int
@@ -213,7 +220,7 @@ class DataComing(msgspec.Struct, frozen=True):
 
 
 class DataNotFetched(msgspec.Struct, frozen=True):
-    """``holder`` did not give the data; or gave other data than the job's, if it ``is_wrong``."""
+    """``holder`` did not deliver the job's data; if ``is_wrong``, it delivered different data."""
 
     job: JobId
     holder: NodeId
@@ -222,7 +229,7 @@ class DataNotFetched(msgspec.Struct, frozen=True):
 
 
 class DataSettled(msgspec.Struct, frozen=True):
-    """A job has opened the data that was missing, or does not want it any more."""
+    """A job has opened the data that was missing, or has stopped needing it."""
 
     job: JobId
 
@@ -231,23 +238,23 @@ DataEvent = DataMissing | DataComing | DataNotFetched | DataSettled
 
 
 class WorkerFailed(msgspec.Struct, frozen=True):
-    """The worker process raised or died; ``reason`` includes its last lines."""
+    """The worker process raised an exception or died; ``reason`` includes its last output."""
 
     job: JobId
     reason: str
 
 
 class StateApplied(msgspec.Struct, frozen=True):
-    """The second copy of the state now holds the state after ``entry_id``, with this digest."""
+    """The second state copy holds the state after ``entry_id``, with the digest ``state``."""
 
     entry_id: EntryId
     state: StateDigest
 
 
 class StateInstalled(msgspec.Struct, frozen=True):
-    """The worker holds the state that was asked for; it is the committed copy now.
+    """The worker has installed the requested state as its committed copy.
 
-    ``elapsed_us`` is how long its bytes took to come, 0 where they were here.
+    ``elapsed_us`` is the duration of the state transfer, 0 if the bytes were local.
     """
 
     job: JobId
@@ -256,7 +263,7 @@ class StateInstalled(msgspec.Struct, frozen=True):
 
 
 class StateNotInstalled(msgspec.Struct, frozen=True):
-    """The state did not come: the holder is gone, or has it no more."""
+    """The state transfer failed: the holder is unreachable or has discarded the state."""
 
     job: JobId
     state: StateDigest
@@ -265,9 +272,9 @@ class StateNotInstalled(msgspec.Struct, frozen=True):
 
 
 class WorkerLost(msgspec.Struct, frozen=True):
-    """The worker died or does not move. JobLoaded says that it, or another one, is there again.
+    """The worker died or stalled. ``JobLoaded`` follows when it resumes or is replaced.
 
-    The state's two copies and the results live in the daemon's memory and are not lost with it.
+    The two state copies and the results are in the daemon's memory, so they survive the worker.
     """
 
     job: JobId
@@ -275,29 +282,29 @@ class WorkerLost(msgspec.Struct, frozen=True):
 
 
 class CheckpointEnded(msgspec.Struct, frozen=True):
-    """A checkpoint is on the disk, or is not and ``error`` says why."""
+    """A checkpoint write has finished; ``error`` is empty if it succeeded."""
 
     index: EntryIndex
     error: str
 
 
 class Recover(msgspec.Struct, frozen=True):
-    """An operator gives up a quorum that is gone for good; or asks what that would mean."""
+    """An operator abandons a permanently lost quorum, or previews the effects of doing so."""
 
     request: int
     is_confirmed: bool
 
 
 class Restart(msgspec.Struct, frozen=True):
-    """All members are to restart after this entry, to go over to newer code."""
+    """All members must restart after the entry ``after``, to run upgraded code."""
 
     after: EntryIndex
 
 
 class SubmitJob(msgspec.Struct, frozen=True):
-    """A user asks for a job. ``spec`` is complete: the local worker has loaded it.
+    """A user submits a job. ``spec`` is complete, because the local worker has loaded it.
 
-    A round takes this node ``round_us`` by itself, 0 where that is not known.
+    ``round_us`` is the time of a round on this node alone, 0 if unknown.
     """
 
     request: int
@@ -314,7 +321,7 @@ class StopJob(msgspec.Struct, frozen=True):
 
 
 class EvictMember(msgspec.Struct, frozen=True):
-    """An operator asks to remove a member that is gone for good; ``who`` is its name or id."""
+    """An operator asks to remove a permanently lost member; ``who`` is its name or id."""
 
     request: int
     who: str
@@ -323,7 +330,7 @@ class EvictMember(msgspec.Struct, frozen=True):
 class Leave(msgspec.Struct, frozen=True):
     """A user or a signal asks this node to leave after the round in progress.
 
-    The shell stops the node when ``Stopped`` comes out.
+    The runtime stops the node when the node emits ``Stopped``.
     """
 
     request: int | None

@@ -1,4 +1,4 @@
-"""The entry being decided: votes, the attempt, and what waits for bytes."""
+"""State of the entry being decided: votes, the attempt, and messages awaiting a result."""
 
 from dataclasses import dataclass, field
 
@@ -22,33 +22,33 @@ class Attempt:
     participants: tuple[MemberId, ...]
     broken: str = ""
     broken_by: NodeId | None = None
-    """The other end of the edge that failed, or this node where it cannot go on itself."""
+    """The peer at the other end of the failed edge, or this node if the failure is local."""
 
     finished: bool = False
 
 
 @dataclass(slots=True)
 class Campaign:
-    """What a node keeps of the ballots that it owns for one entry."""
+    """A node's proposer-side state for the ballots that it owns in one entry."""
 
     start: Start | None = None
-    """The attempt of the present ballot, once it has begun."""
+    """The ``Start`` of the current ballot's attempt, once the attempt has started."""
 
     result: AttemptFinished | None = None
-    """What that attempt has come to, until it is proposed."""
+    """The result of that attempt, until it is proposed."""
 
     attempts: int = 0
     promised: set[MemberId] = field(default_factory=set[MemberId])
-    """Who has promised to the present ballot."""
+    """Members that have promised the current ballot."""
 
     gather_until_us: int = 0
-    """How long an attempt waits for more promises."""
+    """Time until which the attempt waits for more promises."""
 
     reported: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
-    """Participants that said the present attempt cannot end, and why."""
+    """Participants that reported the current attempt as failed, with their reasons."""
 
     unfit: set[MemberId] = field(default_factory=set[MemberId])
-    """Members that said they cannot take part in this entry."""
+    """Members that reported that they cannot take part in this entry."""
 
     broken_edges: set[NodePair] = field(default_factory=set[NodePair])
     retry_us: int = 0
@@ -57,7 +57,7 @@ class Campaign:
 
 @dataclass(slots=True)
 class OpenEntry:
-    """All that is kept about the entry after the newest committed one, and dropped with it."""
+    """All state of the entry after the newest committed one; discarded when it commits."""
 
     index: EntryIndex
     previous: EntryId
@@ -66,47 +66,48 @@ class OpenEntry:
     campaign: Campaign = field(default_factory=Campaign)
     attempt: Attempt | None = None
     newest_start: Start | None = None
-    """The START of the highest ballot seen, whether this node takes part in it or not."""
+    """The ``Start`` of the newest attempt that this node has joined."""
 
     started_us: int | None = None
-    """When the first START came in."""
+    """Arrival time of the first ``Start``."""
 
     active: Ballot | None = None
-    """The highest ballot that was seen to start something or to propose."""
+    """The highest ballot seen to start an attempt or propose a value."""
 
     held: set[ContentDigest] = field(default_factory=set[ContentDigest])
-    """Results of this entry whose bytes are here."""
+    """Digests of this entry's results whose bytes this node has."""
 
     deferred: tuple[MemberId, Prepare] | None = None
-    """A PREPARE that is not answered while the present proposer is heard and gets on."""
+    """A ``Prepare`` left unanswered while the current proposer is reachable and makes progress."""
 
     waiting_accept: tuple[MemberId, Accept] | None = None
     is_barred: bool = False
-    """A round is proposed that this node cannot vote on: the state before it never comes."""
+    """Whether a round was proposed that this node cannot vote on, as it lacks the prior state."""
 
     refused: tuple[int, Ballot] | None = None
-    """Since when proposals are refused that name another state than the one here; the newest."""
+    """Time of the first refusal of a proposal with a different state, and the highest such ballot.
+    """
 
     waiting_commit: Entry | None = None
     holder: NodeId | None = None
     missed_us: int | None = None
-    """Since when an accepted or chosen result is missing here and nothing has moved."""
+    """Time since which an accepted or chosen result has been missing without any progress."""
 
     missed_progress: int = 0
-    """How far things had moved by then."""
+    """The progress counter at ``missed_us``."""
 
     fetching: ContentDigest | None = None
     fetching_from: NodeId | None = None
     fetching_us: int = 0
-    """Since when."""
+    """Start time of the current fetch."""
 
     fetch_again_us: int = 0
     asked_in_vain: set[NodeId] = field(default_factory=set[NodeId])
-    """Who did not give the result's bytes, since all had been asked before."""
+    """Holders that failed to deliver the result in the current pass over all holders."""
 
     times_in_vain: int = 0
     is_result_lost: bool = False
-    """Everybody in reach was asked for the result's bytes, in vain."""
+    """Whether all reachable holders have repeatedly failed to deliver the result."""
 
     speculated: dict[EntryId, StateDigest | None] = field(
         default_factory=dict[EntryId, "StateDigest | None"]
@@ -114,7 +115,7 @@ class OpenEntry:
     """Digests of states computed from accepted entries; None while the worker computes."""
 
     applied: ContentDigest | None = None
-    """The result from which a state was last computed ahead."""
+    """The result most recently applied speculatively."""
 
     @classmethod
     def after(cls, ledger: Ledger, member: MemberId) -> "OpenEntry":
@@ -123,24 +124,24 @@ class OpenEntry:
         return cls(EntryIndex(ledger.index + 1), ledger.entry_id, Acceptor(), proposer)
 
     def holds(self, entry: Entry) -> bool:
-        """Tell whether this node has the bytes that the entry names."""
+        """Return whether this node has the result that the entry refers to, if there is one."""
         return not entry.kind.trains or entry.result in self.held
 
     def saw(self, ballot: Ballot) -> None:
-        """Note a ballot that starts or proposes something."""
+        """Record a ballot that starts an attempt or proposes a value."""
         if self.active is None or ballot > self.active:
             self.active = ballot
 
     def refuse(self, ballot: Ballot, now_us: int) -> None:
-        """Note a proposal that names another state than the one here."""
+        """Record the refusal of a proposal that starts from a different state than this node's."""
         since_us, newest = self.refused or (now_us, ballot)
         self.refused = since_us, max(newest, ballot)
 
     def gives_in(self, now_us: int, after_us: int) -> bool:
-        """Tell whether proposals have been refused for so long, and none that was accepted binds.
+        """Return whether refusals have lasted ``after_us`` and no accepted value binds this node.
 
-        Nothing that was accepted below the newest of them can have been chosen: then that would
-        have been proposed again.
+        A value accepted below the highest refused ballot cannot have been chosen, because that
+        ballot would have proposed it again.
         """
         if self.refused is None or now_us - self.refused[0] < after_us:
             return False
@@ -148,14 +149,14 @@ class OpenEntry:
         return accepted is None or accepted < self.refused[1]
 
     def speculate(self, value: Entry) -> None:
-        """Note that the state after a round is computed ahead, in the place of any other."""
+        """Record that ``value`` is applied speculatively, replacing any earlier speculation."""
         if self.applied is not None and self.applied != value.result:
-            # Only what the second copy is computed from is sure not to be written over.
+            # Only the result behind the second state copy is safe from being overwritten.
             self.held.discard(self.applied)
         self.applied = value.result
         self.speculated = {value.id(): None}
 
     def forget_unaccepted(self) -> None:
-        """Count on no result any more but the accepted one: another may be overwritten."""
+        """Discard all held results except the accepted one, as the others may be overwritten."""
         accepted = self.acceptor.accepted
         self.held &= set() if accepted is None else {accepted.result}

@@ -1,4 +1,4 @@
-"""The effects of one event, in order, and messages of the node to itself."""
+"""The ordered effects of one event, and the node's messages to itself."""
 
 from collections import deque
 
@@ -8,7 +8,7 @@ from greedw_p2p.wire.messages import ControlMessage
 
 
 class Outbox:
-    """Collects effects; what a node sends to itself is handled without leaving it."""
+    """Collector of effects. A node's messages to itself go to a local loopback queue."""
 
     def __init__(self, me: MemberId) -> None:
         self._me = me
@@ -27,7 +27,7 @@ class Outbox:
             self._effects.append(Send(to, message))
 
     def send_all(self, members: tuple[MemberId, ...], message: ControlMessage) -> None:
-        """Send a message to each member; to this node last, so that others need not wait."""
+        """Send a message to each member, and to this node last so that the others need not wait."""
         for member in members:
             if member != self._me:
                 self.send(member, message)
@@ -35,25 +35,25 @@ class Outbox:
             self.send(self._me, message)
 
     def note(self, severity: Severity, event: str, **fields: str | float | None) -> None:
-        """Add a line for the log."""
+        """Add a log event."""
         self._effects.append(Note(severity, event, fields))
 
     def next_to_self(self) -> ControlMessage | None:
-        """Take the oldest message of this node to itself."""
+        """Pop the oldest loopback message, or return None if there is none."""
         return self._to_self.popleft() if self._to_self else None
 
     @property
     def has_to_self(self) -> bool:
-        """Tell whether a message of this node to itself waits."""
+        """Whether a loopback message is pending."""
         return bool(self._to_self)
 
     def forget_messages(self) -> None:
-        """Drop the messages so far, to others and to this node itself; other effects stay."""
-        # Exactly that effect: a subclass may show what this node has told itself.
+        """Discard all pending messages, including loopback messages, but keep other effects."""
+        # Match the exact type: a subclass of ``Send`` may record this node's loopback messages.
         self._effects = [effect for effect in self._effects if type(effect) is not Send]
         self._to_self.clear()
 
     def take(self) -> list[Effect]:
-        """Return the effects so far and start anew."""
+        """Return the collected effects and clear the list."""
         effects, self._effects = self._effects, []
         return effects

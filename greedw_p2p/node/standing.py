@@ -1,4 +1,4 @@
-"""Where a node stands: what it knows of its lineage, and the state that it can give."""
+"""Queries about a node's lineage: its newest state, known config and visible quorum."""
 
 from greedw_p2p.config import Config, Member
 from greedw_p2p.ids import NO_STATE
@@ -12,13 +12,13 @@ from greedw_p2p.node.context import Context
 
 
 def lives_met(context: Context) -> Lives:
-    """Return the newest life in which each node has spoken to this one, its own included."""
+    """Return the newest known incarnation of each peer, and this node's own."""
     lives = {peer.member.node: peer.member.incarnation for peer in context.peers.all()}
     return {**lives, context.me.node: context.me.incarnation}
 
 
 def state_in_memory(context: Context) -> Checkpoint | None:
-    """Return the newest committed state that this node has in memory, None if it has none."""
+    """Return the newest committed state in this node's memory, or None if there is none."""
     ledger = context.ledger
     if ledger is None:
         return None
@@ -39,7 +39,7 @@ def newest_state(context: Context) -> Checkpoint | None:
 
 
 def known_record(context: Context) -> Durable:
-    """Return the durable record with what is known of the log beside it."""
+    """Return the durable record, updated with the configs of the checkpoint and the ledger."""
     record = context.durable
     disk, ledger = context.boot.checkpoint, context.ledger
     if disk is not None and disk.lineage == context.lineage:
@@ -50,7 +50,7 @@ def known_record(context: Context) -> Durable:
 
 
 def quorum_is_in_sight(context: Context) -> bool:
-    """Tell whether a quorum of this lineage lives, as far as it shows here."""
+    """Return whether this node or a peer in its lineage reaches a quorum."""
     if context.hears_quorum:
         return True
     return any(
@@ -60,19 +60,22 @@ def quorum_is_in_sight(context: Context) -> bool:
 
 
 def is_shut_out(context: Context) -> bool:
-    """Tell whether this node was a member, is none in this life, and no quorum is in sight."""
+    """Return whether only an earlier incarnation was a member, and no live quorum is visible."""
     config = shown_config(context)
     is_out = not context.is_member and not context.leaving and context.outlook is not None
     return is_out and config is not None and context.me.node in config.nodes
 
 
 def shown_config(context: Context) -> Config | None:
-    """Return the committed config; before it is known, the newest that this node remembers."""
+    """Return the committed config, or the newest one on disk while the log is unknown."""
     return known_record(context).config if context.ledger is None else context.ledger.config
 
 
 def is_here(context: Context, member: Member) -> bool:
-    """Tell whether a member counts as reachable; where no life is a member, in any of its lives."""
+    """Return whether a member counts as reachable.
+
+    If ``is_shut_out`` is true, any incarnation of the member's node counts.
+    """
     if context.peers.is_reachable(member.id):
         return True
     if not is_shut_out(context):
@@ -81,13 +84,13 @@ def is_here(context: Context, member: Member) -> bool:
 
 
 def quorum_needed(context: Context, config: Config) -> int:
-    """Return how many members suffice: half of them where the senior one is here."""
+    """Return the required quorum size; half suffices if the oldest member is present."""
     senior_here = is_here(context, config.members[0])
     return config.quorum_size if senior_here else len(config.members) // 2 + 1
 
 
 def lineage_peers(context: Context) -> tuple[Peer, ...]:
-    """Return the peers that are heard and speak of this lineage, as far as they have spoken."""
+    """Return the connected, unsuspected peers that are not known to be in another lineage."""
     return tuple(
         peer
         for peer in context.peers.all()
@@ -96,7 +99,7 @@ def lineage_peers(context: Context) -> tuple[Peer, ...]:
 
 
 def round_trip_us(context: Context) -> int:
-    """Return the longest round trip to a peer that was measured, one tick where none was."""
+    """Return the longest measured round-trip time to a peer, or one tick if there is none."""
     mine = [
         latency_us(cell.latency)
         for peer in context.peers.all()

@@ -1,1 +1,1 @@
-"""One entry of the log after the other: attempts, votes, and who leads."""
+"""Consensus on each log entry: attempts, voting and leader takeover."""

@@ -1,17 +1,20 @@
-"""Admissions: which newcomers the next entry lets in, and how fast rounds may follow each other.
+"""Admission of joining nodes, and pacing of rounds for nodes that are catching up.
 
 Rules:
 
-1. While no job runs, a newcomer is ready when it knows the log. While one runs, it is ready when it
-   holds the newest state: it follows the log until then, and says of each entry that it has it. One
-   that will rest needs no state.
-2. No more are admitted at once than members stay and live: those alone are a quorum afterwards.
-3. Whoever catches up must follow a round faster than the next one is made, or it would never get
-   there. So a round does not begin before all of them have the newest entry, or the time has passed
-   since the last one began that they ask for: a round with them in it takes about as long. That is
-   done for so many rounds, and then not again for a while.
-4. After a long round that time has passed long ago. But whoever took no part in it has to fetch its
-   result, and would be late for the next one each time. So they have a part of its time for that.
+1. Without a running job, a joining node is ready once it knows the log. With a running job, it is
+   ready once it has the newest state; until then it follows the log and reports each entry that it
+   has committed. A node that will be on standby needs no state.
+2. One entry admits at most as many nodes as there are reachable remaining members, so that those
+   members alone are a quorum of the new config.
+3. A node can only catch up if it applies rounds faster than the cluster produces them. The next
+   round therefore waits until all such nodes have the newest entry, or until the interval that they
+   request has passed since the previous round started. A round with their participation would take
+   about as long. Pacing for a node lasts ``PACED_ROUNDS_MAX`` rounds and then pauses for
+   ``IGNORED_US``.
+4. After a long round that interval has already passed, but a non-participant must still fetch the
+   result and would miss every next round. It therefore gets a fraction of the round's duration for
+   the fetch.
 """
 
 from dataclasses import dataclass
@@ -25,52 +28,54 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import WakeAfter
 
 IDLE_LAG = 4
-"""Entries that a newcomer may be behind when it is admitted and no job runs."""
+"""Maximum lag, in entries, of a joining node at its admission while no job is running."""
 
 RUNNING_LAG = 1
-"""The same while a job runs whose rounds take longer than following one does."""
+"""Maximum lag, in entries, while a job is running whose rounds take longer to compute than to
+apply."""
 
 RESTING_LAG = 32
-"""The same for a later life of a member that rests: it will rest as well, and needs no state."""
+"""Maximum lag, in entries, of a standby member's new incarnation, which will also be on standby and
+needs no state."""
 
 PACED_ROUNDS_MAX = 64
-"""Rounds that wait for one node that catches up."""
+"""Maximum number of consecutive rounds that wait for one node to catch up."""
 
 IGNORED_US = 300_000_000
-"""How long no round waits for it after that."""
+"""Time for which no round waits for a node that has used up ``PACED_ROUNDS_MAX``."""
 
 PACE_US_MAX = 30_000_000
-"""A node that takes longer for a round is not waited for, unless rounds are long."""
+"""Longest requested interval that rounds wait for, unless the rounds themselves are long."""
 
 FETCHING_PARTS = 4
-"""After a round a quarter of its time may go by until all have its result."""
+"""After a round, lagging nodes get up to a quarter of its duration to fetch the result."""
 
 APPLYING_US = 1_000_000
-"""So much longer than fetching it takes to apply it and to say so."""
+"""Allowance, beyond the fetch time, for applying a result and reporting the commit."""
 
 
 @dataclass(slots=True)
 class _Patience:
-    """How many rounds have waited for a node, and until when none does any more."""
+    """The number of rounds that have waited for a node, and the end of its pacing cooldown."""
 
     rounds: int = 0
     ignored_until_us: int = 0
 
 
 class Admissions:
-    """Says whom to admit, who follows, and whether the next round may begin."""
+    """Selects the nodes to admit and to send commits to, and paces the start of rounds."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._begun_us: int | None = None
         self._ended: tuple[EntryIndex, int] | None = None
-        """The newest entry, and when it was committed here."""
+        """The newest entry's index, and its local commit time."""
 
         self._wakes_us: int | None = None
         self._patience: dict[MemberId, _Patience] = {}
 
     def ready(self, removed: tuple[MemberId, ...]) -> tuple[Member, ...]:
-        """Return the newcomers that are ready, no more than the members that stay and live."""
+        """Return the ready joining nodes, at most as many as the reachable remaining members."""
         context = self._context
         ledger = context.ledger
         if ledger is None:
@@ -81,7 +86,7 @@ class Admissions:
         return tuple(ready[: max(0, min(len(kept), free))])
 
     def followers(self) -> tuple[MemberId, ...]:
-        """Return who is no member and follows the running job: every commit is told to them."""
+        """Return the non-members that follow the running job and are sent every commit."""
         ledger = self._context.ledger
         if ledger is None or ledger.running_job is None:
             return ()
@@ -92,12 +97,12 @@ class Admissions:
         )
 
     def pace_us(self) -> int:
-        """Return how long the next round may have to wait for those who are catching up."""
+        """Return the longest round interval requested by a node that rounds wait for."""
         told = [peer.heartbeat.pace_us for peer in self._waited_for() if peer.heartbeat]
         return max(told, default=0)
 
     def may_start_round(self) -> bool:
-        """Tell whether the next round may start now, for those who are catching up."""
+        """Return whether pacing allows the next round to start."""
         ledger = self._context.ledger
         if ledger is not None and (self._ended is None or self._ended[0] != ledger.index):
             self._ended = ledger.index, self._context.now_us
@@ -109,9 +114,9 @@ class Admissions:
         return not self._is_waiting(self.pace_us())
 
     def wake_in_time(self) -> None:
-        """Have this node woken when the next round has waited long enough.
+        """Schedule a wake-up for the end of the next round's pacing delay.
 
-        Until the next tick it would stand still for several times as long.
+        Waiting for the next tick instead would stall the round several times as long.
         """
         if self._begun_us is None or self.may_start_round():
             return
@@ -121,7 +126,7 @@ class Admissions:
             self._context.out.emit(WakeAfter(due_us - self._context.now_us))
 
     def round_started(self) -> None:
-        """Note that a round begins now: it counts for all whom it has waited for."""
+        """Record the start of a round, and charge it to every node that rounds wait for."""
         now_us = self._context.now_us
         self._begun_us = now_us
         for peer in self._waited_for():
@@ -144,7 +149,7 @@ class Admissions:
         ]
 
     def _is_ready(self, peer: Peer, ledger: Ledger) -> bool:
-        """Tell whether a newcomer has what a member needs now."""
+        """Return whether a joining node is sufficiently up to date to become a member."""
         heartbeat = peer.heartbeat
         if heartbeat is None or not heartbeat.entry_id:
             return False
@@ -152,13 +157,13 @@ class Admissions:
             return peer.committed + IDLE_LAG >= ledger.index
         if peer.member.node in ledger.view.resting:
             return peer.committed + RESTING_LAG >= ledger.index
-        # While the next round waits for it, it is about to have the newest result: then nobody
-        # has to wait for that in its first round.
+        # While the next round waits for this node, it is about to have the newest result. Requiring
+        # that result keeps its first round from stalling on it.
         lag = 0 if self._is_waiting(heartbeat.pace_us) else RUNNING_LAG
         return heartbeat.capable and peer.committed + lag >= ledger.index
 
     def _is_waiting(self, pace_us: int) -> bool:
-        """Tell whether the next round may still wait for one that follows at this pace."""
+        """Return whether the next round may still wait for a node that requests this interval."""
         begun_us = self._begun_us
         return begun_us is not None and self._context.now_us < self._waits_until_us(
             begun_us, pace_us
@@ -170,7 +175,7 @@ class Admissions:
         return max(begun_us + pace_us, ended_us + fetching_us)
 
     def _waited_for(self) -> list[Peer]:
-        """Return the nodes that catch up, and that rounds still wait for."""
+        """Return the reachable nodes that are catching up and that rounds still wait for."""
         context = self._context
         found: list[Peer] = []
         most_us = PACE_US_MAX

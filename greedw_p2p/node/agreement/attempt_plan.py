@@ -1,4 +1,4 @@
-"""What an attempt covers, the plan that each participant derives, and what it must add up to."""
+"""An attempt's sample range and plan, and validation of the entry that it produces."""
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import NO_CONTENT, MemberId, NodeId
@@ -14,9 +14,10 @@ from greedw_p2p.wire.messages import Start
 
 
 def units_of(kind: EntryKind, job: JobState) -> tuple[int, int]:
-    """Return [start, stop) of what an attempt covers: a round's samples or the held-out ones.
+    """Return an attempt's range [start, stop): a round's samples or the held-out samples.
 
-    Of a stretch that is the first round: how many follow shows when it ends.
+    For a solo segment this is the range of its first round; the number of rounds is known only when
+    the segment ends.
     """
     if kind is EntryKind.EVALUATION:
         return 0, job.spec.held_out
@@ -26,10 +27,10 @@ def units_of(kind: EntryKind, job: JobState) -> tuple[int, int]:
 def next_samples(
     view: View, job: JobState, kind: EntryKind, plan: Plan, me: NodeId
 ) -> UnitRun | None:
-    """Return a node's samples in the round after an attempt.
+    """Return a node's predicted samples in the round after an attempt.
 
-    That is what follows if the same nodes take part in it and nothing makes shares move at once.
-    None if no round comes next, or none for this node.
+    The prediction holds if the same nodes take part and the shares are not rebalanced immediately.
+    Return None if no round follows, or if the node has no samples in it.
     """
     number = job.next_round + 1
     if kind is not EntryKind.ROUND or not job.spec.goes_on_after(number):
@@ -42,7 +43,7 @@ def next_samples(
 
 
 def plan_attempt(view: View, job: JobState, start: Start) -> Plan:
-    """Return the plan that every participant of a START derives."""
+    """Return the plan that every participant derives from a ``Start``."""
     first, stop = units_of(start.kind, job)
     nbytes = layout_of(job.spec).gradient.nbytes if start.kind is EntryKind.ROUND else 0
     return make_plan(
@@ -63,7 +64,7 @@ def nodes_of(members: tuple[MemberId, ...]) -> tuple[NodeId, ...]:
 
 
 def is_well_formed(start: Start, config: Config) -> bool:
-    """Tell whether a plan can be derived: each list is a part of the one before it."""
+    """Return whether a plan can be derived: each participant list is a subset of the last."""
     wider = set(config.ids)
     for members in (*start.before, start.participants):
         narrower = set(members)
@@ -74,23 +75,24 @@ def is_well_formed(start: Start, config: Config) -> bool:
 
 
 def fault_of(entry: Entry, config: Config, job: JobState | None) -> str:
-    """Say what no honest proposer would propose after ``config`` and ``job``; empty if nothing.
+    """Return why an entry is invalid after ``config`` and ``job``, or "" if it is valid.
 
-    Above all, that the samples summed are exactly those of the round, each once.
+    A correct proposer never proposes an invalid entry. The main check is that the contributions
+    cover each of the round's samples exactly once.
     """
     if entry.config.find(entry.leader) is None:
-        return "it names a leader that is no member"
+        return "its leader is not a member"
     if entry.kind is EntryKind.CONFIG:
         plain = entry.result == NO_CONTENT and entry.outcome is None and not entry.contributions
         if not plain:
-            return "it changes members and trains at once"
+            return "it is a config entry but has a training result"
         after = entry.job
         stays = job is None or (
             after is not None and after.spec == job.spec and _keeps_pace(job, after)
         )
-        return "" if stays else "it moves the running job on without a round, or drops it"
+        return "" if stays else "it advances the running job without a round, or drops the job"
     if job is None or entry.outcome is None or entry.job is None:
-        return "no job runs that it could be a part of"
+        return "it requires a running job, but there is none"
     first, stop = job.next_round, entry.job.next_round
     is_scored = not entry.evaluations
     if entry.kind is EntryKind.STRETCH:
@@ -102,19 +104,22 @@ def fault_of(entry: Entry, config: Config, job: JobState | None) -> str:
         start, end = units_of(entry.kind, job)
         units = end - start
     wrong = {
-        "samples were computed by who is no member": any(
+        "a non-member computed samples": any(
             part.member not in config for part in entry.contributions
         ),
-        f"its parts are not its {units} samples, each once": not covers(entry.contributions, units),
-        f"its parts are not whole runs of {job.spec.grain} samples": any(
+        f"its contributions do not cover its {units} samples, each once": not covers(
+            entry.contributions, units
+        ),
+        f"its contributions are not aligned to micro-batches of {job.spec.grain} samples": any(
             part.start % job.spec.grain for part in entry.contributions if part.units
         ),
-        f"it counts {entry.outcome.samples} samples of {units}": entry.outcome.samples != units,
-        "accuracy was not measured when it was due": not is_scored,
-        "several nodes have trained a stretch": (
+        f"it counts {entry.outcome.samples} samples instead of {units}": entry.outcome.samples
+        != units,
+        "its evaluations do not match the schedule": not is_scored,
+        "it is a solo segment without exactly one trainer": (
             entry.kind is EntryKind.STRETCH and len(entry.contributions) != 1
         ),
-        f"it does not go on from round {first} of job {job.spec.id}": (
+        f"it does not continue from round {first} of job {job.spec.id}": (
             not is_next or entry.job.spec != job.spec
         ),
     }
@@ -122,11 +127,11 @@ def fault_of(entry: Entry, config: Config, job: JobState | None) -> str:
 
 
 def _is_scored(stretch: Entry, spec: JobSpec, first: int) -> bool:
-    """Tell whether a stretch after ``first`` rounds has the evaluations that were due in it.
+    """Return whether a solo segment after ``first`` rounds has its scheduled evaluations.
 
-    The one at its end may follow by itself.
+    An evaluation at the end of the segment may follow as a separate entry.
     """
-    assert stretch.job is not None, "a stretch is one of a job"
+    assert stretch.job is not None, "a solo segment belongs to a job"
     stop, told = stretch.job.next_round, [found.rounds_done for found in stretch.evaluations]
     due = [done for done in range(first + 1, stop) if spec.is_evaluated_after(done)]
     last = [stop] if spec.is_evaluated_after(stop) else []
@@ -135,13 +140,13 @@ def _is_scored(stretch: Entry, spec: JobSpec, first: int) -> bool:
 
 
 def _keeps_pace(before: JobState, after: JobState) -> bool:
-    """Tell whether a job stands where it stood, or one round further that was passed over."""
+    """Return whether the job is at the same round, or has advanced by one skipped round."""
     passed = after.next_round - before.next_round
     return passed == 0 or (passed == 1 and after.passed_over == before.passed_over + 1)
 
 
 def covers(contributions: tuple[Contribution, ...], units: int) -> bool:
-    """Tell whether the parts cover the units [0, ``units``) exactly, each once."""
+    """Return whether the contributions cover each unit in [0, ``units``) exactly once."""
     reached = 0
     for start, count in sorted((part.start, part.units) for part in contributions if part.units):
         if start != reached:

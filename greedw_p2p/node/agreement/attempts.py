@@ -1,13 +1,13 @@
-"""Attempts: the part of a node that computes and sums, as a START asks for.
+"""The participant's side of an attempt: computing and all-reducing as a ``Start`` requests.
 
 Rules:
 
-1. A START names the view and the plan by digest. A node that computes others says so, by name, and
-   does not sum; and so does one that cannot compute.
-2. A START of a higher ballot replaces the attempt, and the same one again is answered alike. Of the
-   results that were made before it only an accepted one is still counted on.
-3. A node that cannot end its attempt tells the ballot's owner at once, and why: it names the node
-   at the other end of the edge that failed, or itself.
+1. A ``Start`` identifies the view and the plan by digest. A node that derives a different digest
+   declines the attempt and reports which one differs. A node that cannot compute also declines.
+2. A ``Start`` with a higher ballot replaces the attempt, and a duplicate gets the same response as
+   the original. Of the results of earlier attempts, only an accepted one stays valid.
+3. A node that cannot finish its attempt immediately reports the reason to the ballot's owner. It
+   names the peer at the other end of the failed edge, or itself.
 """
 
 from greedw_p2p.ids import MemberId
@@ -31,13 +31,13 @@ from greedw_p2p.wire.messages import Broken, Start
 
 
 class Attempts:
-    """Takes part in attempts at the open entry."""
+    """This node's participation in the attempts of the open entry."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     def join(self, entry: OpenEntry, sender: MemberId, message: Start) -> None:
-        """Begin this node's part, unless it has begun already or cannot."""
+        """Start this node's part of an attempt, unless it has already started or must decline."""
         context, ballot = self._context, message.ballot
         if entry.started_us is None:
             entry.started_us = context.now_us
@@ -49,9 +49,7 @@ class Attempts:
         if job is None or not is_well_formed(message, self._ledger().config):
             return
         if not context.is_capable:
-            self._decline(
-                sender, message, f"{context.my_name} has no state of the job, or no worker"
-            )
+            self._decline(sender, message, f"{context.my_name} lacks the job's state or a worker")
             return
         plan = plan_attempt(self._ledger().view, job, message)
         if message.view != plan.view_digest or message.plan != plan.digest():
@@ -65,7 +63,7 @@ class Attempts:
         self._begin(entry, entry.attempt, job)
 
     def broke(self, entry: OpenEntry, attempt: Attempt, event: AttemptBroken) -> None:
-        """Tell the ballot's owner that an edge has failed."""
+        """Report a failed edge to the ballot's owner."""
         context = self._context
         link = f"link {context.my_name} - {context.name_of(event.peer)}"
         attempt.broken = f"{link}: {event.reason} ({event.phase})"
@@ -85,7 +83,7 @@ class Attempts:
         self._tell(entry, attempt)
 
     def give_up(self, entry: OpenEntry, reason: str) -> None:
-        """Tell the ballot's owner that this node cannot compute its part."""
+        """Abort the attempt and report to the ballot's owner that this node cannot compute."""
         attempt = entry.attempt
         if attempt is None or attempt.finished or attempt.broken:
             return
@@ -96,7 +94,7 @@ class Attempts:
         self._tell(entry, attempt)
 
     def cancel(self, entry: OpenEntry) -> None:
-        """End the attempt that is in progress, if any: another takes its place, or none."""
+        """Cancel the attempt in progress, if any."""
         attempt = entry.attempt
         if attempt is not None and not attempt.finished:
             self._context.out.emit(CancelAttempt(entry.index, attempt.ballot))
@@ -108,7 +106,7 @@ class Attempts:
         me = context.me.node
         known = ledger.view.written_by(me)
         links = context.links.newer_than(known, ledger.config.nodes, writer=me)
-        # Nobody steals in a later attempt: one that broke for it must not do so again.
+        # Only ballot 0 uses work stealing, so a failure that stealing caused cannot recur.
         steals = job.spec.stealing and attempt.kind is EntryKind.ROUND and not attempt.ballot.number
         least_us = 0
         if attempt.kind is EntryKind.STRETCH:
@@ -143,7 +141,7 @@ class Attempts:
             self._context.out.send(owner.id, broken)
 
     def _decline(self, owner: MemberId, message: Start, reason: str) -> None:
-        """Say that this node takes no part in an attempt, and why."""
+        """Decline to take part in an attempt, and send the reason to its owner."""
         me = self._context.me.node
         broken = Broken(message.index, message.previous, message.ballot, me, reason)
         self._context.out.send(owner, broken)
@@ -151,7 +149,7 @@ class Attempts:
     def _tell_mismatch(self, sender: MemberId, message: Start, plan: Plan) -> None:
         what = "view" if message.view != plan.view_digest else "plan"
         reason = (
-            f"{self._context.my_name} derives another {what} for entry {message.index} than "
+            f"{self._context.my_name} derives a different {what} for entry {message.index} than "
             f"{self._context.name_of(sender.node)}: the nodes run different versions"
         )
         self._context.out.note(
@@ -160,5 +158,5 @@ class Attempts:
         self._decline(sender, message, reason)
 
     def _ledger(self) -> Ledger:
-        assert self._context.ledger is not None, "attempts are made on a known log"
+        assert self._context.ledger is not None, "an attempt requires a known log"
         return self._context.ledger

@@ -1,24 +1,28 @@
-"""Candidacy: when a node starts a ballot above 0, as the leader again or in a leader's place.
+"""Leader takeover: when a node starts a ballot above 0, to retry or to replace the leader.
 
-Nothing here concerns safety: a ballot may be started at any time. It decides how soon a dead or
-stuck proposer is replaced, and that two nodes do not take each other's ballots away for ever.
+This module affects only liveness: starting a ballot is safe at any time. It determines how soon a
+dead or stalled proposer is replaced, and keeps dueling proposers from preempting each other
+forever.
 
-Rules (agreement, section 7):
+Rules (see "Leader takeover" in docs/protocol.md):
 
-1. The present proposer of an entry is the owner of the highest ballot seen; the leader, if none
-   was. It is suspected when this node does not hear it both ways in its exact life, or when it says
-   that it does not hear a quorum itself, or cannot compute while a job runs: its worker is lost.
-2. A suspected proposer is replaced, by the members in the order of the config from the leader on:
-   each waits two round trips times its place, so that one is done before the next begins. One that
-   is heard has time for each ballot anew, or two that cannot compute would outbid each other.
-3. Progress is a commit, a START or an ACCEPT of a new ballot, or the growth of any member's figure
-   in its heartbeats. Where something is wanted and there is none for a while, the proposer itself
-   starts a higher ballot, then the others in the same order. The while follows from how long rounds
-   take, and doubles with each failure.
-4. A PREPARE of somebody else is kept aside as long as the present proposer is heard, hears a quorum
-   and gets on, and is answered as soon as that ends.
-5. While this node hears no quorum nothing is counted, and no failure remembered. Nor is any when a
-   member can take part again, or two hear each other again: what failed may work now.
+1. An entry's current proposer is the owner of the highest ballot seen, or the leader if none was
+   seen. It is suspected if its exact incarnation is not reachable in both directions, if it reports
+   that it reaches no quorum, or if it reports that it cannot compute while a job is running, as
+   after the loss of its worker.
+2. Members replace a suspected proposer in config order, starting from the leader. Each waits two
+   round-trip times per rank, so that one finishes before the next starts. The wait for a reachable
+   proposer restarts with each ballot; otherwise two members that cannot compute would keep
+   preempting each other.
+3. Progress is a commit, a ``Start`` or ``Accept`` of a new ballot, or an increase of the progress
+   counter in any member's heartbeats. If work is pending and there is no progress within a timeout,
+   the proposer itself starts a higher ballot, followed by the others in the same order. The timeout
+   is derived from the round time and doubles with each failure.
+4. Another node's ``Prepare`` is deferred while the current proposer is reachable, reaches a quorum
+   and makes progress. It is answered as soon as one of these conditions fails.
+5. While this node reaches no quorum, its timeouts and its failure count are reset. The failure
+   count is also reset when a member can take part again or a link between two members recovers,
+   because a retry may then succeed.
 """
 
 from dataclasses import dataclass
@@ -35,39 +39,41 @@ from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.wire.messages import Heartbeat, Prepare
 
 FRESH_TICKS = 3
-"""Progress this recent keeps a heard proposer in its place."""
+"""A reachable proposer is not preempted if there was progress within this number of ticks."""
 
 DEADLINE_TICKS = 9
-"""Least time without progress after which a ballot counts as failed."""
+"""Minimum time without progress after which a ballot counts as failed."""
 
 ROUNDS_PER_DEADLINE = 4
 DOUBLINGS_MAX = 4
 RANK_TICKS = 2
-"""Pause between two candidates where nothing says that the proposer is dead."""
+"""Delay between consecutive candidates if the proposer is stalled but not suspected."""
 
 UNABLE_TICKS = 2
-"""How long a proposer may say that it hears no quorum, or cannot compute, before it is replaced."""
+"""Time that a proposer may report having no quorum, or being unable to compute, before it is
+replaced."""
 
 STEP_US_MIN = 20_000
-"""Least pause between two candidates for a dead proposer's place: what a busy loop takes."""
+"""Minimum delay between consecutive candidates for a suspected proposer; covers the latency of a
+busy event loop."""
 
 SMOOTHING_TENTHS = 3
 
 
 @dataclass(slots=True)
 class _Suspicion:
-    """Since when the present proposer is suspected, and how long this node leaves it at that."""
+    """A suspicion of the current proposer: its start, and this node's delay before takeover."""
 
     of: MemberId
     ballot: Ballot | None
-    """The one that it is given time for; None for who is not heard."""
+    """The ballot that the delay applies to; None if the proposer is unreachable."""
 
     since_us: int
     wait_us: int
 
 
 class Candidacy:
-    """Watches the open entry and says when this node should propose it."""
+    """Monitors the open entry and decides when this node should start a higher ballot."""
 
     def __init__(self, context: Context, voting: Voting) -> None:
         self._context = context
@@ -88,14 +94,15 @@ class Candidacy:
 
     @property
     def is_idle(self) -> bool:
-        """Tell whether nobody has begun anything for the open entry, as far as seen here."""
+        """Whether this node has seen no ballot activity for the open entry."""
         entry = self._voting.open
         return entry is None or (entry.active is None and entry.proposer.ballot is None)
 
     def tick(self, *, waits: bool, pace_us: int) -> None:
-        """Count time as lost, but not while the log ``waits`` for something to decide.
+        """Update progress tracking; the timeout does not run if ``waits`` (nothing to decide).
 
-        ``pace_us`` is how long a leader may wait with the next round for who is catching up.
+        ``pace_us`` is the time for which a leader may delay the next round for nodes that are
+        catching up.
         """
         context = self._context
         self._pace_us = pace_us
@@ -107,7 +114,7 @@ class Candidacy:
             self._progress_us = context.now_us
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
-        """Take a member's figure in."""
+        """Record a member's progress counter and whether it can compute."""
         config = self._context.config
         if config is not None and sender in config:
             self._grew(sender, heartbeat.progress)
@@ -117,7 +124,7 @@ class Candidacy:
                 self._note_returns()
 
     def committed(self, entry: Entry) -> None:
-        """Note that an entry is decided, which its leader has seen to, as far as known here."""
+        """Record a commit as progress by the entry's leader, and update the round time's EWMA."""
         now_us = self._context.now_us
         seen = self._seen
         began = seen is not None and seen[0] == entry.index and seen[1] is not None
@@ -131,7 +138,7 @@ class Candidacy:
         self._leader = entry.leader
 
     def observe(self, entry: OpenEntry) -> None:
-        """See whether a ballot has begun something since the last look."""
+        """Record progress if a new ballot has become active since the previous call."""
         seen = (entry.index, entry.active)
         if seen == self._seen:
             return
@@ -142,16 +149,16 @@ class Candidacy:
             self._acted_us[entry.active.owner] = now_us
 
     def back_off_us(self) -> int:
-        """Return how long to wait after a refusal or a broken attempt, at random."""
+        """Return a random backoff for use after a rejection or a failed attempt."""
         return self._context.rng.randrange(TICK_US << min(self._failures, DOUBLINGS_MAX))
 
     def started(self, *, in_vain: bool) -> None:
-        """Note that this node starts a higher ballot; ``in_vain`` if the one before got nowhere."""
+        """Record that this node starts a higher ballot; ``in_vain`` if the previous one failed."""
         self._failures += in_vain
         self._started_us = self._context.now_us
 
     def defers(self, sender: MemberId, message: Prepare) -> bool:
-        """Tell whether a PREPARE is to wait, because the present proposer is getting on."""
+        """Defer a ``Prepare`` if the current proposer makes progress; return whether it did so."""
         entry = self._voting.open
         if entry is None or sender == self._context.id:
             return False
@@ -164,7 +171,7 @@ class Candidacy:
         return True
 
     def released(self) -> tuple[MemberId, Prepare] | None:
-        """Return a PREPARE that has waited, if its reason to wait is gone."""
+        """Pop the deferred ``Prepare`` if the reason for deferring it has ended."""
         entry = self._voting.open
         waiting = None if entry is None else entry.deferred
         if entry is None or waiting is None or self._is_settled_on_another(entry, waiting[0]):
@@ -173,15 +180,15 @@ class Candidacy:
         return waiting
 
     def is_due(self, entry: OpenEntry) -> bool:
-        """Tell whether this node, which is a member, should start a higher ballot now."""
+        """Return whether this node, which must be a member, should start a higher ballot."""
         context = self._context
         if context.now_us < entry.campaign.retry_us:
             return False
-        # Last what takes longest: this is asked after every event.
+        # This runs after every event, so the most expensive check comes last.
         return self._is_turn(entry) and context.hears_quorum
 
     def _is_turn(self, entry: OpenEntry) -> bool:
-        """Tell whether the present proposer has had its time, and this node has its turn."""
+        """Return whether the current proposer has timed out and it is this node's turn."""
         context = self._context
         present = self._present(entry)
         if present == context.id:
@@ -198,18 +205,18 @@ class Candidacy:
         due_us = suspicion.since_us + suspicion.wait_us
         acted_us = self._acted_us.get(present.node, 0)
         if acted_us > suspicion.since_us:
-            # It acts: only this node does not hear it.
+            # The proposer is active; only this node cannot reach it.
             due_us = max(due_us, acted_us + FRESH_TICKS * TICK_US)
         return context.now_us >= due_us
 
     def _present(self, entry: OpenEntry) -> MemberId:
-        """Return the present proposer."""
+        """Return the current proposer."""
         ledger, newest = self._ledger(), entry.active
         promised = entry.acceptor.promised
         if promised is not None and (newest is None or newest < promised):
             newest = promised
         member = ledger.config.find(ledger.leader if newest is None else newest.owner)
-        assert member is not None, "ballots are taken from members only, and a leader is one"
+        assert member is not None, "ballot owners and the leader are members"
         return member.id
 
     def _grew(self, member: MemberId, figure: int) -> None:
@@ -218,7 +225,7 @@ class Candidacy:
         self._figures[member] = figure
 
     def _note_returns(self) -> None:
-        """Forget failures when more members can take part than before, or hear each other."""
+        """Reset the failure count when a member can take part again or a link recovers."""
         context, entry = self._context, self._voting.open
         if context.ledger is None or entry is None:
             return
@@ -231,7 +238,7 @@ class Candidacy:
         self._able, self._deaf = able, deaf
 
     def _rest(self) -> None:
-        """Count nothing: there is no quorum to do anything with."""
+        """Reset the timeouts and the failure count while no quorum is reachable."""
         self._failures = 0
         self._suspicion = None
         self._progress_us = self._started_us = self._context.now_us
@@ -240,10 +247,11 @@ class Candidacy:
             entry.campaign.retry_us = 0
 
     def _is_settled_on_another(self, entry: OpenEntry, sender: MemberId) -> bool:
-        """Tell whether somebody else than ``sender`` is heard and getting on.
+        """Return whether a proposer other than ``sender`` is reachable and makes progress.
 
-        Who has only been promised something has not begun: of two candidates the higher wins. And
-        who hears no quorum cannot get on, itself or, as far as it can tell, anybody else.
+        A proposer that has only received promises does not count, so the higher of two competing
+        ballots wins. A node that reaches no quorum cannot make progress, and assumes that no other
+        proposer can.
         """
         if not self._context.hears_quorum:
             return False
@@ -258,7 +266,7 @@ class Candidacy:
         return self._context.now_us - self._progress_us < FRESH_TICKS * TICK_US
 
     def _is_fresh_elsewhere(self, entry: OpenEntry) -> bool:
-        """Tell whether another proposer's ballot was seen to act a moment ago."""
+        """Return whether another node owns the active ballot and there was recent progress."""
         active = entry.active
         return active is not None and active.owner != self._context.me.node and self._is_fresh()
 
@@ -270,7 +278,7 @@ class Candidacy:
         return self._pace_us + (usual_us << min(self._failures, DOUBLINGS_MAX))
 
     def _suspected(self, present: MemberId, promised: Ballot | None) -> _Suspicion | None:
-        """Return the suspicion of the present proposer, if there is reason for one."""
+        """Return the suspicion of the current proposer, or None if it is not suspected."""
         lost = self._is_lost(present)
         if not lost and self._is_able(present):
             self._suspicion = None
@@ -288,14 +296,14 @@ class Candidacy:
         return not self._context.peers.is_reachable(member)
 
     def _hears_quorum(self, member: MemberId) -> bool:
-        """Tell whether a member that is heard hears a quorum, as far as it has said."""
+        """Return whether a reachable member reaches a quorum; assume so without a heartbeat."""
         if member == self._context.id:
             return self._context.hears_quorum
         peer = self._context.peers.get(member)
         return peer is None or peer.heartbeat is None or peer.heartbeat.hears_quorum
 
     def _is_able(self, proposer: MemberId) -> bool:
-        """Tell whether a proposer that is heard can get the entry on, as far as it has said."""
+        """Return whether a reachable proposer can advance the entry, judging by its heartbeat."""
         context = self._context
         if proposer == context.id:
             return context.hears_quorum
@@ -304,14 +312,15 @@ class Candidacy:
         if told is None or not told.hears_quorum:
             return told is None
         ledger = self._ledger()
-        # What it said before the job began, or of an older round, says nothing of this one.
+        # A heartbeat from before the job started, or about an older round, is no evidence for this
+        # round.
         return ledger.running_job is None or told.capable or told.committed < ledger.index
 
     def _rank(self, present: MemberId) -> int:
-        """Return this node's place among those that may follow the present proposer.
+        """Return this node's rank among the candidates to replace the current proposer.
 
-        They are taken in the order of the config from the leader on; while a job runs, those that
-        cannot compute come last, for all that they can do is to name another.
+        Candidates are ranked in config order, starting from the leader. While a job is running,
+        members that cannot compute rank last, because all they can do is name another leader.
         """
         context, ledger = self._context, self._ledger()
         ids = ledger.config.ids
@@ -334,7 +343,7 @@ class Candidacy:
         return peer is None or peer.heartbeat is None or not peer.heartbeat.capable
 
     def _step_us(self) -> int:
-        """Return two round trips to the member that is furthest away, among those measured."""
+        """Return the delay per rank: two round-trip times to the most distant measured member."""
         context, config = self._context, self._ledger().config
         cells = [context.links.get(writer=context.me.node, peer=node) for node in config.nodes]
         longest_us = max(
@@ -343,5 +352,5 @@ class Candidacy:
         return max(4 * longest_us, STEP_US_MIN)
 
     def _ledger(self) -> Ledger:
-        assert self._context.ledger is not None, "candidates are members"
+        assert self._context.ledger is not None, "a candidate is a member, so it knows the log"
         return self._context.ledger

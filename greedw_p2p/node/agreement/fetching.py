@@ -1,4 +1,4 @@
-"""Fetching the bytes of a result that no attempt of this node will bring."""
+"""Fetching a result from a peer when no attempt of this node will deliver it."""
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.spec import JobPhase
@@ -11,26 +11,27 @@ from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.reach import nearest_first
 
 FETCH_AGAIN_TICKS = 1
-"""Pause when nobody in reach has had the bytes."""
+"""Delay before retrying after all reachable holders have failed."""
 
 IN_VAIN_MAX = 2
-"""So often everybody is asked before a result counts as lost: it may be on its way to them."""
+"""Failed passes over all holders before a result counts as lost. One is not enough, because the
+holders may still be receiving it."""
 
 BYTES_LATE_TICKS = 20
-"""How long nothing may move while a result that is accepted is still to come down the tree, before
-it is fetched. It was whole at the root by then: a node on the way has lost it, and need not have
-told. Over a slow link it may take long, but does not stand still."""
+"""Time without progress before an accepted result is fetched instead of awaited from the broadcast
+tree. The root had the complete result by then, so a node on the path has lost it, possibly without
+reporting that. A slow link can take longer, but keeps making progress."""
 
 MISSED_TICKS = 4
-"""The same once the result is chosen: the others go on, and wait for this node soon."""
+"""The same timeout for a chosen result: the others continue and will soon wait for this node."""
 
 ROUND_PARTS = 4
-"""But in a long round the transfer may pause for that part of its time: to fetch it all again would
-take longer still."""
+"""In a long round, the transfer may pause for a quarter of the round's duration, because fetching
+the whole result again would take even longer."""
 
 
 def fetch_unless_coming(context: Context, entry: OpenEntry, value: Entry) -> None:
-    """Fetch bytes that no attempt of this node will bring, of one holder after the other."""
+    """Fetch a result from one holder after another, unless the attempt is delivering it."""
     attempt, now_us = entry.attempt, context.now_us
     if entry.fetching == value.result:
         _leave_silent(context, entry, value)
@@ -42,7 +43,7 @@ def fetch_unless_coming(context: Context, entry: OpenEntry, value: Entry) -> Non
             entry.missed_us, entry.missed_progress = now_us, context.progress
         if now_us - entry.missed_us < _late_us(entry, now_us):
             return
-        attempt.broken = "the result has not come down the tree"
+        attempt.broken = "the result did not arrive through the broadcast tree"
         context.out.emit(CancelAttempt(entry.index, attempt.ballot))
     holders = _holders(context, entry, value)
     untried = [holder for holder in holders if holder not in entry.asked_in_vain]
@@ -62,13 +63,15 @@ def _fetch(context: Context, entry: OpenEntry, value: Entry, holder: NodeId) -> 
 
 
 def _leave_silent(context: Context, entry: OpenEntry, value: Entry) -> None:
-    """Ask another holder where this one says nothing: all may wait for this node by then.
+    """Switch to another holder if the current one is silent; all may be waiting for this node.
 
-    It takes much longer until it counts as lost, above all where this node is slow itself.
+    The failure detector takes much longer to give up on the holder, especially if this node is slow
+    itself.
     """
     now = entry.fetching_from
     peer = None if now is None else context.peers.find(now)
-    # One that is heard but does not hear this node has not been asked, whatever else it says.
+    # A holder that does not receive this node's messages has not got the request, so its other
+    # traffic does not count.
     heard_us = 0 if peer is None or not peer.reachable else peer.heard_us or 0
     if now is None or context.now_us - max(heard_us, entry.fetching_us) < MISSED_TICKS * TICK_US:
         return
@@ -82,7 +85,7 @@ def _leave_silent(context: Context, entry: OpenEntry, value: Entry) -> None:
 
 
 def _late_us(entry: OpenEntry, now_us: int) -> int:
-    """Return how long nothing may move while the result is on its way."""
+    """Return the timeout without progress for a result that is being broadcast."""
     longest_us = BYTES_LATE_TICKS * TICK_US
     if entry.waiting_commit is None or entry.started_us is None:
         return longest_us
@@ -91,7 +94,7 @@ def _late_us(entry: OpenEntry, now_us: int) -> int:
 
 
 def note_failed_fetch(context: Context, entry: OpenEntry, event: ResultNotFetched) -> None:
-    """Note that bytes did not come; they are asked for again, of another member."""
+    """Record a failed fetch, so that the result is requested from another holder."""
     entry.fetching = None
     entry.asked_in_vain.add(event.holder)
     committed = entry.waiting_commit
@@ -107,9 +110,10 @@ def note_failed_fetch(context: Context, entry: OpenEntry, event: ResultNotFetche
 
 
 def has_gone(entry: OpenEntry, committed: Entry) -> bool:
-    """Tell whether a result is not to be had any more, and a later state will do.
+    """Return whether a result is unavailable and a later state can replace it.
 
-    That is so of a job's last one, and of a stretch: the next one has all that it has.
+    A later state can replace a job's last result, and also a solo segment's, because the next
+    segment's state includes its work.
     """
     ends = committed.job is None or committed.job.phase is not JobPhase.RUNNING
     is_replaceable = ends or committed.kind is EntryKind.STRETCH
@@ -119,7 +123,7 @@ def has_gone(entry: OpenEntry, committed: Entry) -> bool:
 
 
 def is_behind(context: Context, entry: OpenEntry) -> bool:
-    """Tell whether a peer is beyond the open entry, and so has more than its result."""
+    """Return whether a reachable peer has committed the open entry or a later one."""
     peers = context.peers
     return any(
         peer.committed >= entry.index and peers.is_reachable(peer.member.id) for peer in peers.all()
@@ -127,15 +131,16 @@ def is_behind(context: Context, entry: OpenEntry) -> bool:
 
 
 def _holders(context: Context, entry: OpenEntry, value: Entry) -> list[NodeId]:
-    """Return whom to ask for bytes: whoever was named, then those in reach that have the state.
+    """Return the nodes to fetch from: the named holder, then capable peers, then the others.
 
-    Who has trained alone is named by what came of it.
+    If no holder was named, the holder of a solo segment is the trainer in its contributions.
 
-    Who is further on may have been admitted since, and be the only one left that has them. Whether
-    they hear this node shows when they answer: what they last said of it may be old.
+    A non-member that is ahead in the log is included: it may have been admitted since, and be the
+    only remaining holder. Peers are included even if they last reported this node as unreachable,
+    because that report may be stale; their reply shows whether it is.
     """
     ledger = context.ledger
-    assert ledger is not None, "bytes belong to an entry after a known one"
+    assert ledger is not None, "a result belongs to the entry after a known one"
     peers = [peer for peer in context.peers.all() if peer.connected and not peer.silent]
     members = [p for p in peers if p.member.id in ledger.config or p.committed >= entry.index]
     holder = entry.holder

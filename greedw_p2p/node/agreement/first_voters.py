@@ -1,12 +1,14 @@
-"""Who is asked first to vote on what one node has trained: who can fetch it soonest.
+"""Selection of the first voters on a solo segment: the members that can fetch it soonest.
 
 Rules:
 
-1. A state is chosen as soon as a quorum has it. If all fetched it at once, each would get it later,
-   and so would the quorum. The others are told when it is chosen, and fetch it then.
-2. Only those are asked that can vote, as far as they have said. If they are no quorum, all are.
-3. Nothing depends on the first ones: after the time in which they should have had it twice, all
-   others are asked, too.
+1. A state is chosen as soon as a quorum has it. If all members fetched it at the same time, each
+   transfer would be slower, and so would the quorum. The other members fetch the state after they
+   receive the commit.
+2. Only members that report being able to vote are asked first. If they are not a quorum, all
+   members are asked.
+3. Progress does not depend on the first voters: after twice their expected transfer time, all other
+   members are asked too.
 """
 
 from greedw_p2p.ids import Ballot, EntryIndex, MemberId
@@ -19,16 +21,17 @@ from greedw_p2p.plan.followers import first_followers, following_us
 
 
 class FirstVoters:
-    """Says whom the proposer of an entry asks to accept it."""
+    """Selects the members to which an entry's proposer sends ``Accept``."""
 
     def __init__(self, context: Context, mustering: Mustering) -> None:
         self._context = context
         self._mustering = mustering
         self._proposed: tuple[EntryIndex, Ballot, int] | None = None
-        """The newest value that not all are asked about, and until when."""
+        """Index and ballot of the newest proposal limited to the first voters, and the limit's end.
+        """
 
     def of(self, entry: OpenEntry) -> tuple[MemberId, ...]:
-        """Return who is to be asked now about the value that this node proposes."""
+        """Return the members that should currently be asked to accept this node's proposal."""
         context, ballot = self._context, entry.proposer.ballot
         ledger, value = context.ledger, entry.proposer.value
         assert ledger is not None, "a proposer knows the log"
@@ -36,7 +39,7 @@ class FirstVoters:
         if value is None or value.kind is not EntryKind.STRETCH or ballot is None or job is None:
             return everybody
         if entry.proposer.holder != me:
-            return everybody  # it was found with others, and may be chosen already
+            return everybody  # recovered from a promise, so it may already be chosen
         if self._proposed is None or self._proposed[:2] != (entry.index, ballot):
             state_bytes = layout_of(job.spec).state_bytes
             until_us = context.now_us + following_us(ledger.view, ledger.config, me, state_bytes)
@@ -44,7 +47,8 @@ class FirstVoters:
         if context.now_us >= self._proposed[2]:
             return everybody
         able = {m.node for m in everybody if m != context.id and self._mustering.is_capable(m)}
-        # Who has not told its speed, while others have, may still be loading the job.
+        # If other members have reported their throughput, one that has not may still be loading the
+        # job.
         able = able.intersection(speed.node for speed in ledger.view.speeds) or able
         first = first_followers(ledger.view, ledger.config, me, able)
         asked = tuple(m for m in everybody if m == context.id or m.node in first)

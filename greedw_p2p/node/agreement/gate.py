@@ -1,13 +1,15 @@
-"""The gate: lets in what concerns the open entry, and brings this node's log up to the others'.
+"""Message filter: delivers messages about the open entry, and catches up on missing entries.
 
-Rules, first match, for a message about entry i at a node that has committed c:
+Rules for a message about entry i at a node that has committed entry c; the first match applies:
 
-1. i <= c: it is decided. Who asks for votes on it gets the entries that it lacks; nothing else.
-2. i = c + 1, and the entry before is the same: it is let in.
-3. i = c + 2, and the entry before is the one accepted here: nobody speaks of i before i - 1 is
-   chosen, so that is committed first.
-4. Higher: it waits here, and its sender is asked for the entries between.
-5. i = c + 1, and the entry before is another one: impossible. This node stops.
+1. i <= c: the entry is decided. A sender that requests votes on it gets the entries that it lacks.
+   Other messages are dropped.
+2. i = c + 1 with the same predecessor: the message is delivered.
+3. i = c + 2 with the locally accepted entry as its predecessor: that entry is committed first,
+   because no node sends a message about i before i - 1 is chosen.
+4. Any other i > c + 1: the message is buffered, and its sender is asked for the missing entries.
+5. i = c + 1 with a different predecessor: the log has forked, which the protocol rules out. This
+   node stops.
 """
 
 from collections import deque
@@ -26,13 +28,14 @@ from greedw_p2p.wire import messages as m
 InstanceMessage = m.Prepare | m.Promise | m.Start | m.Accept | m.Ack | m.Nack | m.Broken | m.Commit
 
 ASKED_AGAIN_MAX = 3
-"""How often a node that is little behind asks for entries before it gives its state up."""
+"""Times that a slightly lagging node asks again for the missing entries before it skips them and
+discards its state."""
 
-assert HELD_MESSAGES_MAX * MEMBERS_MAX < 10_000, "held messages are bounded in all"
+assert HELD_MESSAGES_MAX * MEMBERS_MAX < 10_000, "the total number of buffered messages is bounded"
 
 
 class Gate:
-    """Sorts the messages of the agreement, and takes entries over that are decided."""
+    """Filters consensus messages by entry index, and commits entries received from peers."""
 
     def __init__(
         self,
@@ -45,10 +48,10 @@ class Gate:
         self._let_in = let_in
         self._held: dict[MemberId, deque[InstanceMessage]] = {}
         self._declined = (-1, 0)
-        """The newest entry here, and how often this node did not jump from it."""
+        """The newest local entry's index, and the number of refusals to skip ahead from it."""
 
     def on_message(self, sender: MemberId, message: InstanceMessage, *, asks: bool = True) -> None:
-        """Let a message in, answer it, or keep it; ``asks`` for the entries between."""
+        """Deliver, answer or buffer a message; if ``asks``, request any missing entries."""
         context, ledger = self._context, self._context.ledger
         if ledger is None:
             return
@@ -71,14 +74,14 @@ class Gate:
                 context.out.send(sender, m.CatchUp(ledger.index, fresh=False))
 
     def replay(self) -> None:
-        """Look again at what was kept: another entry is committed."""
+        """Process the buffered messages again after a commit."""
         held, self._held = self._held, {}
         for sender in sorted(held):
             for message in held[sender]:
                 self.on_message(sender, message, asks=False)
 
     def forget(self, sender: MemberId | None = None) -> None:
-        """Drop what was kept of a peer that is gone; of all, when another history begins."""
+        """Discard a disconnected peer's buffered messages, or all of them on a lineage change."""
         if sender is None:
             self._held.clear()
             self._context.newest_heard = 0
@@ -97,7 +100,7 @@ class Gate:
             self._context.out.send(sender, m.Entries((ledger.entry,), ledger.view))
 
     def take(self, sender: MemberId, message: m.Entries) -> None:
-        """Catch up: entry by entry where possible, else by the newest one and its view."""
+        """Catch up entry by entry if possible, otherwise from the newest entry and its view."""
         if message.from_view is not None and len(message.entries) == 1:
             self._jump(message.entries[0], message.from_view)
             return
@@ -113,16 +116,16 @@ class Gate:
                 self._hold(sender, m.Commit(entry))
 
     def _hold(self, sender: MemberId, message: InstanceMessage) -> None:
-        """Keep a message of a later entry until this node has caught up."""
+        """Buffer a message about a later entry until this node has caught up."""
         held = self._held.setdefault(sender, deque(maxlen=HELD_MESSAGES_MAX))
         if message not in held:
             held.append(message)
 
     def _jump(self, entry: Entry, view: View) -> None:
-        """Take a later entry over, for want of those between.
+        """Skip ahead to a later entry, because the entries in between are unavailable.
 
-        Who has the running job's state gives it up by that. So it does not where another peer may
-        have the entries between; and not while a state is on its way to it, from which it goes on.
+        Skipping discards the running job's state. The node therefore does not skip if another peer
+        may still have the missing entries, or while it awaits a state to continue from.
         """
         context, ledger = self._context, self._context.ledger
         if entry.lineage != context.lineage or not view.follows(entry.index, entry.config.nodes):
@@ -141,7 +144,7 @@ class Gate:
         self._voting.adopt(entry, view)
 
     def _waits_in_vain(self, newest: Entry) -> bool:
-        """Tell whether a state is on its way here of a job that has ended since."""
+        """Return whether this node awaits the state of a job that has since ended."""
         context, job = self._context, newest.job
         running = None if context.ledger is None else context.ledger.running_job
         if running is None or not context.awaits_state:
@@ -150,7 +153,7 @@ class Gate:
         return not goes_on or (job is not None and job.phase is not JobPhase.RUNNING)
 
     def _may_decline(self) -> bool:
-        """Tell whether to ask for the entries between again, of whoever is furthest by then."""
+        """Count a refusal to skip, and return whether to ask the most advanced peer again."""
         index = -1 if self._context.ledger is None else self._context.ledger.index
         before = self._declined[1] if self._declined[0] == index else 0
         self._declined = (index, before + 1)
@@ -158,7 +161,10 @@ class Gate:
 
     def _impossible(self, sender: MemberId, index: EntryIndex) -> None:
         name = self._context.name_of(sender.node)
-        reason = f"{name} speaks of another history before entry {index}: refusing to go on"
+        reason = (
+            f"the log has forked: {name} has a different history before entry {index}, so this "
+            "node stops"
+        )
         self._context.out.note(Severity.ERROR, "history differs", peer=name, entry=index)
         self._context.out.emit(Stopped(reason, failed=True))
 

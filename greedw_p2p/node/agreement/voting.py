@@ -1,19 +1,21 @@
-"""Voting: the part of a node that takes part in attempts, accepts entries and commits them.
+"""The acceptor and learner roles: taking part in attempts, accepting and committing entries.
 
 Rules:
 
-1. Nothing of an accepted entry leaves this node before it is committed; only the second copy of
-   the state is computed ahead, and a commit makes it current.
-2. A round is acknowledged only when the state before it and its bytes are in memory, and its parts
-   are exactly its own samples; any entry only after a change of the config was persisted, and where
-   it names a state that this node is computing, when that is known.
-3. A commit whose bytes are still on their way waits for them; messages of later entries wait too.
-   Where who had them has them no more, a later state will do (``fetching.has_gone``); and who rests
-   does without the results of rounds.
-4. A node that does not compute its job's state, because its worker has failed or the state is not
-   here, is blind: it commits without applying, and acknowledges what needs no state, so that the
-   members and the end of the job can be decided. It acknowledges a round only while it still has
-   the state before it: a failed worker leaves that in memory, until the next round is committed.
+1. Nothing derived from an accepted entry leaves this node before the entry is committed. The entry
+   is only applied speculatively to the second state copy, and the commit makes that copy current.
+2. A round is acknowledged only if the previous state and the round's result are in memory, and its
+   contributions cover exactly its samples. Any entry is acknowledged only after its config change,
+   if any, is persisted. If the entry names a state while this node is still computing its own, the
+   acknowledgment waits for that digest.
+3. A commit waits for a result that is still in transit, and so do messages about later entries. If
+   the holders have discarded the result, a later state may replace it (``has_gone``). A standby
+   member commits rounds without their results.
+4. A node that does not compute its job's state, because its worker has failed or the state is
+   missing, only follows the log (``is_blind``). It commits without applying, and acknowledges
+   entries that need no state, so that membership changes and the end of the job can be decided. It
+   acknowledges a round only while it still has the previous state, which stays in memory after a
+   worker failure until the next round is committed.
 """
 
 from collections.abc import Callable
@@ -56,7 +58,7 @@ from greedw_p2p.wire.messages import Accept, Ack, Nack, Prepare, Promise, Start
 
 
 class Voting:
-    """The acceptor's and participant's half of a node."""
+    """A node's acceptor, learner and participant roles."""
 
     def __init__(
         self,
@@ -69,7 +71,7 @@ class Voting:
         self._on_commit = on_commit
         self._before_unload = before_unload
         self._on_other_state = on_other_state
-        """Told of a chosen entry that names another state than the one here, which is dropped."""
+        """Called with a chosen entry that names a different state; drops the local state."""
 
         self._attempts = Attempts(context)
         self._ended: JobId | None = None
@@ -81,12 +83,12 @@ class Voting:
             self.open = OpenEntry.after(context.ledger, context.id)
 
     def on_prepare(self, sender: MemberId, message: Prepare) -> None:
-        """Promise, unless a higher ballot was promised; ballot 0 needs no promise."""
+        """Promise a ballot unless a higher one was promised; ballot 0 needs no promise."""
         entry = self._opened()
         if not self._may_own(sender, message.ballot) or message.ballot.number == 0:
             return
         if self._context.is_outvoted:
-            return  # what it has accepted is not what the others can go on with
+            return  # the others cannot continue from the entry that this node accepted
         if not entry.acceptor.promise(message.ballot):
             self._refuse(sender, message.ballot)
             return
@@ -99,7 +101,7 @@ class Voting:
         self._context.out.send(sender, promise)
 
     def on_start(self, sender: MemberId, message: Start) -> None:
-        """Join the attempt of a ballot that is not below what was promised."""
+        """Join an attempt unless its ballot is below the promised one."""
         entry = self._opened()
         ballot = message.ballot
         if not self._may_own(sender, ballot) or self._context.id not in message.participants:
@@ -111,7 +113,7 @@ class Voting:
         self._attempts.join(entry, sender, message)
 
     def on_finished(self, event: AttemptFinished) -> None:
-        """Take the result of the running attempt; wake what waited for it."""
+        """Record the running attempt's result, and process any pending accept or commit."""
         entry = self.open
         attempt = None if entry is None or event.index != entry.index else entry.attempt
         if entry is not None and attempt is not None and attempt.ballot == event.ballot:
@@ -120,7 +122,7 @@ class Voting:
             self._wake()
 
     def on_fetched(self, event: ResultFetched) -> None:
-        """Take a result that was fetched; wake what waited for it."""
+        """Record a fetched result, and process any pending accept or commit."""
         entry = self.open
         if entry is not None and (event.index, event.digest) == (entry.index, entry.fetching):
             entry.fetching = None
@@ -128,7 +130,7 @@ class Voting:
             self._wake()
 
     def on_broken(self, event: AttemptBroken) -> None:
-        """Tell the ballot's owner that the attempt cannot end here."""
+        """Report to the ballot's owner that the attempt has failed on this node."""
         entry = self.open
         if entry is None or event.index != entry.index:
             return
@@ -146,7 +148,7 @@ class Voting:
             self._wake()
 
     def on_accept(self, sender: MemberId, message: Accept) -> None:
-        """Accept and acknowledge, now or when the bytes and the state are here."""
+        """Accept and acknowledge an entry once its result and previous state are available."""
         entry = self._opened()
         if not self._may_own(sender, message.ballot) or not self._is_sound(sender, message.entry):
             return
@@ -161,26 +163,26 @@ class Voting:
         entry.holder = message.holder
         attempt = entry.attempt
         if attempt is not None and attempt.ballot < message.ballot and not attempt.finished:
-            # What it proposes was made in an earlier attempt, and comes from its holder if at all.
+            # The value is from an earlier attempt, so its result can only come from its holder.
             self._attempts.cancel(entry)
-            attempt.broken = attempt.broken or "another ballot has taken its place"
+            attempt.broken = attempt.broken or "a higher ballot has replaced the attempt"
         self._wake()
 
     def on_commit(self, committed: Entry) -> None:
-        """Commit a chosen entry, now or when its bytes are here."""
+        """Commit a chosen entry as soon as its result is available."""
         entry = self._opened()
         accepted = entry.acceptor.accepted
         if accepted is not None and accepted == committed:
-            committed = accepted  # its digest is known, and need not be computed again
+            committed = accepted  # reuse its cached digest
         entry.waiting_commit = committed
         self._wake()
 
     def tick(self) -> None:
-        """Look again for bytes that have not come."""
+        """Check again for missing results."""
         self._wake()
 
     def on_applied(self, event: StateApplied) -> None:
-        """Take the digest of a state the worker has computed."""
+        """Record the digest of a state that the worker has computed."""
         entry = self.open
         if entry is not None and event.entry_id in entry.speculated:
             entry.speculated[event.entry_id] = event.state
@@ -191,7 +193,7 @@ class Voting:
         self._wake()
 
     def on_worker_failed(self, job: JobId) -> None:
-        """Carry on blindly with what waited for a state that will never be computed."""
+        """Process pending entries without the state, which the failed worker will never compute."""
         if job == self._ended:
             self._applying = None
         if self.open is not None:
@@ -200,17 +202,17 @@ class Voting:
         self._wake()
 
     def give_up_attempt(self, reason: str) -> None:
-        """Take no further part in the attempt that runs, if any, and tell its owner why."""
+        """Abort the running attempt, if any, and report the reason to its owner."""
         if self.open is not None:
             self._attempts.give_up(self.open, reason)
 
     def on_worker_lost(self, event: WorkerLost) -> None:
-        """Stay out of attempts until the worker moves again, or another one is ready."""
+        """Stay out of attempts until the worker resumes or its replacement is ready."""
         context = self._context
         context.worker_down = event.job
         context.out.note(Severity.WARNING, "worker lost", job=event.job, reason=event.reason)
         if self.open is not None:
-            self._attempts.give_up(self.open, "its worker died or stands still")
+            self._attempts.give_up(self.open, "its worker died or stalled")
             self._wake()
 
     def on_loaded(self, event: JobLoaded) -> None:
@@ -219,26 +221,26 @@ class Voting:
             self._context.worker_down = None
 
     def await_state(self) -> None:
-        """Commit no round from here on before the state after the newest entry has come."""
+        """Commit no further round until the state after the newest entry has arrived."""
         self._context.lack_state()
         self._context.lacks_state, self._context.awaits_state = False, True
         self._applying = None
 
     def lack_state(self) -> None:
-        """Commit entries without the state: it does not come."""
+        """Drop the state, or stop awaiting it, and commit entries without it."""
         self._context.lack_state()
         self._applying = None
         self._wake()
 
     def on_state(self, state: StateDigest) -> None:
-        """Take the state that was awaited, and go on with what waited for it."""
+        """Record the awaited state's digest, and process any pending accept or commit."""
         self._context.awaits_state = False
         self._set_state(state)
         self._unload_when_applied()
         self._wake()
 
     def implied_commit(self, previous: EntryId) -> bool:
-        """Commit the accepted entry if a message of the entry after it names it."""
+        """Commit the accepted entry if its id is ``previous``; return whether the log advanced."""
         entry = self.open
         accepted = None if entry is None else entry.acceptor.accepted
         if entry is None or accepted is None or accepted.id() != previous:
@@ -254,10 +256,11 @@ class Voting:
         *,
         state_follows: bool = False,
     ) -> None:
-        """Jump to a later entry, with what holds after it; its state is not here.
+        """Skip ahead to a later entry and its view, without the state after that entry.
 
-        The votes on the entry that was open are void: it is closed. ``state_follows``: no round is
-        committed from here on before the state has come, also of what was held until now.
+        The previously open entry is closed, and this node's votes on it are void. If
+        ``state_follows`` is set, no round is committed until the state has arrived, including
+        rounds in buffered messages.
         """
         context = self._context
         before = None if context.ledger is None else context.ledger.running_job
@@ -284,24 +287,24 @@ class Voting:
 
     @property
     def is_settled(self) -> bool:
-        """Tell whether everything committed is applied here, or will not be."""
+        """Whether every chosen entry known to this node has been applied, or never will be."""
         entry = self.open
         return entry is not None and entry.waiting_commit is None and not self._is_applying
 
     @property
     def _is_applying(self) -> bool:
-        """Tell whether the worker is about to say what state the newest round has led to."""
+        """Whether the worker has yet to report the state digest after the newest round."""
         return self._applying is not None and not self._context.is_blind
 
     @property
     def _is_computing_state(self) -> bool:
-        """Tell whether that will be soon, for the worker moves."""
+        """Whether that digest is pending and the worker is running, so that it will arrive soon."""
         running = self._ledger().running_job
         is_down = running is not None and running.spec.id == self._context.worker_down
         return self._is_applying and not is_down
 
     def _wake(self) -> None:
-        """Carry on with what waited, the commit first."""
+        """Process the pending commit if there is one, otherwise the pending ``Accept``."""
         entry = self.open
         if entry is None:
             return
@@ -331,7 +334,7 @@ class Voting:
                 entry.waiting_accept, entry.is_barred = None, True
             return
         if message.entry.state and self._is_computing_state:
-            return  # in a moment it is known here whether that is the state
+            return  # wait for the local state digest, to compare it with the entry's
         if entry.holds(message.entry):
             entry.waiting_accept = None
             self._accept(entry, sender, message)
@@ -339,7 +342,7 @@ class Voting:
             fetch_unless_coming(self._context, entry, message.entry)
 
     def _waits_for_last_state(self) -> bool:
-        """Tell whether a last state comes first; it takes a moment, or is not waited for."""
+        """Return whether a finished job's final state is pending; give up if its worker is lost."""
         if self._ended is not None and self._ended == self._context.worker_down:
             note_missing_state(self._context, self._ended, "its worker was lost")
             self._applying = None
@@ -347,12 +350,12 @@ class Voting:
         return self._ended is not None
 
     def _give_up_state(self, entry: OpenEntry) -> None:
-        """Go on without a state that cannot be computed any more: nobody has the result."""
+        """Continue without the state, because no reachable node has the result to compute it."""
         self._context.out.note(
             Severity.WARNING,
             "state given up",
             entry=entry.index,
-            reason="nobody in reach keeps the result of this round any more",
+            reason="no reachable node still has the result of this round",
         )
         self.lack_state()
 
@@ -372,7 +375,7 @@ class Voting:
         context.out.send(sender, ack)
 
     def _is_sound(self, sender: MemberId, value: Entry) -> bool:
-        """Refuse, loudly, what no honest proposer proposes."""
+        """Return whether a proposed entry is valid; log an error if it fails ``fault_of``."""
         ledger = self._ledger()
         if not value.is_finite:
             return False
@@ -388,9 +391,9 @@ class Voting:
         return not fault
 
     def _contradicts(self, value: Entry) -> bool:
-        """Tell whether an entry starts from another state than this replica has.
+        """Return whether an entry starts from a different state than this replica's.
 
-        A proposer that is blind names no state, and can change no more than members and the job.
+        A proposer without the state names none, and can only change the members and the job.
         """
         unnamed = value.state == NO_STATE and value.kind is EntryKind.CONFIG
         known = self._context.state
@@ -400,7 +403,7 @@ class Voting:
         return value.kind.trains and not self._context.is_blind
 
     def _persist_before_ack(self, entry: OpenEntry, message: Accept) -> None:
-        """Write the config that votes and the one that would follow, if either is new to disk."""
+        """Persist the voting config and the proposed one, unless both are already on disk."""
         ledger = self._ledger()
         changes = message.entry.config != ledger.config
         accepted = (
@@ -443,7 +446,7 @@ class Voting:
         self._on_commit(value)
 
     def _move_state(self, entry: OpenEntry, before: JobState | None, value: Entry) -> None:
-        """Bring the state's digest to what holds after the entry."""
+        """Update the state digest for a committed entry, and handle a job's start or end."""
         context = self._context
         running = self._ledger().running_job
         if value.kind.trains:
@@ -464,7 +467,7 @@ class Voting:
             self._unload_when_applied()
 
     def _unload_when_applied(self) -> None:
-        """End the worker of a job that has ended, once its last state is computed."""
+        """Unload a finished job's worker once its final state is computed."""
         context = self._context
         if self._ended is None:
             return
@@ -479,12 +482,12 @@ class Voting:
         self._ended = self._applying = None
 
     def _set_state(self, digest: StateDigest) -> None:
-        """Take the digest of the state after the newest committed entry."""
+        """Set the digest of the state after the newest committed entry."""
         self._context.shown_state = digest
         self._context.state = digest
 
     def _may_own(self, sender: MemberId, ballot: Ballot) -> bool:
-        """Tell whether a ballot is its sender's to use: ballot 0 is the leader's alone."""
+        """Return whether the sender may use a ballot; only the leader may use ballot 0."""
         ledger = self._ledger()
         if sender not in ledger.config or ballot.owner != sender.node:
             return False
@@ -493,13 +496,13 @@ class Voting:
     def _refuse(self, sender: MemberId, ballot: Ballot) -> None:
         entry = self._opened()
         promised = entry.acceptor.promised
-        assert promised is not None, "only a promise refuses"
+        assert promised is not None, "a rejection requires a promise"
         self._context.out.send(sender, Nack(entry.index, entry.previous, ballot, promised))
 
     def _ledger(self) -> Ledger:
-        assert self._context.ledger is not None, "votes are cast on a known log"
+        assert self._context.ledger is not None, "voting requires a known log"
         return self._context.ledger
 
     def _opened(self) -> OpenEntry:
-        assert self.open is not None, "votes are cast on the open entry"
+        assert self.open is not None, "voting requires an open entry"
         return self.open

@@ -1,1 +1,1 @@
-"""How a history goes on whose quorum has lost its memory."""
+"""Recovery: choosing a successor lineage after a quorum has restarted and lost its votes."""

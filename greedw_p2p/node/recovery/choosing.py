@@ -1,10 +1,11 @@
-"""Choosing: one node's ballot on the successor of its lineage, from the first question to the end.
+"""The recovery proposer: runs one Paxos ballot to choose the successor of this lineage.
 
-Rules of patience:
+Timing rules:
 
-1. Those who qualify wait a little for others, whose state may be newer.
-2. Where only lives that are in the way keep the choice from going on, they are asked to end.
-3. A ballot that does not get on is dropped, and so is one below another that shows up.
+1. Even if the responding nodes suffice, the proposer waits a grace period for other nodes, which
+   may have a newer state.
+2. If only running incarnations block the recovery, the proposer asks them to end.
+3. A ballot is aborted if it times out, or if a higher ballot appears.
 """
 
 from collections.abc import Callable
@@ -33,15 +34,19 @@ from greedw_p2p.wire.messages import (
 GRACE_TICKS = 5
 RESEND_TICKS = 4
 PROMISES_WITHIN_TICKS = 60
-"""How long a ballot waits for answers, rebirths included."""
+"""Timeout for collecting promises, including the time for nodes to start new incarnations."""
 
 ACKS_WITHIN_TICKS = 160
-"""How long it waits for the value to be accepted: a large state may have to be written first."""
+"""Timeout for collecting acknowledgments; a large state may have to be written first."""
 
 
 @dataclass(slots=True)
 class _Run:
-    """The ballot in progress. ``request`` is the operator's, who has seen what it costs or not."""
+    """The ballot in progress.
+
+    ``request`` is the operator's request, if any. ``is_confirmed`` is false if the operator only
+    asks for a preview.
+    """
 
     campaign: SuccessionBallot
     deadline_us: int
@@ -52,7 +57,7 @@ class _Run:
 
 
 class Choosing:
-    """The owner of a ballot."""
+    """The proposer of recovery ballots."""
 
     def __init__(
         self,
@@ -68,31 +73,31 @@ class Choosing:
         self._seen: Ballot | None = None
         self.failures = 0
         self.needed: tuple[Config, ...] = ()
-        """What the answers to the newest ballot that failed for want of members showed to be
-        needed: others may know of later members than this node does."""
+        """The required configs according to the promises of the newest ballot that failed for lack
+        of members. Other nodes may know newer configs than this node does."""
 
     @property
     def is_running(self) -> bool:
-        """Tell whether a ballot of this node is in progress."""
+        """Whether a ballot of this node is in progress."""
         return self._run is not None
 
     def begin(
         self, *, forced: bool = False, request: int | None = None, is_confirmed: bool = True
     ) -> None:
-        """Start a ballot above all that are known here."""
-        self.drop("another one began")
+        """Start a ballot above all ballots that this node knows."""
+        self.drop("a new ballot started")
         context = self._context
         known = [b.number for b in (self._seen, context.durable.promised) if b is not None]
         ballot = Ballot(max([0, *known]) + 1, context.me.node)
         record = promised(context.durable, ballot)
-        assert record is not None, "a new ballot is above what was promised"
-        # On the disk before anybody hears of it: no later life may use the ballot again.
+        assert record is not None, "a new ballot is above the promised one"
+        # Persist the ballot before sending it, so that no later incarnation can reuse it.
         context.write(record)
         campaign = SuccessionBallot(context.lineage, ballot, forced=forced)
         deadline_us = context.now_us + PROMISES_WITHIN_TICKS * TICK_US
         self._run = _Run(campaign, deadline_us, request, is_confirmed)
         context.out.note(
-            # Who only asks what it would mean has begun nothing.
+            # A preview does not start a recovery.
             Severity.INFO if is_confirmed else Severity.DEBUG,
             "recovery begun",
             ballot=ballot.number,
@@ -102,12 +107,12 @@ class Choosing:
         self._ask(self._run)
 
     def tick(self) -> None:
-        """Ask again, go on without the silent, or give up."""
+        """Resend requests, proceed without the silent nodes, or abort at the deadline."""
         run = self._run
         if run is None:
             return
         if self._context.now_us >= run.deadline_us:
-            self.drop("too few answered")
+            self.drop("too few nodes responded")
             return
         if run.campaign.value is None:
             self._consider(run)
@@ -115,7 +120,7 @@ class Choosing:
             self._ask(run)
 
     def on_promise(self, sender: MemberId, message: RecoveryPromise) -> None:
-        """Count an answer."""
+        """Count a promise."""
         run, context = self._run, self._context
         peer = context.peers.get(sender)
         member = context.me if sender == context.id else None if peer is None else peer.member
@@ -127,13 +132,13 @@ class Choosing:
         self._consider(run)
 
     def on_ack(self, sender: MemberId, message: RecoveryAck) -> None:
-        """Count an acceptance; the successor may be chosen by it."""
+        """Count an acknowledgment, and finish if the successor is chosen."""
         run = self._run
         if run is None or message.ballot != run.campaign.ballot or run.campaign.value is None:
             return
         value = run.campaign.value
         if not run.campaign.on_ack(sender.node):
-            # A new value goes to all others once its holder has accepted it.
+            # A new value is sent to the other nodes once its holder has accepted it.
             self._ask(run)
             return
         self._run = None
@@ -143,19 +148,19 @@ class Choosing:
         self._on_chosen(value, run.campaign.forced)
 
     def on_nack(self, message: RecoveryNack) -> None:
-        """Give up a ballot that somebody has promised to stay out of."""
+        """Abort the ballot if an acceptor has promised a higher one."""
         self.saw(message.promised)
 
     def saw(self, ballot: Ballot) -> None:
-        """Note another ballot; a higher one ends this node's."""
+        """Record a ballot, and abort this node's ballot if it is lower."""
         if self._seen is None or ballot > self._seen:
             self._seen = ballot
         run = self._run
         if run is not None and ballot > run.campaign.ballot:
-            self.drop("another node has begun a choice")
+            self.drop("another node has started a recovery")
 
     def drop(self, reason: str) -> None:
-        """End the ballot in progress, if any."""
+        """Abort the ballot in progress, if any."""
         run, self._run = self._run, None
         if run is None:
             return
@@ -164,11 +169,11 @@ class Choosing:
             Severity.INFO, "recovery given up", ballot=run.campaign.ballot.number, reason=reason
         )
         if run.request is not None:
-            error = f"the nodes that are here did not agree: {reason}; try again"
+            error = f"the reachable nodes did not agree on a recovery: {reason}; try again"
             self._context.out.emit(Reply(run.request, error, fault=RequestFault.UNREACHABLE))
 
     def _ask(self, run: _Run) -> None:
-        """Send what is due to those who have not answered."""
+        """Send the current phase's request to the nodes that have not responded."""
         context, campaign = self._context, run.campaign
         run.resend_us = context.now_us + RESEND_TICKS * TICK_US
         if campaign.value is not None:
@@ -177,20 +182,20 @@ class Choosing:
             return
         needed = () if run.grace_us is None or campaign.forced else campaign.in_the_way()
         if context.id in needed:
-            # Its own end is needed, too: the next life of this node, or another one, goes on.
+            # This incarnation must end too; the next one or another node continues the recovery.
             self._rebirth.end()
         prepare = RecoveryPrepare(campaign.ballot, needed)
         context.out.send_all(tuple(m for m in self._silent(run) if m not in needed), prepare)
         context.out.send_all(tuple(m for m in needed if m != context.id), prepare)
 
     def _silent(self, run: _Run) -> tuple[MemberId, ...]:
-        """Return who has not answered in its present life, this node last."""
+        """Return the nodes whose current incarnation has not promised, with this node last."""
         answered = {answer.member.id for answer in run.campaign.answers.values()}
         others = [peer.member.id for peer in lineage_peers(self._context)]
         return tuple(m for m in (*others, self._context.id) if m not in answered)
 
     def _consider(self, run: _Run) -> None:
-        """Choose as soon as all have answered who may, or the rest have been waited for."""
+        """Proceed once all expected nodes have promised or the grace period has ended."""
         context, campaign = self._context, run.campaign
         if run.grace_us is None:
             run.grace_us = context.now_us + GRACE_TICKS * TICK_US
@@ -203,7 +208,7 @@ class Choosing:
             self._choose(run)
         elif not campaign.in_the_way():
             self.needed = campaign.needed
-            self.drop("too few of the members that are needed are here")
+            self.drop("too few of the required members are reachable")
 
     def _choose(self, run: _Run) -> None:
         run.campaign.choose()
@@ -211,14 +216,14 @@ class Choosing:
         self._ask(run)
 
     def _choose_by_force(self, run: _Run) -> None:
-        """Go on with an operator's word, or say what it would mean, or that it is not needed."""
+        """Force a successor, preview its effects, or reply that force is unnecessary."""
         campaign = run.campaign
-        assert run.request is not None, "only an operator forces"
+        assert run.request is not None, "only an operator forces a recovery"
         if qualifies(campaign.needed, campaign.lives):
             self._run = None
             error = (
-                "the nodes that are here can go on without force, and are about to: wait some "
-                "seconds (greedw status)"
+                "the reachable nodes are about to recover without --force: wait a few seconds "
+                "(greedw status)"
             )
             self._context.out.emit(Reply(run.request, error, fault=RequestFault.BUSY))
             self.begin()
@@ -229,22 +234,22 @@ class Choosing:
             self._context.out.emit(Reply(run.request, text=self._told(campaign)))
 
     def _told(self, campaign: SuccessionBallot) -> str:
-        """Say in words what the new history begins with, and what it leaves behind."""
+        """Describe the new lineage's members and starting point, and the dropped members."""
         context = self._context
         here = ", ".join(context.name_of(node) for node in sorted(campaign.answers))
         gone = ", ".join(context.name_of(node) for node in campaign.missing())
         lines = [f"members of the new history: {here}"]
         if gone:
-            lines.append(f"left behind: {gone}, and all that only they know")
+            lines.append(f"dropped members: {gone} (progress known only to them is lost)")
         holder, base = campaign.best_base()
         job = None if base is None else base.entry.job
         if holder is None or base is None:
-            lines.append("no state is left here: jobs are lost, and must be started anew")
+            lines.append("no reachable node has a state: jobs are lost and must be started again")
         elif job is None or job.phase is not JobPhase.RUNNING:
-            lines.append("no job runs in it")
+            lines.append("no job is running in the new history")
         else:
             lines.append(
-                f"job {job.spec.id} goes on from round {job.next_round} of {job.spec.rounds}, with "
-                f"the state of {context.name_of(holder)}"
+                f"job {job.spec.id} resumes from round {job.next_round} of {job.spec.rounds}, "
+                f"with the state of {context.name_of(holder)}"
             )
         return "\n".join(lines)

@@ -1,9 +1,9 @@
-"""Consent: this node's durable votes on the successor of its lineage.
+"""The recovery acceptor: this node's durable votes on the successor of its lineage.
 
-Every promise and every acceptance is on the disk before it is told. A node that is to hold the
-state of the new lineage, and has it in memory alone, writes it to its disk before it accepts: a
-vote for a state binds the others to it, and must not outlive it. If that fails, or takes too long,
-it accepts all the same: a full disk must not stop everybody.
+Every promise and acceptance is synced to disk before it is sent. If this node is to hold the new
+lineage's state and has it only in memory, it writes a checkpoint before it accepts: a vote for a
+state binds the other nodes to that state, so the vote must not outlive it. If the write fails or
+times out, the node accepts anyway, because a full disk must not block the cluster.
 """
 
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ STORE_WITHIN_US = 20_000_000
 
 @dataclass(frozen=True, slots=True)
 class _Storing:
-    """An acceptance that waits for the state to be on the disk."""
+    """An acceptance that waits for the state's checkpoint to be written."""
 
     to: MemberId
     message: RecoveryAccept
@@ -43,7 +43,7 @@ class _Storing:
 
 
 class SuccessionAcceptor:
-    """The acceptor of the choice."""
+    """The acceptor of recovery ballots."""
 
     def __init__(self, context: Context, rebirth: Rebirth) -> None:
         self._context = context
@@ -51,16 +51,16 @@ class SuccessionAcceptor:
         self._storing: _Storing | None = None
         self._stored: Succession | None = None
         self.others_us: int | None = None
-        """When somebody else last asked for a promise."""
+        """Time of the latest ``RecoveryPrepare`` from another node."""
 
     def tick(self) -> None:
-        """Accept at last what cannot be stored."""
+        """Accept a pending value without its checkpoint if the write has timed out."""
         storing = self._storing
         if storing is not None and self._context.now_us >= storing.deadline_us:
-            self._end_storing("it takes too long")
+            self._end_storing("writing the checkpoint timed out")
 
     def on_prepare(self, sender: MemberId, message: RecoveryPrepare) -> None:
-        """Promise, unless a higher ballot was promised; or end this life, if it is in the way."""
+        """Promise unless a higher ballot was promised, or end this incarnation if it blocks."""
         context = self._context
         if quorum_is_in_sight(context):
             return
@@ -80,7 +80,7 @@ class SuccessionAcceptor:
         context.out.send(sender, RecoveryPromise(message.ballot, told, base))
 
     def on_accept(self, sender: MemberId, message: RecoveryAccept) -> None:
-        """Accept and acknowledge, as soon as the state is safe."""
+        """Accept and acknowledge a successor, after checkpointing its state if necessary."""
         context = self._context
         if message.value.old != context.lineage or quorum_is_in_sight(context):
             return
@@ -97,7 +97,7 @@ class SuccessionAcceptor:
             self._store(sender, message)
 
     def checkpoint_ended(self, event: CheckpointEnded) -> None:
-        """Accept what waited for it."""
+        """Accept the value that was waiting for this checkpoint."""
         if self._storing is not None and event.index == self._storing.index:
             self._end_storing(event.error)
 
@@ -112,10 +112,10 @@ class SuccessionAcceptor:
         context.out.send(sender, RecoveryAck(message.ballot))
 
     def _can_hold(self, value: Succession) -> bool:
-        """Tell whether this node still has the state that it offered, if it is to hold it.
+        """Return False if this node is the value's holder but has lost the state it offered.
 
-        A commit that was on its way may have moved it. The holder accepts before all others, so
-        nobody has accepted a value that its holder never has: it can be left alone.
+        A commit that was in flight may have advanced the state. The holder accepts before all other
+        nodes, so no node has accepted such a value, and it can safely be ignored.
         """
         context = self._context
         vote = context.durable.succession
@@ -128,7 +128,7 @@ class SuccessionAcceptor:
         )
 
     def _is_stored(self, value: Succession) -> bool:
-        """Tell whether this node need not write the state: it is not the holder, or has done so."""
+        """Return whether accepting needs no new checkpoint; only the holder must write one."""
         context = self._context
         base, genesis = state_in_memory(context), value.genesis
         return (
@@ -143,14 +143,14 @@ class SuccessionAcceptor:
     def _store(self, sender: MemberId, message: RecoveryAccept) -> None:
         context = self._context
         base = state_in_memory(context)
-        assert base is not None, "what is to be stored is in memory"
+        assert base is not None, "the state to checkpoint is in memory"
         deadline_us = context.now_us + STORE_WITHIN_US
         self._storing = _Storing(sender, message, base.index, deadline_us)
         context.out.emit(WriteCheckpoint(base))
 
     def _end_storing(self, error: str) -> None:
         storing, self._storing = self._storing, None
-        assert storing is not None, "an acceptance waits"
+        assert storing is not None, "an acceptance is pending"
         if error:
             self._context.out.note(
                 Severity.ERROR, "state not stored before it is gone on from", reason=error

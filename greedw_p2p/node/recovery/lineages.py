@@ -1,15 +1,16 @@
-"""Lineages: which history this node follows, and what it tells those who follow another one.
+"""Switching to a successor lineage, and responding to peers in other lineages.
 
 Rules:
 
-1. A message of another lineage is never processed. One of an older lineage is answered with the
-   lineage that replaced it.
-2. A node that hears of a successor of its lineage follows it: its votes are void, and what it has
-   computed after the point where the successor begins is gone. It keeps the state in its memory if
-   the successor goes on from that very state.
-3. A successor that an operator made is followed only where no quorum of the old lineage is in
-   sight, and has not been for a while: else both stay apart, and say so.
-4. Nothing that was meant for the old lineage leaves this node, or reaches itself, after it changed.
+1. A message from another lineage is never processed. A message from an older lineage is answered
+   with the lineage that replaced it.
+2. A node that learns of a successor of its lineage follows it. Its votes become void, and it
+   discards all that it computed after the successor's starting point. It keeps its in-memory state
+   if the successor starts from exactly that state.
+3. A node follows a successor that an operator forced only if it has seen no live quorum of the old
+   lineage for ``QUIET_TICKS``. Otherwise the two lineages stay separate, and both sides report the
+   divergence.
+4. After a lineage change, no message of the old lineage is sent, either to a peer or to this node.
 """
 
 from collections.abc import Callable
@@ -26,28 +27,31 @@ from greedw_p2p.node.standing import known_record, quorum_is_in_sight, state_in_
 from greedw_p2p.wire.messages import ControlMessage, NewLineage
 
 QUIET_TICKS = 10
-"""How long no quorum of the old lineage must have been in sight before an operator's successor is
-followed. Connections come up one after the other, and a quorum may have one of them still to go."""
+"""Time without a visible quorum of the old lineage before a forced successor is followed.
+Connections come up one by one, so a live quorum may still be missing one."""
 
 STRANGER_TICKS = 40
-"""How long a peer may speak of an unknown lineage before it is called one of another history."""
+"""Time that a peer may use an unknown lineage before it is reported as diverged."""
 
 _UPGRADE = "after a planned upgrade"
-_THERE = "an operator recovered there by force"
-_HERE = "an operator recovered here by force"
+_THERE = "an operator forced a recovery on the other side"
+_HERE = "an operator forced a recovery on this side"
 _STRANGE = "neither history replaced the other"
-_APART = "both go on apart, until greedw leave and greedw join on the machines of one of them"
+_APART = (
+    "both continue separately until you run greedw leave and greedw join on the machines of one "
+    "of them"
+)
 
 
 def recovery_reason(context: Context, *, forced: bool) -> str:
-    """Return why the lineage is replaced, for events."""
+    """Return the reason for replacing the lineage, for log events."""
     if forced:
         return "by greedw recover --force"
     return _UPGRADE if context.follows_upgrade else "a quorum of the members has restarted"
 
 
 class Lineages:
-    """Follows, answers, and stays apart."""
+    """Follows successor lineages, notifies peers of them, and reports diverged peers."""
 
     def __init__(
         self,
@@ -67,7 +71,7 @@ class Lineages:
         self._strange_since_us: dict[NodeId, int] = {}
 
     def tick(self) -> None:
-        """Remember when a quorum was last in sight; forget who is gone."""
+        """Record when a quorum was last visible, and prune the records of diverged peers."""
         context = self._context
         if context.is_member:
             context.follows_upgrade = False
@@ -80,7 +84,7 @@ class Lineages:
         context.apart = {node: apart[node] for node in sorted(apart) if self._is_elsewhere(node)}
 
     def on_message(self, sender: MemberId, lineage: LineageId, message: ControlMessage) -> None:
-        """Take in a message of another lineage."""
+        """Handle a message from another lineage."""
         context = self._context
         context.peers.heard_elsewhere(sender, context.now_us)
         if isinstance(message, NewLineage):
@@ -92,7 +96,7 @@ class Lineages:
             self._tell_of_a_stranger(sender, lineage)
 
     def succeed(self, value: Succession, *, forced: bool) -> None:
-        """Follow the successor that was chosen, and tell everybody."""
+        """Follow the chosen successor, and announce it to all connected peers."""
         context = self._context
         ancestors = (*context.durable.ancestors, Ancestor(context.lineage, forced))
         old = context.lineage
@@ -126,12 +130,12 @@ class Lineages:
         return self._context.now_us - self._quorum_seen_us >= QUIET_TICKS * TICK_US
 
     def _accepted(self, lineage: LineageId) -> Succession | None:
-        """Return the successor that this node voted for, if it is the one in question."""
+        """Return the successor that this node accepted, if it starts ``lineage``."""
         vote = self._context.durable.succession
         return vote.value if vote is not None and vote.value.new == lineage else None
 
     def _begin(self, value: Succession, ancestors: Ancestors) -> None:
-        """Begin a lineage at its first entry."""
+        """Start a lineage at its first entry."""
         context = self._context
         genesis = value.genesis
         base = state_in_memory(context)
@@ -147,7 +151,7 @@ class Lineages:
         self._leave(durable, keep_job=None if job is None else job.spec.id)
         self._beginning = value
         self._voting.adopt(genesis.entry, genesis.view)
-        assert context.ledger is not None, "the lineage has begun"
+        assert context.ledger is not None, "the lineage has started"
         context.ledger.trail = genesis.trail
         if keeps:
             context.state, context.shown_state = genesis.entry.state, shown
@@ -156,7 +160,7 @@ class Lineages:
         self._note_left_out(before, value.config)
 
     def _follow(self, message: NewLineage) -> None:
-        """Go over to a lineage that has gone on since; others have its entries."""
+        """Switch to a lineage without its first entry; peers supply its log later."""
         durable = self._context.durable.succeeded(
             message.new, message.index, message.config, message.ancestors
         )
@@ -167,7 +171,7 @@ class Lineages:
         self._note_left_out(before, message.config)
 
     def _leave(self, durable: Durable, *, keep_job: JobId | None) -> None:
-        """Drop all that was voted, sent and computed in the old lineage, but a job's worker."""
+        """Discard the old lineage's votes, messages and state, but keep ``keep_job`` loaded."""
         context = self._context
         context.out.forget_messages()
         self._forget_held()
@@ -189,7 +193,7 @@ class Lineages:
         self._quorum_seen_us = context.now_us
 
     def _arrived(self, durable: Durable, event: str) -> None:
-        """Tell the others at once: they count on who speaks of their lineage."""
+        """Announce and log the new lineage; peers count only nodes known to be in it."""
         config = durable.config
         forced = bool(durable.ancestors) and durable.ancestors[-1].forced
         reason = recovery_reason(self._context, forced=forced)
@@ -206,19 +210,19 @@ class Lineages:
         )
 
     def _named_members(self) -> dict[NodeId, str]:
-        """Return the names of the members: those who are left out are not known by name later."""
+        """Return the members' names, which are unavailable later for the dropped members."""
         config = known_record(self._context).config
         return {} if config is None else {n: self._context.name_of(n) for n in config.nodes}
 
     def _note_left_out(self, before: dict[NodeId, str], after: Config) -> None:
-        """Name the members that are none in the new lineage: they may come back, anew."""
+        """Log the members that the new lineage drops; they may rejoin as new members."""
         gone = [before[node] for node in sorted(before) if node not in after.nodes]
         if gone:
             named = ", ".join(sorted(gone))
             self._context.out.note(Severity.WARNING, "members left out", members=named)
 
     def _answer(self, to: MemberId, old: LineageId) -> None:
-        """Say what replaced a lineage, once a tick to each peer."""
+        """Send a peer the lineage that replaced ``old``, at most once per tick."""
         context = self._context
         durable, ledger = context.durable, context.ledger
         last_us = self._answered_us.get(to.node)
@@ -259,7 +263,8 @@ class Lineages:
                 sender,
                 "old history lives",
                 _HERE,
-                f"it has a quorum of the history that an operator gave up here; {_APART}",
+                "the peer reaches a quorum of the history that an operator abandoned on this "
+                f"side; {_APART}",
             )
 
     def _stay_apart(self, sender: MemberId) -> None:
@@ -268,8 +273,8 @@ class Lineages:
                 sender,
                 "history forced apart",
                 _THERE,
-                "an operator has made another history there, while a quorum of this one lives; "
-                f"{_APART}",
+                "an operator forced a new history on the peer's side, but a quorum of this "
+                f"history is still running; {_APART}",
             )
 
     def _tell_of_a_stranger(self, sender: MemberId, lineage: LineageId) -> None:
@@ -280,8 +285,8 @@ class Lineages:
                 sender,
                 "other history met",
                 _STRANGE,
-                f"it follows lineage {lineage}, which neither replaced this one nor was replaced; "
-                f"{_APART}",
+                f"the peer follows lineage {lineage}, which is neither a successor nor an "
+                f"ancestor of this one; {_APART}",
             )
 
     def _tell_once(self, peer: MemberId, event: str, cause: str, reason: str) -> None:

@@ -1,30 +1,34 @@
-"""Rebirth: how a node that still runs gives up its votes, so that its lineage can be succeeded.
+"""Reincarnation: a running node gives up its votes so that its lineage can be succeeded.
 
 Rules:
 
-1. A member whose newest committed config can never choose again, because its proven-dead members
-   are a quorum, and a node that is no member by its own knowledge, may give up their votes. Nobody
-   else may.
-2. So may a member that lives where the proven-dead members are no quorum, but are one together with
-   the living ones in sight, while no quorum lives: after a long wait, for those who are missing may
-   come back with their memory, and with what they alone know. An end is safe at any time, like any
-   restart; without this rule four of five machines could stand still for ever.
-3. They do so only where a succession needs the end of this very life. It ends like any other: the
-   state becomes a checkpoint, the next life begins with a higher number, which tells everybody.
-4. A member whose worker has failed, and that has no state to give up, ends its life by itself where
-   a round is proposed that can never be chosen with it: it does not vote for one, and those like it
-   and the proven dead are a quorum. Who has accepted the round is bound by it, so nothing else can
-   be chosen either, however many hear each other. It waits as long, for others may get the state.
-   The same holds where the round lacks the votes of members that are missing, and the others can
-   do without these by rule 2 once this life has ended.
-5. So does a member that lacks the job's state where nobody can have it any more: every other member
-   is proven dead or says that it lacks it as well, and so does who else is in reach. That comes of
-   a round that half of the members with the senior one chose, of whom none is left. The job then
-   goes on from an older state.
-6. A state that cannot be written is not given up: the node tries again later, and says so.
-7. Members that are to go over to newer code end their lives after the same entry, on an operator's
-   word. From that entry on they take part in nothing, so that what is on their disks is the newest
-   state there is. Who waits too long for the entry ends where it stands: others have it.
+1. A member may give up its votes if its newest committed config can never choose another entry,
+   because the proven-dead members are a quorum. So may a node that is not a member according to its
+   own log. No other node may, except under the rules below.
+2. A running member may also do so if no live quorum is visible, and the proven-dead members are a
+   quorum only together with the visible running members. It first waits ``PATIENCE_US``, because
+   the missing members may return with their votes and with entries that only they know. Ending an
+   incarnation is safe at any time, like any restart. Without this rule, four of five machines could
+   stall forever.
+3. Under rules 1 and 2, a node gives up its votes only if a recovery needs this incarnation to end.
+   It ends like any other: the state is written as a checkpoint, and the next incarnation's higher
+   number proves to all nodes that the old one is dead.
+4. A member whose worker has failed and that has no state to lose ends its incarnation unasked if a
+   proposed round can never be chosen. That is the case if it cannot vote on the round, and such
+   members together with the proven-dead ones are a quorum. The round binds the members that
+   accepted it, so no other value can be chosen either, however many members are connected. The
+   member also waits ``PATIENCE_US``, because others may still obtain the state. The same applies if
+   the round lacks the votes of missing members, and rule 2 lets the others recover without them
+   once this incarnation has ended.
+5. A member that lacks the job's state also ends its incarnation if no node can have that state:
+   every other member is proven dead or reports lacking it, and every connected non-member reports
+   lacking it too. This happens if half of the members, including the oldest, chose a round and then
+   all failed. The job then resumes from an older state.
+6. If the checkpoint cannot be written, the node keeps its state, logs an error and retries later.
+7. For an upgrade, all members end their incarnations after the same entry, on an operator's
+   request. They take part in no later entry, so their checkpoints hold the newest state. A member
+   that times out waiting for that entry ends at its current entry, since other members have the
+   requested one.
 """
 
 from greedw_p2p.config import Config
@@ -40,25 +44,26 @@ from greedw_p2p.node.peers.reach import heard_by
 from greedw_p2p.node.standing import lives_met, quorum_is_in_sight, state_in_memory
 
 SURE_TICKS = 10
-"""How long a config must look dead: a later one, with a quorum that lives, may only be unknown."""
+"""Time for which a config must appear dead, because this node may not yet know a later config with
+a live quorum."""
 
 PATIENCE_US = 60_000_000
-"""How long those who are missing are waited for (rules 2, 4 and 5)."""
+"""Time to wait for missing members (rules 2, 4 and 5)."""
 
 AGAIN_US = 30_000_000
-"""Pause after a checkpoint that could not be written."""
+"""Delay before retrying a failed checkpoint write."""
 
 WRITE_WITHIN_US = 60_000_000
 
 RESTART_WITHIN_US = 600_000_000
-"""How long an entry is waited for that all are to restart after: a round may take minutes."""
+"""Timeout for reaching the entry of a coordinated restart; a round may take minutes."""
 
 LINGER_US = 5_000_000
-"""How long a node that is to restart stays for those who still receive the last result from it."""
+"""Maximum time that a restart waits for members still receiving the last result from this node."""
 
 
 class Rebirth:
-    """Knows whether this life may end, and ends it."""
+    """Decides whether this incarnation may end, and ends it."""
 
     def __init__(self, context: Context, voting: Voting) -> None:
         self._context = context
@@ -74,7 +79,7 @@ class Rebirth:
         self._is_over = False
 
     def tick(self) -> None:
-        """Watch how long nothing can be chosen here, and end what is in the way (rules 4 and 5)."""
+        """Track how long the log has been blocked, and end this incarnation under rules 4 and 5."""
         now_us = self._context.now_us
         if not self._config_is_dead():
             self._dead_since_us = None
@@ -92,16 +97,17 @@ class Rebirth:
             self._stop()
 
     def restart(self, after: EntryIndex) -> None:
-        """End this life after an entry, and the process with it (rule 7).
+        """Schedule the end of this incarnation and its process after an entry (rule 7).
 
-        The earliest word counts: who has missed the entry, and the others with it, can only follow.
+        The lowest requested index wins: a node that has missed that entry, and with it the others'
+        restart, can only follow them.
         """
         if self._restart_after is None or after < self._restart_after:
             self._restart_after = after
             self._restart_by_us = self._context.now_us + RESTART_WITHIN_US
 
     def advance(self) -> None:
-        """End this life if all are to restart now, and no member still needs it."""
+        """End this incarnation if the coordinated restart is reached and no member needs it."""
         if not self.rests:
             return
         if self._rests_since_us is None:
@@ -111,7 +117,7 @@ class Rebirth:
             self.end()
 
     def _is_needed(self) -> bool:
-        """Tell whether a member that is heard has still to get the newest entry's result."""
+        """Return whether a reachable member has yet to receive the newest entry's result."""
         context, ledger = self._context, self._context.ledger
         if ledger is None or ledger.running_job is None:
             return False
@@ -120,17 +126,17 @@ class Rebirth:
 
     @property
     def rests(self) -> bool:
-        """Tell whether this node takes part in no further entry, because it is about to restart."""
+        """Whether this node takes part in no further entry, because it is about to restart."""
         after, ledger = self._restart_after, self._context.ledger
         if after is None:
             return False
         if ledger is None or ledger.running_job is None:
-            return True  # without a job the entry may never come, and there is no state to lose
+            return True  # without a job the entry may never come, and no state can be lost
         return ledger.index >= after or self._context.now_us >= self._restart_by_us
 
     @property
     def config_has_ended(self) -> bool:
-        """Tell whether this member's config can surely never choose again."""
+        """Whether this member's config has been proven dead for at least ``SURE_TICKS``."""
         since_us = self._dead_since_us
         if since_us is None or not self._context.is_member:
             return False
@@ -138,7 +144,7 @@ class Rebirth:
 
     @property
     def has_waited(self) -> bool:
-        """Tell whether those who are missing have been waited for long enough (rule 2)."""
+        """Whether the wait for missing members has expired (rule 2)."""
         since_us = self._stuck_since_us
         if since_us is None or not self._context.is_member:
             return False
@@ -146,7 +152,7 @@ class Rebirth:
 
     @property
     def may_end(self) -> bool:
-        """Tell whether this life's votes may be given up (rules 1 and 2)."""
+        """Whether this incarnation may give up its votes (rules 1, 2 and 7)."""
         return (
             not self._context.is_member
             or self.config_has_ended
@@ -155,7 +161,7 @@ class Rebirth:
         )
 
     def end(self) -> None:
-        """End this life, as soon as its state is on the disk."""
+        """End this incarnation as soon as its state is on disk."""
         context = self._context
         if self._is_over or not self.may_end or context.now_us < self._again_us:
             return
@@ -170,7 +176,7 @@ class Rebirth:
         context.out.emit(WriteCheckpoint(checkpoint))
 
     def checkpoint_ended(self, event: CheckpointEnded) -> None:
-        """Go, or stay because the state is nowhere else."""
+        """End this incarnation, or keep running if the write failed and the state would be lost."""
         context = self._context
         if self._writing is None or event.index != self._writing:
             return
@@ -183,7 +189,9 @@ class Rebirth:
                 reason=f"the state cannot be written: {event.error}",
             )
             if quorum_is_in_sight(context):
-                self._restart_after = None  # work goes on as before, and does not wait for a disk
+                self._restart_after = (
+                    None  # cancel the restart, so that a disk does not block the job
+                )
         elif self.may_end:
             self._stop()
 
@@ -194,15 +202,15 @@ class Rebirth:
         if self._restart_after is None:
             self._context.out.emit(Stopped("its lineage needs a successor", reborn=True))
         else:
-            self._context.out.emit(Stopped("all restart together", reborn=True, restarts=True))
+            self._context.out.emit(Stopped("coordinated restart", reborn=True, restarts=True))
 
     def _is_computing(self) -> bool:
-        """Tell whether a state that this node will have is not known yet."""
+        """Return whether this node's state digest is still being computed or awaited."""
         context = self._context
         return context.state is None and not context.is_blind and context.ledger is not None
 
     def _checkpoint(self) -> Checkpoint | None:
-        """Return what must be on the disk before this life ends, None if nothing must."""
+        """Return the checkpoint that must be written before this incarnation ends, if any."""
         context = self._context
         checkpoint = state_in_memory(context)
         if checkpoint is None or not checkpoint.state:
@@ -210,7 +218,7 @@ class Rebirth:
         return None if checkpoint == context.boot.checkpoint else checkpoint
 
     def _is_stuck(self) -> bool:
-        """Tell whether only the ends of living members can let their lineage be succeeded."""
+        """Return whether recovery is possible only if running members end their incarnations."""
         context, config = self._context, self._context.config
         if config is None or not context.is_member or quorum_is_in_sight(context):
             return False
@@ -218,14 +226,14 @@ class Rebirth:
         return bool(dead) and config.is_quorum((*dead, *self._in_sight(config)))
 
     def _in_sight(self, config: Config) -> tuple[MemberId, ...]:
-        """Return the members that this node hears, or hears of."""
+        """Return the members that this node reaches directly or that a reachable peer reaches."""
         context = self._context
         return tuple(
             m for m in config.ids if context.peers.is_reachable(m) or heard_by(context, m.node)
         )
 
     def _bars_the_round(self) -> bool:
-        """Tell whether the round that others want cannot do without votes like this one's."""
+        """Return whether the proposed round needs votes that members like this one cannot cast."""
         context, opened, ledger = self._context, self._voting.open, self._context.ledger
         if self._is_over or opened is None or ledger is None or not context.is_member:
             return False
@@ -239,7 +247,7 @@ class Rebirth:
         return not config.is_quorum(able) and config.is_quorum((*dead, *unable, *able))
 
     def _state_is_lost(self) -> bool:
-        """Tell whether nobody can give this member the state of the running job."""
+        """Return whether no node can supply this member with the running job's state."""
         context, ledger = self._context, self._context.ledger
         if self._is_over or ledger is None or ledger.running_job is None:
             return False
@@ -252,7 +260,7 @@ class Rebirth:
         return all(self._lacks_state(member) for member in members)
 
     def _lacks_state(self, member: MemberId) -> bool:
-        """Tell whether a member that is heard says that it does not have the job's state."""
+        """Return whether a member is reachable and reports that it lacks the job's state."""
         peer = self._context.peers.get(member)
         if peer is None or peer.heartbeat is None or not self._context.peers.is_reachable(member):
             return False

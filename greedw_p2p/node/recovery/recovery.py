@@ -1,17 +1,21 @@
-"""Recovery: when a lineage that cannot go on is succeeded, and this node's part in it.
+"""Recovery scheduling: when this node proposes a successor for a stalled lineage.
 
-The choice itself, and why it is safe, is in ``log/succession.py``; here is when it is begun.
-Nothing of that concerns safety. Rules:
+``log/succession.py`` has the protocol that chooses the successor, and its safety argument. This
+module only decides when to start it, which does not affect safety.
 
-1. A choice is begun by a node that is no member, when nothing has shown for a while that the
-   lineage goes on; and by a member whose config can never choose again. While a quorum is in sight,
-   nobody begins, and nobody answers.
-2. A node whose own record names no other node does not wait; where all nodes that it names are
-   here, the wait is short; else ``RECOVER_AFTER_US``, because who is only late should bring its
-   state in. It is never below 20 round trips: newcomers would end their lives again and again
-   (agreement, section 5).
-3. A ballot that failed, and one of somebody else, is followed by a pause.
-4. An operator may give up a quorum that is gone for good; not one that is in sight, or not needed.
+Rules (see "Recovery after a quorum restarts" in docs/protocol.md):
+
+1. A non-member starts a recovery after a period without any sign that the lineage is advancing. A
+   member starts one if it may end its incarnation (``may_end``), as when its config can never
+   choose another entry. While a live quorum is visible, no node starts or answers a recovery
+   ballot.
+2. A node whose durable record names no other node does not wait. If all named nodes are reachable,
+   it waits ``SETTLE_TICKS``, and so does a member. Otherwise it waits ``RECOVER_AFTER_US``, so that
+   a node that is merely late can contribute its state. A wait is never shorter than 20 round-trip
+   times, or joining nodes would end their incarnations repeatedly.
+3. A node backs off after its own ballot has failed, and after another node's ballot.
+4. An operator may abandon a permanently lost quorum, but not if a live quorum is visible or
+   recovery is possible without force.
 """
 
 from collections.abc import Callable
@@ -46,25 +50,26 @@ RecoveryMessage = (
 )
 
 SETTLE_TICKS = 10
-"""The wait where all nodes that are needed are here."""
+"""Wait before a recovery if all required nodes are reachable."""
 
 ROUND_TRIPS = 20
 AGAIN_US = 3_000_000
 DOUBLINGS_MAX = 4
 STAGGER_TICKS = 2
-"""Between the nodes that could begin a choice, in the order of the config."""
+"""Delay between consecutive nodes, in config order, that could start a recovery."""
 
 LONG_SHOT_US = 60_000_000
-"""Pause of a node by whose own record too few are here: its record may be out of date."""
+"""Retry interval if too few nodes are reachable according to the local record, which may be stale.
+"""
 
 HOLD_OFF_TICKS = 20
-"""Pause after somebody else's ballot."""
+"""Backoff after another node's ballot."""
 
 assert RECOVER_AFTER_US > SETTLE_TICKS * TICK_US
 
 
 class Recovery:
-    """This node's part in the succession of its lineage."""
+    """Coordinates this node's roles in the recovery of its lineage."""
 
     def __init__(
         self,
@@ -86,13 +91,13 @@ class Recovery:
         self._long_shot_us = 0
 
     def tick(self) -> None:
-        """Look whether a choice is due, or whether this life should give up its votes."""
+        """Check whether to start a recovery ballot or to end this incarnation."""
         self._lineages.tick()
         self._rebirth.tick()
         self._consent.tick()
         self._watch()
         if quorum_is_in_sight(self._context):
-            self._choosing.drop("a quorum is in sight")
+            self._choosing.drop("a quorum is reachable")
             self._choosing.needed = ()
             self._context.outlook = None
             return
@@ -104,20 +109,20 @@ class Recovery:
         self._context.outlook = self._outlook(self._choosing.needed or configs) if configs else None
 
     def restart(self, after: EntryIndex) -> None:
-        """End this life after an entry, so that newer code goes on from there."""
+        """Schedule a restart after an entry, so that the upgraded code resumes from that entry."""
         self._rebirth.restart(after)
 
     def advance(self) -> None:
-        """End this life if it is time to."""
+        """End this incarnation if a scheduled restart has been reached."""
         self._rebirth.advance()
 
     @property
     def rests(self) -> bool:
-        """Tell whether this node takes part in no further entry."""
+        """Whether this node takes part in no further entry, because it is about to restart."""
         return self._rebirth.rests
 
     def request(self, event: Recover) -> None:
-        """Carry out what an operator asks: give up the quorum; or say what that means."""
+        """Handle an operator's request to abandon the quorum, or to preview the effects."""
         context = self._context
         refusal = self._refusal()
         if refusal:
@@ -126,7 +131,7 @@ class Recovery:
         self._choosing.begin(forced=True, request=event.request, is_confirmed=event.is_confirmed)
 
     def on_message(self, sender: MemberId, message: RecoveryMessage) -> None:
-        """Take part in the choice."""
+        """Dispatch a recovery message to the proposer and the acceptor."""
         match message:
             case m.RecoveryPrepare(ballot):
                 self._choosing.saw(ballot)
@@ -144,7 +149,7 @@ class Recovery:
     def other_lineage(
         self, sender: MemberId, lineage: LineageId, message: m.ControlMessage
     ) -> None:
-        """Answer another history, or follow the one that replaced this node's."""
+        """Answer a message from another lineage, or follow that lineage if it is a successor."""
         before = self._context.lineage
         self._lineages.on_message(sender, lineage, message)
         if self._context.lineage != before:
@@ -152,14 +157,14 @@ class Recovery:
             self._choosing.needed = ()
 
     def checkpoint_ended(self, event: CheckpointEnded) -> None:
-        """Go on with what waited for a state to be on the disk."""
+        """Resume the steps that were waiting for a checkpoint write."""
         self._consent.checkpoint_ended(event)
         self._rebirth.checkpoint_ended(event)
 
-    # -- when ------------------------------------------------------------------------------------
+    # -- scheduling ------------------------------------------------------------------------------
 
     def _watch(self) -> None:
-        """Note signs that the lineage goes on: entries, and nodes that turn up."""
+        """Record signs that the lineage is advancing: new entries and new peer incarnations."""
         context = self._context
         peers = lineage_peers(context)
         lives = {peer.member.node: int(peer.member.incarnation) for peer in peers}
@@ -172,7 +177,7 @@ class Recovery:
         self._heard |= lives
 
     def _is_due(self, configs: tuple[Config, ...]) -> bool:
-        """Tell whether this node should begin a choice now."""
+        """Return whether this node should start a recovery ballot."""
         context = self._context
         if context.leaving or context.now_us < self._next_us:
             return False
@@ -186,7 +191,7 @@ class Recovery:
         return context.now_us - self._changed_us >= self._wait_us(configs)
 
     def _is_possible(self, configs: tuple[Config, ...]) -> bool:
-        """Tell whether enough of the needed nodes are here, if this node's record is up to date."""
+        """Return whether enough required nodes are reachable, if the local record is current."""
         lives = self._lives_here()
         return all(
             config.is_quorum(m for m in config.ids if lives.get(m.node, 0) >= m.incarnation)
@@ -194,11 +199,11 @@ class Recovery:
         )
 
     def _wait_us(self, configs: tuple[Config, ...]) -> int:
-        """Return how long nothing must have changed (rule 2)."""
+        """Return the time without changes that must pass before a recovery (rule 2)."""
         context = self._context
         named = {node for config in configs for node in config.nodes}
         here = {context.me.node, *(peer.member.node for peer in lineage_peers(context))}
-        here |= context.other_versions.keys()  # nothing that they have can come in
+        here |= context.other_versions.keys()  # waiting is useless: they cannot contribute a state
         if named == {context.me.node}:
             return 0
         is_settled = named <= here or context.is_member
@@ -218,49 +223,49 @@ class Recovery:
     def _chosen(self, value: Succession, forced: bool) -> None:  # noqa: FBT001 - a callback
         self._lineages.succeed(value, forced=forced or value.forced)
 
-    # -- for people --------------------------------------------------------------------------------
+    # -- diagnostics -------------------------------------------------------------------------------
 
     def _refusal(self) -> str:
-        """Say why an operator need not, or must not, give up the quorum; empty if that may be."""
+        """Return why a forced recovery is unnecessary or forbidden, or "" if it is allowed."""
         context = self._context
         if quorum_is_in_sight(context):
             return (
-                "a quorum of the members is reachable, so nothing is to be given up: wait, or "
-                "remove a member that is gone with greedw evict"
+                "a quorum of the members is reachable, so no recovery is needed: wait, or remove "
+                "a lost member with greedw evict"
             )
         if context.other_versions:
             return (
-                f"{who_differs(context)}: they are up, so nothing may be given up; "
+                f"{who_differs(context)}: they are running, so they must not be dropped; "
                 f"{what_to_upgrade(context)}"
             )
         configs = needed_configs([known_record(context)])
         if not configs:
             return (
-                "this node knows no member of its cluster: recover on a machine that was one, or "
-                "wait until one is reachable"
+                "this node knows no member of its cluster: recover on a machine that was a "
+                "member, or wait until a member is reachable"
             )
         if self._choosing.is_running:
-            return "the nodes that are here are choosing how to go on: wait some seconds"
+            return "the reachable nodes are already recovering: wait a few seconds"
         if qualifies(self._choosing.needed or configs, self._lives_here()):
             return (
-                "enough members have restarted for the cluster to go on by itself: wait until it "
-                "does (greedw status)"
+                "enough members have restarted for the cluster to recover automatically: wait "
+                "until it does (greedw status)"
             )
         return ""
 
     def _lives_here(self) -> Lives:
-        """Return who is here now, in which life."""
+        """Return the incarnations of this node and of the reachable peers in its lineage."""
         here = {peer.member.node: peer.member.incarnation for peer in lineage_peers(self._context)}
         return {**here, self._context.me.node: self._context.me.incarnation}
 
     def _outlook(self, configs: tuple[Config, ...]) -> Outlook:
-        """Return what this node waits for."""
+        """Return the stall reason."""
         context = self._context
         base = newest_state(context)
         job = None if base is None else base.entry.job
         runs = job is not None and job.phase is JobPhase.RUNNING
         lives = self._lives_here()
-        # A ballot that will fail for want of the same members is nothing to wait for.
+        # Do not report a ballot as progress if it will fail for lack of the same members.
         is_hopeful = self._choosing.is_running and not self._choosing.needed
         return look_ahead(
             configs,
