@@ -67,8 +67,9 @@ class RoundReport(Record, frozen=True, order=True):
     were not. ``allowed_percent`` is how much of its speed the host lets greedw use from now on.
     Of ``compute_us`` the worker waited ``waited_us`` for a core, and no other figure has any of it.
 
-    Of a stretch, units and times are the means of its ``lone_rounds``. When a job begins, the node
-    has trained about ``ahead_rounds`` of it already, and ``is_origin`` if it was started there.
+    Of a stretch, units and times are the means of its ``lone_rounds``. In a job's first reports,
+    ``is_origin`` marks the node where the job was submitted. ``reserved`` is unused; it keeps its
+    position because stored entries contain it.
 
     ``fault`` is that of the node's own tally. Only the root reads it; an entry's reports omit it.
     """
@@ -87,7 +88,7 @@ class RoundReport(Record, frozen=True, order=True):
     apply_us: Counter = 0
     waited_us: Counter = 0
     lone_rounds: Counter = 0
-    ahead_rounds: Counter = 0
+    reserved: Counter = 0
     is_origin: bool = False
     fault: FaultText = ""
 

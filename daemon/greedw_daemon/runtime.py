@@ -376,8 +376,8 @@ class NodeRuntime:
                 self.data_sets.ordered(effect)
             case fx.UnloadJob(job):
                 self._jobs.unload(job)
-            case fx.SetHeadStart() | fx.EndStretch():
-                self._jobs.steer_alone(effect)
+            case fx.EndStretch():
+                self._jobs.end_stretch(effect)
             case fx.BeginAttempt():
                 if effect.kind is EntryKind.ROUND:
                     self._sampler.start()

@@ -45,7 +45,6 @@ def ahead_of(job: JobState | None) -> Ahead | None:
     try:
         if not may_train_alone(job.spec):
             return None
-        spec, is_all = job.spec, job.next_round == job.spec.first_round
-        return Ahead(spec.rounds - job.next_round, layout_of(spec).state_bytes, is_all)
+        return Ahead(job.spec.rounds - job.next_round, layout_of(job.spec).state_bytes)
     except JobError:
         return None

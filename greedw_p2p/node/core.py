@@ -187,10 +187,6 @@ class Node:
         """Return the progress of a job's last checkpoint on this node."""
         return self._last_state.save_status(job)
 
-    def is_refused(self, job: JobId) -> bool:
-        """Return whether a member has refused a job whose other answers are still awaited."""
-        return bool(self._desk.refusers(job))
-
     def survey(self, now_us: int) -> Survey:
         """Return what this node knows of the network and the plan, to be asked about.
 

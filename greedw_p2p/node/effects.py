@@ -80,13 +80,6 @@ class LoadJob(msgspec.Struct, frozen=True):
     holder: NodeId
 
 
-class SetHeadStart(msgspec.Struct, frozen=True):
-    """Have the worker train a job that is not in the log yet, or no more. No answer."""
-
-    job: JobId
-    is_on: bool
-
-
 class FetchData(msgspec.Struct, frozen=True):
     """Fetch the data of a job from ``holder``; None: nobody gives it, and ``reason`` says why not.
 
@@ -287,7 +280,6 @@ Effect = (
     | Persist
     | LoadJob
     | UnloadJob
-    | SetHeadStart
     | FetchData
     | KeepState
     | InstallState

@@ -12,9 +12,6 @@ Rules:
    rounds end only when several in a row have lost against one machine (``lost_percent`` again),
    unless their plan alone loses as much. The way back takes seconds. But then it is enough that
    they lose a little: more machines are never to be slower than one.
-4. A head start counts whoever trains after it, if it saves more than it costs to hand it over. Its
-   node then has the first stretch, which is lost from the beginning (``lost_percent``): it ends at
-   once, and work moves.
 """
 
 from collections.abc import Iterable, Sequence
@@ -62,9 +59,6 @@ STRETCH_US: Final = 2_000_000
 
 STRETCH_US_MAX: Final = 600_000_000
 
-HEAD_START_US_MIN: Final = 100_000
-"""So much a head start must save to be kept for others: it takes an entry, and another leader."""
-
 FORGET_PARTS: Final = 32
 """While one trains alone, so much of what rounds took beyond expectation is forgotten with each
 stretch. So once in a while it is tried whether all together are faster by now."""
@@ -76,8 +70,6 @@ class Ahead:
 
     rounds: int
     state_bytes: int
-    is_all: bool = False
-    """Whether none of its rounds is trained yet."""
 
 
 def alone_after(
@@ -101,7 +93,7 @@ def alone_after(
         together_ns: how long a round of all takes.
         uploads: what sending costs each member. Of those that are about as fast, the one that sends
             fastest is chosen: the others fetch what it has trained.
-        handing: what it costs each member to hand its last state over, less a head start, for each
+        handing: what it costs each member to hand its last state over, for each
             round that is left. Of a short job that may be more than a faster machine gains.
         is_measured: whether ``together_ns`` is by rounds that were shared.
     """
@@ -128,20 +120,6 @@ def alone_after(
         percent = SHARED_LOSS_PERCENT if is_measured else GAIN_PERCENT
         return best if gains(whole[best], together_ns, percent) else None
     return None if gains(together_ns + last.get(before, 0), times[best]) else best
-
-
-def keeps_head_start(rounds: int, round_ns: int, handing_ns: int) -> bool:
-    """Tell whether rounds that one node has trained are worth handing to others.
-
-    These would take ``round_ns`` for each. A quorum has the state after ``handing_ns``, and the
-    rest after as long again.
-    """
-    return rounds * round_ns - 2 * handing_ns >= 1_000 * HEAD_START_US_MIN
-
-
-def hands_head_start_over(view: View) -> bool:
-    """Tell whether the node that trains alone does so only until the others have its head start."""
-    return view.lost_percent >= LOST_PERCENT_MAX
 
 
 def sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: int) -> int:

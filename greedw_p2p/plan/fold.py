@@ -15,8 +15,6 @@ from greedw_p2p.plan.alone import (
     SHARED_LOST_PERCENT_MAX,
     Ahead,
     alone_after,
-    hands_head_start_over,
-    keeps_head_start,
     lost_by_sharing,
     surplus_after,
     sustained,
@@ -94,9 +92,7 @@ def next_view(
     bases: _Bases = ((), ())  # without any speeds, shares are equal
     if traffic.shares is Shares.ADAPTIVE:
         shared = bases if before is None else (before.basis, before.next_basis)
-        # A head start tells of one node only, and not in the way in which all were timed.
-        reports = () if before is not None and hands_head_start_over(before) else delta.reports
-        bases = _decide_bases(shared, speeds, reports, working, traffic)
+        bases = _decide_bases(shared, speeds, delta.reports, working, traffic)
     index = EntryIndex(view.entry + 1)
     after = View(
         index,
@@ -181,20 +177,12 @@ def _who_trains(
         return replace(stays, alone=alone)
     times = times_alone(everybody.nodes, speeds, traffic) if traffic.alone_units else {}
     if view is None:
-        first = next((r for r in reports if r.ahead_rounds and r.node in times), None)
-        if first is not None and ahead is not None:
-            ns_per_mib = _handing_costs(everybody.network, config, links)[first.node]
-            round_ns, handing_ns = min(takes_ns, *times.values()), ns_per_mib * ahead.state_bytes
-            if keeps_head_start(first.ahead_rounds, round_ns, handing_ns // MIB):
-                moves = alone_after(first.node, *ways) != first.node
-                return replace(stays, alone=first.node, lost_percent=moves * LOST_PERCENT_MAX)
-    elif was_alone is None:
+        return replace(stays, alone=alone)
+    if was_alone is None:
         if times:
             lost = lost_by_sharing(lost, reports, crew.due_ns(speeds, traffic), min(times.values()))
             if alone is None or lost < SHARED_LOST_PERCENT_MAX:
                 return replace(stays, lost_percent=lost)
-    elif was_alone in times and hands_head_start_over(view) and ahead is not None and ahead.is_all:
-        return replace(stays, lost_percent=lost)  # another entry has come before its stretch
     # What other reports tell counts at once: a newcomer's speed, what a host allows.
     elif was_alone in times and alone != was_alone and all(r.lone_rounds for r in reports):
         better_ns = takes_ns if alone is None else times[alone]
@@ -209,13 +197,12 @@ def _handing(
 ) -> list[int]:
     """Return what it costs each member to hand over the last state, for each round until then.
 
-    The result is wanted where the job was started: nobody waits until that node hands it over, and
-    its head start is a gain.
+    The result is wanted where the job was started: nobody waits until that node hands it over.
     """
     rounds = max(ahead.rounds, 1)
-    won = {r.node: 1_000 * r.compute_us * r.ahead_rounds for r in reports if r.is_origin}
+    origins = {report.node for report in reports if report.is_origin}
     return [
-        -(won[node] // rounds) if node in won else ns * (ahead.state_bytes // rounds) // MIB
+        0 if node in origins else ns * (ahead.state_bytes // rounds) // MIB
         for node, ns in _handing_costs(network, config, links).items()
     ]
 

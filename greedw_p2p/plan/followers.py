@@ -11,7 +11,7 @@ from typing import Final
 from greedw_p2p.config import Config
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
-from greedw_p2p.plan.alone import STRETCH_US, STRETCH_US_MAX, hands_head_start_over
+from greedw_p2p.plan.alone import STRETCH_US, STRETCH_US_MAX
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.view import View
 
@@ -48,11 +48,8 @@ def following_us(view: View, config: Config, me: NodeId, state_bytes: int) -> in
 def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     """Return how long this node trains alone before the others get the state.
 
-    So long that the first followers keep up, and that it costs this node little. A head start
-    that others are to go on from is handed over at once.
+    So long that the first followers keep up, and that it costs this node little.
     """
-    if hands_head_start_over(view):
-        return 0
     us_per_mib = TRAINING_US_PER_MIB + SERVING_US_PER_MIB * (len(view.members) - 1)
     cheap_us = min(us_per_mib * state_bytes // MIB, CHEAP_US_MAX)
     return max(following_us(view, config, me, state_bytes), cheap_us)

@@ -431,7 +431,7 @@ class SimHost:
                 self.data.fetch(effect)
             case effects.UnloadJob(job, _):
                 self._unload(job)
-            case effects.SetHeadStart(job) | effects.EndStretch(job):
+            case effects.EndStretch(job):
                 if job in self.workers:
                     self.workers[job].tell(effect)
             case effects.KeepState(state):

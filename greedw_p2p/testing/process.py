@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from greedw_p2p.ids import NO_CONTENT, Ballot, EntryId, EntryIndex, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.log.entry import EVALUATIONS_MAX, STRETCH_ROUNDS_MAX
+from greedw_p2p.log.entry import EVALUATIONS_MAX
 from greedw_p2p.reduction.parts import Evaluation, Tally, UnitRun
 from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState, nonsense
 from greedw_p2p.testing.numbers import (
@@ -46,7 +46,6 @@ from greedw_p2p.work.requests import (
     Stage,
     StageReached,
     StateDigested,
-    TrainAhead,
     TrainAlone,
     TrainedAlone,
 )
@@ -222,9 +221,6 @@ class SimProcess:
                 yield None
 
     def _carry_out(self, request: Request) -> Course:
-        is_head_start = self._lone is not None and not self._lone.ticket
-        if is_head_start and not isinstance(request, TrainAlone | Evaluate):
-            self._lone = None
         match request:
             case Compute():
                 yield from self._compute(request)
@@ -252,8 +248,6 @@ class SimProcess:
                 yield from self._begin_early(request)
             case TrainAlone():
                 yield from self._train_alone(request)
-            case TrainAhead():
-                yield from self._train_ahead()
             case BucketArrived() | CallOff() | HandOver():
                 pass  # what was begun has ended
 
@@ -397,21 +391,6 @@ class SimProcess:
                     yield None
 
     # -- rounds that it trains alone --------------------------------------------------------------
-
-    def _train_ahead(self) -> Course:
-        """Train the first rounds until anything is asked, or one would go wrong."""
-        memory, spec, first = self._memory, self._spec, self._spec.first_round
-        lone = self._lone = _LoneTraining(memory.states[self._current].value, first, first)
-        memory.sums[0][:] = memory.sums[1][:] = nonsense()
-        stop = min(spec.rounds, first + STRETCH_ROUNDS_MAX)
-        while lone.next < stop and len(lone.evaluations) < EVALUATIONS_MAX and not self._inbox:
-            start, end = spec.batch_range(lone.next)
-            is_sound = self._program.does(UnitRun(start, end - start)) is None
-            if not is_sound or not self._host.is_finite_at(self._host.node_id, lone.next):
-                return
-            round_us = FIXED_US + (end - start) * self._host.unit_us
-            yield round_us
-            lone.train(spec, round_us)
 
     def _train_alone(self, request: TrainAlone) -> Course:
         """Train rounds until it is time, anything else is asked, or one is not finite."""

@@ -64,7 +64,7 @@ class Run:
             host.unit_us = unit_us
             host.allowed_percent = profile.allowed_percent
             host.program.revivals_max = profile.revivals_max
-        if profile.trains_alone:  # faults are to strike during a head start, too
+        if profile.trains_alone:  # inject faults while a slow member loads the job, too
             cluster.hosts[planned.seed % total].load_us += planned.seed % 7 * SECOND
         for number, far_us in planned.far_us.items():
             cluster.network.far_us[cluster.hosts[number].node_id] = far_us

@@ -626,15 +626,14 @@ class JobPrepared(Record, frozen=True):
 
     If it cannot, ``refusal`` gives the reason. ``note`` is a remark about the member for the user;
     the leader forwards it to the node where the job was submitted. ``round_us`` is the member's
-    round time in single-node mode, 0 if unknown. ``is_ahead`` is whether the member submitted the
-    job and trains while the others load it.
+    round time in single-node mode, 0 if unknown. ``reserved`` is unused.
     """
 
     job: JobIdField
     refusal: Text
     note: Text = ""
     round_us: Counter = 0
-    is_ahead: bool = False
+    reserved: bool = False
 
 
 class JobExpected(Record, frozen=True):

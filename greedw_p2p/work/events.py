@@ -16,7 +16,6 @@ from greedw_p2p.node.effects import (
     FetchResult,
     FlipState,
     LoadJob,
-    SetHeadStart,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -146,7 +145,6 @@ Event = (
     | FlipState
     | FetchResult
     | LoadJob
-    | SetHeadStart
     | EndStretch
 )
 

@@ -23,7 +23,6 @@ from greedw_p2p.node.effects import (
     FetchResult,
     FlipState,
     LoadJob,
-    SetHeadStart,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -41,14 +40,12 @@ from greedw_p2p.work.line import WorkerState as WorkerState
 from greedw_p2p.work.requests import (
     Applied,
     BucketReady,
-    CallOff,
     Computed,
     HandOver,
     Report,
     Stage,
     StageReached,
     StateDigested,
-    TrainAhead,
     TrainedAlone,
     WorkedEarly,
 )
@@ -163,11 +160,9 @@ class JobWork:
                 copies.state = state
             case LoadJob():
                 self._tell_loaded()
-            case SetHeadStart(is_on=is_on):
-                # No attempt of the job has begun, so there is nothing else to be called off.
-                self._say(TrainAhead() if is_on else CallOff())
             case EndStretch():
-                self._say(HandOver())
+                if self._line.is_there:  # a replacement worker has no segment to end
+                    self._line.ask(HandOver())
             case ev.WorkerGone(reason, for_good):
                 self._lose_worker(reason, for_good=for_good)
         return out
@@ -183,11 +178,6 @@ class JobWork:
         self._copies.apply(order, region, *self._sums.early_on(order.digest))
 
     # -- the worker -----------------------------------------------------------------------------
-
-    def _say(self, request: TrainAhead | CallOff | HandOver) -> None:
-        """Ask for what has no answer, and does not matter to the next worker."""
-        if self._line.is_there:
-            self._line.ask(request)
 
     def _hear(self, report: Report) -> None:
         """Take what the worker reports."""

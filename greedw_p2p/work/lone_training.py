@@ -59,7 +59,6 @@ class LoneTraining:
             order.least_us,
             region,
             event.allowed_percent,
-            trains_on=order.least_us > 0,  # else others go on, and would wait for a round of it
         )
         self._line.ask(request, stretch, order.stop - order.start)
 

@@ -162,7 +162,7 @@ class TrainAlone(Record, frozen=True, tag="train-alone"):
     """Asks to train whole rounds from ``round_number`` on; answered by TrainedAlone.
 
     That is to take ``least_us``, unless the job is done before or anything else is asked. The state
-    is written to the region ``result``. The worker then ``trains_on``, and the next request goes on
+    is written to the region ``result``. The worker then trains on, and the next request goes on
     from there if it ``follows`` the ``ticket`` of this one; with 0 it begins with the current copy
     of the state.
     """
@@ -173,14 +173,6 @@ class TrainAlone(Record, frozen=True, tag="train-alone"):
     least_us: Counter
     result: ResultField
     allowed_percent: Percent = 100
-    trains_on: bool = True
-
-
-class TrainAhead(Record, frozen=True, tag="train-ahead"):
-    """Asks to train from the job's first state on, which is the current copy. No answer.
-
-    A TrainAlone of the first round goes on from there; anything else but an Evaluate drops it.
-    """
 
 
 class HandOver(Record, frozen=True, tag="hand-over"):
@@ -204,7 +196,6 @@ Request = (
     | BeginEarly
     | BucketArrived
     | TrainAlone
-    | TrainAhead
     | HandOver
     | CallOff
 )

@@ -13,7 +13,6 @@ from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan.alone import Ahead, alone_after, surplus_after, times_alone
 from greedw_p2p.plan.crew import ways_of
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
-from greedw_p2p.plan.followers import stretch_us
 from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 5))
@@ -198,40 +197,15 @@ def view_of(mbit: float, count: int = 3) -> View:
     return next_view(view, config, ViewDelta((), reports), traffic)
 
 
-@pytest.mark.parametrize(
-    ("mbit", "rounds", "chosen"), [(4_000, 0, None), (4_000, 10, NODES[2]), (20, 0, NODES[2])]
-)
+@pytest.mark.parametrize(("mbit", "chosen"), [(4_000, None), (20, NODES[2])])
 def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
-    mbit: float, rounds: int, chosen: NodeId | None
+    mbit: float, chosen: NodeId | None
 ) -> None:
     config, ahead = config_of(3), Ahead(rounds=10, state_bytes=2**30)
     idle = next_view(view_of(mbit), config, ViewDelta(), Traffic())
-    origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, ahead_rounds=rounds, is_origin=True)
+    origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, is_origin=True)
     delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
     assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead).alone == chosen
-
-
-@pytest.mark.parametrize(
-    ("rounds", "state_bytes", "is_kept"),
-    [(100, 2**20, True), (10, 2**20, False), (100, 2**30, False)],
-)
-def test_head_start_is_the_first_stretch_if_it_is_worth_handing_over(
-    rounds: int, state_bytes: int, is_kept: bool
-) -> None:
-    config, ahead = config_of(3), Ahead(100_000, state_bytes, is_all=True)
-    idle = next_view(view_of(4_000), config, ViewDelta(), Traffic())
-    origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, ahead_rounds=rounds, is_origin=True)
-    delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
-    view = next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead)
-    evaluated = tuple(RoundReport(node, 0, 900, 0, 0, 0, 0) for node in NODES[:3])
-    view = next_view(view, config, ViewDelta((), evaluated), TRAFFIC_OF_VIEWS, ahead)
-    assert view.alone == (NODES[2] if is_kept else None)
-    stretch = RoundReport(NODES[2], 150, 24_000, 0, 0, 0, 0, lone_rounds=rounds)
-    if is_kept:
-        assert stretch_us(view, config, NODES[2], state_bytes) == 0
-        ahead = Ahead(100_000 - rounds, state_bytes)
-        after = next_view(view, config, ViewDelta((), (stretch,)), TRAFFIC_OF_VIEWS, ahead)
-        assert (after.alone, after.basis) == (None, view.basis)
 
 
 def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones() -> None:

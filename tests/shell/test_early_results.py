@@ -8,7 +8,6 @@ from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from tests.programs.tiny import TINY
 from tests.support.forked_process import ForkedPopen
 from tests.support.relay_network import RelayNetwork
 from tests.support.training import Training
@@ -24,14 +23,6 @@ SLOW_MBIT = 4.0
 ROUNDS = 6
 ONLY_HERE = "only this machine has the result: "
 STILL_GETTING = "others are still getting it"
-
-HELD = """
-import os, pathlib, time
-while os.environ.get("HOLDS") and not pathlib.Path({gate!r}).exists():
-    time.sleep(0.05)
-if os.environ.get("HOLDS"):
-    import a_package_that_is_not_there
-"""
 
 
 def slow_down(cluster, times):
@@ -163,29 +154,6 @@ def test_others_come_to_the_same_result_when_the_machine_dies_before_they_have_i
     three.start("a")
     wait_for_last_checkpoint(three, three.first, job)
     assert exported(greedw, three.first, tmp_path / "late.safetensors") == early
-
-
-def test_result_stays_and_says_so_where_the_others_refuse_the_job_later(form, greedw, tmp_path):
-    allowed = {"GREEDW_PROGRAMS": "members"}
-    cluster = form("a", "b", "c", a=allowed, **dict.fromkeys("bc", allowed | {"HOLDS": "1"}))
-    Training.start(cluster, cluster.first).wait_for_end(cluster.daemons.values(), WAIT_S)
-    path, gate = tmp_path / "held.py", tmp_path / "gate"
-    path.write_text(TINY + HELD.format(gate=str(gate)))
-    here = "--state-dir", cluster.first.state_dir
-    answer = greedw("train", path, "--epochs", 2, *here)
-    assert (answer.code, "Done: " in answer.out, STILL_GETTING in answer.err) == (0, True, True)
-    gate.touch()
-
-    def stays_here():
-        job = cluster.first.newest_job()
-        return job if "a_package_that_is_not_there" in job["reason"] else None
-
-    job = cluster.wait_for(stays_here, WAIT_S, "the others to refuse it")
-    assert (job["state"], job["handing_over"]) == ("finished", False)
-    assert job["reason"].startswith(ONLY_HERE)
-    assert greedw("export", "-o", tmp_path / "model.npz", *here).code == 0
-    audit = greedw("jobs", "audit", *here)
-    assert (audit.code, "finished on this machine alone" in audit.err) == (1, True)
 
 
 def test_result_stays_through_a_restart_where_the_others_have_stopped_the_job(

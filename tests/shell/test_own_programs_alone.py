@@ -75,32 +75,30 @@ def test_worker_that_scores_for_longer_than_many_rounds_take_is_not_given_up(
     assert "worker lost" not in cluster.first.log()
 
 
-WAITS_FOR_TRAINING = """
-import os, pathlib, time
+COUNTS_GRADIENTS = """
+import os, pathlib
 counted, plain_gradient = pathlib.Path({path!r}), gradient
 is_origin = os.environ["GREEDW_LAB"].startswith("a:")
-while not is_origin and counted.stat().st_size < {rounds}:
-    time.sleep(0.05)
 def gradient(model, batch):
     if is_origin and len(batch[0]) == 100:  # not the smaller groups of the examination
         with counted.open("a") as file:
             file.write(".")
     return plain_gradient(model, batch)
 """
-"""Other members cannot load it before the first one has computed that many gradients."""
+"""Appends a byte to a file for each gradient that the first member computes."""
 
 
-def test_job_is_trained_while_a_member_loads_it_and_no_round_twice(
+def test_solo_trainer_computes_no_round_twice(
     networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
 ) -> None:
     cluster = networked("a", "b", members="a", slowdown={"a": 1, "b": 4})
     cluster.network.limit("b", SLOW_MBIT)
     cluster.join("b", by="a")
     cluster.wait_for_members("ab", WAIT_S)
-    path, counted, rounds = tmp_path / "late.py", tmp_path / "gradients", 90
+    path, counted, rounds = tmp_path / "counted.py", tmp_path / "gradients", 90
     counted.touch()
     wide = LARGE.replace("6_000_000", "200_000")
-    path.write_text(TINY + wide + WAITS_FOR_TRAINING.format(path=str(counted), rounds=rounds))
+    path.write_text(TINY + wide + COUNTS_GRADIENTS.format(path=str(counted)))
     job = start(cluster, greedw, path, "--epochs", 30, "--batch", 100, "--micro-batch", 100)
     ended = job.wait_for_end([cluster.first], WAIT_S)["a"]
     assert (ended["state"], ended["round"]) == ("finished", rounds)

@@ -13,21 +13,17 @@ import pytest
 from threadpoolctl import threadpool_limits
 
 from greedw_daemon.jobs.order import JobOrder
-from greedw_daemon.worker.fault import FAULT_VARIABLE
 from greedw_daemon.worker.lone import LoneProgress, is_last_soon
 from greedw_daemon.worker.messages import (
     Applied,
     Apply,
     CallOff,
-    Computed,
     DigestState,
-    Evaluate,
     Flip,
     HandOver,
     Report,
     StageReached,
     StateDigested,
-    TrainAhead,
     TrainAlone,
     TrainedAlone,
     TrainedToEnd,
@@ -41,9 +37,9 @@ from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.entry import floats_of
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.reduction.content import content_digest, state_digest
-from greedw_p2p.reduction.parts import Tally, UnitRun
+from greedw_p2p.reduction.parts import Tally
 
-from .conftest import BALLOT, Handled, only, share
+from .conftest import Handled, only, share
 
 LONG_US = 3_600_000_000
 REGION = 2
@@ -144,14 +140,14 @@ def test_the_end_is_told_once_with_the_rounds_of_a_stretch_that_may_not_be_chose
     assert (end.losses, end.evaluations) == (first.losses + last.losses, last.evaluations)
 
 
-def test_the_last_state_of_a_head_start_comes_to_the_daemon(spec: JobSpec, run_loop, start_worker):
+def test_the_last_state_of_a_job_comes_to_the_daemon(spec: JobSpec, run_loop, start_worker):
     short = msgspec.structs.replace(spec, batch=1400, epochs=9, target_accuracy=0.01)
 
     async def main() -> None:
         async with start_worker() as (worker, recorder):
             await worker.prepare(short, initialise=True)
             first = np.frombuffer(worker.memory.state(0), np.uint8)
-            worker.ask(TrainAhead())
+            worker.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
             await recorder.until(lambda: recorder.ends)
             ((end, state),) = recorder.ends
             assert end.job.next_round == short.rounds_per_epoch, "it has reached its target"
@@ -169,51 +165,6 @@ def test_a_stretch_that_is_to_end_now_loses_no_round(alone: Handled) -> None:
     (told,) = only(train(alone), TrainedAlone)
     assert told.result == content_digest(after(alone.spec, first, 0, 2).data)
     assert not alone.ask(HandOver()), "it may come too late"
-
-
-def test_the_first_stretch_goes_on_from_a_head_start(alone: Handled) -> None:
-    first = alone.begin_anew()
-    alone.ask(TrainAhead())
-    assert not only(train(alone), TrainedAlone)
-    assert only(alone.ask(Evaluate(1, BALLOT, (UnitRun(0, 10),))), Computed)
-    alone.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
-    alone.runner.train_on()
-    (told,) = only(alone.ask(), TrainedAlone)
-    assert (told.rounds, len(told.evaluations)) == (6, 2)
-    assert alone.memory.state_results[REGION].tobytes() == after(alone.spec, first, 0, 6).tobytes()
-
-
-def test_a_head_start_that_others_go_on_from_leaves_the_worker_free(alone: Handled) -> None:
-    first = alone.begin_anew()
-    alone.ask(TrainAhead())
-    alone.runner.train_on()
-    alone.runner.train_on()
-    alone.ask(TrainAlone(1, 0, 0, 0, REGION, trains_on=False))
-    alone.runner.train_on()
-    assert not alone.runner.trains_alone
-    (told,) = only(alone.ask(), TrainedAlone)
-    assert told.rounds == 2
-    assert alone.memory.state_results[REGION].tobytes() == after(alone.spec, first, 0, 2).tobytes()
-
-
-@pytest.mark.parametrize("asked", [CallOff(), Apply(ENTRY, 0, REGION, is_state=True)])
-def test_a_head_start_that_ends_leaves_the_state_as_it_was(alone: Handled, asked) -> None:
-    first = alone.begin_anew()
-    alone.ask(TrainAhead())
-    alone.runner.train_on()
-    alone.ask(asked)
-    assert not alone.runner.trains_alone
-    assert alone.ask(DigestState()) == [StateDigested(state_digest(first.data))]
-
-
-def test_what_a_head_start_raises_is_raised_once_the_job_runs(alone: Handled, monkeypatch) -> None:
-    monkeypatch.setenv(FAULT_VARIABLE, "raise:1")
-    alone.begin_anew()
-    alone.ask(TrainAhead())
-    assert not train(alone)
-    with pytest.raises(RuntimeError, match="in round 1"):
-        train(alone, TrainAlone(1, 0, 0, LONG_US, REGION))
-    alone.ask(CallOff())
 
 
 def test_a_worker_that_trains_ahead_stops_when_nobody_will_want_it(alone: Handled) -> None:

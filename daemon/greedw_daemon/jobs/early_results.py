@@ -1,6 +1,6 @@
 """The result of a job that this machine has trained to its end, before the others have it.
 
-The log says that a job is finished when a quorum has loaded it and has its last state. That may
+The log says that a job is finished when a quorum has its last state. That may
 take seconds or minutes longer than the training did, and a user of one machine would not wait for
 them. So the result is written to this disk at once, and the job is shown as finished here. Rules:
 
@@ -9,8 +9,6 @@ them. So the result is written to this disk at once, and the job is shown as fin
 2. A job is shown as finished when checkpoint and metrics are on the disk. It stays so, in later
    lives too, and says it if the others never get there. One that ends otherwise before it is shown
    leaves no such checkpoint.
-3. A job with a program or data of its own, which members may have reasons to refuse, gets a moment
-   to enter the log first: its user is to hear what they lack. After a refusal it is not shown.
 """
 
 import asyncio
@@ -27,7 +25,7 @@ from greedw_daemon.jobs.metrics import MetricsLog
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
-from greedw_daemon.worker.messages import TrainedToEnd, clipped
+from greedw_daemon.worker.messages import TrainedToEnd
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.spec import JobPhase, JobState
@@ -36,8 +34,6 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.history import JobRecord
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.jobs.job_data import PATIENCE_US
-from greedw_p2p.node.jobs.refusals import LOADING_US, needs_all_answers
 from greedw_p2p.node.telling.report import job_status
 from greedw_p2p.reduction.content import state_digest
 
@@ -86,16 +82,7 @@ class EarlyResults:
         self._on_disk = set(self._shown)
         """Jobs with an early result. It stays on the disk until the agreed one is written."""
 
-        self._submitted: tuple[JobId, int, asyncio.Future[None]] | None = None
-        """The newest job that was submitted here, when, and what tells that it is shown."""
-
         self._tasks = TaskSet()
-
-    def submitted(self, job: JobId) -> "asyncio.Future[None]":
-        """Note that a job is on its way into the log; return what is done if it is shown."""
-        shown: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._submitted = job, monotonic_us(), shown
-        return shown
 
     def trained(self, report: TrainedToEnd, state: memoryview, legend: str) -> None:
         """Take the last state of a job from its worker, unless no other member is waited for."""
@@ -107,12 +94,6 @@ class EarlyResults:
     def is_on_disk(self, job: JobId) -> bool:
         """Return whether an early result of a job was written."""
         return job in self._on_disk
-
-    def stays_here(self, job: JobId, why: str) -> None:
-        """Remember why a job that is shown as finished will not enter the log."""
-        if job in self._shown:
-            self._remember(self._shown[job][0], why)
-            self._feed.note(Severity.WARNING, "result not handed over", job=job, reason=why)
 
     def checkpointed(self, checkpoint: Checkpoint) -> None:
         """Take note of an agreed state that is written; warn if it replaces another result."""
@@ -128,7 +109,7 @@ class EarlyResults:
 
     def described(self, jobs: list[dict[str, Any]], name: str) -> list[dict[str, Any]]:
         """Return the jobs of the status of this node, called ``name``, as they stand here."""
-        if self._newest in self._shown:  # the log has no place for one that never entered it
+        if self._newest in self._shown:  # version 0.2 could finish a job outside the log
             jobs = sorted(jobs, key=lambda j: (j["state"] in BUSY_STATES, j["id"] == self._newest))
         return [self._described(j, name) if j["id"] in self._shown else j for j in jobs]
 
@@ -176,12 +157,7 @@ class EarlyResults:
         return told | {"warnings": [*notes, *status.warnings], "ways": job["ways"]}
 
     async def _keep(self, report: TrainedToEnd, state: memoryview, legend: str) -> None:
-        spec, submitted = report.job.spec, self._submitted
-        submitted = submitted if submitted is not None and submitted[0] == spec.id else None
-        if submitted is not None and needs_all_answers(spec):
-            await _wait(lambda: self._state_of(spec.id) != "preparing", submitted[1] + PATIENCE_US)
-            await _wait(lambda: not self._node.is_refused(spec.id), monotonic_us() + 2 * LOADING_US)
-        ledger = self._node.ledger
+        spec, ledger = report.job.spec, self._node.ledger
         if ledger is None or self._state_of(spec.id) not in BUSY_STATES:
             return
         if (agreed := ledger.running_job) is not None and agreed.spec.id == spec.id:
@@ -205,18 +181,14 @@ class EarlyResults:
             return
         if self._state_of(spec.id) in BUSY_STATES:
             self._show(report.job, digest)
-            if submitted is not None and not submitted[2].done():
-                submitted[2].set_result(None)
 
     def _show(self, job: JobState, state: StateDigest) -> None:
         self._shown[job.spec.id], self._newest = (job, state), job.spec.id
         self._on_disk.add(job.spec.id)
         # Else a crash would leave no word of it. What the log says takes the place of this.
-        self._remember(job, "the daemon ended before the others had it")
+        reason = f"{_ONLY_HERE}: the daemon ended before the others had it"
+        self._book.note([JobRecord(replace(job, reason=reason), None)])
         self._feed.note(Severity.INFO, "job trained", job=job.spec.id, round=job.next_round)
-
-    def _remember(self, job: JobState, why: str) -> None:
-        self._book.note([JobRecord(replace(job, reason=clipped(f"{_ONLY_HERE}: {why}")), None)])
 
     def _state_of(self, job: JobId) -> str:
         """Return how a job stands by the log; empty where it is not known."""

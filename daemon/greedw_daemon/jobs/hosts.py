@@ -35,7 +35,6 @@ from greedw_p2p.node.effects import (
     FlipState,
     InstallState,
     LoadJob,
-    SetHeadStart,
 )
 from greedw_p2p.node.events import (
     AttemptFinished,
@@ -197,8 +196,8 @@ class JobHosts:
         elif self._jobs.keys() <= self._ending:
             self._expected.expect(self._new(message.job), message.kind)
 
-    def steer_alone(self, order: SetHeadStart | EndStretch) -> None:
-        """Begin or end what a job's worker trains by itself."""
+    def end_stretch(self, order: EndStretch) -> None:
+        """Ask a job's worker to end its solo segment early."""
         if order.job in self._jobs:
             self._jobs[order.job].tell(order)
 

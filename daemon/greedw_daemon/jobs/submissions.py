@@ -277,24 +277,6 @@ class Submissions:
         return left_out(who, before, self._status()["members"], config)
 
     async def _submit(self, spec: JobSpec, state: StateDigest) -> None:
-        """Have a prepared job brought into the log; if it is trained before, wait no longer."""
-        shown = self._early.submitted(spec.id)
-        entering = asyncio.ensure_future(self._enter(spec, state))
-        entering.add_done_callback(partial(self._entered, spec.id))
-        try:
-            await asyncio.wait((entering, shown), return_when=asyncio.FIRST_COMPLETED)
-        except asyncio.CancelledError:
-            entering.cancel()
-            raise
-        if not shown.done():
-            entering.result()
-
-    def _entered(self, job: JobId, entering: "asyncio.Future[None]") -> None:
-        error = None if entering.cancelled() else entering.exception()
-        if error is not None:
-            self._early.stays_here(job, str(error))
-
-    async def _enter(self, spec: JobSpec, state: StateDigest) -> None:
         """Bring a prepared job into the log, or see to it that it does not run."""
 
         def event(number: int) -> events.Event:

@@ -4,11 +4,10 @@ It trains one round after the other, scores the held-out samples when that is du
 between whether anything is asked. Rules:
 
 1. While a stretch is wanted, anything else that is asked calls it off. When it has been handed over
-   the worker trains on, unless told not to: most likely it is asked to go on from there.
+   the worker trains on: most likely it is asked to go on from there.
 2. A round that raises, or whose loss or gradient is not finite, is not applied. The stretch ends
    before it. A stretch that begins with it has no round at all, and reports the round's fault.
-3. A head start is trained before any stretch is wanted. Only the first one goes on from it.
-4. The end of the job is told as soon as it is reached, with the last state: the daemon need not
+3. The end of the job is told as soon as it is reached, with the last state: the daemon need not
    wait until that is asked for, and the others have it.
 """
 
@@ -90,19 +89,14 @@ class LoneProgress:
         self._is_at_end = False
         """Whether the next round may not be trained: something is not finite, or all is done."""
 
-        self._percent, self._trains_on = 100, True
+        self._percent = 100
         self._rests = Rests()
         self._fault = WorkerFault.from_environment()
 
     @property
     def has_work(self) -> bool:
         """Tell whether there is anything to be done, asked for or ahead of that."""
-        return self.wanted is not None or (self._trains_on and not self._pauses)
-
-    @property
-    def is_head_start(self) -> bool:
-        """Tell whether no stretch was ever asked of it."""
-        return not self._ticket
+        return self.wanted is not None or not self._pauses
 
     def goes_on_with(self, request: TrainAlone) -> bool:
         """Tell whether a stretch begins where this has got to when it last told."""
@@ -112,7 +106,7 @@ class LoneProgress:
     def ask(self, request: TrainAlone) -> None:
         """Want a stretch."""
         self.wanted, self._ticket = request, request.ticket
-        self._percent, self._trains_on = request.allowed_percent, request.trains_on
+        self._percent = request.allowed_percent
         self._told_ns = time.perf_counter_ns()
 
     def hurry(self) -> None:

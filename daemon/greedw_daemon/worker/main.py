@@ -58,7 +58,6 @@ from greedw_daemon.worker.messages import (
     StateDigested,
     StepTimed,
     TimeStep,
-    TrainAhead,
     TrainAlone,
     TrainedToEnd,
     WorkedEarly,
@@ -213,12 +212,7 @@ class JobRunner:
     def train_on(self) -> None:
         """Go on with what is trained alone."""
         assert self._lone is not None, "there is something to go on with"
-        try:
-            self._lone.go_on()
-        except Exception:
-            if not self._lone.is_head_start:
-                raise
-            self._lone = None  # it is raised again when the job runs, and told as a fault of that
+        self._lone.go_on()
 
     def handle(self, request: Request) -> None:
         """Carry out one request and send its reports."""
@@ -249,8 +243,6 @@ class JobRunner:
                 self._begin_early(request)
             case TrainAlone():
                 self._train_alone(request)
-            case TrainAhead():
-                self._lone = self._alone_from(self._shares().opened.spec.first_round)
             case BucketArrived() | CallOff() | HandOver():
                 pass  # what was begun has ended
 
@@ -264,9 +256,6 @@ class JobRunner:
         elif lone.wanted is not None:
             lone.call_off()
             self._lone = None
-        elif lone.is_head_start:
-            # A job that is resumed begins with an evaluation.
-            self._lone = lone if isinstance(request, TrainAlone | Evaluate) else None
         elif isinstance(request, Compute | BeginEarly | Adopt | CallOff) or (
             isinstance(request, Apply) and not request.is_state
         ):
@@ -275,12 +264,11 @@ class JobRunner:
     def _train_alone(self, request: TrainAlone) -> None:
         self._end_early(is_kept=False)
         if self._lone is None or not self._lone.goes_on_with(request):
-            self._lone = self._alone_from(request.round_number)
+            opened, state = self._shares().opened, self._states()[0]
+            self._lone = LoneProgress(
+                opened, self._report, self._tell_end, state, request.round_number
+            )
         self._lone.ask(request)
-
-    def _alone_from(self, round_number: int) -> LoneProgress:
-        opened, state = self._shares().opened, self._states()[0]
-        return LoneProgress(opened, self._report, self._tell_end, state, round_number)
 
     def _tell_end(self, report: TrainedToEnd, state: StateBytes) -> None:
         """Send a copy of the last state; without room for one it comes with the last stretch."""

@@ -47,7 +47,6 @@ from greedw_p2p.work.requests import Request as WorkRequest
 from greedw_p2p.work.requests import Stage as Stage
 from greedw_p2p.work.requests import StageReached as StageReached
 from greedw_p2p.work.requests import StateDigested as StateDigested
-from greedw_p2p.work.requests import TrainAhead as TrainAhead
 from greedw_p2p.work.requests import TrainAlone as TrainAlone
 from greedw_p2p.work.requests import TrainedAlone as TrainedAlone
 from greedw_p2p.work.requests import WorkedEarly as WorkedEarly

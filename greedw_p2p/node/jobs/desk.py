@@ -7,7 +7,7 @@ the question until then; a member that is not asked any more unloads the job.
 
 A member that is not heard is not waited for, as long as those that are ready are a quorum: it
 catches up with the job when it is back. So does one that still fetches the job's data after a
-while, or still loads one of greedw's own while its origin trains ahead. One whose worker has
+while, or still loads a built-in model that one node may train solo. One whose worker has
 failed for good says so to the leader; the job goes on as long as the others are a quorum. A member
 that the job leaves out is not asked, and counts like one that has failed.
 """
@@ -19,10 +19,10 @@ from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
 from greedw_p2p.log.history import JOBS_KEPT
+from greedw_p2p.log.traffic import traffic_after
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import LoadJob, Reply, Severity, UnloadJob
 from greedw_p2p.node.events import JobLoaded, JobRefused, StopJob, SubmitJob, WorkerFailed
-from greedw_p2p.node.jobs.head_start import HeadStart, has_waited_enough, rounds_ahead
 from greedw_p2p.node.jobs.job_data import PATIENCE_US, JobData
 from greedw_p2p.node.jobs.lost_workers import LostWorkers, too_few_left
 from greedw_p2p.node.jobs.refusals import Refusals, needs_all_answers
@@ -75,15 +75,8 @@ class _Starting:
     round_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     """How long a round takes each of them by itself, of those that know."""
 
-    ahead_since_us: int | None = None
-    """Since when its origin trains meanwhile, if it does."""
-
     asked: set[MemberId] = field(default_factory=set[MemberId])
     refusals: Refusals = field(default_factory=Refusals)
-
-    def ahead_us(self, now_us: int) -> int:
-        """Return how long its origin has trained."""
-        return 0 if self.ahead_since_us is None else now_us - self.ahead_since_us
 
 
 @dataclass(slots=True)
@@ -107,7 +100,6 @@ class JobDesk:
         self._context = context
         self.lost = LostWorkers(context)
         self.data = JobData(context, self._runs)
-        self._head_start = HeadStart(context)
         self._requests: dict[int, _Request] = {}
         self._starting: _Starting | None = None
         self._stop_wanted: dict[JobId, str] = {}
@@ -134,7 +126,6 @@ class JobDesk:
         self._loading[event.spec.id] = _Loading(
             event.spec, self._context.id, self._context.now_us, loaded=True, round_us=event.round_us
         )
-        self._head_start.begin(event.spec, event.round_us)
         self._enter(propose)
 
     def stop(self, event: StopJob, standstill: str) -> None:
@@ -245,10 +236,6 @@ class JobDesk:
             starting.refusals.add(sender, message.refusal, self._context.now_us)
         else:
             starting.prepared.add(sender)
-            if sender == starting.origin and not message.is_ahead:
-                starting.ahead_since_us = None
-            elif sender == starting.origin and starting.ahead_since_us is None:
-                starting.ahead_since_us = self._context.now_us
             if message.round_us:
                 starting.round_us[sender.node] = message.round_us
         self._heed_refusals(starting)
@@ -262,18 +249,13 @@ class JobDesk:
         if starting is None or starting.spec.id != spec.id:
             return ()
         units = min(spec.batch, spec.samples)
-        passed_us = starting.ahead_us(self._context.now_us)
-        reports: list[RoundReport] = []
-        for node, round_us in sorted(starting.round_us.items()):
-            is_origin = node == starting.origin.node
-            ahead = rounds_ahead(spec, round_us, passed_us) if is_origin else 0
-            timed = node, units, round_us, 0, 0, 0, 0
-            reports.append(RoundReport(*timed, ahead_rounds=ahead, is_origin=is_origin))
-        return tuple(reports)
+        return tuple(
+            RoundReport(node, units, round_us, 0, 0, 0, 0, is_origin=node == starting.origin.node)
+            for node, round_us in sorted(starting.round_us.items())
+        )
 
     def _tell_ready(self, leader: MemberId, loading: _Loading) -> None:
-        job = loading.spec.id
-        told = JobPrepared(job, "", loading.note, loading.round_us, self._head_start.job == job)
+        told = JobPrepared(loading.spec.id, "", loading.note, loading.round_us)
         self._context.out.send(leader, told)
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
@@ -313,9 +295,6 @@ class JobDesk:
                 self._drop(job, RequestFault.UNREACHABLE, "no leader asks for it any more")
         self.lost.tick()
         self.data.tick()
-        ahead = self._head_start.tick(self._loading)
-        if ahead is not None and leader is not None:
-            self._tell_ready(leader, self._loading[ahead])
         if self._starting is not None:
             self._watch_start(leads=leads)
 
@@ -356,7 +335,6 @@ class JobDesk:
         begins = not ended and self._begun != job.spec.id
         if begins:
             self._begun = job.spec.id
-            self._head_start.job_began()
             if loading is None or not loading.loaded:
                 self._context.lack_state()
         if ended:
@@ -419,11 +397,13 @@ class JobDesk:
     def _awaited(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
         """Return the members whose readiness the job's beginning waits for."""
         unready = self._unready(starting, config)
-        now_us, round_us = self._context.now_us, starting.round_us.get(starting.origin.node)
-        if round_us and has_waited_enough(starting.spec, round_us, starting.ahead_us(now_us)):
-            return ()
-        if now_us - starting.began_us < PATIENCE_US:
+        if self._context.now_us - starting.began_us < PATIENCE_US:
             return unready
+        # A slow loader must not make the job slower than one machine. A program waits for all
+        # members, so that the user learns which of them cannot run it.
+        traffic = traffic_after(JobState.started(starting.spec, starting.state))
+        if starting.spec.program is None and traffic.alone_units:
+            return ()
         return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
 
     def _unready(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:

@@ -21,7 +21,6 @@ from greedw_p2p.node.standing import is_shut_out, quorum_needed, shown_config
 from greedw_p2p.node.status import JobStatus, NodeState, NodeStatus, SkipStatus, WaysStatus
 from greedw_p2p.node.telling.roll import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.telling.topology import topology_status
-from greedw_p2p.plan.alone import hands_head_start_over
 from greedw_p2p.plan.choice import IDLE_BYTES
 from greedw_p2p.plan.crew import trains_alone, ways_of
 from greedw_p2p.plan.plan import Plan
@@ -247,7 +246,7 @@ def _ways(context: Context, spec: JobSpec) -> WaysStatus | None:
     assert context.ledger is not None, "a job is in it"
     view, leader = context.ledger.view, context.ledger.leader
     ways = ways_of(view, spec.local_units) if len(view.members) > 1 else None
-    if ways is None or hands_head_start_over(view):
+    if ways is None:
         return None
     alone_ns = ways.alone_ns
     who = min(alone_ns, key=lambda node: (alone_ns[node], node), default=None)

@@ -110,12 +110,9 @@ def test_refusal_names_a_member_that_has_not_answered_when_the_wait_is_over() ->
     cluster = SimCluster.formed(3, seed=3)
     cluster.hosts[1].refusal = "no data"
     cluster.hosts[2].load_us = 2 * LOADING_US
-    job = cluster.submit(0, data_dir="/data")
+    cluster.submit(0, data_dir="/data")
     cluster.run_for(3 * SECOND_US)
     assert cluster.jobs(0)[-1].reason == "host-1 cannot run it; waiting for host-2"
-    node = cluster.hosts[0].node
-    assert node is not None
-    assert node.is_refused(job)
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=LOADING_US)
     assert cluster.hosts[0].replies[0].error.splitlines()[:2] == [
         "host-1 cannot run it: no data",

@@ -1,0 +1,50 @@
+"""A view that version 0.2 stored during a head start still resumes.
+
+That version trained on the submitting node while the other members loaded the job. It marked the
+resulting solo segment with ``lost_percent = 150`` and reported its rounds in the field of
+``RoundReport`` that is reserved.
+"""
+
+import base64
+import zlib
+
+import msgspec
+import pytest
+
+from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.ids import Incarnation
+from greedw_p2p.plan.alone import Ahead
+from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.followers import STRETCH_US, stretch_us
+from greedw_p2p.view import RoundReport, View, ViewDelta
+
+STORED = (
+    "eNqbNI918k0FA/zAkKAKI4IqjGfOooI9hoyMDCBwiBqGGYEM+08lw4yJN8yIOG9SyzAj4sPMiJreNKamN42pGZvGxHkT"
+    "FGYzGWFg8hzC/jnHwNi2AKgt5TCEdVa4g4GBsD4jMvUZY+izmsHAMGHC9HMMPKYMSxJLS/IZU1YkpiQWlGSWpZ6ZxjBx"
+    "MuPEyUD1YIKw8QcOMJyZNmnC5DsMAoT9bgR2NAgcTgEHHTG6jMjSZXxmGtincG0phwFywBDW"
+)
+"""A view of three equal members on fast links and the delta before it, from commit 383db2d8."""
+
+VIEW, DELTA = msgspec.msgpack.decode(
+    zlib.decompress(base64.b64decode(STORED)), type=tuple[View, ViewDelta]
+)
+CONFIG = Config(tuple(Member(n, Incarnation(1), n[-1], Address("host", 1)) for n in VIEW.members))
+STATE_BYTES = 2**20
+
+
+def test_stored_fields_keep_their_positions():
+    assert (VIEW.alone, VIEW.lost_percent) == (VIEW.members[2], 150)
+    assert VIEW.digest().hex() == "4e67586dacef205825907306378e59be"
+    assert (DELTA.reports[2].reserved, DELTA.reports[2].is_origin) == (100, True)
+
+
+def test_marked_segment_has_the_usual_length():
+    assert stretch_us(VIEW, CONFIG, VIEW.alone, STATE_BYTES) == STRETCH_US
+
+
+@pytest.mark.parametrize(("compute_us", "solo"), [(15_000, None), (1_500, VIEW.alone)])
+def test_fastest_mode_follows_the_marked_segment_and_the_mark_is_cleared(compute_us, solo):
+    segment = RoundReport(VIEW.alone, 150, compute_us, 0, 0, 0, 0, lone_rounds=100)
+    remaining = Ahead(100_000, STATE_BYTES)
+    after = next_view(VIEW, CONFIG, ViewDelta((), (segment,)), VIEW.traffic, remaining)
+    assert (after.alone, after.lost_percent) == (solo, 0)
