@@ -208,8 +208,9 @@ class View(Record, frozen=True, dict=True):
 
     The node that trains ``alone`` is the next leader, None where all train together; ``surplus_ns``
     is what rounds took beyond expectation, as far as that was measured. Where only some members
-    train together, they are the ``group``. For ``sustained_percent`` and ``lost_percent`` see
-    ``plan.alone``; the first is 0 until a stretch of the job has shown it.
+    train together, they are the ``group``. ``sustained_percent`` is the round time of the job's
+    first solo segment in percent of its prediction, 0 until then. ``lost_percent`` is the progress
+    toward leaving the current execution mode; 100 or more permits a switch (``plan.mode``).
     """
 
     entry: EntryIndexField

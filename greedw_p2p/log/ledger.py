@@ -18,9 +18,9 @@ from greedw_p2p.limits import ENTRIES_KEPT
 from greedw_p2p.log.audit import AuditTrail, folded
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JOBS_KEPT, JobRecord, told_after
-from greedw_p2p.log.traffic import ahead_of, traffic_after
-from greedw_p2p.plan.alone import Ahead
+from greedw_p2p.log.traffic import remaining_work, traffic_after
 from greedw_p2p.plan.fold import genesis_view, next_view
+from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import Traffic, View, ViewDelta
 
 
@@ -58,7 +58,7 @@ class Ledger:
         self.job_changed_at = entry.index
         """The newest entry that changed the job: a round, an evaluation, its start or its end."""
 
-        self._folded: tuple[Config, ViewDelta, Traffic, Ahead | None, View] | None = None
+        self._folded: tuple[Config, ViewDelta, Traffic, RemainingWork | None, View] | None = None
         self._ended: deque[JobRecord] = deque(maxlen=JOBS_KEPT)
         self._told = told_after((), None, entry.job)
 
@@ -107,10 +107,10 @@ class Ledger:
 
     def view_after(self, config: Config, delta: ViewDelta, job: JobState | None) -> View:
         """Return the view that an entry with this config, delta and job would lead to."""
-        traffic, ahead = traffic_after(job), ahead_of(job)
-        if self._folded is None or self._folded[:4] != (config, delta, traffic, ahead):
-            view = next_view(self.view, config, delta, traffic, ahead)
-            self._folded = (config, delta, traffic, ahead, view)
+        traffic, remaining = traffic_after(job), remaining_work(job)
+        if self._folded is None or self._folded[:4] != (config, delta, traffic, remaining):
+            view = next_view(self.view, config, delta, traffic, remaining)
+            self._folded = (config, delta, traffic, remaining, view)
         return self._folded[4]
 
     def commit(self, entry: Entry) -> None:

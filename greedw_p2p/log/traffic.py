@@ -5,7 +5,7 @@ from functools import lru_cache
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.registry import layout_of, may_rest, may_train_alone
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
-from greedw_p2p.plan.alone import Ahead
+from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import Traffic
 
 
@@ -38,13 +38,13 @@ def _traffic_of(spec: JobSpec) -> Traffic:
     )
 
 
-def ahead_of(job: JobState | None) -> Ahead | None:
+def remaining_work(job: JobState | None) -> RemainingWork | None:
     """Return what is left of a running job that one node may train alone."""
     if job is None or job.phase is not JobPhase.RUNNING:
         return None
     try:
         if not may_train_alone(job.spec):
             return None
-        return Ahead(job.spec.rounds - job.next_round, layout_of(job.spec).state_bytes)
+        return RemainingWork(job.spec.rounds - job.next_round, layout_of(job.spec).state_bytes)
     except JobError:
         return None

@@ -1,33 +1,20 @@
 """Folding the log into the view: what one entry changes in what the next is planned from."""
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
 from typing import Final
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.jobs.spec import Shares
-from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.table import LinkTable
-from greedw_p2p.plan.alone import (
-    LOST_PERCENT_MAX,
-    SHARED_LOST_PERCENT_MAX,
-    Ahead,
-    alone_after,
-    lost_by_sharing,
-    surplus_after,
-    sustained,
-    sustained_percent,
-    times_alone,
-)
+from greedw_p2p.plan.active_set import ActiveSet, Links
 from greedw_p2p.plan.choice import choose, decide
 from greedw_p2p.plan.costs.network import Network, keep_network, network_of
-from greedw_p2p.plan.crew import Crew, Links, crew_after, crew_of, is_quorum
-from greedw_p2p.plan.followers import Handing
+from greedw_p2p.plan.mode import ModeState, RemainingWork, next_mode
 from greedw_p2p.plan.shares.allocation import grains_of, makespan_ns, of_grains, paces_of, split
 from greedw_p2p.plan.shares.speeds import fold_speeds
-from greedw_p2p.view import Group, RoundReport, Speed, Stripe, Traffic, View, ViewDelta
+from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
 
 GAIN_SHARES_PERCENT: Final = 3
 """Moving shares must shorten the round's computation by at least this much."""
@@ -46,11 +33,6 @@ _Bases = tuple[tuple[Speed, ...], tuple[Speed, ...]]
 """The speeds that shares follow in this round, and in the next one."""
 
 
-_EVERYBODY: Final = "everybody"
-_HANDING: Final = "handing over"
-"""The names by which all members are kept with a view, as a crew, and what states cost them."""
-
-
 def genesis_view(config: Config) -> View:
     """Return the view from which entry 1 is planned, when nothing has been measured."""
     members = tuple(sorted(config.nodes))
@@ -60,11 +42,15 @@ def genesis_view(config: Config) -> View:
 
 
 def next_view(
-    view: View, config: Config, delta: ViewDelta, traffic: Traffic, ahead: Ahead | None = None
+    view: View,
+    config: Config,
+    delta: ViewDelta,
+    traffic: Traffic,
+    remaining: RemainingWork | None = None,
 ) -> View:
     """Return the view after an entry with this config and delta. Pure, integers only.
 
-    ``traffic`` is what the rounds after the entry sum, ``ahead`` what is left of their job.
+    ``traffic`` is what the rounds after the entry sum, ``remaining`` what is left of their job.
     """
     members = tuple(sorted(config.nodes))
     same_members = members == view.members
@@ -83,12 +69,16 @@ def next_view(
     # What is kept there holds for these costs; whatever else it depends on it checks itself.
     kept = dict(view.derived) if same_links else {}
     before = view if same_job else None
-    who = _Who()
+    mode = ModeState()
     if traffic.units:
         found = Links(links, since, kept, are_new=not same_links)
-        everybody = _everybody(stripes, network, traffic, kept)
-        who = _who_trains(before, config, everybody, found, speeds, delta.reports, traffic, ahead)
-    working = members if who.group is None else who.group.nodes
+        everybody = found.cached(
+            "all members", (stripes, traffic), lambda: ActiveSet.along(stripes, network, traffic)
+        )
+        mode = next_mode(
+            before, config, everybody, found, speeds, delta.reports, traffic, remaining
+        )
+    working = members if mode.group is None else mode.group.nodes
     bases: _Bases = ((), ())  # without any speeds, shares are equal
     if traffic.shares is Shares.ADAPTIVE:
         shared = bases if before is None else (before.basis, before.next_basis)
@@ -103,11 +93,11 @@ def next_view(
         *bases,
         traffic,
         stripes,
-        who.alone,
-        who.surplus_ns,
-        who.group,
-        who.sustained_percent,
-        who.lost_percent,
+        mode.solo,
+        mode.surplus_ns,
+        mode.group,
+        mode.sustained_percent,
+        mode.lost_percent,
     )
     after.derived.update(kept)
     keep_network(after, network)
@@ -122,108 +112,6 @@ def preferred_root(view: View) -> NodeId:
     if view.alone is not None:
         return view.alone
     return view.root if view.group is None else view.group.root
-
-
-@dataclass(frozen=True, slots=True)
-class _Who:
-    """Who trains from now on, as a view says it."""
-
-    alone: NodeId | None = None
-    surplus_ns: int | None = None
-    group: Group | None = None
-    sustained_percent: int = 0
-    lost_percent: int = 0
-
-
-def _who_trains(
-    view: View | None,
-    config: Config,
-    everybody: Crew,
-    links: Links,
-    speeds: tuple[Speed, ...],
-    reports: Sequence[RoundReport],
-    traffic: Traffic,
-    ahead: Ahead | None,
-) -> _Who:
-    """Compare all members, fewer of them, and one alone; ``view`` is the job's until now, if any.
-
-    What rounds take beyond expectation is that of those who have trained together until now.
-    """
-    was_alone, surplus_ns, group, percent, lost = None, None, None, 0, 0
-    if view is not None:
-        was_alone, surplus_ns, group = view.alone, view.surplus_ns, view.group
-        percent, lost = view.sustained_percent, view.lost_percent
-        if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
-            surplus_ns = None  # rounds were counted on a member that took no part in them
-        if was_alone is not None:
-            percent = percent or sustained_percent(view.speeds, speeds, traffic.alone_units)
-    if view is None or was_alone is not None:  # else all have just shown how fast they are
-        speeds = sustained(speeds, percent)
-    crew = everybody
-    if group is not None and group.nodes != everybody.nodes and is_quorum(config, group.nodes):
-        crew = crew_of(group, links, traffic)
-    due_ns = crew.due_ns(speeds, traffic)
-    surplus_ns = surplus_after(surplus_ns, reports, due_ns, is_alone=was_alone is not None)
-    if traffic.fewer_units:
-        crew = crew_after(crew, everybody, links, speeds, traffic, surplus_ns, config)
-    takes_ns = crew.takes_ns(speeds, traffic, surplus_ns)
-    uploads = everybody.network.upload
-    handing = () if ahead is None else _handing(everybody.network, config, links, ahead, reports)
-    ways = everybody.nodes, speeds, traffic, takes_ns
-    alone = alone_after(was_alone, *ways, uploads, handing, is_measured=surplus_ns is not None)
-    group = None if crew.nodes == everybody.nodes else Group(crew.nodes, crew.stripes)
-    stays = _Who(was_alone, surplus_ns, group, percent)
-    if len(everybody.nodes) == 1:
-        return replace(stays, alone=alone)
-    times = times_alone(everybody.nodes, speeds, traffic) if traffic.alone_units else {}
-    if view is None:
-        return replace(stays, alone=alone)
-    if was_alone is None:
-        if times:
-            lost = lost_by_sharing(lost, reports, crew.due_ns(speeds, traffic), min(times.values()))
-            if alone is None or lost < SHARED_LOST_PERCENT_MAX:
-                return replace(stays, lost_percent=lost)
-    # What other reports tell counts at once: a newcomer's speed, what a host allows.
-    elif was_alone in times and alone != was_alone and all(r.lone_rounds for r in reports):
-        better_ns = takes_ns if alone is None else times[alone]
-        lost += max(100 - 100 * better_ns // times[was_alone], 0) if reports else 0
-        if lost < LOST_PERCENT_MAX:
-            return replace(stays, lost_percent=lost)
-    return replace(stays, alone=alone)
-
-
-def _handing(
-    network: Network, config: Config, links: Links, ahead: Ahead, reports: Sequence[RoundReport]
-) -> list[int]:
-    """Return what it costs each member to hand over the last state, for each round until then.
-
-    The result is wanted where the job was started: nobody waits until that node hands it over.
-    """
-    rounds = max(ahead.rounds, 1)
-    origins = {report.node for report in reports if report.is_origin}
-    return [
-        0 if node in origins else ns * (ahead.state_bytes // rounds) // MIB
-        for node, ns in _handing_costs(network, config, links).items()
-    ]
-
-
-def _handing_costs(network: Network, config: Config, links: Links) -> dict[NodeId, int]:
-    """Return how long it takes until a quorum has a MiB from each member."""
-    known = links.kept.get(_HANDING)
-    if not isinstance(known, Handing) or known.senior != config.nodes[0]:
-        known = links.kept[_HANDING] = Handing.of(network, config.nodes[0])
-    return dict(zip(network.nodes, known.ns_per_mib, strict=True))
-
-
-def _everybody(
-    stripes: tuple[Stripe, ...], network: Network, traffic: Traffic, kept: dict[str, object]
-) -> Crew:
-    """Return all members as a crew; that is worked out once for the same stripes and costs."""
-    known = kept.get(_EVERYBODY)
-    if isinstance(known, Crew) and (known.stripes, known.nbytes) == (stripes, traffic.nbytes):
-        return known
-    made = kept[_EVERYBODY] = Crew.along(stripes, network, traffic)
-    return made
 
 
 def _fold_links(

@@ -5,15 +5,18 @@ would only take a part of the way it comes by. They get it once it is chosen.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass
 from typing import Final
 
 from greedw_p2p.config import Config
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
-from greedw_p2p.plan.alone import STRETCH_US, STRETCH_US_MAX
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.view import View
+
+STRETCH_US: Final = 2_000_000
+"""Minimum duration of a solo segment. A segment is trained again if its trainer fails."""
+
+STRETCH_US_MAX: Final = 600_000_000
 
 TRAINING_US_PER_MIB: Final = 50_000
 """A stretch lasts so long for each MiB of the state, however fast the links are. The worker stops
@@ -55,18 +58,10 @@ def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     return max(following_us(view, config, me, state_bytes), cheap_us)
 
 
-@dataclass(frozen=True, slots=True)
-class Handing:
-    """How long it takes until a quorum has a MiB from each node, by rank."""
-
-    senior: NodeId
-    ns_per_mib: tuple[int, ...]
-
-    @classmethod
-    def of(cls, network: Network, senior: NodeId) -> "Handing":
-        """Derive it from what the links cost."""
-        nodes, everybody = network.nodes, frozenset(network.nodes)
-        return cls(senior, tuple(_soonest_quorum(network, senior, n, everybody)[0] for n in nodes))
+def state_transfer_costs(network: Network, oldest: NodeId) -> dict[NodeId, int]:
+    """Return the nanoseconds that a quorum needs to fetch one MiB of state from each member."""
+    members = frozenset(network.nodes)
+    return {node: _soonest_quorum(network, oldest, node, members)[0] for node in network.nodes}
 
 
 def _soonest_quorum(

@@ -8,12 +8,12 @@ import numpy as np
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
+from greedw_p2p.plan.active_set import links_of
 from greedw_p2p.plan.choice import led_by
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.plan.costs.rooted import reaching, uses_any
 from greedw_p2p.plan.costs.sizes import chunk_bytes_of, send_buffers_of, window_chunks_of
-from greedw_p2p.plan.crew import links_of
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.prediction import loads_of, predicted_ns
 from greedw_p2p.plan.shares.allocation import spans_after

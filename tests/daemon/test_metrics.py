@@ -18,7 +18,7 @@ from greedw_daemon.jobs.totals import RoundTotals, SmoothedLoss
 from greedw_p2p.ids import Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
-from greedw_p2p.plan.alone import STRETCH_US_MAX
+from greedw_p2p.plan.followers import STRETCH_US_MAX
 from greedw_p2p.reduction.parts import Contribution, Tally
 
 from .checkpoint_victim import checkpoint_at

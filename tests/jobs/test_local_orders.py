@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_daemon.jobs.local_choice import compare_ways
 from greedw_daemon.jobs.local_order import (
     LOCAL_BATCH,
     ROUNDS_MIN,
     Choice,
     Way,
     chosen_steps,
+    compare_ways,
     with_other_steps,
 )
 from greedw_daemon.jobs.order import JobOrder

@@ -4,17 +4,17 @@ import pytest
 
 from greedw_p2p.config import Config
 from greedw_p2p.plan.costs.network import network_of
-from greedw_p2p.plan.followers import Handing, first_followers, stretch_us
+from greedw_p2p.plan.followers import first_followers, state_transfer_costs, stretch_us
 from greedw_p2p.view import View
 
-from .test_crew import NODES, config_of, view_of
+from .test_mode import NODES, config_of, view_on
 
 FAST, SLOW = 100.0, 2.0
 STATE_BYTES = 40_000_000
 
 
 def of(*mbits: float) -> tuple[View, Config]:
-    return view_of(mbits), config_of(len(mbits))
+    return view_on(mbits), config_of(len(mbits))
 
 
 def test_the_fastest_that_make_a_quorum_with_the_trainer_follow_first() -> None:
@@ -44,7 +44,7 @@ def test_first_followers_are_the_smallest_quorum_whoever_is_senior(count: int) -
 
 def test_the_senior_one_of_two_has_nothing_to_hand_over() -> None:
     view, _ = of(FAST, FAST)
-    junior, senior = Handing.of(network_of(view), NODES[1]).ns_per_mib
+    junior, senior = state_transfer_costs(network_of(view), NODES[1]).values()
     assert junior > senior == 0
 
 

@@ -13,9 +13,9 @@ import pytest
 
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import Incarnation
-from greedw_p2p.plan.alone import Ahead
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.followers import STRETCH_US, stretch_us
+from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import RoundReport, View, ViewDelta
 
 STORED = (
@@ -45,6 +45,6 @@ def test_marked_segment_has_the_usual_length():
 @pytest.mark.parametrize(("compute_us", "solo"), [(15_000, None), (1_500, VIEW.alone)])
 def test_fastest_mode_follows_the_marked_segment_and_the_mark_is_cleared(compute_us, solo):
     segment = RoundReport(VIEW.alone, 150, compute_us, 0, 0, 0, 0, lone_rounds=100)
-    remaining = Ahead(100_000, STATE_BYTES)
+    remaining = RemainingWork(100_000, STATE_BYTES)
     after = next_view(VIEW, CONFIG, ViewDelta((), (segment,)), VIEW.traffic, remaining)
     assert (after.alone, after.lost_percent) == (solo, 0)

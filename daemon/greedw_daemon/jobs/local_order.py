@@ -1,5 +1,6 @@
 """Local steps as a user asks for them: what they do not go with, and how large a round is."""
 
+from collections.abc import Mapping
 from enum import StrEnum
 from math import isqrt
 from typing import Final
@@ -7,9 +8,11 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import NodeId
 from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.spec import OUTER, JobSpec, LocalSettings, Reduction
 from greedw_p2p.optim.settings import OptimizerKind
+from greedw_p2p.plan.mode import Mode, select
 
 LOCAL_STEPS_MAX: Final = 1_000_000
 
@@ -130,6 +133,43 @@ class Choice(msgspec.Struct, frozen=True):
         plain = min(ms for way, ms in self.takes_ms.items() if way is not Way.LOCAL)
         local = self.takes_ms[Way.LOCAL]
         return plain / local if plain > HINT_TIMES * local else 0.0
+
+
+def compare_ways(
+    spec: JobSpec,
+    speeds: Mapping[str, float],
+    *,
+    sending_ns: int,
+    step_ns: int,
+    batch: int,
+    may_be_alone: bool,
+) -> Choice:
+    """Compare local SGD with the other execution modes, by the time for the samples of one step.
+
+    The other modes learn slightly more from the same samples, so local SGD must beat the best of
+    them by the margin of ``plan.mode``.
+
+    Args:
+        spec: the job; its ``grain`` is the batch of a local step.
+        speeds: each participant's speed relative to this machine, by name.
+        sending_ns: the duration of one all-reduce.
+        step_ns: the duration of one step on this machine.
+        batch: the samples of a data-parallel round.
+        may_be_alone: whether the job permits single-node mode.
+    """
+    members, fastest = len(speeds), max(speeds, key=lambda name: (speeds[name], name))
+    compute_ns = int(step_ns / sum(speeds.values()))
+    chosen = chosen_steps(spec, members, sending_ns=sending_ns, step_ns=compute_ns * members)
+    local, solo = Mode(is_local_sgd=True), Mode(solo=NodeId(fastest))
+    costs = {Mode(): compute_ns + sending_ns * spec.grain // batch}
+    if may_be_alone:
+        costs[solo] = int(step_ns / speeds[fastest])
+    plain = select(None, costs)
+    costs[local] = compute_ns + sending_ns // (members * chosen.steps)
+    ways = {local: Way.LOCAL, Mode(): Way.TOGETHER, solo: Way.ALONE}
+    takes_ms = {way: costs[mode] / 1e6 for mode, way in ways.items() if mode in costs}
+    best = ways[select(plain, costs)]
+    return Choice(best, chosen.steps, chosen.sending_ms, chosen.step_ms, takes_ms, fastest)
 
 
 def with_other_steps(spec: JobSpec, steps: int, members: int) -> JobSpec:

@@ -30,7 +30,7 @@ from greedw_p2p.jobs.kinds import only_measures, ranks_nodes
 from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.limits import MIB
 from greedw_p2p.log.entry import Entry, EntryKind, floats_of
-from greedw_p2p.plan.alone import STRETCH_US_MAX
+from greedw_p2p.plan.followers import STRETCH_US_MAX
 from greedw_p2p.reduction.parts import Evaluation
 
 FILE_BYTES_MAX: Final = 16 * MIB

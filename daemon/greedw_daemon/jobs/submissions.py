@@ -15,12 +15,12 @@ from greedw_daemon.jobs.book import JobBook
 from greedw_daemon.jobs.early_results import BUSY_STATES, EarlyResults
 from greedw_daemon.jobs.hosts import JobHosts
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
-from greedw_daemon.jobs.local_choice import compare_ways
 from greedw_daemon.jobs.local_order import (
     LOCAL_BATCH,
     Choice,
     Way,
     check_local,
+    compare_ways,
     with_other_steps,
 )
 from greedw_daemon.jobs.order import AllReduceOrder, JobOrder, PageRankOrder

@@ -41,7 +41,7 @@ from greedw_p2p.node.jobs.desk import JobDesk
 from greedw_p2p.node.open_entry import Campaign, OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reach import Reach
-from greedw_p2p.plan.crew import trains_alone
+from greedw_p2p.plan.mode import trains_solo
 from greedw_p2p.wire.messages import (
     Accept,
     Ack,
@@ -288,7 +288,7 @@ class Leading:
     def _trains_alone(self, job: JobState) -> bool:
         """Tell whether this node trains by itself now."""
         view, me = self._ledger().view, self._context.me.node
-        return not job.evaluation_due and trains_alone(view, me) and not is_untried(job, view)
+        return not job.evaluation_due and trains_solo(view, me) and not is_untried(job, view)
 
     def _is_leader_gone(self) -> bool:
         leader = self._context.leader

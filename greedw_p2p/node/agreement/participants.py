@@ -12,7 +12,7 @@ Rules:
    in this entry. Who can be reached only over such edges does not take part.
 4. Where an attempt at this entry has been seen, only its participants take part in the next one, if
    they suffice: they keep their samples and their sums. Otherwise all samples are shared out anew.
-5. Who rests by the view (``plan.crew``) does not take part while the others suffice, and lead.
+5. Who rests by the view (``plan.mode``) does not take part while the others suffice, and lead.
    Nobody else is left out for being slow.
 """
 

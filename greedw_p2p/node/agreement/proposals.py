@@ -40,8 +40,8 @@ from greedw_p2p.node.jobs.desk import JobDesk
 from greedw_p2p.node.open_entry import OpenEntry
 from greedw_p2p.node.peers.evictions import Evictions
 from greedw_p2p.node.peers.reach import Reach
-from greedw_p2p.plan.alone import substitutes
 from greedw_p2p.plan.fold import preferred_root
+from greedw_p2p.plan.mode import substitutes
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import NOT_FINITE, Fault, grouped
 from greedw_p2p.view import RoundReport, ViewDelta

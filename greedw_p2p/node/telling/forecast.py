@@ -17,7 +17,7 @@ from greedw_p2p.node.telling.survey import (
 )
 from greedw_p2p.plan.choice import predict
 from greedw_p2p.plan.costs.network import network_of
-from greedw_p2p.plan.crew import ways_of
+from greedw_p2p.plan.mode import estimate_modes
 from greedw_p2p.plan.what_if import Newcomer, closed_members, foreseen
 from greedw_p2p.view import Stripe, View
 
@@ -68,8 +68,8 @@ def forecast(survey: Survey, changes: Sequence[str]) -> ForecastStatus:
     is_kept = after.stripes == view.stripes and same_members
     stripes = survey.stripes if is_kept else after.stripes
     kept_ns = predict(survey.stripes, network_of(after), view.traffic) if same_members else None
-    closed, ways = closed_members(view), ways_of(after, survey.local_units)
-    alone_ns = {} if ways is None else ways.alone_ns
+    closed, ways = closed_members(view), estimate_modes(after, survey.local_units)
+    alone_ns = {} if ways is None else ways.solo_ns
     old, new = _pairs(survey, survey.stripes, view), _pairs(survey, stripes, after)
     return ForecastStatus(
         entry=view.entry,

@@ -22,7 +22,7 @@ from greedw_p2p.node.status import JobStatus, NodeState, NodeStatus, SkipStatus,
 from greedw_p2p.node.telling.roll import has_restarted, member_statuses, newcomer_statuses
 from greedw_p2p.node.telling.topology import topology_status
 from greedw_p2p.plan.choice import IDLE_BYTES
-from greedw_p2p.plan.crew import trains_alone, ways_of
+from greedw_p2p.plan.mode import estimate_modes, trains_solo
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
 
@@ -245,20 +245,20 @@ def _ways(context: Context, spec: JobSpec) -> WaysStatus | None:
     """Return how the running job is trained, once that is settled."""
     assert context.ledger is not None, "a job is in it"
     view, leader = context.ledger.view, context.ledger.leader
-    ways = ways_of(view, spec.local_units) if len(view.members) > 1 else None
+    ways = estimate_modes(view, spec.local_units) if len(view.members) > 1 else None
     if ways is None:
         return None
-    alone_ns = ways.alone_ns
+    alone_ns = ways.solo_ns
     who = min(alone_ns, key=lambda node: (alone_ns[node], node), default=None)
-    is_alone = trains_alone(view, leader)
+    is_alone = trains_solo(view, leader)
     who = leader if is_alone else who
     return WaysStatus(
         alone=context.name_of(leader) if is_alone else "",
         fastest="" if who is None else context.name_of(who),
         alone_ms=0.0 if who is None else alone_ns.get(who, 0) / 1e6,
-        together_ms=ways.together_ns / 1e6,
+        together_ms=ways.active_ns / 1e6,
         resting=tuple(context.name_of(node) for node in view.resting),
-        everybody_ms=ways.everybody_ns / 1e6,
+        everybody_ms=ways.all_ns / 1e6,
     )
 
 

@@ -12,10 +12,10 @@ from greedw_p2p.links.scale import mbit_of_ns
 from greedw_p2p.links.table import LinkKey
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.telling.explanation import LimitStatus, PlanStatus, StripeStatus
+from greedw_p2p.plan.active_set import view_in_force
 from greedw_p2p.plan.choice import IDLE_BYTES, led_by, predict
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network, network_of
-from greedw_p2p.plan.crew import view_in_force
 from greedw_p2p.plan.shares.allocation import compute_ns
 from greedw_p2p.plan.shares.told_speeds import told_speeds
 from greedw_p2p.plan.strain import NetworkPart, Strain, bound_by, is_deep, strains_of

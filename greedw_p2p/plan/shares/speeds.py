@@ -90,7 +90,7 @@ def _folded(before: Speed | None, node: NodeId, told: ToldSpeed) -> Speed:
     least_ns = 0 if before is None else before.least_ns
     anew = Speed(node, 0, 0, 0, 0, is_new=True, least_ns=least_ns)
     if told.is_of_stretch:
-        # Seconds of computing are no outlier. Whether it lasts is for ``plan.alone`` to see.
+        # Seconds of computing are no outlier. Whether it lasts is for ``plan.mode`` to see.
         speed = _at(anew, told, told.unit_ns, told.fixed_ns)
         if before is not None and not least_ns:
             least_ns = before.core_ns * SUSTAINED_PERCENT_MAX // 100

@@ -1,4 +1,6 @@
-"""Who trains alone: where that is sooner, and not back and forth."""
+"""The choice of execution mode: the fastest one wins, without flapping."""
+
+from collections.abc import Sequence
 
 import msgspec
 import pytest
@@ -10,12 +12,22 @@ from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
-from greedw_p2p.plan.alone import Ahead, alone_after, surplus_after, times_alone
-from greedw_p2p.plan.crew import ways_of
+from greedw_p2p.plan.active_set import view_in_force
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
+from greedw_p2p.plan.mode import (
+    Mode,
+    ModeEstimates,
+    RemainingWork,
+    estimate_modes,
+    mode_costs,
+    next_surplus,
+    select,
+    solo_times,
+)
+from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
 
-NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 5))
+NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 9))
 MS = 1_000_000
 TRAFFIC = Traffic(nbytes=800_000, alone_units=100)
 TRAFFIC_OF_VIEWS = Traffic(nbytes=800_000, alone_units=150)
@@ -25,22 +37,39 @@ def speeds(*unit_us: int) -> tuple[Speed, ...]:
     return tuple(Speed(node, us * 1_000, 0, 0, 0) for node, us in zip(NODES, unit_us, strict=False))
 
 
+def solo_after(
+    before: NodeId | None,
+    members: Sequence[NodeId],
+    known: Sequence[Speed],
+    traffic: Traffic,
+    parallel_ns: int,
+    uploads: Sequence[int] = (),
+    transfers: Sequence[int] = (),
+) -> NodeId | None:
+    """Return the solo trainer that costs and margins select, or None for data-parallel mode."""
+    times = {Mode(solo=node): ns for node, ns in solo_times(members, known, traffic).items()}
+    current, transfer_ns = Mode(solo=before), dict(zip(members, transfers, strict=False))
+    costs = mode_costs(current, times | {Mode(): parallel_ns}, transfer_ns)
+    send_costs = {node: (0, upload) for node, upload in zip(members, uploads, strict=False)}
+    return select(current, costs, send_costs).solo
+
+
 def test_the_fastest_trains_alone_where_all_together_take_longer() -> None:
     known = speeds(100, 50, 200)  # 10, 5 and 20 ms a round
-    assert alone_after(None, NODES[:3], known, TRAFFIC, 8 * MS) == NODES[1]
-    assert alone_after(None, NODES[:3], known, TRAFFIC, 4 * MS) is None
+    assert solo_after(None, NODES[:3], known, TRAFFIC, 8 * MS) == NODES[1]
+    assert solo_after(None, NODES[:3], known, TRAFFIC, 4 * MS) is None
 
 
 @pytest.mark.parametrize("together_ms", [4.7, 5.3])
 def test_what_is_in_force_stays_where_the_other_way_is_hardly_sooner(together_ms: float) -> None:
     known, together = speeds(100, 50, 200), int(together_ms * MS)
     for before in (None, NODES[1]):
-        assert alone_after(before, NODES[:3], known, TRAFFIC, together) == before
+        assert solo_after(before, NODES[:3], known, TRAFFIC, together) == before
 
 
 def test_another_one_takes_over_only_if_it_is_clearly_faster() -> None:
-    assert alone_after(NODES[0], NODES[:2], speeds(100, 90), TRAFFIC, 90 * MS) == NODES[0]
-    assert alone_after(NODES[0], NODES[:2], speeds(100, 50), TRAFFIC, 90 * MS) == NODES[1]
+    assert solo_after(NODES[0], NODES[:2], speeds(100, 90), TRAFFIC, 90 * MS) == NODES[0]
+    assert solo_after(NODES[0], NODES[:2], speeds(100, 50), TRAFFIC, 90 * MS) == NODES[1]
 
 
 def after_stretches(
@@ -129,8 +158,8 @@ def test_one_that_was_slow_from_its_first_stretch_on_is_tried_again() -> None:
 
 def test_of_those_that_are_about_as_fast_the_one_that_sends_fastest_is_chosen() -> None:
     known, uploads = speeds(95, 100, 120), (400, 100, 50)
-    assert alone_after(None, NODES[:3], known, TRAFFIC, 90 * MS, uploads) == NODES[1]
-    assert alone_after(NODES[0], NODES[:3], known, TRAFFIC, 90 * MS, uploads) == NODES[0]
+    assert solo_after(None, NODES[:3], known, TRAFFIC, 90 * MS, uploads) == NODES[1]
+    assert solo_after(NODES[0], NODES[:3], known, TRAFFIC, 90 * MS, uploads) == NODES[0]
 
 
 def test_in_a_short_job_a_faster_machine_gains_less_than_its_slow_link_costs() -> None:
@@ -138,24 +167,27 @@ def test_in_a_short_job_a_faster_machine_gains_less_than_its_slow_link_costs() -
     seconds = (1_000 * MS, 2_500 * MS)
     for rounds, best in ((400, NODES[0]), (4_000, NODES[1])):
         handing = [ns // rounds for ns in seconds]
-        assert alone_after(None, NODES[:2], known, TRAFFIC, together, (), handing) == best
+        assert solo_after(None, NODES[:2], known, TRAFFIC, together, (), handing) == best
     much_slower = speeds(100, 60)
     for rounds, best in ((100, NODES[0]), (4_000, NODES[1])):
         handing = [ns // rounds for ns in seconds]
-        chosen = alone_after(NODES[0], NODES[:2], much_slower, TRAFFIC, together, (), handing)
+        chosen = solo_after(NODES[0], NODES[:2], much_slower, TRAFFIC, together, (), handing)
         assert chosen == best, "who takes over has to get the state first"
 
 
 def test_nobody_trains_alone_whose_host_pauses_or_whose_speed_is_not_known() -> None:
     paused, slow = speeds(10, 100)
     paused = msgspec.structs.replace(paused, allowed_percent=0)
-    assert set(times_alone(NODES[:3], (paused, slow), TRAFFIC)) == {NODES[1]}
-    assert alone_after(None, NODES[:3], (), TRAFFIC, 90 * MS) is None
+    assert set(solo_times(NODES[:3], (paused, slow), TRAFFIC)) == {NODES[1]}
+    assert solo_after(None, NODES[:3], (), TRAFFIC, 90 * MS) is None
 
 
 def test_a_lone_member_always_does_unless_the_job_says_no() -> None:
-    assert alone_after(None, NODES[:1], (), TRAFFIC, 0) == NODES[0]
-    assert alone_after(NODES[0], NODES[:1], (), Traffic(nbytes=800_000), 0) is None
+    config = config_of(1)
+    view = next_view(genesis_view(config), config, ViewDelta(), TRAFFIC)
+    assert view.alone == NODES[0]
+    for traffic in (Traffic(nbytes=800_000), Traffic(nbytes=800_000, fewer_units=100)):
+        assert next_view(view, config, ViewDelta(), traffic).alone is None
 
 
 def report(node: NodeId, *, round_us: int = 0, compute_us: int = 5_000) -> RoundReport:
@@ -164,17 +196,17 @@ def report(node: NodeId, *, round_us: int = 0, compute_us: int = 5_000) -> Round
 
 def test_what_rounds_take_beyond_expectation_is_learnt_and_forgotten_slowly() -> None:
     reports = [report(node, round_us=30_000) for node in NODES[:2]]
-    first = surplus_after(None, reports, 10 * MS, is_alone=False)
+    first = next_surplus(None, reports, 10 * MS, is_solo=False)
     assert first == 10 * MS // 4  # the first round may be late for any reason
     surplus = first
     for _ in range(30):
-        surplus = surplus_after(surplus, reports, 10 * MS, is_alone=False)
+        surplus = next_surplus(surplus, reports, 10 * MS, is_solo=False)
     assert surplus is not None
     assert surplus == pytest.approx(20 * MS, rel=0.01)
-    kept = surplus_after(surplus, reports[:1], 10 * MS, is_alone=True)
+    kept = next_surplus(surplus, reports[:1], 10 * MS, is_solo=True)
     assert kept is not None
     assert 0.9 * surplus < kept < surplus
-    assert surplus_after(None, [report(NODES[0])], 10 * MS, is_alone=False) is None
+    assert next_surplus(None, [report(NODES[0])], 10 * MS, is_solo=False) is None
 
 
 def config_of(count: int) -> Config:
@@ -201,7 +233,7 @@ def view_of(mbit: float, count: int = 3) -> View:
 def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
     mbit: float, chosen: NodeId | None
 ) -> None:
-    config, ahead = config_of(3), Ahead(rounds=10, state_bytes=2**30)
+    config, ahead = config_of(3), RemainingWork(rounds=10, state_bytes=2**30)
     idle = next_view(view_of(mbit), config, ViewDelta(), Traffic())
     origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, is_origin=True)
     delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
@@ -215,9 +247,9 @@ def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones(
     assert fast.alone is None
     assert preferred_root(fast) == fast.root
     for view in (slow, fast):
-        ways = ways_of(view)
+        ways = estimate_modes(view)
         assert ways is not None
-        is_sooner = min(ways.alone_ns.values()) < ways.together_ns
+        is_sooner = min(ways.solo_ns.values()) < ways.active_ns
         assert is_sooner == (view.alone is not None)
 
 
@@ -279,24 +311,147 @@ def test_what_rounds_lost_without_a_member_is_forgotten_when_it_tells_its_speed(
 
 def test_rounds_are_not_shared_again_where_that_does_not_pay_before_the_end() -> None:
     known, members = speeds(100, 100, 100), NODES[:3]  # 10 ms a round
-    assert alone_after(NODES[0], members, known, TRAFFIC, 6 * MS, handing=[MS] * 3) is None
-    assert alone_after(NODES[0], members, known, TRAFFIC, 6 * MS, handing=[4 * MS] * 3) == NODES[0]
+    assert solo_after(NODES[0], members, known, TRAFFIC, 6 * MS, transfers=[MS] * 3) is None
+    assert solo_after(NODES[0], members, known, TRAFFIC, 6 * MS, transfers=[4 * MS] * 3) == NODES[0]
 
 
 @given(
     st.lists(st.integers(1, 10_000), min_size=1, max_size=4),
     st.integers(0, 10**9),
-    st.sampled_from([None, *NODES]),
+    st.sampled_from([None, *NODES[:4]]),
 )
 def test_the_same_figures_give_the_same_answer_again(
     unit_us: list[int], together: int, before: NodeId | None
 ) -> None:
     members = NODES[: len(unit_us)]
     known = speeds(*unit_us)
-    chosen = alone_after(before, members, known, TRAFFIC, together)
+    chosen = solo_after(before, members, known, TRAFFIC, together)
     assert chosen is None or chosen in members
-    assert alone_after(chosen, members, known, TRAFFIC, together) == chosen
+    assert solo_after(chosen, members, known, TRAFFIC, together) == chosen
 
 
 def test_plans_that_are_compared_are_never_left_for_one_node() -> None:
     assert Traffic(style=PlanStyle.RING).alone_units == 0
+
+
+# -- active sets ----------------------------------------------------------------------------------
+
+STANDBY_TRAFFIC = Traffic(nbytes=800_000, alone_units=400, fewer_units=400)
+UNIT_US = 1_000
+
+
+def cells(mbits: Sequence[float], latencies: Sequence[int] = ()) -> tuple[LinkCell, ...]:
+    """Return what is measured between nodes that send and receive at these rates."""
+    costs = [code_of_cost(round(2**20 * 8 * 1000 / mbit)) for mbit in mbits]
+    far = latencies or [0] * len(costs)
+    return tuple(
+        LinkCell(
+            NODES[one],
+            NODES[other],
+            Incarnation(1),
+            1,
+            max(far[one], far[other]),
+            max(costs[one], costs[other]),
+            costs[one] if one == other else -1,
+        )
+        for one in range(len(costs))
+        for other in range(len(costs))
+    )
+
+
+def view_on(
+    mbits: Sequence[float], latencies: Sequence[int] = (), traffic: Traffic = STANDBY_TRAFFIC
+) -> View:
+    """Return the view of a job's second round: links and speeds are known."""
+    config = config_of(len(mbits))
+    view = next_view(genesis_view(config), config, ViewDelta(cells(mbits, latencies)), traffic)
+    return next_view(view, config, reports_of(config.nodes), traffic)
+
+
+def reports_of(nodes: Sequence[NodeId], round_ms: int = 0) -> ViewDelta:
+    reports = (RoundReport(n, 10, 10 * UNIT_US, 0, 0, 0, 0, round_ms * 1000) for n in nodes)
+    return ViewDelta((), tuple(reports))
+
+
+def ways(view: View) -> ModeEstimates:
+    found = estimate_modes(view)
+    assert found is not None
+    return found
+
+
+def test_a_node_with_a_slow_link_rests_while_the_others_train() -> None:
+    view = view_on([1000, 1000, 1000, 10])
+    assert view.alone is None
+    assert view.resting == NODES[3:4]
+    found = ways(view)
+    assert 4 * found.active_ns < found.all_ns
+    assert 2 * found.active_ns < min(found.solo_ns.values())
+
+
+def test_a_node_that_is_far_away_rests_as_well() -> None:
+    assert view_on([1000] * 4, latencies=[0, 0, 0, 120]).resting == NODES[3:4]
+
+
+def test_nobody_rests_where_links_are_alike_or_sending_takes_little() -> None:
+    assert view_on([1000] * 4).group is None
+    assert view_on([20] * 4).group is None
+    much = msgspec.structs.replace(STANDBY_TRAFFIC, alone_units=40_000, fewer_units=40_000)
+    assert view_on([1000, 1000, 1000, 100], traffic=much).group is None
+
+
+def test_nobody_rests_whom_the_others_need_or_where_the_user_said_who_takes_part() -> None:
+    slow = [1000, 10, 10, 10]
+    assert view_on(slow).resting == ()
+    fixed = msgspec.structs.replace(STANDBY_TRAFFIC, alone_units=0, fewer_units=0)
+    assert view_on([1000, 1000, 1000, 10], traffic=fixed).resting == ()
+
+
+def test_those_who_train_have_a_plan_among_themselves_and_one_of_them_leads() -> None:
+    view = view_on([1000, 1000, 10, 1000])
+    awake = (*NODES[:2], NODES[3])
+    assert preferred_root(view) in awake
+    plan = make_plan(view, awake, 400, STANDBY_TRAFFIC.nbytes)
+    assert view.group is not None
+    assert plan.stripes == view.group.stripes
+    assert plan.predicted_ns < ways(view).active_ns
+    shown = view_in_force(view)
+    assert shown.members == awake
+    assert make_plan(shown, awake, 400, STANDBY_TRAFFIC.nbytes).stripes == plan.stripes
+
+
+def test_who_rests_comes_back_when_its_link_is_as_fast_as_the_others() -> None:
+    view = view_on([1000, 1000, 1000, 10])
+    config = config_of(4)
+    newer = tuple(
+        msgspec.structs.replace(cell, version=cell.version + 1) for cell in cells([1000] * 4)
+    )
+    view = next_view(view, config, ViewDelta(newer, reports_of(NODES[:3]).reports), STANDBY_TRAFFIC)
+    assert view.resting == ()
+
+
+def test_a_group_of_which_one_has_gone_is_chosen_anew() -> None:
+    view = view_on([1000, 1000, 1000, 1000, 10])
+    assert view.resting == NODES[4:5]
+    config = config_of(5)
+    smaller = config.changed(removed=config.ids[:1])
+    view = next_view(view, smaller, reports_of(NODES[1:4]), STANDBY_TRAFFIC)
+    assert view.members == NODES[1:5]
+    assert view.resting == NODES[4:5]
+
+
+@given(st.lists(st.sampled_from([5, 50, 500, 1000]), min_size=2, max_size=8), st.data())
+def test_who_trains_is_a_quorum_and_no_way_is_clearly_sooner(
+    mbits: list[int], data: st.DataObject
+) -> None:
+    view = view_on(mbits)
+    config = config_of(len(mbits))
+    working = [member.id for member in config.members if member.node not in view.resting]
+    assert config.is_quorum(working)
+    found = ways(view)
+    in_force = found.active_ns if view.alone is None else found.solo_ns[view.alone]
+    assert in_force <= 1.25 * min(found.active_ns, found.all_ns, *found.solo_ns.values())
+    # Whoever gets the view from another node has nothing kept with it, and must conclude the same.
+    copied = msgspec.structs.replace(view)
+    news = reports_of(config.nodes, data.draw(st.integers(1, 5_000)))
+    after = next_view(view, config, news, STANDBY_TRAFFIC)
+    assert after.digest() == next_view(copied, config, news, STANDBY_TRAFFIC).digest()

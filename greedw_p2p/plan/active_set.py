@@ -1,0 +1,168 @@
+"""Active sets: the members that take part in data-parallel rounds, and their round time.
+
+The other members are on standby. They take part in no round, and fetch the state periodically and
+at the end of the job. ``plan.mode`` chooses among the candidates.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final, TypeVar, cast
+
+from greedw_p2p.config import Config
+from greedw_p2p.ids import EntryIndex, NodeId
+from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.plan.choice import choose, predict
+from greedw_p2p.plan.costs.network import Network
+from greedw_p2p.plan.shares.allocation import grains_of, makespan_ns, of_grains, paces_of, split
+from greedw_p2p.plan.trees.stripes import even_stripes
+from greedw_p2p.plan.trees.tree import build_tree
+from greedw_p2p.view import Group, Speed, Stripe, Traffic, View
+
+GAP_PERCENT: Final = 25
+"""Members with link costs or latencies this close go on standby together or not at all."""
+
+WORK_MAX: Final = 25_000
+"""Limit on candidates times members squared: about 16 candidates for 40 members."""
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Links:
+    """The measured links among all members, and the entry since which each cost holds.
+
+    ``cache`` holds values derived from these costs. ``are_new`` is true if the costs just changed.
+    """
+
+    cells: tuple[LinkCell, ...]
+    since: tuple[EntryIndex, ...]
+    cache: dict[str, object]
+    are_new: bool = False
+
+    def cached(self, name: str, key: object, derive: Callable[[], _T]) -> _T:
+        """Return ``derive()``, computed again only when its other inputs, ``key``, change."""
+        known = cast("tuple[object, _T] | None", self.cache.get(name))
+        if known is None or known[0] != key:
+            known = self.cache[name] = key, derive()
+        return known[1]
+
+    def among(self, nodes: tuple[NodeId, ...]) -> Network:
+        """Return the network of an active set."""
+        return self.cached("active set", nodes, lambda: Network.of(nodes, self.cells, self.since))
+
+
+def links_of(view: View) -> Links:
+    """Return the links of a view, with the view's cache."""
+    return Links(view.links, view.since, view.derived)
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveSet:
+    """Members that can train data-parallel, with their stripes and all-reduce time."""
+
+    network: Network
+    stripes: tuple[Stripe, ...]
+    all_reduce_ns: int
+
+    @classmethod
+    def along(cls, stripes: tuple[Stripe, ...], network: Network, traffic: Traffic) -> "ActiveSet":
+        """Return the active set of a network that reduces along the given stripes."""
+        return cls(network, stripes, predict(stripes, network, traffic) if len(network) > 1 else 0)
+
+    @classmethod
+    def of(cls, group: Group, links: Links, traffic: Traffic) -> "ActiveSet":
+        """Return the active set that a view records, with its stripes revised if links changed."""
+        network, stripes = links.among(group.nodes), group.stripes
+        if links.are_new:
+            stripes = choose(network, traffic, stripes, group.root)
+        return cls.along(stripes, network, traffic)
+
+    @property
+    def nodes(self) -> tuple[NodeId, ...]:
+        """The members, sorted."""
+        return self.network.nodes
+
+    def planned_ns(self, speeds: Sequence[Speed], traffic: Traffic) -> int:
+        """Return the predicted round time if computation and all-reduce do not overlap."""
+        paces = paces_of(self.nodes, of_grains(tuple(speeds), traffic.grain))
+        grains = grains_of(traffic.units, traffic.grain)
+        return makespan_ns(paces, split(paces, grains, traffic.most_percent)) + self.all_reduce_ns
+
+    def round_ns(self, speeds: Sequence[Speed], traffic: Traffic, surplus_ns: int | None) -> int:
+        """Return the planned time plus the measured surplus; overlap hides only the all-reduce."""
+        return self.planned_ns(speeds, traffic) + max(surplus_ns or 0, -self.all_reduce_ns)
+
+    def with_best_stripes(self, traffic: Traffic) -> "ActiveSet":
+        """Return the same members with the result of a full search for stripes."""
+        return self.along(choose(self.network, traffic, ()), self.network, traffic)
+
+    def subsets(self, links: Links, traffic: Traffic) -> tuple["ActiveSet", ...]:
+        """Return subsets of all members that may be faster, each estimated with a single tree."""
+
+        def derive() -> tuple[ActiveSet, ...]:
+            found: list[ActiveSet] = []
+            candidates = list(dict.fromkeys(_candidate_ranks(self.network)))
+            for ranks in candidates[: WORK_MAX // len(self.nodes) ** 2]:
+                nodes = tuple(self.nodes[rank] for rank in ranks)
+                network = Network.of(nodes, links.cells, links.since)
+                tree = build_tree(network)
+                found.append(self.along(even_stripes([(tree, tree)]), network, traffic))
+            return tuple(found)
+
+        return links.cached("subsets", traffic, derive)
+
+
+def is_quorum(config: Config, nodes: Sequence[NodeId]) -> bool:
+    """Return whether all of the nodes are members and together form a quorum."""
+    members = [config.find(node) for node in nodes]
+    return None not in members and config.is_quorum(m.id for m in members if m is not None)
+
+
+def view_in_force(view: View) -> View:
+    """Return the view restricted to the active set."""
+    group = view.group
+    if group is None:
+        return view
+    there = frozenset(group.nodes)
+    links = [
+        (cell, entry)
+        for cell, entry in zip(view.links, view.since, strict=True)
+        if cell.writer in there and cell.peer in there
+    ]
+    speeds, basis, next_basis = (
+        tuple(speed for speed in known if speed.node in there)
+        for known in (view.speeds, view.basis, view.next_basis)
+    )
+    return View(
+        view.entry,
+        group.nodes,
+        tuple(cell for cell, _ in links),
+        tuple(entry for _, entry in links),
+        speeds,
+        basis,
+        next_basis,
+        view.traffic,
+        group.stripes,
+        view.alone,
+        view.surplus_ns,
+    )
+
+
+def _candidate_ranks(network: Network) -> Iterator[tuple[int, ...]]:
+    """Yield subsets by rank: without the slowest links, without the farthest members, one site."""
+    count = len(network)
+    yield from _without_highest(network.cost)
+    yield from _without_highest([sorted(row)[count // 2] for row in network.hop_rows])
+    if network.cuts.count > 1:
+        yield from (tuple(sorted(site)) for site in network.cuts.members if 2 * len(site) >= count)
+
+
+def _without_highest(values: Sequence[int]) -> list[tuple[int, ...]]:
+    """Return the ranks below each gap in the sorted values, if they are at least half of all."""
+    order = sorted(range(len(values)), key=lambda rank: (values[rank], rank))
+    return [
+        tuple(sorted(order[:stay]))
+        for stay, (last, first_out) in enumerate(pairwise(order), start=1)
+        if 2 * stay >= len(order) and values[first_out] * 100 > values[last] * (100 + GAP_PERCENT)
+    ]

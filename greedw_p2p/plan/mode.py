@@ -1,0 +1,411 @@
+"""Choose the execution mode: data-parallel, data-parallel with standby members, or single-node.
+
+In single-node mode one member trains solo segments of many rounds, and the others replicate the
+resulting state. Every node derives the same choice from the log, so all costs are integers and all
+ties break by node id.
+
+**Cost.** The cost of a mode is its time per round. Any mode but the current one also pays for the
+state transfers that a switch causes, spread over the job's remaining rounds: one from the current
+solo trainer and one from the new one.
+
+**Hysteresis.** The cheapest mode replaces the current one when both conditions hold:
+
+1. It is cheaper by a margin, which grows with the uncertainty of the estimates (``select``).
+2. Consecutive entries have lost as much time against it as a switch costs. ``View.lost_percent``
+   is that progress. It takes two to eight entries, so one late round changes nothing.
+
+The second condition filters timing noise. It is waived when the cause is not noise: a job starts,
+the solo trainer is paused or gone, a member reports outside a segment (a newcomer's speed, a CPU
+throttle), or the plan itself loses the cost of a switch in every round. It is also waived between
+active sets, where a switch only changes the plan.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import median_low
+from typing import Final
+
+import msgspec
+
+from greedw_p2p.config import Config
+from greedw_p2p.ids import NodeId
+from greedw_p2p.limits import MIB
+from greedw_p2p.plan.active_set import ActiveSet, Links, is_quorum, links_of
+from greedw_p2p.plan.costs.network import network_of
+from greedw_p2p.plan.followers import state_transfer_costs
+from greedw_p2p.plan.shares.allocation import PAUSED, grains_of, of_grains, paces_of
+from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
+from greedw_p2p.view import Group, RoundReport, Speed, Traffic, View
+
+MARGIN_PERCENT: Final = 10
+"""Speedup that a mode needs to replace the current one. Predictions are rough."""
+
+MEASURED_MARGIN_PERCENT: Final = 3
+"""Margin for a solo trainer against measured data-parallel rounds. It is small because more
+machines must not be slower than one."""
+
+SOLO_MARGIN_PERCENT: Final = 25
+"""Margin between two solo trainers. Only the current one reports an up-to-date speed."""
+
+SOLO_SWITCH_PERCENT: Final = 150
+"""Cost of replacing a solo trainer, in percent of a segment. The state transfer takes up to half a
+segment, and so does switching back."""
+
+PARALLEL_SWITCH_NS: Final = 160_000_000
+"""Cost of leaving data-parallel mode: 8 % of the shortest segment, the least time to return."""
+
+LOSING_ENTRIES_MAX: Final = 8
+"""Number of consecutive losing entries that end a mode, however little each one loses."""
+
+SURPLUS_DECAY_SEGMENTS: Final = 32
+"""Time constant with which the measured surplus of data-parallel rounds decays in single-node
+mode. The decay makes the cluster retry data-parallel mode occasionally."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mode:
+    """An execution mode; the default is data-parallel with all members."""
+
+    is_local_sgd: bool = False
+    solo: NodeId | None = None
+    """The solo trainer in single-node mode."""
+
+    standby: tuple[NodeId, ...] = ()
+    """The members outside the active set, sorted."""
+
+
+@dataclass(frozen=True, slots=True)
+class RemainingWork:
+    """The rounds that a running job has left, and the size of its state."""
+
+    rounds: int
+    state_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModeState:
+    """The fields of a ``View`` that ``next_mode`` decides."""
+
+    solo: NodeId | None = None
+    surplus_ns: int | None = None
+    group: Group | None = None
+    sustained_percent: int = 0
+    lost_percent: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ModeEstimates:
+    """Time per round for each possible solo trainer, for the active set, and for all members."""
+
+    solo_ns: dict[NodeId, int]
+    active_ns: int
+    all_ns: int
+
+
+# -- the comparison -------------------------------------------------------------------------------
+
+
+def mode_costs(
+    current: Mode, round_ns: Mapping[Mode, int], transfer_ns: Mapping[NodeId | None, int]
+) -> dict[Mode, int]:
+    """Return the cost of each mode, from its round time and the state transfer costs per round."""
+    leaving_ns = transfer_ns.get(current.solo, 0)
+    return {
+        mode: ns if mode == current else ns + leaving_ns + transfer_ns.get(mode.solo, 0)
+        for mode, ns in round_ns.items()
+    }
+
+
+def select(
+    current: Mode | None,
+    costs: Mapping[Mode, int],
+    send_costs: Mapping[NodeId | None, tuple[int, int]] | None = None,
+    *,
+    is_measured: bool = False,
+) -> Mode:
+    """Return the cheapest mode if it beats the current one by the margin, else the current one.
+
+    Ties go to data-parallel mode, then to the larger active set, then to the lower node id.
+
+    Args:
+        current: the mode in force. If it has no cost, it cannot continue and needs no margin.
+        costs: the cost of each candidate.
+        send_costs: each member's state transfer cost and upload cost. Of solo trainers within
+            ``MARGIN_PERCENT`` of the cheapest, the best sender wins: the others fetch its state.
+        is_measured: whether the cost of data-parallel mode comes from measured rounds.
+    """
+
+    def beats_current(mode: Mode) -> bool:
+        if current is None or current not in costs:
+            return True
+        margin = MARGIN_PERCENT
+        if mode.solo is not None and current.solo is not None:
+            margin = SOLO_MARGIN_PERCENT
+        elif mode.solo is not None and is_measured:
+            margin = MEASURED_MARGIN_PERCENT
+        return _is_faster(costs[mode], costs[current], margin)
+
+    ranked = sorted(
+        costs, key=lambda m: (costs[m], m.is_local_sgd, m.solo or "", len(m.standby), m.standby)
+    )
+    best = ranked[0]
+    if current is not None and not beats_current(best):
+        return current
+    if best.solo is None or not send_costs:
+        return best
+    close = (m for m in ranked if m.solo is not None and not _is_faster(costs[best], costs[m]))
+    return min(filter(beats_current, close), key=lambda mode: send_costs[mode.solo])
+
+
+def _is_faster(new_ns: int, old_ns: int, margin_percent: int = MARGIN_PERCENT) -> bool:
+    return new_ns * (100 + margin_percent) < old_ns * 100
+
+
+# -- the decision after an entry ------------------------------------------------------------------
+
+
+def next_mode(
+    view: View | None,
+    config: Config,
+    everybody: ActiveSet,
+    links: Links,
+    speeds: tuple[Speed, ...],
+    reports: Sequence[RoundReport],
+    traffic: Traffic,
+    remaining: RemainingWork | None,
+) -> ModeState:
+    """Return the execution mode after an entry.
+
+    Args:
+        view: the view before the entry; None if the entry starts the job.
+        config: the members after the entry.
+        everybody: the active set of all members.
+        links: the links among all members.
+        speeds: the members' speeds, including the entry's reports.
+        reports: the entry's reports.
+        traffic: the size of a round, and which modes the job permits.
+        remaining: what is left of the job; None ignores state transfers.
+    """
+    solo, surplus_ns, group, percent, lost = None, None, None, 0, 0
+    if view is not None:
+        solo, surplus_ns, group = view.alone, view.surplus_ns, view.group
+        percent, lost = view.sustained_percent, view.lost_percent
+        if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
+            surplus_ns = None  # the predictions counted on a member that took no part
+        if solo is not None:
+            percent = percent or _sustained_percent(view.speeds, speeds, traffic.alone_units)
+    if view is None or solo is not None:  # otherwise all members have just been measured
+        speeds = _sustained(speeds, percent)
+
+    active = everybody
+    if group is not None and group.nodes != everybody.nodes and is_quorum(config, group.nodes):
+        active = ActiveSet.of(group, links, traffic)
+    planned_ns = active.planned_ns(speeds, traffic)
+    surplus_ns = next_surplus(surplus_ns, reports, planned_ns, is_solo=solo is not None)
+    if traffic.fewer_units:
+        active = _next_active_set(active, everybody, config, links, speeds, traffic, surplus_ns)
+    group = None if active is everybody else Group(active.nodes, active.stripes)
+    state = ModeState(solo, surplus_ns, group, percent)
+    if len(everybody.nodes) == 1:
+        return replace(state, solo=everybody.nodes[0] if traffic.alone_units else None)
+
+    # The best active set represents data-parallel mode against the solo trainers.
+    current, network = Mode(solo=solo), everybody.network
+    round_ns = {Mode(solo=n): ns for n, ns in solo_times(network.nodes, speeds, traffic).items()}
+    round_ns[Mode()] = active.round_ns(speeds, traffic, surplus_ns)
+    transfer_ns = _transfer_ns(everybody, config, links, remaining, reports)
+    costs = mode_costs(current, round_ns, transfer_ns)
+    send_costs: dict[NodeId | None, tuple[int, int]] = {
+        node: (transfer_ns.get(node, 0), upload)
+        for node, upload in zip(network.nodes, network.upload, strict=True)
+    }
+    is_measured = surplus_ns is not None
+    best = select(current, costs, send_costs, is_measured=is_measured)
+    if view is None or current not in costs or len(costs) == 1:
+        return replace(state, solo=best.solo)
+
+    rival_ns = min(ns for mode, ns in costs.items() if mode != current)
+    if solo is None:
+        planned_ns = active.planned_ns(speeds, traffic)
+        latest_ns, switch_ns = _measured_ns(reports) or planned_ns, PARALLEL_SWITCH_NS
+        is_certain = planned_ns - rival_ns >= switch_ns
+    else:
+        latest_ns = costs[current]
+        switch_ns = latest_ns * SOLO_SWITCH_PERCENT // 100
+        is_certain = not all(report.lone_rounds for report in reports)
+    if any(report.units for report in reports):
+        has_lost = select(current, costs | {current: latest_ns}, is_measured=is_measured) != current
+        lost = lost + _loss_percent(latest_ns - rival_ns, switch_ns) if has_lost else 0
+    if best != current and (is_certain or lost >= 100):
+        return replace(state, solo=best.solo)
+    return replace(state, lost_percent=min(lost, 100))
+
+
+def _loss_percent(loss_ns: int, switch_ns: int) -> int:
+    """Return an entry's loss in percent of the cost of a switch, rounded up; half at most."""
+    return min(max(-(-100 * loss_ns // switch_ns), -(-100 // LOSING_ENTRIES_MAX)), 100 // 2)
+
+
+def _next_active_set(
+    active: ActiveSet,
+    everybody: ActiveSet,
+    config: Config,
+    links: Links,
+    speeds: Sequence[Speed],
+    traffic: Traffic,
+    surplus_ns: int | None,
+) -> ActiveSet:
+    """Return the active set for data-parallel rounds. It is always a quorum."""
+    candidates = [everybody]
+    now_ns = active.round_ns(speeds, traffic, surplus_ns)
+    # Fewer members compute no faster, so they can save the all-reduce at most.
+    if speeds and _is_faster(now_ns - active.all_reduce_ns, now_ns):
+        candidates += (s for s in everybody.subsets(links, traffic) if is_quorum(config, s.nodes))
+
+    def mode_of(members: ActiveSet) -> Mode:
+        return Mode(standby=tuple(sorted(set(everybody.nodes).difference(members.nodes))))
+
+    sets = {mode_of(each): each for each in (*candidates, active)}
+    costs = {mode: each.round_ns(speeds, traffic, surplus_ns) for mode, each in sets.items()}
+    best = sets[select(mode_of(active), costs)]
+    return best if best is active or best is everybody else best.with_best_stripes(traffic)
+
+
+def _transfer_ns(
+    everybody: ActiveSet,
+    config: Config,
+    links: Links,
+    remaining: RemainingWork | None,
+    reports: Sequence[RoundReport],
+) -> dict[NodeId | None, int]:
+    """Return each member's state transfer cost per remaining round.
+
+    It is zero for the node that submits a job: the user gets the result there without a transfer.
+    """
+    if remaining is None:
+        return {}
+    network, oldest = everybody.network, config.nodes[0]
+    ns_per_mib = links.cached("transfers", oldest, lambda: state_transfer_costs(network, oldest))
+    nbytes = remaining.state_bytes // max(remaining.rounds, 1)
+    origins = {report.node for report in reports if report.is_origin}
+    return {node: ns * nbytes // MIB for node, ns in ns_per_mib.items() if node not in origins}
+
+
+# -- estimates ------------------------------------------------------------------------------------
+
+
+def estimate_modes(view: View, local_units: int = 0) -> ModeEstimates | None:
+    """Return the round time of each mode; None if the job has no choice or no speed is known.
+
+    Local SGD always uses all members. Pass its samples per round as ``local_units`` to compare it
+    with single-node mode for display.
+    """
+    traffic, speeds = view.traffic, view.speeds
+    if view.alone is not None:
+        speeds = _sustained(speeds, view.sustained_percent)
+    if local_units:
+        traffic = msgspec.structs.replace(traffic, alone_units=local_units)
+    if not traffic.units or not speeds:
+        return None
+    everybody = active = ActiveSet.along(view.stripes, network_of(view), traffic)
+    if view.group is not None:
+        active = ActiveSet.of(view.group, links_of(view), traffic)
+    return ModeEstimates(
+        solo_times(view.members, speeds, traffic),
+        active.round_ns(speeds, traffic, view.surplus_ns),
+        everybody.round_ns(speeds, traffic, view.surplus_ns),
+    )
+
+
+def trains_solo(view: View, leader: NodeId) -> bool:
+    """Return whether the leader trains solo segments.
+
+    A leader that stands in for a failed solo trainer does so only if it beats the active set.
+    """
+    if view.alone is None:
+        return False
+    found = None if view.alone == leader else estimate_modes(view)
+    return found is None or found.solo_ns.get(leader, found.active_ns) < found.active_ns
+
+
+def substitutes(view: View, node: NodeId) -> list[NodeId]:
+    """Return the members that beat ``node`` as a stand-in for the solo trainer, fastest first."""
+    if view.alone is None:
+        return []
+    times = solo_times(view.members, _sustained(view.speeds, view.sustained_percent), view.traffic)
+    ranked = sorted(times, key=lambda other: (times[other], other))
+    if node not in times:
+        return ranked
+    return [other for other in ranked if _is_faster(times[other], times[node], SOLO_MARGIN_PERCENT)]
+
+
+def solo_times(
+    members: Sequence[NodeId], speeds: Iterable[Speed], traffic: Traffic
+) -> dict[NodeId, int]:
+    """Return the round time of each possible solo trainer: its speed is known, it is not paused."""
+    if not traffic.alone_units:
+        return {}
+    known = {speed.node: speed for speed in speeds}
+    grains = grains_of(traffic.alone_units, traffic.grain)
+    paces = paces_of(members, of_grains(tuple(known.values()), traffic.grain))
+    return {
+        node: fixed + grains * unit
+        for node, (fixed, unit) in zip(members, paces, strict=True)
+        if node in known and (fixed, unit) != PAUSED
+    }
+
+
+def next_surplus(
+    before: int | None, reports: Sequence[RoundReport], planned_ns: int, *, is_solo: bool
+) -> int | None:
+    """Return the EWMA of the time that data-parallel rounds take beyond ``planned_ns``.
+
+    It is None until a round is measured, and negative if computation overlaps the all-reduce. A
+    job's first round is late for many reasons, so it counts as twice the planned time at most.
+    """
+    if is_solo:
+        return None if before is None else before - before // SURPLUS_DECAY_SEGMENTS
+    measured_ns = _measured_ns(reports)
+    if not measured_ns:
+        return before
+    now = measured_ns - planned_ns
+    if before is None:
+        before, now = 0, min(now, planned_ns)
+    return before + (now - before) // (4 if now > before else 2)
+
+
+def _measured_ns(reports: Sequence[RoundReport]) -> int:
+    """Return the median reported duration of the latest data-parallel round, or 0."""
+    took_us = [report.round_us for report in reports if report.round_us]
+    return median_low(took_us) * 1_000 if took_us else 0
+
+
+def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: int) -> int:
+    """Return the round time of a job's first segment in percent of its prediction, or 0.
+
+    Run-queue wait is excluded because it says nothing about the other members.
+    """
+    was = {speed.node: speed.core_fixed_ns + units * speed.core_ns for speed in before}
+    for speed in speeds:
+        if speed.least_ns and was.get(speed.node):
+            percent = 100 * (speed.core_fixed_ns + units * speed.core_ns) // was[speed.node]
+            return min(max(percent, 100), SUSTAINED_PERCENT_MAX)
+    return 0
+
+
+def _sustained(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
+    """Return the speeds that the members would sustain in solo segments.
+
+    A member that was only timed briefly, with warm caches, is scaled by ``percent``. Each speed
+    uses the member's own run-queue wait. The speeds for shares average over similar members, which
+    would make an idle member look as loaded as the solo trainer.
+    """
+    found: list[Speed] = []
+    for speed in speeds:
+        own_percent = percent if percent and speed.is_new and not speed.least_ns else 100
+        unit_ns, fixed_ns = (
+            ns * (1_000_000 + speed.crowding) * own_percent // 100_000_000
+            for ns in (speed.core_ns, speed.core_fixed_ns)
+        )
+        found.append(msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns))
+    return tuple(found)
