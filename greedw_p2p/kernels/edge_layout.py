@@ -1,22 +1,22 @@
-"""How a line of a file of edges is laid out, as ``edge_text.py`` is told it.
+"""The line layout of an edge list, as passed to the parser in ``edge_text.py``.
 
-This compiles nothing, so that commands can look at the head of a file at once.
+This module compiles no kernels, so commands can detect a file's format without that delay.
 """
 
 from typing import Final, NamedTuple
 
 ID_MAX: Final = 2**63 - 1
-"""The largest number that a node can have."""
+"""The largest valid node id."""
 
 NOTHING: Final = -1
-"""There is no such byte."""
+"""Marks a special character that the format does not use."""
 
 
 class LineLayout(NamedTuple):
-    """Where things are in a line, and bytes that are no part of them; of each there may be none.
+    """The column indices and special characters of a line. A character may be ``NOTHING``.
 
-    Without a ``separator``, any number of blanks and tabs stands between two fields. ``quote`` may
-    stand around a field, ``point`` before decimals, ``group`` before every three digits.
+    Without a ``separator``, any run of spaces and tabs separates fields. ``quote`` may enclose a
+    field, ``point`` is the decimal point, and ``group`` is the thousands separator.
     """
 
     source: int = 0

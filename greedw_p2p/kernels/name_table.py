@@ -1,6 +1,9 @@
-"""Numbers for names, in the order in which they come: millions of them, most seen before.
+"""Compiled hash table that interns node names, assigning ids in order of first occurrence.
 
-A dictionary of Python takes some five times as long: each name becomes an object first.
+An edge list has millions of names, most of them repeats, and a Python ``dict`` needs an object for
+each. On 2 million edges, reading with ``numpy.loadtxt``, ``csv`` and a ``dict`` takes about 1.4 to
+1.5 times as long as with this table and ``edge_text.py``. In addition, ``loadtxt`` rounds 17-digit
+weights differently, which would change graph digests.
 """
 
 from itertools import pairwise
@@ -17,16 +20,16 @@ ElementT = TypeVar("ElementT", bound=np.generic)
 
 _NAMES: Final = 1024
 _LETTERS: Final = 16 * _NAMES
-"""There is room for so many at first."""
+"""Initial capacities, in names and in bytes."""
 
 _FREE: Final = -1
 _SEED: Final = -3750763034362895579
 _FACTOR: Final = 1099511628211
-"""FNV-1a, in the whole numbers of 64 bits that have a sign."""
+"""The offset basis and prime of 64-bit FNV-1a, as signed integers."""
 
 
 def _place(slots: Numbers, hashes: Numbers, number: int) -> None:
-    """Note a name that is not there yet where its hash belongs."""
+    """Insert the id of a name that is not in the table yet, using linear probing."""
     at = hashes[number] & (slots.shape[0] - 1)
     while slots[at] != _FREE:
         at = (at + 1) & (slots.shape[0] - 1)
@@ -54,7 +57,7 @@ def _number_names(
     letters: NDArray[np.uint8],
     count: int,
 ) -> tuple[int, int]:
-    """Number names as long as there is room; return how many rows are done, and names known."""
+    """Intern names until the table is full; return the rows processed and the name count."""
     for row in range(ends.shape[0]):
         size = stops[row, 0] - ends[row, 0] + stops[row, 1] - ends[row, 1]
         if count + 2 > hashes.shape[0] or begins[count] + size > letters.shape[0]:
@@ -64,7 +67,7 @@ def _number_names(
             value = np.int64(_SEED)
             for i in range(first, stop):
                 value = (value ^ np.int64(text[i])) * _FACTOR
-            value ^= value >> 32  # the table looks at the lowest bits, which few letters reach
+            value ^= value >> 32  # the slot index uses the low bits, which FNV mixes poorly
             at = value & (slots.shape[0] - 1)
             while slots[at] != _FREE:
                 number = slots[at]
@@ -91,23 +94,23 @@ _compiled_number_names = compiled(_number_names)
 
 
 class NameTable:
-    """Names that were seen, each with its number."""
+    """A growable mapping from names to consecutive integer ids."""
 
     def __init__(self) -> None:
         self._count = 0
-        # Twice as many slots as names, so that most are found where they are looked for first.
+        # A load factor of at most 0.5, so that most lookups succeed on the first probe.
         self._slots = np.full(2 * _NAMES, _FREE, np.int64)
         self._hashes = np.empty(_NAMES, np.int64)
         self._begins = np.zeros(_NAMES + 1, np.int64)
         self._letters = np.empty(_LETTERS, np.uint8)
 
     def number(self, text: Text, ends: Numbers, stops: Numbers) -> None:
-        """Put the numbers of names in the place of where they begin in a text.
+        """Intern names, replacing their start offsets in ``ends`` with their ids.
 
         Args:
-            text: where the names are.
-            ends: shape (n, 2), where each name begins; overwritten.
-            stops: like ``ends``, where each name stops.
+            text: the bytes that contain the names.
+            ends: shape (n, 2), the start offset of each name; overwritten.
+            stops: shape (n, 2), the end offset of each name.
         """
         assert ends.shape == stops.shape
         done = 0
@@ -121,13 +124,13 @@ class NameTable:
                 self._grow(int((stops[done] - ends[done]).sum()))
 
     def names(self) -> list[bytes]:
-        """Return all names by their numbers."""
+        """Return all names, indexed by id."""
         begins = self._begins[: self._count + 1].tolist()
         letters = self._letters[: begins[-1]].tobytes()
         return [letters[first:stop] for first, stop in pairwise(begins)]
 
     def _grow(self, letters: int) -> None:
-        """Make room for further names, and at least for so many letters."""
+        """Grow the table to fit two more names with a total of ``letters`` bytes."""
         used = int(self._begins[self._count])
         if used + letters > len(self._letters):
             self._letters = _grown(self._letters, used, 2 * (used + letters))

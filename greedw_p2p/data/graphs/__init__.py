@@ -1,1 +1,1 @@
-"""Graphs: files of edges, and the names of their nodes."""
+"""Readers for graph data: edge lists and node names."""

@@ -1,4 +1,4 @@
-"""Which columns of a table hold the two nodes of an edge and its weight."""
+"""Detect the source, target and weight columns of an edge list from a sample of rows."""
 
 import re
 from collections import Counter
@@ -46,7 +46,7 @@ _PAIRS: Final = (
     ("origen", "destino"),
     ("origem", "destino"),
 )
-"""What the columns of the two nodes are called, but for case, signs, and a node or an id in it."""
+"""Known (source, target) header names, ignoring case, punctuation and affixes such as "id"."""
 
 _OF_NODES: Final = re.compile(r"(?:node|vertex|id|name|label)+$|^(?:node|vertex|id)(?=[a-z]{2})")
 _WEIGHTS: Final = frozenset(
@@ -60,15 +60,15 @@ _REMARK: Final = re.compile(r"\s+(?:#|//).*$")
 
 _SHOWN_CHARS: Final = 40
 _TITLE_ROWS: Final = 10
-"""Among so many rows the names of the columns are looked for: some tables have a title above."""
+"""Number of leading rows searched for the header, which may follow a title."""
 
 _TIMES_FROM: Final = 10**8
-"""Whole numbers from here on, in a column without a name, are times in seconds, not weights."""
+"""Values from which a column not named as a weight is taken for Unix timestamps."""
 
 
 @dataclass(frozen=True, slots=True)
 class EdgeColumns:
-    """The columns of a table of edges, and what else its rows tell."""
+    """The detected columns of an edge list, and other properties inferred from its rows."""
 
     table: EdgeTable
     source: int = 0
@@ -86,7 +86,7 @@ class EdgeColumns:
 
 @dataclass(frozen=True, slots=True)
 class _Body:
-    """A table without its heading; ``names`` are those of its columns, where it has any."""
+    """A table without its header rows. ``names`` holds the column names, if there are any."""
 
     table: EdgeTable
     names: Sequence[str] = ()
@@ -97,10 +97,10 @@ class _Body:
     notes: tuple[str, ...] = ()
 
     def share_of_numbers(self, numerals: Numerals) -> float:
-        """Return how many rows have two nodes with numbers, as a part of all."""
+        """Return the fraction of rows in which both source and target are numeric ids."""
         ends = [self.table.column(self.source), self.table.column(self.target)]
         if numerals.group:
-            # A node and two neighbours, 1<TAB>200,300, have a comma on one side alone.
+            # Thousands separators in only one column suggest an adjacency list: 1<TAB>200,300.
             grouped = {any(numerals.group in field for field in column) for column in ends}
             if len(grouped) == 2:
                 return 0.0
@@ -110,10 +110,10 @@ class _Body:
 
 
 def columns_of(name: str, rows: Sequence[str], comments: Sequence[str]) -> EdgeColumns:
-    """Find the columns of some rows, the first ones of a file; comments stood before them.
+    """Detect the columns from a file's first rows and the comments that precede them.
 
     Raises:
-        DataSetError: naming the file and the cause, if the rows are no edges.
+        DataSetError: the rows are not an edge list. The message names the file and the cause.
     """
     entries = [match for row in rows if (match := _DICTIONARY.search(row))]
     keys = {entry[1] if (entry := _WEIGHT_ENTRY.search(one[0])) else "" for one in entries}
@@ -122,12 +122,12 @@ def columns_of(name: str, rows: Sequence[str], comments: Sequence[str]) -> EdgeC
     plain = [_REMARK.sub("", row) for row in rows]
     few = rows if len(rows) <= _TITLE_ROWS else ()
     if few and any(_heading(table_of(few, one).rows)[0] == len(few) for one in SEPARATORS):
-        return EdgeColumns(table_of(rows, BLANKS), heading_rows=len(rows))  # and no edge
+        return EdgeColumns(table_of(rows, BLANKS), heading_rows=len(rows))  # header only
     found = _with_numbers(name, plain, comments) or _with_names(name, rows, comments)
     if found is None:
         if is_adjacency_list(plain):
             raise adjacency_list(name)
-        return EdgeColumns(table_of(rows, BLANKS))  # the reader will name the line that is no edge
+        return EdgeColumns(table_of(rows, BLANKS))  # the reader reports the invalid line
     columns = _with_direction(name, found)
     return replace(columns, weight_key=key, has_weights=True) if key else columns
 
@@ -136,14 +136,14 @@ def columns_of(name: str, rows: Sequence[str], comments: Sequence[str]) -> EdgeC
 
 
 def _with_numbers(name: str, rows: Sequence[str], comments: Sequence[str]) -> EdgeColumns | None:
-    """Return the columns if most rows have two nodes with numbers; None if they do not."""
+    """Return the columns if most rows have two numeric node ids, otherwise None."""
     best, chosen = 0.0, None
     for separator in _separators(rows):
         body = _body_of(table_of(rows, separator), comments)
         for numerals in NUMERALS:
             found = body.share_of_numbers(numerals)
             weights = _weight_of(body, numerals)
-            # Between two ways to read the nodes, the one that reads the weights as well is right.
+            # If two number formats parse the ids, prefer the one that also parses the weights.
             score = found + (0.1 * found if weights[1] else 0.0)
             if found > 0.5 and score > best + 1e-9:
                 best, chosen = score, (body, numerals, found, weights)
@@ -159,7 +159,7 @@ def _with_numbers(name: str, rows: Sequence[str], comments: Sequence[str]) -> Ed
     if (wrong and is_adjacency_list(rows)) or (not body.names and has_neighbours(body.table.rows)):
         raise adjacency_list(name)
     if wrong >= max(3, count / 20):
-        return None  # some nodes have numbers for names
+        return None  # the nodes have names, some of which are numeric
     notes = body.notes
     if numerals.group:
         for place in (body.source, weight):
@@ -182,7 +182,7 @@ def _with_numbers(name: str, rows: Sequence[str], comments: Sequence[str]) -> Ed
 
 
 def _with_names(name: str, rows: Sequence[str], comments: Sequence[str]) -> EdgeColumns | None:
-    """Return the columns if all rows have two nodes with names; None if they do not."""
+    """Return the columns if the rows have two node names each, otherwise None."""
     for separator in (*SEPARATORS[1:-1], BLANKS):
         body = _body_of(table_of(rows, separator), comments)
         table = body.table
@@ -191,7 +191,8 @@ def _with_names(name: str, rows: Sequence[str], comments: Sequence[str]) -> Edge
         pairs = zip(table.rows, *ends, strict=True)
         right = [len(row) == width and bool(one and other) for row, one, other in pairs]
         wrong = right.count(False)
-        # The reader will name a line that lacks a node. A name of two words it would not notice.
+        # Tolerate up to two irregular rows, since the reader reports a missing node. Tolerate none
+        # with whitespace separators: the reader would silently split a two-word name.
         if width < 2 or 2 * wrong >= len(right) or wrong > (0 if separator == BLANKS else 2):
             continue
         if max(table.widths) > width and is_adjacency_list(rows[body.heading_rows :]):
@@ -199,9 +200,12 @@ def _with_names(name: str, rows: Sequence[str], comments: Sequence[str]) -> Edge
         numbers = [share(map(is_like_a_number, column)) for column in ends]
         if sorted(numbers) == [0.0, 1.0] and len(table.rows) > 1:
             raise DataSetError(
-                f"{name} has numbers in one column and names in the other: a table of names, or a"
-                " bipartite graph, not a list of edges",
-                hint="each line holds an edge, from one node to another, both of the same kind",
+                f"{name} has numbers in one column and names in the other: it is a table of names "
+                "or a bipartite graph, not a list of edges",
+                hint=(
+                    "each line must hold a source and a target node, either both numbers or both "
+                    "names"
+                ),
             )
         weight, has_weights = _weight_of(body, NUMERALS[0])
         numerals = NUMERALS[0]
@@ -209,9 +213,9 @@ def _with_names(name: str, rows: Sequence[str], comments: Sequence[str]) -> Edge
             numerals, has_weights = NUMERALS[-1], True
         notes = (*body.notes, "nodes have names")
         if not body.names:
-            # Shown, so that a heading that nobody knows is not taken for an edge in silence.
+            # Report the first edge, so that the user notices if it is an unrecognized header.
             first = " to ".join(repr(column[0][:_SHOWN_CHARS]) for column in ends)
-            notes = (*body.notes, f"nodes have names; the first edge leads from {first}")
+            notes = (*body.notes, f"nodes have names; the first edge is from {first}")
         return EdgeColumns(
             table,
             body.source,
@@ -227,23 +231,26 @@ def _with_names(name: str, rows: Sequence[str], comments: Sequence[str]) -> Edge
 
 
 def _separators(rows: Sequence[str]) -> Sequence[str]:
-    """Return what may separate fields, likely ones first: 1 000<TAB>2 000 has two, not four."""
+    """Return the candidate separators, most likely first.
+
+    Whitespace is excluded if spaces group thousands: 1 000<TAB>2 000 has two fields, not four.
+    """
     spaced = re.compile(r"\s*\d{1,3}(?: \d{3})+\s*\t\s*\d{1,3}(?: \d{3})+\s*(?:\t.*)?")
     is_spaced = 2 * sum(bool(spaced.fullmatch(row)) for row in rows) >= len(rows)
     return SEPARATORS[1:] if is_spaced else SEPARATORS
 
 
-# -- headings and the numbers of rows ------------------------------------------------------------
+# -- headers and row numbers ---------------------------------------------------------------------
 
 
 def _body_of(table: EdgeTable, comments: Sequence[str]) -> _Body:
-    """Take off what is no edge before the first one, and find the two nodes."""
+    """Strip the rows before the first edge, and locate the source and target columns."""
     rows = table.rows
     heading_rows, names = _heading(rows)
     body = EdgeTable(table.separator, table.quote, rows[heading_rows:])
     width = max(map(len, body.rows), default=0)
     if names and len(names) == width - 1:
-        names = ["", *names]  # as R writes it, whose rows have names
+        names = ["", *names]  # R writes no header for the column of row names
     if not names:
         names = _heading_in(comments, width, table)
     body_of = _Body(body, names, heading_rows=heading_rows)
@@ -260,21 +267,21 @@ def _body_of(table: EdgeTable, comments: Sequence[str]) -> _Body:
             table=EdgeTable(table.separator, table.quote, rows[1:]),
             heading_rows=1,
             announced=int(rows[0][2]),
-            notes=("the first line tells sizes, and is no edge",),
+            notes=("the first line holds the matrix size and is skipped",),
         )
     return _without_row_numbers(body_of)
 
 
 def _heading(rows: Sequence[Row]) -> tuple[int, Row]:
-    """Return how many rows stand before the first edge, and the names that the last of them has."""
+    """Return the number of rows before the first edge, and the column names, if any."""
     for place, row in enumerate(rows[:_TITLE_ROWS]):
         if (ends := _ends_by(row)) is not None:
-            # What occurs again is no name of a column, but of a node: node1 node2, node2 node3.
+            # A name that recurs in later rows is a node, not a column: node1 node2, node2 node3.
             later = {field for other in rows[place + 1 :] for field in other}
             return (0, []) if later & {row[end] for end in ends} else (place + 1, row)
     first, others = rows[0], rows[1:]
     if first[0] == "" and first[1:] == [str(number) for number in range(len(first) - 1)]:
-        return 1, first  # as pandas writes a table whose columns have no names
+        return 1, first  # pandas' header for unnamed columns
     if any(map(is_like_a_number, first)) or not any(first):
         return 0, []
     columns = zip(*(row[: len(first)] for row in others if len(row) >= len(first)), strict=False)
@@ -283,7 +290,7 @@ def _heading(rows: Sequence[Row]) -> tuple[int, Row]:
 
 
 def _heading_in(comments: Sequence[str], width: int, table: EdgeTable) -> Row:
-    """Return the names that the last comments have for as many columns as there are."""
+    """Return the column names from the last comment that is a header of ``width`` columns."""
     for comment in reversed(comments):
         text = comment.strip().lstrip("#%/").strip()
         for separator in (table.separator, BLANKS):
@@ -298,51 +305,51 @@ def _plain(name: str) -> str:
 
 
 def _ends_by(names: Sequence[str]) -> tuple[int, int] | None:
-    """Return the columns of the two nodes by their names."""
+    """Return the source and target column indices, or None if the names are not recognized."""
     plain = [_plain(name) for name in names]
     short = [_OF_NODES.sub("", name) or name for name in plain]
     for known in (plain, short):
         for source, target in _PAIRS:
             if source in known and target in known:
                 return known.index(source), known.index(target)
-        if "head" in known and "tail" in known:  # which is which, books do not agree on
+        if "head" in known and "tail" in known:  # conventions differ, so use the column order
             first, second = sorted((known.index("head"), known.index("tail")))
             return first, second
     return None
 
 
 def _is_size_line(rows: Sequence[Row]) -> bool:
-    """Tell whether the first row has the sizes of a matrix, which has lost its head."""
+    """Return whether the first row is the size line of a Matrix Market file with no banner."""
     if len(rows) < 2 or len(rows[0]) != 3 or {len(row) for row in rows[1:]} != {2}:
         return False
     return all(field.isdigit() for field in rows[0]) and int(rows[0][2]) >= len(rows) - 1
 
 
 def _without_row_numbers(body: _Body) -> _Body:
-    """Pass over a first column that numbers the rows, as pandas writes it."""
+    """Skip the first column if it holds row numbers, as pandas writes them."""
     if min(body.table.widths) < 3 or not _counts_up(body.table.column(0)):
         return body
     ones, others = body.table.column(1), body.table.column(2)
     shifted = replace(
-        body, source=1, target=2, notes=("the first column numbers the rows, and is passed over",)
+        body, source=1, target=2, notes=("the first column holds row numbers and is skipped",)
     )
     if not any(map(is_like_a_number, (*ones, *others))):
-        return shifted  # two names behind a number
+        return shifted  # a row number followed by two names
     are_alike = {"." in one for one in ones} == {"." in other for other in others}
     if not are_alike or not all(map(is_id, (*ones, *others))):
         return body
-    # Or each node has one edge, and that a weight. But weights are no numbers of nodes: those occur
-    # on both sides, and some of them several times on one.
+    # The rows could also be source, target and weight, with one edge per source. Unlike weights,
+    # node ids occur in both of the other columns, and some repeat within a column.
     one, other = set(ones), set(others)
     is_shared = 2 * len(one & other) >= min(len(one), len(other))
     if len(one) < len(ones) and len(other) > 2 and is_shared and not _counts_up(ones, most=2):
         return shifted
-    note = "the first column counts up by one: if it numbers the rows, leave it out"
+    note = "the first column counts up by one: if it holds row numbers, remove it"
     return replace(body, notes=(note,))
 
 
 def _counts_up(fields: Sequence[str], most: int = 1) -> bool:
-    """Tell whether fields are the whole numbers from 0, or another small one, on."""
+    """Return whether the fields are consecutive integers that start at ``most`` or below."""
     if len(fields) < 3 or not all(field.isdigit() for field in fields) or int(fields[0]) > most:
         return False
     return all(int(field) == int(fields[0]) + place for place, field in enumerate(fields))
@@ -352,7 +359,7 @@ def _counts_up(fields: Sequence[str], most: int = 1) -> bool:
 
 
 def _weight_of(body: _Body, numerals: Numerals) -> tuple[int, bool]:
-    """Return the column that weights are in, or would be, and whether they are."""
+    """Return the index of the candidate weight column, and whether it holds weights."""
     names = [_plain(name) for name in body.names]
     called = [place for place, name in enumerate(names) if name in _WEIGHTS]
     place = called[0] if called else max(body.source, body.target) + 1
@@ -364,15 +371,17 @@ def _weight_of(body: _Body, numerals: Numerals) -> tuple[int, bool]:
 
 
 def _with_direction(name: str, columns: EdgeColumns) -> EdgeColumns:
-    """Look for a column that tells of each edge whether it is directed, as Gephi writes it."""
+    """Apply a column that marks each edge as directed or undirected, as Gephi writes it."""
     for place in range(min(columns.table.widths)):
         told = {field.casefold() for field in columns.table.column(place)}
         if told == {"undirected"}:
             return replace(columns, is_undirected=True)
         if told == {"directed", "undirected"}:
             raise DataSetError(
-                f"{name} has directed edges and undirected ones",
-                hint="list an undirected edge twice, once for each direction, and leave the column"
-                " with the directions out",
+                f"{name} mixes directed and undirected edges",
+                hint=(
+                    "list each undirected edge twice, once per direction, and remove the "
+                    "direction column"
+                ),
             )
     return columns

@@ -1,8 +1,9 @@
-"""How a file of edges is written, found once from its head: separator, columns, direction.
+"""Detect the format of an edge list (separator, columns, direction) from its first lines.
 
-Public collections, spreadsheets and libraries each write such files in their own way, and some
-traps look like edges: the line with the sizes of a matrix, the numbers of the rows, or `1,000`.
-What is decided here is told in notes, and `kernels/edge_text.py` reads the whole file by it.
+Public data sets, spreadsheets and libraries all use different conventions, and some content is
+easily misread as edges: a matrix size line, row numbers, or ``1,000``. Detection decisions are
+reported to the user as notes. ``kernels/edge_text.py`` then parses the whole file in the detected
+format.
 """
 
 import re
@@ -20,7 +21,7 @@ from greedw_p2p.kernels.edge_layout import NOTHING, LineLayout
 from greedw_p2p.limits import KIB
 
 HEAD_BYTES: Final = 64 * KIB
-"""So much tells how a file is written."""
+"""Number of leading bytes used to detect the format."""
 
 SAMPLE_ROWS: Final = 1000
 
@@ -31,7 +32,7 @@ _BIPARTITE: Final = re.compile(r"^\s*[#%/]+\s*bipartite\b", re.IGNORECASE | re.M
 _KONECT: Final = re.compile(r"%\s*(sym|asym|bip)\b\s*(\w*)", re.IGNORECASE)
 _MATRIX: Final = re.compile(r"%%MatrixMarket\s+(\w+)\s+(\w+)\s+(\w+)\s+([\w-]+)", re.IGNORECASE)
 _ADJACENCY: Final = re.compile(r"^\s*#\s*GMT (?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)\b", re.MULTILINE)
-"""In the head that networkx writes for adjacency lists, and for nothing else."""
+"""A header comment that networkx writes only for adjacency lists."""
 
 _ARROWS: Final = (
     ("<-->", True),
@@ -43,7 +44,7 @@ _ARROWS: Final = (
     ("\N{RIGHTWARDS ARROW}", False),
     ("--", True),
 )
-"""What may stand between two nodes, and whether it leads both ways."""
+"""Arrows that may separate two nodes, and whether each denotes an undirected edge."""
 
 _WIDE_BLANKS: Final = ("\N{NO-BREAK SPACE}", "\N{NARROW NO-BREAK SPACE}")
 
@@ -53,12 +54,18 @@ _USUAL: Final = LineLayout()
 
 @dataclass(frozen=True, slots=True)
 class EdgeForm:
-    """What the reader of a file must know.
+    """The detected format of an edge list.
 
-    The lines before ``first_line``, counted from 0, hold no edge. In all others, what is
-    ``replaced`` has something else put in its place before they are read. Nodes may have names
-    instead of numbers. ``weight_key`` stands before the weight where each line has a dictionary.
-    Of ``announced`` edges all must be there.
+    Attributes:
+        layout: the columns and special characters of a line.
+        first_line: zero-based index of the first line that may hold an edge.
+        has_names: whether nodes have names instead of numeric ids.
+        weight_key: the key that precedes the weight if each line has an attribute dictionary.
+        has_weights: whether the file has edge weights.
+        is_undirected: whether the file marks the graph as undirected.
+        announced: the edge count that the header declares, or 0. A file with fewer is truncated.
+        replaced: (old, new) byte substitutions applied to the lines before parsing.
+        notes: detection decisions to report to the user.
     """
 
     layout: LineLayout = _USUAL
@@ -73,15 +80,15 @@ class EdgeForm:
 
     @property
     def quote(self) -> str:
-        """What may stand around a field, and twice for one that is part of it; or nothing."""
+        """The quote character, or "" if there is none. It is escaped by doubling."""
         return chr(self.layout.quote) if self.layout.quote >= 0 else ""
 
 
 def form_of_file(file: Traversable) -> EdgeForm:
-    """Find out how a file is written, without reading more than its beginning.
+    """Detect a file's format, reading only the start of the file.
 
     Raises:
-        DataSetError: it cannot be read, or holds something else.
+        DataSetError: the file cannot be read or is not an edge list.
     """
     head = b""
     for piece in pieces_of(file, [], piece_bytes=HEAD_BYTES):
@@ -92,10 +99,11 @@ def form_of_file(file: Traversable) -> EdgeForm:
 
 
 def form_of(name: str, text: bytes) -> EdgeForm:
-    """Find out how a file is written from whole lines: its first ones, of ``HEAD_BYTES`` at most.
+    """Detect a file's format from its first complete lines, using up to ``HEAD_BYTES``.
 
     Raises:
-        DataSetError: naming the file and the cause, if it holds a graph in another form.
+        DataSetError: the file holds a graph in an unsupported format. The message names the file
+            and the cause.
     """
     if len(text) > HEAD_BYTES:
         text = text[: max(text.rfind(b"\n", 0, HEAD_BYTES), text.find(b"\n"))]
@@ -117,7 +125,7 @@ def form_of(name: str, text: bytes) -> EdgeForm:
 
 
 def decoded(line: bytes) -> str:
-    """Return a name or a line as text, also where it is in Windows-1252."""
+    """Decode a name or a line as UTF-8, falling back to Windows-1252."""
     try:
         return line.decode()
     except UnicodeDecodeError:
@@ -126,13 +134,13 @@ def decoded(line: bytes) -> str:
 
 @dataclass(slots=True)
 class _Head:
-    """The first lines of a file: comments before the first row, and rows."""
+    """The first lines of a file, split into leading comments and data rows."""
 
     lines: Sequence[str]
     comments: list[str] = field(default_factory=list[str])
     rows: list[str] = field(default_factory=list[str])
     places: list[int] = field(default_factory=list[int])
-    """Where each of the rows is among the lines."""
+    """The index in ``lines`` of each row."""
 
     def __post_init__(self) -> None:
         for place, line in enumerate(self.lines):
@@ -147,15 +155,19 @@ class _Head:
 
 
 def _direction(name: str, form: EdgeForm, comments: str) -> tuple[EdgeForm, bool | None]:
-    """Return the form with the direction that a head tells, and whether it tells of weights."""
+    """Apply the direction that the header comments declare.
+
+    Returns:
+        The updated format, and whether the header declares weights (None if unspecified).
+    """
     if konect := _KONECT.match(comments.lstrip()):
         kind, weights = konect[1].lower(), konect[2].lower()
         if kind == "bip":
-            raise foreign_graphs.bipartite(name, "its head says bip")
+            raise foreign_graphs.bipartite(name, "its header says bip")
         has_weights = weights.endswith("weighted") and weights != "unweighted"
         return _undirected(form) if kind == "sym" else form, has_weights or weights == "positive"
     if _BIPARTITE.search(comments):
-        raise foreign_graphs.bipartite(name, "its head says so")
+        raise foreign_graphs.bipartite(name, "its header says so")
     told = _DIRECTION.search(comments)
     return (_undirected(form) if told and told[1] else form), None
 
@@ -165,18 +177,17 @@ def _undirected(form: EdgeForm) -> EdgeForm:
 
 
 def _matrix(name: str, form: EdgeForm, head: _Head, banner: list[str]) -> EdgeForm:
-    """Return the form of a sparse matrix, whose entries are edges from row to column."""
+    """Return the format of a sparse Matrix Market file; an entry is a row-to-column edge."""
     what, layout, values, symmetry = banner
     if (what, layout) != ("matrix", "coordinate"):
         raise DataSetError(
-            f"{name} is a {what} of Matrix Market with all of its values ({layout}), not a list of"
-            " edges",
+            f"{name} is a Matrix Market {what} in {layout} format, not a list of edges",
             hint="write it as a sparse matrix: scipy.io.mmwrite(FILE, scipy.sparse.coo_array(M))",
         )
     sizes = head.rows[0].split() if head.rows else []
     if len(sizes) != 3 or not all(size.isdigit() for size in sizes):
         raise DataSetError(
-            f"{name} lacks the line with its sizes, which Matrix Market's form has after the head",
+            f"{name} lacks the size line that must follow a Matrix Market header",
             hint="fetch the file again",
         )
     if sizes[0] != sizes[1]:
@@ -191,10 +202,10 @@ def _matrix(name: str, form: EdgeForm, head: _Head, banner: list[str]) -> EdgeFo
 
 
 def _without_arrows(form: EdgeForm, rows: list[str]) -> tuple[EdgeForm, list[str]]:
-    """Put a tab where an arrow stands between nodes, and a plain blank where a wide one does."""
+    """Replace arrows between nodes with tabs, and no-break spaces with plain spaces."""
     replaced: list[tuple[str, str]] = []
     for arrow, leads_back in _ARROWS:
-        if sum(arrow in row for row in rows) >= max(len(rows) - 1, 1):  # a heading may have none
+        if sum(arrow in row for row in rows) >= max(len(rows) - 1, 1):  # a header may have none
             replaced.append((arrow, "\t"))
             form = _undirected(form) if leads_back else form
             break

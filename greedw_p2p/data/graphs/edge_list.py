@@ -1,8 +1,8 @@
-"""Reader of edge lists, as public collections, spreadsheets and libraries write them.
+"""Read edge lists as written by public data sets, spreadsheets and libraries.
 
-A file is read piece by piece, so that no more of its text is in memory than that. Its head tells
-how it is written (``edge_form.py``). Where it also says how many edges there are, as those of SNAP
-and Matrix Market do, a file that was cut short is found out.
+The file is streamed, so only one piece of its text is in memory at a time. The format is detected
+from the first lines (``edge_form.py``). If the header declares the edge count, as in SNAP and
+Matrix Market files, truncation is detected.
 """
 
 from collections.abc import Iterable
@@ -24,26 +24,31 @@ from greedw_p2p.limits import KIB, MIB
 
 PIECE_BYTES: Final = 4 * MIB
 LINE_BYTES_MAX: Final = 64 * KIB
-"""Nobody writes comments as long: what has no end of line by then is no text."""
+"""Maximum line length. No comment is this long, so a longer line means that the file is binary."""
 
 _SHOWN_CHARS: Final = 60
 
 _UNKNOWN: Final = EdgeForm()
 
 _HINT: Final = {
-    BadLine.NO_EDGE: "each line holds an edge, FromNodeId and ToNodeId, and all of them in the same"
-    " way; comments begin with #",
-    BadLine.NO_WEIGHT: "a weight is a number above 0, in the same column of each line; without"
-    " --weighted, weights are ignored",
+    BadLine.NO_EDGE: (
+        "each line must hold one edge, FromNodeId and ToNodeId, in the same format; comments "
+        "begin with #"
+    ),
+    BadLine.NO_WEIGHT: (
+        "each line must have a weight above 0 in the same column; without --weighted, weights are "
+        "ignored"
+    ),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class EdgeList:
-    """The edges of a file, in its order: ``ends`` has shape (edges, 2), from and to.
+    """The edges of a file, in file order.
 
-    ``weights`` has shape (edges,), or (0,) where nobody asked for them. Where nodes have ``names``,
-    in alphabetical order, the ends are places among these.
+    ``ends`` has shape (edges, 2): source and target. ``weights`` has shape (edges,), or (0,) if
+    weights were not requested. If nodes have names, ``names`` lists them in sorted order and
+    ``ends`` holds indices into that list.
     """
 
     ends: NDArray[np.int64]
@@ -54,15 +59,15 @@ class EdgeList:
 
 
 def read_edge_list(file: Traversable, *, weighted: bool | None) -> EdgeList:
-    """Read a file, compressed or plain.
+    """Read a plain or compressed edge list.
 
     Args:
-        file: where the edges are.
-        weighted: whether weights are wanted; None: if the file has any.
+        file: the edge list.
+        weighted: whether to read weights; None reads them if the file has any.
 
     Raises:
-        DataSetError: naming the file, and the line where there is one, if the file cannot be read,
-            is truncated, or holds no edges or something else.
+        DataSetError: the file is unreadable, truncated, empty or not an edge list. The message
+            names the file and, if applicable, the line.
     """
     notes: Notes = []
     reading = _Reading(file, weighted)
@@ -72,7 +77,7 @@ def read_edge_list(file: Traversable, *, weighted: bool | None) -> EdgeList:
 
 @dataclass(slots=True)
 class _Reading:
-    """A file that is being read, and how far it is."""
+    """Incremental parser state for one edge list."""
 
     file: Traversable
     weighted: bool | None
@@ -83,7 +88,7 @@ class _Reading:
     names: NameTable = field(default_factory=NameTable)
 
     def read_all(self, pieces: Iterable[bytes]) -> None:
-        """Take everything in, whole lines at a time."""
+        """Parse all pieces of the file, each of which consists of complete lines."""
         head, has_begun = b"", False
         for piece in pieces:
             if has_begun:
@@ -97,14 +102,14 @@ class _Reading:
             self._begin(head)
 
     def result(self, notes: Notes) -> EdgeList:
-        """Return all edges, once it is clear that they are all."""
+        """Check that the file is neither truncated nor empty, and return its edges."""
         ends = np.concatenate(self.ends) if self.ends else np.empty((0, 2), np.int64)
         announced = self.form.announced
         if len(ends) < announced:
             raise DataSetError(
-                f"{path_text(self.file)} is truncated: it announces {announced:,} edges, and"
-                f" {len(ends):,} are there, up to line {self.lines:,}",
-                hint="fetch the file again, or correct the comment at its head",
+                f"{path_text(self.file)} is truncated: its header declares {announced:,} edges, "
+                f"but it ends at line {self.lines:,} after {len(ends):,}",
+                hint="fetch the file again, or correct the edge count in its header",
             )
         if not len(ends):
             raise DataSetError(
@@ -112,8 +117,7 @@ class _Reading:
             )
         if len(ends) > 3 and ends[0, 1] == len(ends) - 1 > ends[1:].max() <= ends[0, 0]:
             notes.append(
-                "the first line counts as an edge; if it tells how many nodes and edges there are,"
-                " leave it out"
+                "the first line is read as an edge; if it holds the node and edge counts, remove it"
             )
         names: tuple[str, ...] = ()
         if self.form.has_names:
@@ -124,7 +128,7 @@ class _Reading:
         )
 
     def _begin(self, text: bytes) -> None:
-        """Find out how the file is written, and take the rest of its first lines in."""
+        """Detect the format from the start of the file, then parse the lines after the header."""
         self.form = form_of(path_text(self.file), text)
         if self.weighted is None:
             self.weighted = self.form.has_weights
@@ -154,7 +158,7 @@ class _Reading:
             what = "edge" if fault is BadLine.NO_EDGE else "edge with a weight above 0"
             where = f"{path_text(self.file)}, line {self.lines:,}"
             raise DataSetError(
-                f"{where} is no {what}: {shown[:_SHOWN_CHARS]!r}",
+                f"{where} is not a valid {what}: {shown[:_SHOWN_CHARS]!r}",
                 hint=_HINT[fault],
             )
         if form.has_names:
@@ -163,16 +167,16 @@ class _Reading:
         self.weights.append(weights[:edges])
 
     def _sorted_names(self, notes: Notes) -> tuple[tuple[str, ...], NDArray[np.int64]]:
-        """Return all names in order, and the place there of each number that was given."""
+        """Return the sorted names, and an array that maps name table ids to sorted indices."""
         names = self.names.names()
         try:
             found = [name.decode() for name in names]
         except UnicodeDecodeError:
             found = [decoded(name) for name in names]
-            notes.append("read as Windows-1252, where it is no UTF-8")
+            notes.append("names that are not UTF-8 were read as Windows-1252")
         if quote := self.form.quote:
             found = [name.replace(2 * quote, quote) for name in found]
-        # As Macs write accents, and as all others do, is one name.
+        # Merge the decomposed accents that macOS writes with their precomposed equivalents.
         found = [normalize("NFC", name) for name in found]
         ordered = sorted(set(found))
         places = {name: place for place, name in enumerate(ordered)}

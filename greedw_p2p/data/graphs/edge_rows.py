@@ -1,7 +1,7 @@
-"""The first rows of a table of edges, taken apart as its separator, quotes and numerals want it.
+"""Split sample rows of an edge list into fields, and parse numbers in several locales.
 
-All of this is for a sample. Whole files are read by ``kernels/edge_text.py``, which is told what
-was found here.
+This module serves format detection only. ``kernels/edge_text.py`` parses whole files in the
+detected format.
 """
 
 import csv
@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from greedw_p2p.kernels.edge_layout import ID_MAX
 
 BLANKS: Final = ""
-"""As a separator: any number of blanks and tabs."""
+"""The separator value that means any run of spaces and tabs."""
 
 SEPARATORS: Final = (BLANKS, "\t", ";", ",", "|", ":")
 
@@ -23,7 +23,7 @@ Row = list[str]
 
 
 class Numerals(NamedTuple):
-    """How numbers are written: what stands before decimals, and what between thousands."""
+    """A number format: the decimal point and the thousands separator."""
 
     point: str = "."
     group: str = ""
@@ -42,24 +42,24 @@ NUMERALS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class EdgeTable:
-    """Rows in fields. ``quote`` may stand around a field; empty: it belongs to the field."""
+    """Rows split into fields. ``quote`` is the quote character; if empty, quotes are literal."""
 
     separator: str
     quote: str
     rows: Sequence[Row]
 
     def column(self, place: int) -> list[str]:
-        """Return a column's fields, empty ones where a row has none."""
+        """Return a column's fields, with "" for rows that are too short."""
         return [row[place] if place < len(row) else "" for row in self.rows]
 
     @property
     def widths(self) -> set[int]:
-        """How many fields the rows have."""
+        """The distinct field counts of the rows."""
         return {len(row) for row in self.rows}
 
 
 def table_of(lines: Sequence[str], separator: str) -> EdgeTable:
-    """Take lines apart at a separator."""
+    """Split lines into fields at a separator, detecting the quote character."""
     quote = _quote_of(lines, separator)
     if quote or separator:
         rows = [_fields(line, separator, quote) for line in lines]
@@ -83,9 +83,10 @@ def _fields(line: str, separator: str, quote: str) -> Row:
 
 
 def _quote_of(lines: Sequence[str], separator: str) -> str:
-    """Return the quotes that belong to the format: those of fields that are wholly quoted.
+    """Return the quote character if it only ever encloses whole fields, otherwise "".
 
-    Files with another separator than blanks may have them further down, where a field needs them.
+    With a non-whitespace separator, the default is the double quote even if the sample has none,
+    because a later field may need quoting.
     """
     between = re.escape(separator) if separator else r"\s"
     for quote in "\"'":
@@ -107,13 +108,13 @@ def _quote_of(lines: Sequence[str], separator: str) -> str:
 def _pattern(numerals: Numerals) -> re.Pattern[str]:
     point, group = map(re.escape, numerals)
     thousands = rf"|[1-9][0-9]{{0,2}}(?:{group}[0-9]{{3}})+" if group else ""
-    # 1. is a number, and 1, is one before a comma
+    # "1." is a number, but "1," is a number followed by a comma.
     decimals = rf"(?:{point}[0-9]{'*' if numerals.point == '.' else '+'})?"
     return re.compile(rf"(?:[0-9]+{thousands}){decimals}(?:[eE][+-]?[0-9]{{1,2}})?")
 
 
 def number_of(field: str, numerals: Numerals = NUMERALS[0]) -> Decimal | None:
-    """Return what a field says if that is a number of 0 or more."""
+    """Parse a field as a non-negative number; return None if it is not one."""
     if not _pattern(numerals).fullmatch(field):
         return None
     if numerals.group:
@@ -122,7 +123,7 @@ def number_of(field: str, numerals: Numerals = NUMERALS[0]) -> Decimal | None:
 
 
 def is_id(field: str, numerals: Numerals = NUMERALS[0]) -> bool:
-    """Tell whether a field is a node's number."""
+    """Return whether a field is a valid numeric node id."""
     if field.isascii() and field.isdigit() and len(field) < 19:
         return True
     value = number_of(field, numerals)
@@ -130,11 +131,11 @@ def is_id(field: str, numerals: Numerals = NUMERALS[0]) -> bool:
 
 
 def is_like_a_number(field: str) -> bool:
-    """Tell whether a field is a number in any numerals, also one below 0."""
+    """Return whether a field is a number, possibly signed, in any supported format."""
     return any(_pattern(numerals).fullmatch(field.lstrip("+-")) for numerals in NUMERALS)
 
 
 def share(fields: Iterable[bool]) -> float:
-    """Return which part of a sample something holds for."""
+    """Return the fraction of values that are true, or 0 if there are none."""
     found = list(fields)
     return sum(found) / len(found) if found else 0.0

@@ -1,4 +1,4 @@
-"""Graphs that are no lists of edges, told by their first lines and refused by name."""
+"""Recognize unsupported graph formats from their first lines, and reject them by name."""
 
 import re
 from collections.abc import Sequence
@@ -7,20 +7,20 @@ from typing import Final
 from greedw_p2p.data.graphs.edge_rows import is_id, number_of
 from greedw_p2p.errors import DataSetError
 
-_CONVERT: Final = "write it as a list of edges, such as networkx.write_edgelist does: {how}"
-_LIST_EDGES: Final = "a line holds one edge, FromNodeId and ToNodeId"
+_CONVERT: Final = "convert it to an edge list, for example with networkx.write_edgelist; {how}"
+_LIST_EDGES: Final = "each line must hold one edge, FromNodeId and ToNodeId"
 
 _FORMATS: Final = tuple(
     (re.compile(pattern, re.IGNORECASE | re.MULTILINE), what, hint)
     for pattern, what, hint in (
         (
             r"^p\s+(?:sp|edge|col|max|min|asn|aux)\b|\A(?:[ae]\s+\d+\s+\d+\b.*\n)+\Z",
-            "a graph in DIMACS's format",
-            'keep its edges alone: awk \'$1 == "a" || $1 == "e" {print $2, $3, $4}\' FILE > EDGES',
+            "a graph in DIMACS format",
+            'extract its edges: awk \'$1 == "a" || $1 == "e" {print $2, $3, $4}\' FILE > EDGES',
         ),
         (
             r"\A\s*\*(?:network|vertices|arcs|edges)",
-            "a graph in Pajek's format",
+            "a graph in Pajek format",
             _CONVERT.format(how="networkx.read_pajek reads it"),
         ),
         (
@@ -30,7 +30,7 @@ _FORMATS: Final = tuple(
         ),
         (
             r"\A\s*(?:strict\s+)?(?:di)?graph\b[^\n{]*\{",
-            "a graph in Graphviz's language",
+            "a graph in Graphviz format",
             _CONVERT.format(how="networkx.nx_agraph.read_dot reads it"),
         ),
         (
@@ -41,13 +41,13 @@ _FORMATS: Final = tuple(
         (
             r"\A\s*[\[{]\s*[\"{\[\]}]",
             "a JSON file",
-            _CONVERT.format(how="networkx.node_link_graph reads what it has written"),
+            _CONVERT.format(how="networkx.node_link_graph reads node-link JSON"),
         ),
-        (r"\A\s*dl\s+n\s*=", "a graph in UCINET's format", _LIST_EDGES),
+        (r"\A\s*dl\s+n\s*=", "a graph in UCINET format", _LIST_EDGES),
         (
             r"\A\s*(?:<[^>\s]+>|_:\S+)\s+<[^>\s]+>\s+\S.*\.\s*$",
             "a file of RDF triples",
-            f"{_LIST_EDGES}; the predicate belongs behind them, or nowhere",
+            f"{_LIST_EDGES}; move the predicate after them, or remove it",
         ),
     )
 )
@@ -61,23 +61,23 @@ _ADJACENCY_HINT: Final = (
     " create_using=networkx.DiGraph), EDGES, data=False)"
 )
 _COLUMNS_MAX: Final = 10
-"""No edge has as many numbers."""
+"""Maximum plausible number of columns of an edge. A wider numeric table is a matrix."""
 
 _TOKENS: Final = re.compile(r"[\s,;:|]+")
 
 
 def is_foreign(text: str) -> bool:
-    """Tell whether a text begins as a graph in another format does, and as nothing else."""
+    """Return whether a text unambiguously starts like a graph in an unsupported format."""
     if text.lstrip().startswith(("{", "[")):
         return _JSON_GRAPH.match(text) is not None
     return any(pattern.search(text) for pattern, _, _ in _FORMATS)
 
 
 def refuse_foreign(name: str, rows: Sequence[str]) -> None:
-    """Refuse a graph whose format has another name.
+    """Reject rows that are in a known but unsupported graph format.
 
     Raises:
-        DataSetError: naming the file, the format, and what to do.
+        DataSetError: names the file and the format, and says how to convert it.
     """
     text = "\n".join([*rows, ""])
     for pattern, what, hint in _FORMATS:
@@ -88,15 +88,15 @@ def refuse_foreign(name: str, rows: Sequence[str]) -> None:
 
 
 def bipartite(name: str, why: str) -> DataSetError:
-    """Return the error for a graph whose two sides have numbers of their own."""
+    """Return the error for a bipartite graph whose two sides are numbered independently."""
     return DataSetError(
-        f"{name} is a bipartite graph: {why}, so the same number stands for two nodes",
-        hint="give the nodes of each side names of their own, such as u1 and i1",
+        f"{name} is a bipartite graph ({why}), so the same id refers to two different nodes",
+        hint="give the nodes of each side distinct names, such as u1 and i1",
     )
 
 
 def adjacency_list(name: str) -> DataSetError:
-    """Return the error for a file whose lines hold a node and all of its neighbours."""
+    """Return the error for a file that is an adjacency list."""
     return DataSetError(
         f"{name} is an adjacency list, not a list of edges: each line holds a node and all of its"
         " neighbours",
@@ -105,12 +105,12 @@ def adjacency_list(name: str) -> DataSetError:
 
 
 def is_adjacency_list(rows: Sequence[str]) -> bool:
-    """Tell whether lines hold a node and all of its neighbours, whatever stands between these."""
+    """Return whether the lines form an adjacency list, with any separator."""
     return has_neighbours([_TOKENS.split(row) for row in rows])
 
 
 def has_neighbours(table: Sequence[Sequence[str]]) -> bool:
-    """Tell whether rows hold a node and all of its neighbours, each node once."""
+    """Return whether each row holds a distinct node followed by its neighbors."""
     table = [[field for field in row if field] for row in table]
     firsts = {row[0] for row in table if row}
     others = [token for row in table for token in row[1:]]
@@ -119,7 +119,7 @@ def has_neighbours(table: Sequence[Sequence[str]]) -> bool:
         return True
     if max(widths) < 3 or len(firsts) < len(table):
         return False
-    if len(widths) == 1:  # edges with a weight look like nodes that have two neighbours each
+    if len(widths) == 1:  # weighted edges look like nodes with two neighbors each
         return max(widths) > 3 and len(table) > 2 and firsts.issuperset(others)
     if all(map(is_id, firsts)):
         return all(map(is_id, others))
@@ -127,7 +127,7 @@ def has_neighbours(table: Sequence[Sequence[str]]) -> bool:
 
 
 def _is_of_metis(table: Sequence[Sequence[str]]) -> bool:
-    """Tell whether the first line has the numbers of nodes and edges, and all others neighbours."""
+    """Return whether the rows are in METIS format: node and edge counts, then neighbors."""
     if len({len(row) for row in table}) < 2 or not all(
         is_id(token) for row in table for token in row
     ):
@@ -139,14 +139,14 @@ def _is_of_metis(table: Sequence[Sequence[str]]) -> bool:
 
 
 def _is_matrix(rows: Sequence[str]) -> bool:
-    """Tell whether all that there is are numbers in a square, such as ones and zeros."""
+    """Return whether the rows form an adjacency matrix: wide and numeric, or square and 0/1."""
     table = [_TOKENS.split(row.strip()) for row in rows]
     width = len(table[0])
     if width < 3 or {len(row) for row in table} != {width}:
         return False
     if width > _COLUMNS_MAX:
         return all(number_of(field) is not None for row in table for field in row)
-    # Three edges with a weight each look alike, but no weight is 0.
+    # Three weighted edges also form a square, but a weight is never 0.
     is_weighted = width == 3 and all(number_of(row[2]) for row in table)
     is_square = len(table) == width and not is_weighted
     return is_square and all(number_of(field) in {0, 1} for row in table for field in row)

@@ -1,4 +1,4 @@
-"""Graphs: the embedded one, or a file of edges, laid out for PageRank."""
+"""Load the embedded graph or an edge list into compressed sparse form for PageRank."""
 
 import hashlib
 from collections.abc import Sequence
@@ -19,19 +19,19 @@ from greedw_p2p.kernels.pagerank import WHOLE, Numbers, Sources, fractions
 from greedw_p2p.record import DIGEST_BYTES
 
 NODES_MAX: Final = 2**31
-"""The place of a node must fit 32 bits, and a place times a place 63."""
+"""Maximum node count: a node index must fit in 32 bits, and the product of two in 63."""
 
 _TABLE_FACTOR: Final = 8
-"""Ids up to so many times the edges are looked up in a table, which takes no sorting."""
+"""Ids below this multiple of the endpoint count are indexed by lookup table, without sorting."""
 
 
 @dataclass(frozen=True, slots=True)
 class GraphFacts:
-    """What is in a file of edges, as ``greedw check`` and ``greedw pagerank`` tell it.
+    """Properties of an edge list, as ``greedw check`` and ``greedw pagerank`` report them.
 
-    ``edges`` counts them as the file lists them, whether they lead one way or both. ``weighted``
-    tells whether the file has weights, which ``--weighted`` would use. ``notes`` say in plain words
-    what was decided about the file.
+    ``edges`` is the number of edges listed in the file, whether directed or undirected.
+    ``weighted`` is whether the file has weights that ``--weighted`` would use. ``notes`` describes,
+    for the user, how the file was interpreted.
     """
 
     nodes: int
@@ -43,7 +43,7 @@ class GraphFacts:
 
     @property
     def line(self) -> str:
-        """All but digest and notes, on one line."""
+        """A one-line summary, without the digest and the notes."""
         ways = "directed" if self.directed else "undirected"
         weights = ", with weights" if self.weighted else ""
         return f"{self.nodes:,} nodes, {self.edges:,} edges, {ways}{weights}"
@@ -51,13 +51,16 @@ class GraphFacts:
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """A graph whose edges are sorted by target, then by source. Nodes are known by their place.
+    """A graph in compressed sparse form, with edges sorted by target and then by source.
 
-    ``ids`` are the nodes as the file names them, ascending: only those that have an edge. Edge
-    ``e`` of target ``t``, with ``bounds[t] <= e < bounds[t + 1]``, comes from ``sources[e]``.
-    ``fractions`` says what part of its source's rank an edge carries, in parts of ``WHOLE``: by
-    source where all edges of one carry the same, by edge where ``is_weighted``.
-    Where the file has names for nodes, the ids are places among ``names``.
+    Nodes are identified by their index in ``ids``, which holds the file's ids of all nodes that
+    have an edge, in ascending order. If the file names its nodes, the ids are indices into
+    ``names``.
+
+    The incoming edges of target ``t`` are those with ``bounds[t] <= e < bounds[t + 1]``, and edge
+    ``e`` comes from ``sources[e]``. ``fractions`` holds the fraction of its source's rank that an
+    edge carries, in fixed point with ``WHOLE`` as 1. It is indexed by edge if ``is_weighted``, and
+    otherwise by source, since all edges of a source then carry the same fraction.
     """
 
     ids: Numbers
@@ -73,18 +76,19 @@ class Graph:
 def load_graph(
     data_dir: str, *, weighted: bool, undirected: bool = False, check_weights: bool = False
 ) -> Graph:
-    """Read a file of edges, or the embedded graph if ``data_dir`` is empty.
+    """Load an edge list, or the embedded graph if ``data_dir`` is empty.
 
-    An edge that is there several times counts as often; one from a node to itself counts as any.
+    A repeated edge counts once per occurrence. A self-loop counts like any other edge.
 
     Args:
-        data_dir: the file, as text.
-        weighted: whether edges carry as much as their weights say.
-        undirected: count each edge both ways, also where the file does not say so.
-        check_weights: read the weights that the file has, also where they are not used.
+        data_dir: the path of the file, as a string.
+        weighted: whether edges carry rank in proportion to their weights.
+        undirected: count each edge in both directions, even if the file does not declare it.
+        check_weights: parse and validate the file's weights even if they are not used.
 
     Raises:
-        DataSetError: naming the file, and the line where there is one, and what to do.
+        DataSetError: the file is unreadable or invalid. The message names the file, the line if
+            applicable, and a remedy.
     """
     embedded = resources.files("greedw_p2p.data") / EMBEDDED / "edges.gz"
     file: Traversable = path_of(data_dir) if data_dir else embedded
@@ -92,29 +96,31 @@ def load_graph(
     form, names, notes = listed.form, listed.names, listed.notes
     edges, weights = len(listed.ends), listed.weights
     ids, places = _numbered(listed.ends)
-    del listed  # which is as large as all that follows
+    del listed  # free memory: it is as large as everything allocated below
     if len(ids) > NODES_MAX:
-        raise DataSetError(f"{path_text(file)} has {len(ids):,} nodes; {NODES_MAX:,} are the most")
+        raise DataSetError(
+            f"{path_text(file)} has {len(ids):,} nodes; the maximum is {NODES_MAX:,}"
+        )
     if form.has_weights and not weighted:
-        notes += ("its weights count with --weighted",)
+        notes += ("its weights are used only with --weighted",)
     is_undirected = undirected or form.is_undirected
     if is_undirected and _is_symmetric(places, len(ids)):
-        notes += ("undirected: the file lists each edge both ways already",)
+        notes += ("undirected: the file already lists each edge in both directions",)
     elif is_undirected:
-        notes += ("undirected: each edge counts both ways",)
+        notes += ("undirected: each edge counts in both directions",)
         back = places[:, 0] != places[:, 1]
         places = np.concatenate((places, places[back][:, ::-1]))
         weights = np.concatenate((weights, weights[back])) if weighted else weights
     keys = places[:, 1] * len(ids) + places[:, 0]
     del places
     if weighted:
-        # Stable: weights of the same edge are added in the order of the file.
+        # A stable sort, so that the weights of a repeated edge are summed in file order.
         order = np.argsort(keys, kind="stable")
         keys, weights = keys[order], weights[order]
     else:
         keys.sort()
     targets = keys // len(ids)
-    keys -= targets * len(ids)  # sooner than by a remainder
+    keys -= targets * len(ids)  # faster than the modulo operator
     sources = keys.astype(np.uint32)
     bounds = np.zeros(len(ids) + 1, np.int64)
     np.cumsum(np.bincount(targets, minlength=len(ids)), out=bounds[1:])
@@ -128,7 +134,7 @@ def load_graph(
 
 
 def _is_symmetric(places: NDArray[np.int64], nodes: int) -> bool:
-    """Tell whether each edge is there as often the other way round."""
+    """Return whether every edge occurs as often as its reverse."""
     sources, targets = places[:, 0], places[:, 1]
     leaving, arriving = (np.bincount(ends, minlength=nodes) for ends in (sources, targets))
     if not np.array_equal(leaving, arriving):
@@ -137,7 +143,7 @@ def _is_symmetric(places: NDArray[np.int64], nodes: int) -> bool:
 
 
 def _numbered(ends: NDArray[np.int64]) -> tuple[Numbers, NDArray[np.int64]]:
-    """Return the ids that occur, ascending, and the place of each of ``ends`` among them."""
+    """Return the distinct ids in ascending order, and ``ends`` as indices into them."""
     highest = int(ends.max())
     if highest >= _TABLE_FACTOR * ends.size:
         ids = np.unique(ends)
@@ -158,15 +164,16 @@ def _digest_of(names: Sequence[str], *arrays: NDArray[np.int64] | Sources) -> Co
 
 
 def graph_facts(data_dir: str, *, undirected: bool = False) -> GraphFacts:
-    """Read a graph with all that the file has, and return what that is.
+    """Read and validate a graph, including any weights, and return its properties.
 
-    The digest is that of a job which does not use the weights.
+    The digest is that of a job that does not use the weights.
 
     Args:
-        data_dir: the file, as text; empty for the embedded graph.
-        undirected: count each edge both ways, also where the file does not say so.
+        data_dir: the path of the file, as a string; empty for the embedded graph.
+        undirected: count each edge in both directions, even if the file does not declare it.
 
     Raises:
-        DataSetError: naming the file, and the line where there is one, and what to do.
+        DataSetError: the file is unreadable or invalid. The message names the file, the line if
+            applicable, and a remedy.
     """
     return load_graph(data_dir, weighted=False, undirected=undirected, check_weights=True).facts

@@ -1,4 +1,4 @@
-"""Names of a graph's nodes: line i + 1 names node i, or a column of ids says which one it names."""
+"""Read node names. Line i + 1 names node i, unless the file has a column of node ids."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,28 +17,28 @@ from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB
 
 EMBEDDED: Final = "stdlib-imports"
-"""The folder of the embedded graph: ``edges.gz``, and ``nodes.gz`` with the names."""
+"""The directory of the embedded graph: ``edges.gz``, and ``nodes.gz`` with the node names."""
 
 _ID_NAMES: Final = ("id", "node id", "nodeid", "node", "vertex", "index")
 _NAME_NAMES: Final = ("label", "name", "names", "node name", "title", "node label")
 _ALONE_NAMES: Final = ("name", "names", "label", "node name")
-"""What a first line says that names the only column. Nodes are called like the others."""
+"""Headers recognized in a single-column file. The other headers are plausible node names."""
 
 _ID: Final = re.compile(r"(\d{1,19})(?:\.0*)?", re.ASCII)
 _SHOWN_CHARS: Final = 60
 _IDS_BEYOND: Final = 16 * MIB
-"""So much higher than their number ids may be: a name without a node takes 8 bytes."""
+"""Maximum excess of the highest id over the number of names. Each unnamed id costs 8 bytes."""
 
 
 def read_names(path: str, notes: Notes | None = None) -> tuple[str, ...]:
-    """Read a file of names, or those of the embedded graph if ``path`` is empty.
+    """Read a file of node names, or the embedded graph's names if ``path`` is empty.
 
     Args:
-        path: the file. Where it has a column of ids, that decides whose name it is.
-        notes: gets what people should know of how it was read.
+        path: the file. If it has an id column, that column assigns the names to nodes.
+        notes: receives notes for the user on how the file was interpreted.
 
     Raises:
-        DataSetError: the file cannot be read, is no text, or names a node twice.
+        DataSetError: the file is unreadable, is not text, or names a node twice.
     """
     file: Traversable = Path(path)
     if not path:
@@ -50,13 +50,15 @@ def read_names(path: str, notes: Notes | None = None) -> tuple[str, ...]:
         return _by_id(table, table.rows(), *columns, notes)
     table.read_as(ONE_COLUMN)
     if _are_numbered(table):
-        notes.append("each line begins with the id of a node, before its name")
+        notes.append("each line holds a node id followed by the node's name")
         return _by_id(table, _cut_at_blank(table), 0, 1, 0, notes)
     names: list[str] = []
     first = 1
     for number, (name,) in table.rows():
         if not names and name_in(name) in _ALONE_NAMES:
-            notes.append(f"line {number:,}, {name.strip()!r}, names the column and no node")
+            notes.append(
+                f"line {number:,}, {name.strip()!r}, is read as a header, not as a node name"
+            )
             first = number + 1
             continue
         names += [""] * (number - first - len(names))  # lines without a name
@@ -69,19 +71,24 @@ def name_of(names: Sequence[str], node: int) -> str:
     """Return a node's name.
 
     Raises:
-        DataSetError: there is none, so that the names are those of another graph.
+        DataSetError: the id is out of range, so the names belong to a different graph.
     """
     if node >= len(names):
         raise DataSetError(
-            f"there are names for the nodes 0 to {len(names) - 1:,}, and none for node {node:,}",
-            hint="line i + 1 of the file of names must hold the name of node i; or a column called"
-            " id must say whose names they are",
+            f"there are names for nodes 0 to {len(names) - 1:,}, but none for node {node:,}",
+            hint=(
+                "line i + 1 of the names file must hold the name of node i, or a column called id "
+                "must give the node of each name"
+            ),
         )
     return names[node]
 
 
 def _columns_of(table: Table, notes: Notes) -> tuple[int, int, int] | None:
-    """Return the columns of ids and names, and the line that names them, 0 if none does."""
+    """Return the id column, the name column and the header's line number (0 if none).
+
+    Return None if the table has no id column.
+    """
     if table.separator == ONE_COLUMN:
         return None
     for number, row in islice(table.rows(), ABOVE_MAX):
@@ -93,15 +100,17 @@ def _columns_of(table: Table, notes: Notes) -> tuple[int, int, int] | None:
     for column in (0, 1):
         found = [_id(row[column]) if len(row) > 1 else -1 for _, row in table.rows()]
         ids_found = [node for node in found if node >= 0]
-        # Where some lines have none, the reader names the first of them.
+        # A majority is enough: ``_by_id`` reports the first line without an id.
         if 2 * len(ids_found) > len(found) and len(set(ids_found)) == len(ids_found):
-            notes.append(f"column {column + 1} has the ids of the nodes, the other one their names")
+            notes.append(
+                f"column {column + 1} holds the node ids, and the other column their names"
+            )
             return column, 1 - column, 0
     return None
 
 
 def _are_numbered(table: Table) -> bool:
-    """Tell whether each line has an id of its own and a name, with a blank between."""
+    """Return whether each line holds a unique id, whitespace and a name."""
     found = set[int]()
     for count, (_, row) in enumerate(_cut_at_blank(table), 1):
         found.add(_id(row[0]))
@@ -117,23 +126,23 @@ def _cut_at_blank(table: Table) -> Iterator[Row]:
 def _by_id(
     table: Table, rows: Iterable[Row], ids: int, names: int, heading: int, notes: Notes
 ) -> tuple[str, ...]:
-    """Return the names of a table that says whose they are."""
+    """Return the names, indexed by node id, from a table with an id column."""
     found: dict[int, str] = {}
     for number, row in rows:
         if number <= heading or has_nothing(row):
             continue
         node = _id(row[ids]) if len(row) > max(ids, names) else -1
         if node < 0:
-            what = f"it has no whole number for a node: {' '.join(row)[:_SHOWN_CHARS]!r}"
-            raise malformed(table.file, number, what, "name nodes by the numbers in the graph")
+            what = f"expected an integer node id and a name: {' '.join(row)[:_SHOWN_CHARS]!r}"
+            raise malformed(table.file, number, what, "use the node ids of the graph")
         if node in found:
-            raise malformed(table.file, number, f"the node {node} has a name already")
+            raise malformed(table.file, number, f"node {node} already has a name")
         found[node] = row[names].strip()
     highest = max(found, default=-1)
     if highest > len(found) + _IDS_BEYOND:
         raise DataSetError(
             f"{path_text(table.file)} has {len(found):,} names for nodes up to {highest:,}",
-            hint="number the nodes from 0, in the graph as well",
+            hint="number the nodes consecutively from 0, both here and in the graph",
         )
     if missing := highest + 1 - len(found):
         notes.append(f"{missing:,} nodes up to {highest:,} have no name")
@@ -141,6 +150,6 @@ def _by_id(
 
 
 def _id(text: str) -> int:
-    """Return a whole number, which spreadsheets may end with .0; -1 if it is none."""
+    """Parse an integer id, to which spreadsheets may append .0; return -1 if invalid."""
     found = _ID.fullmatch(text.strip())
     return int(found[1]) if found else -1
