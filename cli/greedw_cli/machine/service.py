@@ -1,4 +1,4 @@
-"""``service install`` and ``service uninstall``: systemd units for greedwd and the web page."""
+"""``service install`` and ``service uninstall``: systemd units for greedwd and the dashboard."""
 
 import os
 import re
@@ -53,7 +53,7 @@ DryRun = Annotated[
 
 WithPage = Annotated[
     bool,
-    typer.Option("--web", help="Also install a service that keeps serving the page of greedw web."),
+    typer.Option("--web", help="Also install a service for the dashboard (greedw web)."),
 ]
 PageListen = Annotated[
     str | None,
@@ -180,7 +180,7 @@ def plan_for_user(program: Path) -> ServiceFiles:
 def plan_with_page(
     plan: ServiceFiles, program: Path, *, user: bool, listen: str | None
 ) -> ServiceFiles:
-    """Add a unit that serves the web page to a plan; ``program`` is the greedw executable."""
+    """Add a unit that serves the dashboard to a plan; ``program`` is the greedw executable."""
     unit = _unit("greedw-web-user.service" if user else WEB_UNIT, program, "web")
     if listen is not None:
         resolved(listen)  # validate now, or the service would fail every 5 s
@@ -190,7 +190,7 @@ def plan_with_page(
     steps = (
         *plan.next_steps,
         f"{systemctl} enable --now greedw-web",
-        f"{sudo}greedw web, which prints the address of the page",
+        f"{sudo}greedw web, which prints the address of the dashboard",
     )
     return ServiceFiles(plan.files | {_units(user=user) / WEB_UNIT: unit}, steps)
 
