@@ -1,9 +1,9 @@
-"""The audit trail of a job: which rounds were counted, with how many samples, by whom.
+"""A job's audit trail: the committed rounds, their samples, and the contributing nodes.
 
-It is folded from the committed entries alone, so every replica has the same one, and it stays
-small: rounds that follow each other are one run. What must hold: each round is counted once, in
-order, and its contributions cover exactly the samples that are its own. Whatever does not hold is
-kept as a fault, which names the entry and the round.
+The trail is derived from committed entries only, so it is identical on every replica. It stays
+small because consecutive rounds merge into one run. The invariant is that each round is counted
+once and in order, and that its contributions cover exactly its samples. A violation is recorded as
+a fault that names the entry and the round.
 """
 
 from collections.abc import Iterable
@@ -21,16 +21,24 @@ from greedw_p2p.reduction.faults import NOT_FINITE, Fault
 from greedw_p2p.reduction.parts import Contribution, Tally
 
 RUNS_MAX: Final = 1024
+"""Maximum number of runs of consecutive rounds, which bounds the trail's size."""
+
 FAULTS_MAX: Final = 64
+"""Maximum number of faults that a trail stores; further faults are only counted."""
+
 NODES_MAX: Final = 4 * MEMBERS_MAX
+"""Maximum number of per-node sample counts; above ``MEMBERS_MAX`` because members change."""
+
 WHAT_CHARS_MAX: Final = 300
+"""Maximum length of a fault's description, in characters."""
 
 OTHERS: Final = NodeId("0" * 32)
-"""Stands for the nodes with the fewest samples, where more took part than are kept apart."""
+"""Placeholder id that aggregates the nodes with the fewest samples when more than ``NODES_MAX``
+nodes have contributed."""
 
 
 class AuditRun(Record, frozen=True):
-    """The rounds [first, stop), each counted, and the samples that they consumed."""
+    """The consecutive counted rounds [first, stop) and the samples that they consumed."""
 
     first: Counter
     stop: Counter
@@ -38,41 +46,42 @@ class AuditRun(Record, frozen=True):
 
 
 class NodeSamples(Record, frozen=True):
-    """How many samples a node has computed that were counted."""
+    """The number of committed samples that one node computed."""
 
     node: NodeIdField
     samples: Counter
 
 
 class FaultKind(StrEnum):
-    """What is wrong with a round that was counted."""
+    """The kind of audit violation in a round."""
 
     DOUBLED = "doubled"
-    """It had been counted before."""
+    """The round had already been counted."""
 
     OUT_OF_ORDER = "out-of-order"
-    """It was counted after a later one."""
+    """The round was counted after a later one."""
 
     FOREIGN = "foreign"
-    """The job has no such round."""
+    """The round is outside the job's range."""
 
     WRONG_SAMPLES = "wrong-samples"
-    """What was summed is not each sample of the round once."""
+    """The contributions do not cover each sample of the round exactly once."""
 
     PASSED_OVER = "passed-over"
-    """It was skipped: its gradients were not finite, or the program raised an exception."""
+    """The round was skipped: its gradients were not finite, or the program raised an exception."""
 
     SKIPPED_STEPS = "skipped-steps"
-    """Some of its local steps were not taken, so their samples are missing."""
+    """Some of the round's local steps were skipped, so their samples are missing."""
 
     NOT_KEPT = "not-kept"
-    """There are more gaps than the trail can hold: the round may look as if it were missing."""
+    """The trail already holds ``RUNS_MAX`` runs, so the round is not recorded and may appear
+    missing."""
 
 
 class AuditFault(Record, frozen=True):
-    """Something in entry ``entry`` that must not be; ``samples`` is how many were counted there.
+    """An audit violation in log entry ``entry``, which counted ``samples`` samples.
 
-    ``what`` is for people: it numbers rounds from 1, as they see them everywhere.
+    ``what`` is a human-readable description. Like all user-facing output, it numbers rounds from 1.
     """
 
     entry: EntryIndexField
@@ -83,9 +92,11 @@ class AuditFault(Record, frozen=True):
 
 
 class AuditTrail(Record, frozen=True):
-    """What was counted of one job. ``faults`` are the first ones, ``more_faults`` counts others.
+    """The audit record of one job.
 
-    ``skipped`` of the samples in ``runs`` and ``nodes`` belong to local steps that were not taken.
+    ``faults`` holds the first ``FAULTS_MAX`` faults, and ``more_faults`` counts the rest.
+    ``skipped`` is the number of samples in ``runs`` and ``nodes`` that belong to skipped local
+    steps.
     """
 
     job: JobIdField
@@ -100,13 +111,14 @@ def folded(trail: AuditTrail | None, before: JobState | None, entry: Entry) -> A
     """Return the trail after a committed entry.
 
     Args:
-        trail: the one before it; None where no job has run, or where this node does not know what
-            was counted of the job.
-        before: the newest job before the entry.
-        entry: the entry.
+        trail: the trail before the entry; None if no job has run, or if this node does not have the
+            job's trail.
+        before: the most recent job before the entry.
+        entry: the committed entry.
 
     Returns:
-        The trail of the entry's job: an empty one where the job begins, None where it is unknown.
+        The trail of the entry's job: empty if the job starts with this entry, None if it is
+            unknown.
     """
     job = entry.job
     if job is None:
@@ -150,16 +162,16 @@ def counted(
     contributions: Iterable[Contribution],
     rounds: int = 1,
 ) -> AuditTrail:
-    """Return the trail after one more round was counted, or a stretch of them.
+    """Return the trail after counting one round or one solo segment.
 
     Args:
-        trail: the trail before it.
+        trail: the previous trail.
         spec: the job.
-        round_number: the round whose result was applied, or the first one of the stretch.
-        index: the entry that decided it.
-        samples: how many samples the entry says that it consumed.
-        contributions: who computed which of its samples.
-        rounds: how many there are in the stretch.
+        round_number: the round whose result was applied, or the first round of the segment.
+        index: the entry that committed the round.
+        samples: the number of samples that the entry claims to have consumed.
+        contributions: the sample ranges and the members that computed them.
+        rounds: the number of rounds in the segment.
     """
     parts = [part for part in contributions if part.units]
     parts.sort(key=lambda part: (part.start, part.units, part.member))
@@ -188,7 +200,7 @@ def counted(
 def _placed(
     runs: tuple[AuditRun, ...], new: AuditRun
 ) -> tuple[tuple[AuditRun, ...], FaultKind | None, str]:
-    """Return the runs with one more, and what is wrong with its place."""
+    """Return the runs with ``new`` added, and any ordering fault with its description."""
     if any(run.first < new.stop and new.first < run.stop for run in runs):
         return runs, FaultKind.DOUBLED, "it was counted before"
     grown = _with_run(runs, new)
@@ -200,7 +212,7 @@ def _placed(
 
 
 def _with_run(runs: tuple[AuditRun, ...], new: AuditRun) -> tuple[AuditRun, ...]:
-    """Return the runs with one more, of whose rounds none of them holds any."""
+    """Insert ``new``, which overlaps no existing run, and merge it with adjacent runs."""
     place = sum(1 for run in runs if run.first < new.first)
     first, stop, total = new.first, new.stop, new.samples
     begin, end = place, place
@@ -214,7 +226,7 @@ def _with_run(runs: tuple[AuditRun, ...], new: AuditRun) -> tuple[AuditRun, ...]
 
 
 def _deviation(parts: list[Contribution], samples: int, units: int) -> list[str]:
-    """Say in what the parts, sorted, are not each of so many samples once."""
+    """Describe where the sorted parts fail to cover ``units`` samples exactly once."""
     wrong: list[str] = []
     at = 0
     for part in parts:
@@ -236,7 +248,7 @@ def _named(start: int, stop: int, what: str) -> list[str]:
 def _with_nodes(
     nodes: tuple[NodeSamples, ...], parts: list[Contribution]
 ) -> tuple[NodeSamples, ...]:
-    """Return the samples of each node with those of one more round."""
+    """Return the per-node sample counts with one round's contributions added."""
     samples = {known.node: known.samples for known in nodes}
     for part in parts:
         if part.units:

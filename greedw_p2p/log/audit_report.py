@@ -1,6 +1,6 @@
-"""The audit of a job: what its trail proves, for people and programs.
+"""The audit report of a job, derived from its audit trail, for display and JSON output.
 
-Rounds and epochs are numbered from 1 here, as in everything that people see.
+Rounds and epochs are numbered from 1, as in all user-facing output.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,16 +15,16 @@ from greedw_p2p.log.history import JobRecord, Rounds
 
 
 class RoundSpan(msgspec.Struct, frozen=True):
-    """The rounds from ``first`` to ``last``, both included."""
+    """The rounds from ``first`` to ``last``, inclusive."""
 
     first: int
     last: int
 
 
 class EpochSamples(msgspec.Struct, frozen=True):
-    """In each of the epochs ``first`` to ``last``: samples that were counted, and that should be.
+    """Counted and expected samples in each of the epochs ``first`` to ``last``.
 
-    What should be counted of an epoch that has not ended are the samples of its rounds so far.
+    For an unfinished epoch, ``expected`` covers only the rounds completed so far.
     """
 
     first: int
@@ -34,7 +34,7 @@ class EpochSamples(msgspec.Struct, frozen=True):
 
 
 class NodeShare(msgspec.Struct, frozen=True):
-    """What one node has computed of all that was counted."""
+    """The number of counted samples that one node computed."""
 
     node: NodeId
     name: str
@@ -42,7 +42,7 @@ class NodeShare(msgspec.Struct, frozen=True):
 
 
 class MiscountedRound(msgspec.Struct, frozen=True):
-    """A round that was not counted as it should be, in which entry, and what is wrong."""
+    """A round with an audit fault: its log entry, the kind of fault and a description."""
 
     round: int
     entry: int
@@ -51,13 +51,13 @@ class MiscountedRound(msgspec.Struct, frozen=True):
 
 
 class AuditReport(msgspec.Struct, frozen=True):
-    """What was counted of a job: ``complete`` where each sample of each round was, once.
+    """The audit of a job; ``complete`` means that every sample was counted exactly once.
 
-    ``known`` is false where this node has no trail of the job, so that nothing can be said.
-    ``round`` rounds of ``rounds`` are done, those before ``first_round`` by ``resumed_from``.
-    ``not_witnessed`` are rounds whose entries this node was told of later.
-    ``skipped`` samples belong to local steps that were not taken: ``samples`` and ``epochs`` omit
-    them, ``nodes`` include them.
+    ``known`` is false if this node has no audit trail of the job, so nothing can be verified.
+    ``round`` of ``rounds`` rounds are done; those before ``first_round`` were trained by the job
+    ``resumed_from``. ``not_witnessed`` lists the rounds whose entries this node did not see itself,
+    and only learned of later. ``skipped`` is the number of samples in skipped local steps:
+    ``samples`` and ``epochs`` omit them, and ``nodes`` includes them.
     """
 
     job: JobId
@@ -81,7 +81,7 @@ class AuditReport(msgspec.Struct, frozen=True):
 
 
 def audit(record: JobRecord, name_of: Callable[[NodeId], str]) -> AuditReport:
-    """Return the audit of a job as far as it has come."""
+    """Return the audit report of a job's rounds so far."""
     state, spec = record.state, record.state.spec
     trail = record.trail or AuditTrail(spec.id)
     missing = tuple(_missing(trail, state))
@@ -116,7 +116,7 @@ def _shares(trail: AuditTrail, name_of: Callable[[NodeId], str]) -> Iterator[Nod
 
 
 def _missing(trail: AuditTrail, state: JobState) -> Iterator[Rounds]:
-    """Yield the rounds that the job says are done and that were not counted."""
+    """Yield the rounds that are done according to the job state but absent from the trail."""
     at = state.spec.first_round
     for run in trail.runs:
         if run.first >= state.next_round:
@@ -129,10 +129,10 @@ def _missing(trail: AuditTrail, state: JobState) -> Iterator[Rounds]:
 
 
 def _epochs(trail: AuditTrail, state: JobState) -> Iterator[EpochSamples]:
-    """Yield the samples of each epoch, equal ones that follow each other as one.
+    """Yield the sample counts per epoch, merging consecutive epochs with equal counts.
 
-    Between the epochs in which something begins, ends, or is wrong, all are alike: a job of a
-    million epochs is audited in as many steps as it has peculiarities.
+    Counts can only change at an epoch with a run boundary or a fault. The running time therefore
+    depends on the number of runs and faults, even for a job of a million epochs.
     """
     spec = state.spec
     stop = max([state.next_round, *(run.stop for run in trail.runs)])
@@ -141,7 +141,7 @@ def _epochs(trail: AuditTrail, state: JobState) -> Iterator[EpochSamples]:
     marks |= {fault.round for fault in trail.faults if fault.kind is not FaultKind.FOREIGN}
     last = spec.epoch_of(max(stop - 1, 0))
     if trail.skipped and trail.more_faults:
-        # The trail has no room for more faults, so the counts of later epochs are unknown.
+        # The fault list overflowed, so the counts of later epochs are unknown.
         last = min(last, spec.epoch_of(trail.faults[-1].round + 1) - 1)
     special = sorted({spec.epoch_of(mark) for mark in marks} | {last + 1})
     found: list[EpochSamples] = []
@@ -155,10 +155,10 @@ def _epochs(trail: AuditTrail, state: JobState) -> Iterator[EpochSamples]:
 
 
 def _epoch(trail: AuditTrail, state: JobState, first: int, after: int) -> EpochSamples:
-    """Return what was counted in each of the epochs [first, after), which are alike."""
+    """Return the counts of the epochs [first, after), which must all have the same counts."""
     spec = state.spec
     begin, end = first * spec.rounds_per_epoch, (first + 1) * spec.rounds_per_epoch
-    # Of a trail with many gaps nearly all runs are in other epochs.
+    # Bisect, because in a trail with many gaps nearly all runs are in other epochs.
     since = bisect_right(trail.runs, begin, key=lambda run: run.stop)
     until = bisect_left(trail.runs, end, key=lambda run: run.first)
     samples = sum(
@@ -184,7 +184,7 @@ def _merged(found: Iterable[EpochSamples]) -> Iterator[EpochSamples]:
 
 
 def _surplus(spec: JobSpec, fault: AuditFault) -> int:
-    """Return how many samples a fault has added to those of the rounds in the trail's runs."""
+    """Return a fault's signed correction to the sample count implied by the trail's runs."""
     match fault.kind:
         case FaultKind.WRONG_SAMPLES | FaultKind.OUT_OF_ORDER | FaultKind.SKIPPED_STEPS:
             return fault.samples - _samples_of(spec, fault.round, fault.round + 1)
@@ -195,7 +195,7 @@ def _surplus(spec: JobSpec, fault: AuditFault) -> int:
 
 
 def _samples_of(spec: JobSpec, first: int, stop: int) -> int:
-    """Return how many samples the rounds [first, stop) consume; 0 where there are none."""
+    """Return the number of samples in the rounds [first, stop); 0 if the range is empty."""
     if stop <= first:
         return 0
 

@@ -1,6 +1,6 @@
-"""A state that can be gone on from: a committed entry, and what holds after it.
+"""Checkpoint metadata: a committed entry and everything needed to resume after it.
 
-The state's bytes are not in it: ``state`` is their digest, and they travel or lie beside it.
+``state`` is only the digest of the job state. The bytes are transferred or stored separately.
 """
 
 from greedw_p2p.ids import EntryIndex, LineageId, StateDigestField
@@ -12,7 +12,10 @@ from greedw_p2p.view import View
 
 
 class Checkpoint(Record, frozen=True):
-    """Committed state only. ``state`` is empty where no job has state; ``view`` is the next one."""
+    """A snapshot of the log at a committed entry.
+
+    ``view`` is the view for the next entry. ``state`` is empty if no job has state.
+    """
 
     entry: Entry
     view: View
@@ -21,25 +24,27 @@ class Checkpoint(Record, frozen=True):
 
     @property
     def index(self) -> EntryIndex:
-        """The entry that it stands after."""
+        """The index of the last entry that the checkpoint includes."""
         return self.entry.index
 
     @property
     def lineage(self) -> LineageId:
-        """The history that it belongs to."""
+        """The lineage that the checkpoint belongs to."""
         return self.entry.lineage
 
 
 def fault_of(checkpoint: Checkpoint, ledger: Ledger) -> str:
-    """Say why a snapshot from a peer is of no use for a log; empty where it is."""
+    """Return why a peer's snapshot is unusable for this ledger; empty if it is usable."""
     entry = checkpoint.entry
     if entry.lineage != ledger.entry.lineage:
-        return "its snapshot is of another history"
+        return "its snapshot belongs to a different lineage"
     if checkpoint.index < ledger.index:
-        return f"its snapshot is of entry {checkpoint.index}, and {ledger.index} is known here"
+        return (
+            f"its snapshot is at entry {checkpoint.index}, behind this node's entry {ledger.index}"
+        )
     if checkpoint.index == ledger.index and entry.id() != ledger.entry_id:
-        return f"its snapshot is of another entry {checkpoint.index}"
+        return f"its snapshot has a different entry at index {checkpoint.index}"
     follows = checkpoint.view.follows(entry.index, entry.config.nodes)
     if not checkpoint.state or entry.job is None or not follows:
-        return "its snapshot is not one of a running job"
+        return "its snapshot does not belong to a running job"
     return ""

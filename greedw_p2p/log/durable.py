@@ -1,8 +1,8 @@
-"""What a node must not forget of the agreement: written and synced before it votes.
+"""Durable consensus state, synced to disk before the node votes.
 
-A restarted node is a new incarnation and votes on no entry until it is admitted again. What it
-remembers serves recovery alone: when a quorum has lost its memory, the nodes must find out which
-config was the newest, and agree on one history that goes on.
+A restarted node is a new incarnation and votes on no entry until it is readmitted, so only recovery
+uses this state. After a quorum has lost its in-memory state, the nodes use it to find the newest
+config and to agree on a single successor lineage.
 """
 
 from typing import Annotated
@@ -16,11 +16,12 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.record import Record
 
 ANCESTORS_MAX = 256
-"""Older lineages that a node remembers; one that comes back from before them is a stranger."""
+"""Maximum number of earlier lineages that a node stores. A peer that returns from an even older
+lineage is treated as unrelated."""
 
 
 class AcceptedConfig(Record, frozen=True):
-    """A change of members that this node accepted and does not know to be chosen."""
+    """A membership change that this node accepted but does not know to be chosen."""
 
     index: EntryIndexField
     ballot: Ballot
@@ -28,11 +29,12 @@ class AcceptedConfig(Record, frozen=True):
 
 
 class Succession(Record, frozen=True):
-    """The one successor of lineage ``old``.
+    """The unique successor of lineage ``old``.
 
-    ``genesis`` is its first entry, which names the new lineage and its members, the holder of the
-    state first; the view after it; and the state of ``old`` that it goes on from, with its trail.
-    ``forced`` says that an operator gave up a quorum.
+    ``genesis`` holds the successor's first entry, the view after that entry, and the state of
+    ``old`` that it resumes from, with the audit trail. The entry names the new lineage and its
+    members, with the holder of the state first. ``forced`` means that an operator overrode the
+    quorum requirement.
     """
 
     old: LineageIdField
@@ -41,7 +43,7 @@ class Succession(Record, frozen=True):
 
     @property
     def new(self) -> LineageId:
-        """The lineage that it begins."""
+        """The id of the new lineage."""
         return self.genesis.lineage
 
     @property
@@ -51,14 +53,14 @@ class Succession(Record, frozen=True):
 
 
 class AcceptedSuccession(Record, frozen=True):
-    """A successor that this node has accepted, in a ballot of the recovery."""
+    """A successor that this node accepted, and the recovery ballot that proposed it."""
 
     ballot: Ballot
     value: Succession
 
 
 class Ancestor(Record, frozen=True):
-    """A lineage that was replaced; ``forced`` where by an operator's word."""
+    """A replaced lineage; ``forced`` if an operator forced the recovery."""
 
     lineage: LineageIdField
     forced: bool
@@ -71,12 +73,13 @@ LeftOut = Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 class Durable(Record, frozen=True):
-    """Everything that is on the disk; replaced as a whole.
+    """A node's complete on-disk consensus state, always replaced as a whole.
 
-    ``config`` is the newest config known to be committed, of entry ``index``; None for a newcomer.
-    ``accepted`` is a change newer than that. ``promised`` and ``succession`` are this node's votes
-    on the successor of ``lineage``. ``ancestors`` are the lineages that ``lineage`` replaced, the
-    newest last. ``left_out`` are members that an operator gave up: they may live, and go on apart.
+    ``config`` is the newest config known to be committed, as of entry ``index``; None for a node
+    that has not joined yet. ``accepted`` is a newer, accepted config change. ``promised`` and
+    ``succession`` are this node's votes on the successor of ``lineage``. ``ancestors`` are the
+    lineages that ``lineage`` replaced, newest last. ``left_out`` are the members that a forced
+    recovery excluded; they may still be running in a separate lineage.
     """
 
     lineage: LineageIdField
@@ -89,10 +92,10 @@ class Durable(Record, frozen=True):
     left_out: LeftOut = ()
 
     def knowing(self, index: EntryIndex, config: Config) -> "Durable":
-        """Return the record after a config is known to be committed.
+        """Return the record after learning that ``config`` is committed as of entry ``index``.
 
-        Nothing newer is forgotten: a node that restarted may follow the log for a while from behind
-        what its former life had voted for.
+        Newer information is never discarded, because a restarted node may for a while follow the
+        log at entries older than its previous incarnation's votes.
         """
         if self.config is not None and index < self.index:
             return self
@@ -104,9 +107,10 @@ class Durable(Record, frozen=True):
     def voting(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None
     ) -> "Durable":
-        """Return the record before a vote on the entry after ``index``, for a change or for none.
+        """Return the record to persist before voting on the entry after ``index``.
 
-        It takes the place of what was accepted there at a lower ballot.
+        ``accepted`` is that entry's config change, or None if it has none. It replaces any change
+        accepted for the same entry at a lower ballot.
         """
         record = self.knowing(index, config)
         kept = record.accepted
@@ -121,7 +125,7 @@ class Durable(Record, frozen=True):
         config: Config,
         ancestors: tuple[Ancestor, ...],
     ) -> "Durable":
-        """Return the record of a node that goes over to a later lineage: its votes are void."""
+        """Return the record after switching to a later lineage, which voids all votes."""
         known = {member.node: member for member in self.left_out}
         if ancestors and ancestors[-1].forced and self.config is not None:
             known |= {member.node: member for member in self.config.members}
@@ -135,7 +139,7 @@ class Durable(Record, frozen=True):
         )
 
     def followed_by_force(self, lineage: LineageId) -> bool:
-        """Tell whether an operator's word lies between an older lineage and this one."""
+        """Return whether a forced recovery lies between an older lineage and this one."""
         older = [ancestor.lineage for ancestor in self.ancestors]
         return lineage in older and any(
             ancestor.forced for ancestor in self.ancestors[older.index(lineage) :]

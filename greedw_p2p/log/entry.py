@@ -26,50 +26,60 @@ from greedw_p2p.view import ViewDelta
 
 
 class EntryKind(StrEnum):
-    """What an entry decides."""
+    """The kind of decision that an entry records."""
 
     CONFIG = "config"
-    """Members, job start, job stop, fresh measurements: no computation."""
+    """An entry without computation: a membership change, a job start or stop, or new measurements.
+    """
 
     ROUND = "round"
-    """A training round: its result is applied to the state."""
+    """A training round, whose result is applied to the state."""
 
     EVALUATION = "evaluation"
-    """The held-out samples were scored; the state stays."""
+    """An evaluation on the held-out samples, which leaves the state unchanged."""
 
     STRETCH = "stretch"
-    """Several rounds that one node has trained by itself: its result is the state after them."""
+    """A solo segment: several rounds trained by one node. Its result is the state after them."""
 
     def __init__(self, value: str) -> None:
         self.trains = value in {"round", "stretch"}
-        """Whether a result leads to another state. No property: a round asks twenty times."""
+        """Whether the entry's result changes the state. This is an attribute rather than a property
+        because each round reads it about 20 times."""
 
 
 EVALUATIONS_MAX = 64
-"""Of one stretch; then it ends."""
+"""Maximum number of evaluations in a solo segment, which bounds the entry's size. The segment ends
+at this limit."""
 
 STRETCH_ROUNDS_MAX = 2048
-"""Of one stretch; then it ends."""
+"""Maximum number of rounds in a solo segment, which bounds the entry's size. The segment ends at
+this limit."""
 
 LOSS_BYTES = 4
+"""Size in bytes of one encoded loss or weight (float32)."""
+
 Losses = Annotated[bytes, msgspec.Meta(max_length=LOSS_BYTES * STRETCH_ROUNDS_MAX)]
 
 Evaluations = Annotated[tuple[Evaluation, ...], msgspec.Meta(max_length=EVALUATIONS_MAX)]
 
 CONTRIBUTIONS_MAX = 8 * MEMBERS_MAX
-"""Runs of samples of one round: a participant has one, and more where others dropped out."""
+"""Maximum number of sample ranges in a round. A participant has one range, and more if others
+dropped out."""
 
 
 class Entry(Record, frozen=True, dict=True):
-    """One decided step.
+    """One entry of the log.
 
-    ``previous`` chains it to the entry before, ``state`` names the job state it starts from,
-    ``result`` the bytes that a round applies to that state, ``contributions`` who computed which
-    of the round's samples, in their order. A stretch has the ``evaluations`` that were due in it,
-    and the mean loss of each round: ``losses`` are float32, little-endian. So are the rounds'
-    ``weights``, which are empty unless the program's loss returns weights.
+    ``previous`` is the id of the preceding entry. ``state`` is the digest of the job state that the
+    entry starts from, and ``result`` is the digest of the bytes that a round applies to that state.
+    ``contributions`` records which member computed which samples, in sample order.
 
-    ``config`` and ``leader`` are what holds after it; the leader owns ballot 0 of the next entry.
+    A solo segment also has the ``evaluations`` scheduled within it, and each round's mean loss in
+    ``losses``, as little-endian float32. ``weights`` holds the rounds' weights in the same format,
+    and is empty unless the program's loss returns weights.
+
+    ``config`` and ``leader`` take effect after the entry; the leader owns ballot 0 of the next
+    entry.
     """
 
     lineage: LineageIdField
@@ -89,9 +99,9 @@ class Entry(Record, frozen=True, dict=True):
     weights: Losses = b""
 
     def sharing(self, config: Config) -> "Entry":
-        """Return the entry with this very config in the place of its own, if they are equal.
+        """Return the entry with its config replaced by this object, if the two are equal.
 
-        What has been derived from a config is kept with it, and seldom does an entry change it.
+        Entries rarely change the config, and reusing the object preserves the values cached on it.
         """
         if self.config is config or self.config != config:
             return self
@@ -107,7 +117,7 @@ class Entry(Record, frozen=True, dict=True):
 
     @property
     def is_finite(self) -> bool:
-        """Tell whether the figures are numbers; with NaN an entry would not even equal itself."""
+        """Whether all losses and tallies are finite; an entry with NaN would not equal itself."""
         losses = () if self.job is None else (self.job.loss, self.job.held_out_loss)
         tallies = (self.outcome, *(found.tally for found in self.evaluations))
         return all(math.isfinite(loss) for loss in losses if loss is not None) and all(
@@ -116,5 +126,5 @@ class Entry(Record, frozen=True, dict=True):
 
 
 def floats_of(packed: bytes) -> tuple[float, ...]:
-    """Return the ``losses`` or ``weights`` of a stretch as numbers."""
+    """Decode the ``losses`` or ``weights`` of a solo segment."""
     return struct.unpack_from(f"<{len(packed) // LOSS_BYTES}f", packed)

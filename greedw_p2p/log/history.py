@@ -1,4 +1,4 @@
-"""What a node remembers of a job: how far it came, what was counted, and what it was only told."""
+"""A node's job history: each job's progress, audit trail and unwitnessed rounds."""
 
 from typing import Annotated, Final
 
@@ -10,10 +10,11 @@ from greedw_p2p.log.audit import AuditTrail
 from greedw_p2p.record import Record
 
 TOLD_MAX: Final = 64
+"""Maximum number of unwitnessed round ranges per job, which bounds the record's size."""
 
 
 JOBS_KEPT: Final = 100
-"""Ended jobs that a node remembers for ``greedw jobs``."""
+"""Maximum number of finished jobs that a node keeps for ``greedw jobs``."""
 
 
 class Rounds(Record, frozen=True):
@@ -24,10 +25,11 @@ class Rounds(Record, frozen=True):
 
 
 class JobRecord(Record, frozen=True):
-    """A job as one node knows it.
+    """One node's record of a job.
 
-    ``trail`` is None where nobody told this node what was counted. ``told`` are the rounds whose
-    entries it did not see itself: it joined later, slept, or began a new life since.
+    ``trail`` is None if this node never received the audit trail. ``told`` are the rounds whose
+    entries this node did not see itself, because it joined later, was suspended, or started a new
+    incarnation.
     """
 
     state: JobState
@@ -36,14 +38,14 @@ class JobRecord(Record, frozen=True):
 
 
 class DataFound(Record, frozen=True):
-    """What was found in the data of a job that a user started at this node, in lines."""
+    """Human-readable findings about the data of a job that was submitted at this node."""
 
     job: JobIdField
     lines: tuple[Text, ...]
 
 
 class JobHistory(Record, frozen=True):
-    """The jobs that a node remembers across its lives, newest last."""
+    """The jobs that a node persists across incarnations, newest last."""
 
     jobs: Annotated[tuple[JobRecord, ...], msgspec.Meta(max_length=JOBS_KEPT)]
     data: Annotated[tuple[DataFound, ...], msgspec.Meta(max_length=JOBS_KEPT)] = ()
@@ -52,9 +54,10 @@ class JobHistory(Record, frozen=True):
 def told_after(
     told: tuple[Rounds, ...], before: JobState | None, job: JobState | None
 ) -> tuple[Rounds, ...]:
-    """Return the rounds of ``job`` that a node was only told of, after it jumped there.
+    """Return the unwitnessed rounds of ``job`` after this node skipped ahead in the log.
 
-    ``told`` are those of the job ``before`` the jump, which may be the same one.
+    ``before`` is the job state before the skip, possibly of the same job, and ``told`` are its
+    unwitnessed rounds. More than ``TOLD_MAX`` ranges collapse into one.
     """
     if job is None:
         return ()

@@ -1,15 +1,15 @@
-"""The proposer of one entry: one plan and at most one value for each ballot it starts.
+"""The Paxos proposer for one log entry: one plan and at most one value per ballot.
 
 Rules:
 
-1. Ballot 0 may be started only by the leader that the entry before named, and needs no promise.
-2. Every other ballot is above all this node has used or been refused for in this entry, and waits
-   for promises of a quorum.
-3. After the promises, a value accepted at the highest ballot among them is proposed unchanged, to
-   the last byte; only if there is none may the plan of this ballot go on.
-4. One ballot has one plan (an attempt or a change of the config) and one value.
-5. Acknowledgements count by exact member, for the exact ballot, against a quorum of the config
-   that holds at this entry: not the next config, not the participants.
+1. Only the leader named by the previous entry may start ballot 0, which needs no promises.
+2. Every other ballot is higher than all ballots that this node has used or seen in a refusal for
+   this entry, and needs promises from a quorum.
+3. If the promises report accepted values, the one with the highest ballot is proposed byte for
+   byte. Only if they report none may this ballot proceed with its own plan.
+4. A ballot has one plan (an attempt or a config change) and one value.
+5. Acknowledgements count per exact member (node and incarnation) and exact ballot. They must form a
+   quorum of the config in effect at this entry, not of the next config or of the participants.
 """
 
 from dataclasses import dataclass
@@ -21,26 +21,26 @@ from greedw_p2p.log.entry import Entry
 
 
 class BallotPhase(Enum):
-    """Where the present ballot stands."""
+    """The phase of the proposer's current ballot."""
 
     IDLE = "idle"
     PREPARING = "preparing"
     OPEN = "open"
-    """The ballot may choose its value; an attempt may be running."""
+    """The ballot may propose its value; an attempt may be running to compute it."""
 
     ACCEPTING = "accepting"
 
 
 @dataclass(frozen=True, slots=True)
 class Promised:
-    """One member's promise, with what it had accepted."""
+    """One member's promise, with the ballot and entry that it last accepted, if any."""
 
     ballot: Ballot | None
     entry: Entry | None
 
 
 class Proposer:
-    """Ballots that this node owns for one entry."""
+    """The state of this node's ballots for one log entry."""
 
     def __init__(self, me: NodeId, config: Config, leader: NodeId) -> None:
         self._me = me
@@ -53,10 +53,11 @@ class Proposer:
         self.phase = BallotPhase.IDLE
         self.value: Entry | None = None
         self.holder: NodeId = me
-        """Who has the bytes of the value: whoever accepted it, for a value that was found."""
+        """The node that has the value's payload. For a value adopted from a promise, it is the node
+        that accepted the value."""
 
     def refused(self, promised: Ballot) -> None:
-        """Remember a ballot that somebody has promised: the next own one must be higher."""
+        """Record a ballot that an acceptor promised; this node's next ballot must be higher."""
         if self._floor is None or promised > self._floor:
             self._floor = promised
         if (
@@ -67,18 +68,18 @@ class Proposer:
             self.phase = BallotPhase.IDLE
 
     def can_lead(self) -> bool:
-        """Tell whether ballot 0 is this node's and has not been used, nor anything above it."""
+        """Return whether this node owns ballot 0 and has not started or been refused a ballot."""
         return self._leader == self._me and self.ballot is None and self._floor is None
 
     def start_leading(self) -> Ballot:
         """Start ballot 0."""
-        assert self.can_lead(), "ballot 0 is started once, by the leader"
+        assert self.can_lead(), "only the leader starts ballot 0, and only once"
         self.ballot = Ballot(0, self._me)
         self.phase = BallotPhase.OPEN
         return self.ballot
 
     def start_higher(self, promised: Ballot | None) -> Ballot:
-        """Start a ballot above all that was used or promised here; it waits for promises."""
+        """Start the prepare phase of a ballot above all that this node used or knows of."""
         known = [b.number for b in (self.ballot, self._floor, promised) if b is not None]
         ballot = Ballot(max([0, *known]) + 1, self._me)
         assert self.ballot is None or ballot > self.ballot, "a ballot is never started twice"
@@ -91,9 +92,10 @@ class Proposer:
         return ballot
 
     def on_promise(self, sender: MemberId, ballot: Ballot, promised: Promised) -> bool:
-        """Count a promise; True when it completes the quorum.
+        """Count a promise and return True if it completes the quorum.
 
-        After that ``value`` is what must be proposed, or None if the plan may go on.
+        ``value`` is then the entry that must be proposed, or None if the ballot may proceed with
+        its own plan.
         """
         if self.phase is not BallotPhase.PREPARING or ballot != self.ballot:
             return False
@@ -107,14 +109,14 @@ class Proposer:
         return True
 
     def propose(self, entry: Entry) -> None:
-        """Fix the value of this ballot."""
-        assert self.phase is BallotPhase.OPEN, "a value is proposed once a ballot is open, and once"
+        """Set this ballot's value and enter the accept phase."""
+        assert self.phase is BallotPhase.OPEN, "only an open ballot may propose, and only once"
         assert self.value is None or self.value == entry, "an accepted value is proposed unchanged"
         self.value = entry
         self.phase = BallotPhase.ACCEPTING
 
     def on_ack(self, sender: MemberId, ballot: Ballot) -> bool:
-        """Count an acknowledgement; True when a quorum holds: the value is chosen."""
+        """Count an acknowledgement and return True if a quorum has chosen the value."""
         if self.phase is not BallotPhase.ACCEPTING or ballot != self.ballot:
             return False
         if sender not in self._config:
@@ -123,12 +125,12 @@ class Proposer:
         return self._config.is_quorum(self._acks)
 
     def silent(self) -> tuple[MemberId, ...]:
-        """Return the members that have not answered the present phase, senior first."""
+        """Return the members that have not replied in the current phase, oldest first."""
         answered = self._acks if self.phase is BallotPhase.ACCEPTING else set(self._promises)
         return tuple(member for member in self._config.ids if member not in answered)
 
     def _value_found(self) -> tuple[Entry | None, NodeId]:
-        """Return the entry accepted at the highest ballot among the promises, and who has it."""
+        """Return the promises' highest-ballot accepted entry and a node that holds it."""
         best: tuple[Ballot, Entry, NodeId] | None = None
         for member in self._config.ids:
             promise = self._promises.get(member)

@@ -1,23 +1,25 @@
-"""The succession: how the nodes of a lineage that cannot go on choose the one that follows it.
+"""Recovery consensus: the nodes of a lineage that lost its quorum choose a successor.
 
-Each lineage has at most one successor, chosen by a single-decree Paxos instance whose acceptors are
-durable. Rules:
+Each lineage has at most one successor, chosen by a single-decree Paxos instance with durable
+acceptors (see docs/protocol.md). A respondent is a node that has sent a promise for the ballot.
+Rules:
 
-1. A promise and an acceptance are on the disk before they are told. A ballot's owner promises it to
-   itself before anybody hears of it, so no life of a node uses a ballot twice.
-2. A member is proven dead when its node answers in a later life. Silence proves nothing.
-3. *Needed* are the newest config that is known to be committed to anybody who answered, and every
-   config that was accepted at a later entry. Those who answered qualify if, of each needed config,
-   their proven-dead members are a quorum. Whatever the newest chosen config is, it is then among
-   the needed: a quorum of each config wrote its successor down before voting for it. It can choose
-   nothing any more, and two qualifying sets share a node, which remembers its vote.
-4. The value is the one accepted at the highest ballot among those who answered; only if there is
-   none, a new one: it goes on from the newest committed state that anybody who answered can give.
-   Members are those who answered, the holder of the state first. The holder accepts first.
-5. It is chosen when, of each config that those who answered have made needed, the proven-dead
-   members among those who accepted it are a quorum. These need not know that config themselves.
-6. An operator's word replaces the qualifying sets by those who answered; a value that was accepted
-   is kept even then.
+1. A promise or an acceptance is on disk before it is sent. A ballot's owner makes its own promise
+   before it announces the ballot, so no two incarnations of a node use the same ballot.
+2. A member is proven dead when its node responds with a later incarnation. Silence proves nothing.
+3. The *required* configs are the newest config that any respondent knows to be committed, and every
+   config that a respondent accepted at a later entry. The respondents qualify if their proven-dead
+   members form a quorum of every required config. The newest chosen config is then among the
+   required ones, because a quorum of each config persisted the next config before voting for it.
+   That config can no longer choose an entry, and any two qualifying sets share a node, which has
+   stored its vote.
+4. The value is the one that a respondent accepted at the highest ballot. Only if there is none is a
+   new value created, which resumes from the newest committed state that any respondent offers. Its
+   members are the respondents, with the holder of the state first. The holder accepts first.
+5. The value is chosen when the proven-dead members of the nodes that accepted it form a quorum of
+   every required config. These nodes need not know those configs themselves.
+6. In a forced recovery, the respondents replace the qualifying sets, and a majority of them chooses
+   the value. An already accepted value is kept even then.
 """
 
 import hashlib
@@ -48,18 +50,21 @@ from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.view import ViewDelta
 
 Lives = Mapping[NodeId, Incarnation]
-"""The newest life in which each node has spoken."""
+"""The newest incarnation in which each node has responded."""
 
 
 def promised(durable: Durable, ballot: Ballot) -> Durable | None:
-    """Return the record with a promise to stay out of lower ballots; None where it is too late."""
+    """Return the record with ``ballot`` promised; None if a higher ballot was promised."""
     if durable.promised is not None and ballot < durable.promised:
         return None
     return msgspec.structs.replace(durable, promised=ballot)
 
 
 def accepted(durable: Durable, ballot: Ballot, value: Succession) -> Durable | None:
-    """Return the record with the successor accepted; None where a higher ballot was promised."""
+    """Return the record with the successor accepted, or None if it must be refused.
+
+    It is refused if a higher ballot was promised or if it succeeds a different lineage.
+    """
     record = promised(durable, ballot)
     if record is None or value.old != durable.lineage:
         return None
@@ -71,7 +76,7 @@ def accepted(durable: Durable, ballot: Ballot, value: Succession) -> Durable | N
 
 
 def needed_configs(records: Iterable[Durable]) -> tuple[Config, ...]:
-    """Return the configs of which a quorum must be proven dead; none if no config is known."""
+    """Return the configs that need a proven-dead quorum; empty if no config is known."""
     known = tuple(records)
     committed = [(r.index, r.config) for r in known if r.config is not None]
     if not committed:
@@ -86,18 +91,18 @@ def needed_configs(records: Iterable[Durable]) -> tuple[Config, ...]:
 
 
 def dead_members(config: Config, lives: Lives) -> tuple[MemberId, ...]:
-    """Return the members whose nodes have spoken in a later life, senior first."""
+    """Return the members whose nodes responded with a later incarnation, oldest first."""
     return tuple(m for m in config.ids if lives.get(m.node, 0) > m.incarnation)
 
 
 def qualifies(configs: tuple[Config, ...], lives: Lives) -> bool:
-    """Tell whether none of the needed configs, of which there is one, can choose any more."""
+    """Return whether ``configs`` is non-empty and each has a proven-dead quorum."""
     return bool(configs) and all(c.is_quorum(dead_members(c, lives)) for c in configs)
 
 
 @dataclass(frozen=True, slots=True)
 class SuccessorPromise:
-    """What one node promised with: its present life, its votes, and the state it can give."""
+    """A recovery promise: the node's incarnation, durable votes and offered state."""
 
     member: Member
     durable: Durable
@@ -105,7 +110,7 @@ class SuccessorPromise:
 
 
 class SuccessionBallot:
-    """One ballot of the choice, as its owner sees it."""
+    """The proposer's state for one recovery ballot."""
 
     def __init__(self, lineage: LineageId, ballot: Ballot, *, forced: bool) -> None:
         self.lineage = lineage
@@ -113,40 +118,41 @@ class SuccessionBallot:
         self.forced = forced
         self.value: Succession | None = None
         self.is_new = False
-        """The value is this ballot's own: nobody has accepted it before."""
+        """Whether this ballot created the value, rather than adopting an accepted one."""
 
         self.answers: dict[NodeId, SuccessorPromise] = {}
         self.accepted_by: set[NodeId] = set()
 
     def on_promise(self, answer: SuccessorPromise) -> None:
-        """Take an answer in; a later life's replaces an earlier one's."""
-        assert answer.durable.lineage == self.lineage, "an answer is of the lineage in question"
+        """Record a promise, replacing any earlier one from the same node."""
+        assert answer.durable.lineage == self.lineage, "a promise must be for this ballot's lineage"
         self.answers[answer.member.node] = answer
 
     @property
     def needed(self) -> tuple[Config, ...]:
-        """The configs of which a quorum must be proven dead."""
+        """The configs that need a proven-dead quorum."""
         return needed_configs(self.answers[node].durable for node in sorted(self.answers))
 
     @property
     def lives(self) -> Lives:
-        """Who answered, in which life."""
+        """The incarnation of each respondent."""
         return {node: answer.member.incarnation for node, answer in self.answers.items()}
 
     @property
     def is_ready(self) -> bool:
-        """Tell whether a value may be chosen now."""
+        """Whether the promises suffice to propose a value."""
         return bool(self.answers) if self.forced else qualifies(self.needed, self.lives)
 
     def missing(self) -> tuple[NodeId, ...]:
-        """Return the nodes of the needed configs that have not answered, sorted."""
+        """Return the nodes of the required configs that have not responded, sorted."""
         named = {node for config in self.needed for node in config.nodes}
         return tuple(sorted(named - set(self.answers)))
 
     def in_the_way(self) -> tuple[MemberId, ...]:
-        """Return lives that answered, and whose end would let the choice go on; sorted.
+        """Return the running members whose reincarnation would let recovery proceed, sorted.
 
-        None where the choice can go on anyhow, or where that would not be enough.
+        The result is empty if recovery can already proceed, or if their reincarnation would not
+        suffice.
         """
         if self.is_ready:
             return ()
@@ -163,8 +169,8 @@ class SuccessionBallot:
         return tuple(sorted(blocking))
 
     def choose(self) -> Succession:
-        """Fix the value of this ballot."""
-        assert self.is_ready, "a value is chosen by those who qualify"
+        """Set and return this ballot's value: the highest-ballot accepted one, else a new one."""
+        assert self.is_ready, "choosing a value requires a qualifying set"
         assert self.value is None, "one ballot has one value"
         votes = [
             (a.durable.succession.ballot, a.durable.succession.value)
@@ -179,12 +185,13 @@ class SuccessionBallot:
         return self.value
 
     def voters(self) -> tuple[MemberId, ...]:
-        """Return whom to ask to accept the value, of those who answered, sorted.
+        """Return the respondents that must still be asked to accept the value, sorted.
 
-        A new value is the holder's first: were it lost before it has made the state safe, another
-        state could still be taken.
+        A new value goes to the holder of the state first. If the holder fails before it has
+        persisted the state, no node has accepted the value, and a later ballot can still pick
+        another state.
         """
-        assert self.value is not None, "a value is chosen first"
+        assert self.value is not None, "the value must be chosen first"
         holder = self.value.config.nodes[0]
         if self.is_new and holder not in self.accepted_by:
             return (self.answers[holder].member.id,)
@@ -195,7 +202,7 @@ class SuccessionBallot:
         )
 
     def on_ack(self, node: NodeId) -> bool:
-        """Count an acceptance; True when the value is chosen."""
+        """Count an acceptance and return True if the value is chosen."""
         if self.value is None or node not in self.answers:
             return False
         self.accepted_by.add(node)
@@ -219,9 +226,9 @@ class SuccessionBallot:
         return Succession(self.lineage, Checkpoint(entry, view, state, trail), self.forced)
 
     def best_base(self) -> tuple[NodeId | None, Checkpoint | None]:
-        """Return the newest committed state that was offered, and by whom.
+        """Return the node with the newest offered committed state, and that state.
 
-        A state of an older lineage is taken only where nobody has one of this lineage.
+        A state from an older lineage is used only if no respondent has one from this lineage.
         """
         offers = [
             ((_age(answer), -answer.base.index, rank), answer.member.node, answer.base)
@@ -231,7 +238,7 @@ class SuccessionBallot:
         return min(offers, key=lambda offer: offer[0])[1:] if offers else (None, None)
 
     def _by_seniority(self) -> list[SuccessorPromise]:
-        """Return who answered, in the order of the needed configs, then by node."""
+        """Return the promises in the member order of the required configs, then by node id."""
         order: list[NodeId] = []
         for config in self.needed:
             order += [node for node in config.nodes if node not in order]
@@ -266,14 +273,14 @@ class SuccessionBallot:
 
 
 def _age(answer: SuccessorPromise) -> int:
-    """Return how many lineages ago a base was committed; -1 for one of another history."""
-    assert answer.base is not None, "only a base has an age"
+    """Return how many lineages ago the offered state was committed; -1 if it is unrelated."""
+    assert answer.base is not None, "the promise must offer a state"
     history = [answer.durable.lineage, *(a.lineage for a in reversed(answer.durable.ancestors))]
     lineage = answer.base.lineage
     return history.index(lineage) if lineage in history else -1
 
 
 def _lineage_of(old: LineageId, ballot: Ballot) -> LineageId:
-    """Return the id of the lineage that this ballot would begin; no other ballot has it."""
+    """Return the id of the lineage that this ballot would create, unique to the ballot."""
     seed = f"{old}/{ballot.number}/{ballot.owner}".encode()
     return LineageId(hashlib.blake2b(seed, digest_size=16).hexdigest())

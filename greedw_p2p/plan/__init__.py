@@ -1,6 +1,8 @@
-"""Plans: trees, shares and sizes, all pure functions of a view.
+"""The planner: reduction trees, shares and buffer sizes as pure functions of a view.
 
-- ``trees``: Trees and stripes along which sums travel: how each kind is built.
-- ``costs``: What the measured links mean for a plan: rates, bounds, and how long it takes.
-- ``shares``: Who computes how much: speeds as they are agreed, and the shares that follow.
+- ``trees``: construction of the trees and stripes that carry the all-reduce.
+- ``costs``: the network cost model, lower bounds, and chunk and buffer sizes.
+- ``shares``: agreed compute speeds, and the allocation of work units to nodes.
+
+See docs/planner.md.
 """

@@ -1,4 +1,4 @@
-"""The choice of the stripes in force: the fastest by prediction, where that is worth a change."""
+"""Stripe selection: pick the candidate with the best predicted time, with hysteresis."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -27,22 +27,24 @@ from greedw_p2p.plan.trees.rings import SHARDS_MAX, ring_cut_at
 from greedw_p2p.view import Stripe, Traffic, Tree, View
 
 GAIN_PERCENT: Final = 8
-"""New stripes must be at least this much better: connections cost, and costs are codes."""
+"""Hysteresis: minimum predicted gain, in percent, for replacing the current stripes. New stripes
+need new connections, and link costs are quantized."""
 
 WORK_MAX: Final = 1_000_000
-"""Nodes squared, for each tree and each baseline of one search beyond the first tree: 25 of 200
-nodes, the most that a cluster may have, which is all there are; and none of a thousand."""
+"""Work budget of one search. After the first tree, each tree or baseline uses N squared of it for N
+nodes. That allows 25 at the maximum cluster size of 200 nodes, which covers all candidates, and
+none at 1,000 nodes."""
 
 NEAR_BOUND_PERCENT: Final = 5
-"""Where one tree is this near to the bound, no others are looked for."""
+"""The search tries no more trees once a candidate is within this percentage of the lower bound."""
 
 IDLE_BYTES: Final = 8 * MIB
-"""The size that is planned for while no job runs: a middling one."""
+"""Gradient size to plan for while no job runs: a medium one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """Stripes that could be in force: what they are, and the predicted time of an all-reduce."""
+    """A named set of candidate stripes with its predicted all-reduce time."""
 
     name: str
     stripes: tuple[Stripe, ...]
@@ -58,17 +60,18 @@ def decide(
     root: NodeId | None = None,
     since: Sequence[int] = (),
 ) -> tuple[Stripe, ...]:
-    """Return the stripes in force: those before, unless members changed or better ones are clear.
+    """Return the stripes to use: the previous ones, unless others are clearly faster.
 
-    No tree joins two nodes that cannot connect, and the first is rooted where most others can.
+    No tree contains an unreachable pair. The first stripe is rooted at a node that can connect to
+    the most other nodes.
 
     Args:
         members: the nodes, sorted.
-        links: what was measured.
-        traffic: what is summed in a round.
-        before: the stripes in force until now, none if members or traffic were others.
-        root: the root of the first stripe until now, which it keeps while that is nearly as good.
-        since: for each of the links the entry that brought its cost; all the same if empty.
+        links: the link measurements.
+        traffic: the size and plan style of a round's all-reduce.
+        before: the previous stripes; empty if the members or the traffic changed.
+        root: the previous root of the first stripe, which is kept unless another is clearly better.
+        since: for each link, the entry that set its cost; if empty, all links are equally recent.
     """
     return choose(Network.of(members, links, since), traffic, before, root)
 
@@ -79,7 +82,7 @@ def choose(
     before: tuple[Stripe, ...],
     root: NodeId | None = None,
 ) -> tuple[Stripe, ...]:
-    """Return the stripes in force by these costs; see ``decide``."""
+    """Return the stripes to use on an already derived network; see ``decide``."""
     if len(network) == 1:
         return (Stripe(1, Tree((0,)), Tree((0,))),)
     if uses_shut_pairs(before, network):
@@ -96,9 +99,9 @@ def choose(
 
 
 def options(network: Network, traffic: Traffic) -> list[Option]:
-    """Return what may be chosen for a style of plan, the simplest first, with predictions.
+    """Return the candidates for the traffic's plan style, simplest first, with predictions.
 
-    What cannot be better than what was found before is left out.
+    Candidates that cannot beat an earlier one are omitted.
     """
     search = _Search(network, traffic)
     match traffic.style:
@@ -115,21 +118,22 @@ def options(network: Network, traffic: Traffic) -> list[Option]:
                     search.add_baseline(style)
         case style:
             search.add_baseline(style)
-    if not search.found:  # there is no such plan where some pairs cannot connect
+    if not search.found:  # the requested style needs an unreachable pair
         search.add_greedy()
     return search.found
 
 
 def predict(stripes: Sequence[Stripe], network: Network, traffic: Traffic) -> int:
-    """Return the predicted time of an all-reduce of the traffic's size, or a middling one."""
+    """Return the predicted all-reduce time in ns; assume ``IDLE_BYTES`` if no job runs."""
     nbytes = _size_of(traffic)
     return predicted_ns(stripes, network, nbytes, chunk_bytes_of(network, nbytes))
 
 
 def led_by(stripes: tuple[Stripe, ...], leader: int) -> tuple[Stripe, ...]:
-    """Return the stripes with the first rooted at the leader, the others as they are if possible.
+    """Root the first stripe at ``leader``, leaving the other stripes unchanged if possible.
 
-    A ring is cut elsewhere: one stripe that went the other way round would be in the others' way.
+    A ring is rotated as a whole, because a single stripe running in the opposite direction would
+    contend with the others.
     """
     for stripe in stripes:
         if stripe.up.parents[leader] == leader:
@@ -143,7 +147,7 @@ def led_by(stripes: tuple[Stripe, ...], leader: int) -> tuple[Stripe, ...]:
 
 
 class _Search:
-    """What was found for one network and size."""
+    """The candidates found so far for one network and gradient size."""
 
     def __init__(self, network: Network, traffic: Traffic) -> None:
         self.found: list[Option] = []
@@ -153,19 +157,19 @@ class _Search:
         self._work = 0
 
     def is_tired(self, trees: int) -> bool:
-        """Count so many more trees as grown; tell whether they are too many."""
+        """Charge ``trees`` trees to the work budget and return whether it is exhausted."""
         self._work += trees * len(self._network) ** 2
         return self._work >= WORK_MAX
 
     def add_greedy(self) -> None:
-        """Add single trees: flatter ones only if the first leaves something to gain."""
+        """Add single-tree candidates until one is near the lower bound or the budget is spent."""
         for candidate in greedy_candidates(self._network):
             self._add(candidate)
             if self._is_near(self._bound) or self.is_tired(1):
                 break
 
     def add_striped(self, counts: Sequence[int]) -> None:
-        """Add striped trees, more of them only while they leave something to gain."""
+        """Add striped trees for each count, until one is near the bound or the budget is spent."""
         for count in counts:
             if self._is_near(self._bound):
                 break
@@ -175,7 +179,7 @@ class _Search:
                 self._add(candidate)
 
     def add_baseline(self, style: PlanStyle) -> None:
-        """Add what others use, unless it is sure to be no better."""
+        """Add a baseline topology, unless its lower bound shows that it cannot win."""
         floor = max(self._bound, baseline_floor_ns_per_mib(self._network, style))
         least = least_ns(floor, _size_of(self._traffic))
         if not self.found or least < min(option.predicted_ns for option in self.found):
@@ -188,7 +192,7 @@ class _Search:
         self.found.append(Option(candidate.name, candidate.stripes, time_ns))
 
     def _is_near(self, floor_ns_per_mib: int) -> bool:
-        """Tell whether something found is near to the least time that any plan could take."""
+        """Return whether a candidate is within ``NEAR_BOUND_PERCENT`` of the lower bound."""
         least = least_ns(floor_ns_per_mib, _size_of(self._traffic))
         return any(
             (option.predicted_ns - least) * 100 <= NEAR_BOUND_PERCENT * least
@@ -201,7 +205,7 @@ def _size_of(traffic: Traffic) -> int:
 
 
 def _is_beyond_gain(stripes: tuple[Stripe, ...], network: Network, traffic: Traffic) -> bool:
-    """Tell whether nothing can be better by the gain that a change needs: saves the search."""
+    """Return whether even the lower bound gains too little, so the search can be skipped."""
     least = least_ns(bound_ns_per_mib(network), _size_of(traffic))
     return not _gains(least, predict(stripes, network, traffic))
 
@@ -211,7 +215,7 @@ def _gains(new: int, old: int) -> bool:
 
 
 def _led_by_one_who_can(stripes: tuple[Stripe, ...], network: Network) -> tuple[Stripe, ...]:
-    """Have the first stripe rooted at a node that can lead: at the one with the shortest ways."""
+    """Ensure that the first stripe's root can lead, choosing the most central such node."""
     tree = stripes[0].up.parents
     leaders = network.leaders
     if any(tree[node] == node for node in leaders):
@@ -223,7 +227,7 @@ def _led_by_one_who_can(stripes: tuple[Stripe, ...], network: Network) -> tuple[
 def _led_steadily(
     stripes: tuple[Stripe, ...], leader: int, network: Network, traffic: Traffic
 ) -> tuple[Stripe, ...]:
-    """Keep the leader as root of the first stripe, unless another one is clearly better."""
+    """Keep the leader as root of the first stripe, unless another root is clearly better."""
     led = led_by(stripes, leader)
     if led[0].up == stripes[0].up:
         return led
@@ -232,6 +236,6 @@ def _led_steadily(
 
 
 def sending_ns(view: View, nbytes: int, style: PlanStyle = PlanStyle.AUTO) -> int:
-    """Return what the best plan for so many bytes takes by the measured links."""
+    """Return the predicted time of the best all-reduce of ``nbytes`` over the view's links."""
     network, traffic = network_of(view), Traffic(nbytes, style)
     return predict(choose(network, traffic, (), view.root), network, traffic)

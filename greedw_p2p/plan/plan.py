@@ -1,4 +1,4 @@
-"""A plan: who sums for whom, who computes what, and in which pieces the bytes travel."""
+"""The plan of an attempt: reduction trees, work assignment, and chunk and buffer sizes."""
 
 from functools import cached_property
 
@@ -16,7 +16,7 @@ class Quota(Record, frozen=True, order=True):
 
 
 class NodeUnits(UnitRun, frozen=True):
-    """A run of a round's work units that one node computes."""
+    """A contiguous range of a round's work units, assigned to one node."""
 
     node: NodeIdField
 
@@ -24,12 +24,11 @@ class NodeUnits(UnitRun, frozen=True):
 class Plan(Record, frozen=True, dict=True):
     """The plan of one attempt of an entry.
 
-    ``nodes`` are the participants, sorted. Stripe 0 is rooted at the leader; the figures of a round
-    ride along with it. ``spans`` are sorted by start, each node of a first attempt has one, and
-    together they cover the round's units exactly. ``send_buffers`` are the bytes that the kernel
-    may hold of each node's bulk connections, of every one, in the order of ``nodes``.
-    ``predicted_ns`` is the time of one all-reduce by the view's costs, ``bound_ns`` what none can
-    beat.
+    ``nodes`` are the participants, sorted. Stripe 0 is rooted at the leader and also carries the
+    round's metrics. ``spans`` are sorted by start and cover the round's units exactly; in a first
+    attempt each node has one. ``send_buffers`` gives, in the order of ``nodes``, the kernel send
+    buffer in bytes of each of a node's bulk connections. ``predicted_ns`` is the time of one
+    all-reduce under the view's costs, and ``bound_ns`` is the lower bound for any plan.
     """
 
     entry: EntryIndexField
@@ -45,7 +44,7 @@ class Plan(Record, frozen=True, dict=True):
 
     @property
     def tree(self) -> Tree:
-        """The tree that the first stripe is summed along."""
+        """The reduce tree of the first stripe."""
         return self.stripes[0].up
 
     @property
@@ -54,11 +53,11 @@ class Plan(Record, frozen=True, dict=True):
         return self.tree.root_of(self.nodes)
 
     def send_buffer_of(self, node: NodeId) -> int:
-        """Return the bytes that the kernel may hold of each bulk connection of a node."""
+        """Return the kernel send buffer, in bytes, of each of a node's bulk connections."""
         return self.send_buffers[self.nodes.index(node)]
 
     def edges(self) -> frozenset[tuple[NodeId, NodeId]]:
-        """Return the pairs that are joined in any of the trees, both ways round."""
+        """Return the node pairs that are adjacent in any tree, in both directions."""
         return self._edges
 
     @cached_property
@@ -69,7 +68,7 @@ class Plan(Record, frozen=True, dict=True):
         return frozenset(pairs) | frozenset((parent, node) for node, parent in pairs)
 
     def digest(self) -> bytes:
-        """Return the digest that START names, so that a differing plan is found at once."""
+        """Return the digest that START carries, so that a plan mismatch is detected immediately."""
         return self._digest
 
     @cached_property
@@ -77,9 +76,9 @@ class Plan(Record, frozen=True, dict=True):
         return digest(self)
 
     def units_of(self, node: NodeId) -> int:
-        """Return how many of the round's units are a node's."""
+        """Return the number of work units assigned to a node."""
         return sum(span.units for span in self.spans if span.node == node)
 
     def spans_of(self, node: NodeId) -> tuple[NodeUnits, ...]:
-        """Return the runs of units that are a node's, by start; none of them is empty."""
+        """Return a node's non-empty ranges of work units, sorted by start."""
         return tuple(span for span in self.spans if span.node == node and span.units)

@@ -1,12 +1,13 @@
-"""How long an all-reduce takes along some stripes, by the view's costs.
+"""Prediction of the all-reduce time along given stripes from the view's link costs.
 
-Every uplink, downlink, cut and slow pair is busy for the bytes that it must carry at its cost. It
-cannot begin before the first chunk has come to it, nor is all done when it ends: the last chunk
-still has its way to go. So the time is at least, for each of them, head + load + tail (the bound of
-J. Carlier, "The one-machine sequencing problem", EJOR 11, 1982), where of several stripes at one
-node the earliest head and the shortest tail count, because it works on others meanwhile; and at
-least a chunk's whole way up and down. What was measured is a few percent above the greatest of
-these; the constants below say how much.
+Every uplink, downlink, cut and slow pair is a resource that is busy for its bytes times its cost
+(the load). It cannot start before the first chunk reaches it (the head), and after it finishes, the
+last chunk must still reach its destination (the tail). The all-reduce therefore takes at least head
++ load + tail for each resource (the bound of J. Carlier, "The one-machine sequencing problem", EJOR
+11, 1982). With several stripes at one node, the earliest head and the shortest tail count, because
+the node serves other stripes in the meantime. The all-reduce also takes at least one chunk's full
+path up and down. Measured times are a few percent above the largest of these bounds; the constants
+below model the difference.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,41 +24,45 @@ from greedw_p2p.plan.trees import growth
 from greedw_p2p.view import Stripe
 
 OVERHEAD_TENTHS_PERCENT: Final = 20
-"""What is lost even where one stream fills a link: measured at 1 to 4 %."""
+"""Overhead of any all-reduce in tenths of a percent, measured at 1 to 4 % even when one stream
+fills a link."""
 
 DOUBLING_TENTHS_PERCENT: Final = 20
-"""What twice as many trees cost where several nodes send to one: on equal nodes four were measured
-to cost 2 % more than one stream each, elsewhere 5 to 10 % more than one tree."""
+"""Overhead per doubling of the number of trees, in tenths of a percent, if any node has several
+senders. On equal nodes, four trees took 2 % longer than one stream per node; on other networks, 5
+to 10 % longer than one tree."""
 
 SENDER_TENTHS_PERCENT: Final = 5
-"""What each further node that sends to the same one costs: their bytes meet in its queue. Seven
-were measured to cost 2 to 4 %."""
+"""Downlink overhead per additional sender to a node, in tenths of a percent, because the streams
+contend in its queue. Seven senders cost 2 to 4 %."""
 
 FULL_HUB_PERCENT: Final = 20
-"""What is lost where a node that forwards half of the gradient or more in one tree is busy all the
-time: nothing fills the gaps. Chain and star on equal nodes took 1.2 times what arithmetic says. It
-falls with the square to nothing at half of the time: at three quarters 2 to 7 % were measured."""
+"""Overhead in percent when a hub (a node that forwards at least half of the gradient in one tree)
+is always busy, because no other stripe fills its gaps. Chain and star on equal nodes took 1.2 times
+the computed time. The overhead falls quadratically to zero at 50 % utilization; 2 to 7 % was
+measured at 75 %."""
 
 FIXED_NS: Final = 1_000_000
-"""What a round takes for no bytes at all, beside the hops."""
+"""Fixed time of an all-reduce of zero bytes, in ns, excluding hop latencies."""
 
 STRIPE_NS: Final = 750_000
-"""What each further stripe costs at every node, before its first byte leaves and after its last has
-come: streams to open and to close, frames, wake-ups. With 1 kB and 2 cores, 4 stripes took 0.8 ms
-longer than a tree for each of the 3 among 4 nodes, and 1.8 ms among 8."""
+"""Setup and teardown time of each additional stripe at every node, in ns: opening and closing
+streams, frames and wake-ups. With 1 kB on 2 cores and 4 stripes, each of the 3 additional stripes
+cost 0.8 ms among 4 nodes and 1.8 ms among 8."""
 
 STRIPE_BUSY_NS: Final = 1_750_000
-"""What it costs beyond that where the processor is the limit. The slower the slowest node's links,
-the more of it is done while they are waited for. With 4 nodes on 2 cores, 4 stripes took 1.3 to
-2.3 ms longer than a tree for each of the 3 at 0.8 and 6.65 MB, and were as fast at 100 MB."""
+"""Further time per additional stripe on a CPU-bound network, in ns. It shrinks with the slowest
+node's bandwidth, because the work then overlaps with waiting for the links. With 4 nodes on 2 cores
+and 4 stripes, each of the 3 additional stripes cost 1.3 to 2.3 ms at 0.8 and 6.65 MB, and nothing
+at 100 MB."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loads:
-    """What each resource carries: how many times the gradient, in parts of ``total``.
+    """The traffic on each resource, in units of the gradient size divided by ``total``.
 
-    ``up`` and ``down`` are each node's uplink and downlink; ``cuts`` from a site to another;
-    ``pairs`` the slow pairs that are in use, from a node to another, with their parts.
+    ``up`` and ``down`` are each node's uplink and downlink. ``cuts`` holds (source site, target
+    site, load). ``pairs`` holds (sender, receiver, load) for the slow pairs in use within a site.
     """
 
     total: int
@@ -67,7 +72,7 @@ class Loads:
     pairs: tuple[tuple[int, int, int], ...]
 
     def bottleneck_ns_per_mib(self, network: Network) -> int:
-        """Return the time per MiB for which the busiest resource is busy."""
+        """Return the busy time of the busiest resource, in ns per MiB of gradient."""
         costs, slow = network.cuts.costs, network.slow_rows
         busy = [
             *(part * cost for part, cost in zip(self.up, network.upload, strict=True)),
@@ -79,7 +84,7 @@ class Loads:
 
 
 def loads_of(stripes: Sequence[Stripe], network: Network) -> Loads:
-    """Return what each resource carries for some stripes."""
+    """Return the traffic that the stripes put on each resource."""
     return _Transfers(stripes, len(network)).loads(network)
 
 
@@ -117,19 +122,19 @@ def predicted_ns(stripes: Sequence[Stripe], network: Network, nbytes: int, chunk
 
 
 def least_ns(ns_per_mib: int, nbytes: int) -> int:
-    """Return the least that is predicted where some resource is busy for so long per MiB."""
+    """Return the lowest possible prediction if some resource is busy for ``ns_per_mib``."""
     return ns_per_mib * nbytes // MIB * (1_000 + OVERHEAD_TENTHS_PERCENT) // 1_000 + FIXED_NS
 
 
 class _Transfers:
-    """Who sends all of which stripe to whom, in arrays of the same order."""
+    """Every (stripe, sender, receiver) transfer of an all-reduce, as parallel arrays."""
 
     def __init__(self, stripes: Sequence[Stripe], count: int) -> None:
         self._count = count
         self._weights = np.array([stripe.weight for stripe in stripes])
         self.stripes = stripes
         self.ups: Matrix = np.array([stripe.up.parents for stripe in stripes])
-        """The trees up, a row of parents for each stripe."""
+        """The reduce trees: one row of parents per stripe."""
         self.downs: Matrix = np.array([stripe.down.parents for stripe in stripes])
         up_stripe, child = np.nonzero(self.ups != np.arange(count))
         down_stripe, heir = np.nonzero(self.downs != np.arange(count))
@@ -138,7 +143,7 @@ class _Transfers:
         self._receiver = np.concatenate((self.ups[up_stripe, child], heir))
 
     def loads(self, network: Network) -> Loads:
-        """Return what each resource carries."""
+        """Return the traffic on each resource."""
         cuts: dict[tuple[int, int], int] = {}
         pairs: dict[tuple[int, int], int] = {}
         site_of = network.cuts.site_of
@@ -158,20 +163,20 @@ class _Transfers:
         )
 
     def senders(self) -> list[int]:
-        """Return how many nodes send to each."""
+        """Return the number of distinct senders to each node."""
         pairs = np.unique(self._receiver * self._count + self._sender)
         counts = np.bincount(pairs // self._count, minlength=self._count)
         return cast("list[int]", counts.tolist())
 
     def hubs(self) -> list[int]:
-        """Return the nodes that forward half of the gradient or more in a single stripe."""
+        """Return the nodes that forward at least half of the gradient in a single stripe."""
         main = np.flatnonzero(2 * self._weights >= self._weights.sum())
         if not main.size:
             return []
         return np.flatnonzero((self._per_stripe(self._sender)[main] > 1).any(axis=0)).tolist()
 
     def _per_stripe(self, nodes: Row) -> Matrix:
-        """Return how often each stripe (row) has each node (column) among these."""
+        """Count the occurrences in ``nodes`` of each node (column) for each stripe (row)."""
         places = np.bincount(
             self._stripe * self._count + nodes, minlength=len(self._weights) * self._count
         )
@@ -179,7 +184,7 @@ class _Transfers:
 
 
 class _Times:
-    """How long a chunk takes along the stripes before and after it passes each node's links."""
+    """Heads and tails: a chunk's travel time before and after each node's links."""
 
     def __init__(self, transfers: _Transfers, network: Network, chunk_bytes: int) -> None:
         count = len(network)
@@ -189,10 +194,10 @@ class _Times:
         self._tails_down = [_NEVER] * count
         paths = self._walked(transfers, network, chunk_bytes)
         self.path_ns: int = max(paths)
-        """The longest way of a chunk up and down, of all stripes."""
+        """The longest time of one chunk up and down any stripe."""
         self.least_path_ns: int = min(paths)
         self.beside_up_ns: list[int] = _sums(self._heads_up, self._tails_up)
-        """Head and tail of each node's uplink."""
+        """Head plus tail of each node's uplink."""
         self.beside_down_ns: list[int] = _sums(self._heads_down, self._tails_down)
 
     def _walked(self, transfers: _Transfers, network: Network, chunk_bytes: int) -> list[int]:
@@ -261,14 +266,17 @@ def walk_reference(
     heads_down: list[int],
     tails_down: list[int],
 ) -> int:
-    """Walk a stripe's trees; lower each node's heads and tails to what they are along it.
+    """Traverse a stripe's trees and lower each node's heads and tails to this stripe's.
 
-    The orders are each tree's nodes, parents before children. This is the specification of its
-    compiled twin, and what runs for few nodes. Returns the time of a chunk from the leaf furthest
-    below the root to it, and down to the furthest again.
+    ``up_order`` and ``down_order`` list each tree's nodes, parents before children. This function
+    runs as plain Python for small networks and is the source of the compiled version.
+
+    Returns:
+        The time in ns of one chunk from the furthest leaf to the root and down to the furthest
+            leaf.
     """
     count = len(up)
-    # Ways up: from the furthest leaf below to each node, and from each node to the root.
+    # Reduce phase: times from the furthest leaf below each node, and from each node to the root.
     below, above_ns, first_below = [0] * count, [0] * count, [_NEVER] * count
     hop_ns = [0] * count
     for node in up_order:
@@ -282,7 +290,7 @@ def walk_reference(
         parent = up[node]
         below[parent] = max(below[parent], below[node] + hop_ns[node])
         first_below[parent] = min(first_below[parent], below[node])
-    # Ways down: from the root to each node, and from each node to the furthest leaf below.
+    # Broadcast phase: times from the root to each node, and from each node to its furthest leaf.
     since_root, height = [0] * count, [0] * count
     for node in down_order:
         parent = down[node]
@@ -306,7 +314,7 @@ def walk_reference(
 
 
 def top_down_reference(parents: Sequence[int]) -> list[int]:
-    """Return a tree's nodes, every parent before its children."""
+    """Return a tree's nodes in breadth-first order, so parents precede their children."""
     count = len(parents)
     first, following = [-1] * count, [-1] * count
     order = [0] * 0
@@ -333,7 +341,7 @@ _Walk: TypeAlias = Callable[
 
 @cache
 def _compiled_walks() -> tuple[_TopDown, _Walk]:
-    # Not at the top: it brings numba, which takes half a second to load.
+    # Imported lazily because numba takes 0.5 s to load.
     from greedw_p2p.kernels.compiled import compiled  # noqa: PLC0415
 
     order = cast("Callable[[Row], list[int]]", compiled(top_down_reference))
@@ -341,7 +349,7 @@ def _compiled_walks() -> tuple[_TopDown, _Walk]:
 
 
 def warm() -> None:
-    """Compile the loops of all planning, or load them from the cache, so that no plan waits."""
+    """Compile the planner's loops, or load them from the cache, before a plan needs them."""
     growth.warm()
     top_down, walk = _compiled_walks()
     pair, matrix = np.zeros(2, dtype=np.int64), np.ones((2, 2), dtype=np.int64)

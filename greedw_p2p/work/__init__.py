@@ -1,1 +1,1 @@
-"""A job's work at one node: what its worker, its memory and its results are used for."""
+"""The per-job state machine on a node: worker requests, state copies and result buffers."""

@@ -1,10 +1,10 @@
-"""The line to a job's worker: what it was asked for, what waits, and how it is.
+"""The request queue to a job's worker, and the worker's state.
 
-A worker carries requests out in their order, and answers in it. So an answer belongs to the oldest
-request that waits for one, whatever has become of what that was for.
+A worker executes requests and replies to them in FIFO order. A reply therefore belongs to the
+oldest unanswered request, even if that request has become obsolete.
 
-It has one computation at a time. The next one waits here, where it can be withdrawn: a host that
-was slow for a while would else compute the shares of all the attempts that it has missed.
+Only one computation is sent at a time. The next one waits in the queue, where it can be withdrawn.
+Otherwise a temporarily slow host would compute the shares of all the attempts that it missed.
 """
 
 from collections import deque
@@ -18,20 +18,20 @@ from greedw_p2p.work.watch import WorkerWatch
 
 
 class WorkerState(StrEnum):
-    """How it is with a job's worker."""
+    """The availability of a job's worker."""
 
     AWAY = "away"
-    """There is none that has the job: the first one, or one in the place of another, is coming."""
+    """No worker has the job loaded; the first worker or a replacement is starting."""
 
     ABLE = "able"
     BEHIND = "behind"
-    """It is back, and is still computing the committed state."""
+    """The worker is available again but is still computing the committed state."""
 
     SILENT = "silent"
-    """It has said nothing for longer than usual, and may come to life again."""
+    """The worker has been silent for longer than usual, but may recover."""
 
     FAILED = "failed"
-    """There will be none any more. What is in the memory can still be read."""
+    """The worker failed permanently. The job's memory can still be read."""
 
 
 _THERE: Final = (WorkerState.ABLE, WorkerState.BEHIND, WorkerState.SILENT)
@@ -39,7 +39,7 @@ _THERE: Final = (WorkerState.ABLE, WorkerState.BEHIND, WorkerState.SILENT)
 
 @dataclass(slots=True)
 class _Asked:
-    """A request, and what its answer is for, if it has one."""
+    """A queued request, with the context of its reply (None if it has no reply)."""
 
     request: Request
     due: object
@@ -52,36 +52,36 @@ class _Asked:
 
 
 class WorkerLine:
-    """Where requests go to a worker; ``out`` takes all that the shell must do."""
+    """The queue of requests to one worker; ``out`` collects the effects for the I/O shell."""
 
     def __init__(self) -> None:
         self.state = WorkerState.AWAY
         self.out: list[Effect] = []
         self.watch: Final = WorkerWatch()
         self._sent: deque[_Asked] = deque()
-        """Those that are not answered yet, the oldest first."""
+        """Requests that were sent and await a reply, oldest first."""
 
         self._held: deque[_Asked] = deque()
-        """Those that wait here."""
+        """Requests that have not been sent yet."""
 
     @property
     def is_there(self) -> bool:
-        """Tell whether requests reach a worker. If not, the next one is asked for what matters."""
+        """Whether a worker receives requests; if not, pending work is reissued to the next one."""
         return self.state in _THERE
 
     @property
     def holds(self) -> bool:
-        """Tell whether requests wait here."""
+        """Whether any request is waiting to be sent."""
         return bool(self._held)
 
     @property
     def awaits_answer(self) -> bool:
-        """Tell whether the worker owes an answer."""
+        """Whether a reply from the worker is outstanding."""
         return bool(self._sent)
 
     @property
     def answers_next(self) -> object:
-        """What the next answer is for."""
+        """The context of the request that the next reply belongs to."""
         return self._sent[0].due
 
     def ask(
@@ -92,19 +92,20 @@ class WorkerLine:
         *,
         waits_for_copy: bool = False,
     ) -> None:
-        """Send a request to a worker that is there, when its turn has come.
+        """Queue a request for the running worker, and send it as soon as its turn comes.
 
         Args:
-            request: what is asked.
-            due: what its answer is for, if it has one.
-            units: about how many samples that will be; 0 for what takes no longer than the newest.
-            waits_for_copy: wait for ``release``; so does all that is asked after it.
+            request: the request.
+            due: the context to return with the reply; None if the request has no reply.
+            units: the approximate number of samples, for the watchdog. 0 means no more work than
+                the latest computation, and None that the request is not timed.
+            waits_for_copy: hold this request, and all later ones, until ``release``.
         """
         self._held.append(_Asked(request, due, units, waits_for_copy))
         self._send()
 
     def withdraw(self, due: object) -> bool:
-        """Drop the computations that wait here for this, which nobody wants any more, if any do."""
+        """Remove the unsent computations with this context; return whether there were any."""
         kept = [a for a in self._held if not (a.is_computation and a.due is due)]
         has_waited = len(kept) < len(self._held)
         self._held = deque(kept)
@@ -112,41 +113,41 @@ class WorkerLine:
         return has_waited
 
     def drop(self, due: object) -> None:
-        """Want no computation for this any more, whether it waits or is under way."""
+        """Cancel the computations with this context, whether they are queued or running."""
         self.withdraw(due)
         if any(sent.is_computation and sent.due is due for sent in self._sent):
             self.hurry(CallOff())
 
     def hurry(self, request: Request) -> None:
-        """Send a request without an answer before all that waits."""
+        """Send a request that has no reply immediately, bypassing the queue."""
         self.out.append(request)
 
     def release(self) -> None:
-        """Let what waits for a copy of the state go."""
+        """Unblock the requests that wait for a state copy."""
         for asked in self._held:
             asked.waits_for_copy = False
         self._send()
 
     def answered(self, compute_us: int = 0) -> object:
-        """Take an answer, and how long its samples took; return what it is for."""
+        """Record a reply and its compute time, and return the context of its request."""
         self.watch.answered(compute_us)
         due = self._sent.popleft().due
         self._send()
         return due
 
     def forget(self) -> None:
-        """Expect nothing any more of a worker that is gone."""
+        """Discard all requests after the worker has exited."""
         self._sent.clear()
         self._held.clear()
         self.watch.forget()
 
     def _send(self) -> None:
-        """Send what may go now."""
+        """Send queued requests in order until one must wait."""
         while self._held and not self._must_wait(self._held[0]):
             asked = self._held.popleft()
             if asked.due is not None:
                 self._sent.append(asked)
-            # From here on it may be late, and not while somebody else made it wait.
+            # Time the request from when it is sent, so that queueing is not charged to the worker.
             if asked.units is not None:
                 self.watch.asked(asked.units)
             self.out.append(asked.request)

@@ -1,13 +1,14 @@
-"""Which region of a job's memory holds which result.
+"""Allocation of the result regions in a job's memory.
 
 Rules:
 
-1. A result that was accepted is never written over, whatever else is tried, until another one is
-   accepted or it is committed: this node has acknowledged that it holds these bytes. Nor is one
-   that the worker is applying.
-2. Of the committed ones the newest are kept for peers that catch up, as many as there is room for.
-3. Of those that are neither, the newest is the last to go: the node may just be about to accept it.
-4. A region that is being written has no digest, so that nobody is given what is half there.
+1. An accepted result is never overwritten until it is committed or another result is accepted,
+   because this node has acknowledged that it holds these bytes. Neither is a result that the worker
+   is applying.
+2. The newest committed results are kept for lagging peers, as far as space allows.
+3. Of the results that are neither accepted nor committed, the newest is evicted last, because the
+   node may be about to accept it.
+4. A region has no digest while it is being written, so a partial result is never served.
 """
 
 from dataclasses import dataclass
@@ -20,17 +21,17 @@ class _Region:
     digest: ContentDigest | None = None
     is_taken: bool = False
     committed: int = 0
-    """When it was committed, counted from 1; 0 for one that was not."""
+    """The logical time of the result's commit, counted from 1; 0 if it is not committed."""
 
     age: int = 0
-    """When it became whole, counted likewise."""
+    """The logical time at which the result became complete, on the same clock."""
 
     is_state: bool = False
-    """Whether it is a state that one node has trained alone."""
+    """Whether the result is a full state from a solo segment."""
 
 
 class ResultRing:
-    """The regions of one job's results, by number."""
+    """The numbered regions that hold one job's results."""
 
     def __init__(self, count: int) -> None:
         self._regions = [_Region() for _ in range(count)]
@@ -38,9 +39,9 @@ class ResultRing:
         self._clock = 0
 
     def take(self, applied: int | None = None) -> int:
-        """Return the region to write next; ``keep`` or ``give_back`` ends the writing.
+        """Reserve a region for writing; ``keep`` or ``give_back`` ends the reservation.
 
-        ``applied`` is the one that the worker is applying, if any.
+        ``applied`` is the region that the worker is applying, if any.
         """
         newest = max([r.age for r in self._regions if not r.committed], default=0)
         needed = {applied, None if self._accepted is None else self.find(self._accepted)}
@@ -55,7 +56,7 @@ class ResultRing:
         return number
 
     def keep(self, number: int, digest: ContentDigest, *, is_state: bool = False) -> None:
-        """Note that a taken region holds a whole result now."""
+        """Record that a reserved region holds a complete result; free it if it is a duplicate."""
         assert self._regions[number].is_taken
         if self.find(digest) is None:
             self._regions[number] = _Region(digest, age=self._tick(), is_state=is_state)
@@ -63,28 +64,28 @@ class ResultRing:
             self.give_back(number)
 
     def give_back(self, number: int) -> None:
-        """Note that a taken region holds nothing of use."""
+        """Free a reserved region without keeping its contents."""
         assert self._regions[number].is_taken
         self._regions[number] = _Region()
 
     def find(self, digest: bytes) -> int | None:
-        """Return the region that holds a result whole, None if none does."""
+        """Return the region that holds the complete result with this digest, or None."""
         for number, region in enumerate(self._regions):
             if region.digest == digest:
                 return number
         return None
 
     def holds_state(self, number: int) -> bool:
-        """Tell whether the result in a region is a state."""
+        """Return whether a region holds a full state rather than a reduced gradient."""
         return self._regions[number].is_state
 
     @property
     def accepted(self) -> ContentDigest | None:
-        """The result that was accepted last, None if it is committed."""
+        """The digest of the most recently accepted result; None once it is committed."""
         return self._accepted
 
     def accept(self, digest: ContentDigest) -> None:
-        """Keep a result that is held here until another one is accepted or it is committed."""
+        """Protect a stored result from eviction until it is committed or another is accepted."""
         assert self.find(digest) is not None
         self._accepted = digest
 

@@ -1,8 +1,8 @@
-"""What this node has computed of a round, and what is missing for another attempt at it.
+"""This node's partial sums for a round, and their reuse across attempts.
 
-Sums are kept under the state that they start from, so a share that was computed for an attempt
-serves every later one of the same round; where that one gives this node samples of nodes that
-dropped out, only those are computed, and added.
+Partial sums are keyed by the state that they were computed on, so a share computed for one attempt
+serves all later attempts of the same round. If a later attempt also assigns this node samples of
+dropped nodes, only those samples are computed and accumulated.
 """
 
 from collections.abc import Sequence
@@ -14,20 +14,20 @@ from greedw_p2p.reduction.parts import Tally, UnitRun
 from greedw_p2p.work.requests import Computed
 
 Runs: TypeAlias = tuple[UnitRun, ...]
-"""Runs of samples, none of them empty, that do not overlap."""
+"""Non-empty, non-overlapping ranges of samples."""
 
 ShareKey: TypeAlias = tuple[int, EntryKind, int]
-"""Which committed state the sums start from, what is computed, and the round's number."""
+"""The version of the committed state, the kind of computation, and the round number."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """What a share came to, and how long it took.
+    """The tally and the timings of a computed share.
 
-    ``apply_us`` is how long it took before that to apply the result of the round before, 0 where
-    there was none. Of ``compute_us`` the worker waited ``waited_us`` for a core. ``computations``
-    are those that the share is made of. The time of one that ``is_plain`` speaks for its size: it
-    was computed at once, and at one pace.
+    ``apply_us`` is the time spent beforehand on applying the previous round's result; 0 if there
+    was none. ``waited_us`` is the run-queue wait within ``compute_us``. ``computations`` is the
+    number of requests that made up the share. ``is_plain`` means that the share was computed in one
+    request without work stealing, so its time is representative of its size.
     """
 
     tally: Tally
@@ -40,38 +40,39 @@ class Figures:
 
 @dataclass(slots=True)
 class Share:
-    """A computation of this node's samples, and how far it has come."""
+    """The computation of this node's share, and its progress."""
 
     key: ShareKey
     runs: Runs
     is_open: bool = False
-    """Whether units of it may go to others, or come from them, while it is computed."""
+    """Whether work stealing may still add or remove units during the computation."""
 
     has_changed_hands: bool = False
-    """Whether some did."""
+    """Whether work stealing changed the share."""
 
     asked: int = 1
-    """The requests that it is made of: the first one computes, the others add to it."""
+    """The number of requests for this share: the first computes it, and later ones accumulate into
+    it."""
 
     done: list[Computed] = field(default_factory=list[Computed])
-    """The answers to those that were carried out."""
+    """The replies to the completed requests."""
 
     buckets: list[int] = field(default_factory=list[int])
-    """Those that are final."""
+    """The buckets whose partial sums are final."""
 
     @property
     def is_whole(self) -> bool:
-        """Tell whether all of it is computed."""
+        """Whether the whole share is computed."""
         return len(self.done) == self.asked
 
     @property
     def is_final(self) -> bool:
-        """Tell whether nothing is added any more to a bucket that is reported now."""
+        """Whether the last request is running, so that the buckets it reports are final."""
         return len(self.done) == self.asked - 1
 
     @property
     def figures(self) -> Figures:
-        """Return the figures of the whole share."""
+        """The metrics of the whole share, summed over its requests."""
         first, *others = self.done
         tally = first.tally
         for done in others:
@@ -86,21 +87,22 @@ class Share:
         )
 
     def extend(self, runs: Runs) -> None:
-        """Make it a larger share: what a new request computes is added."""
+        """Enlarge the share to ``runs``; one more request accumulates the additional samples."""
         self.runs = runs
         self.asked += 1
         self.buckets.clear()
 
 
 def missing(held: Runs, wanted: Runs) -> Runs | None:
-    """Return what must be added to the sum over ``held`` to get that over ``wanted``.
+    """Return the ranges to add to a sum over ``held`` to obtain the sum over ``wanted``.
 
-    None where that cannot be done, since ``held`` has samples that ``wanted`` has not.
+    Return None if the sum must be recomputed: ``held`` has samples outside ``wanted``, or is empty
+    while ``wanted`` is not.
     """
     if held == wanted:
         return ()
     if not held:
-        return None  # zeros that are added cost as much as what is computed anew
+        return None  # accumulating onto zeros costs as much as recomputing
     found: list[UnitRun] = []
     rest = _joined(held)
     for run in _joined(wanted):
@@ -116,7 +118,7 @@ def missing(held: Runs, wanted: Runs) -> Runs | None:
 
 
 def _joined(runs: Sequence[UnitRun]) -> list[UnitRun]:
-    """Return the same samples in as few runs as possible."""
+    """Return the same samples with adjacent ranges merged."""
     joined: list[UnitRun] = []
     for run in sorted(runs, key=lambda run: run.start):
         if joined and joined[-1].start + joined[-1].units == run.start:

@@ -1,16 +1,17 @@
-"""Sums of a job's rounds: this node's own, for whichever attempt, and the results of all nodes'.
+"""Execution of a job's attempts: this node's partial sums and the reduced results.
 
 Rules:
 
-1. A share is used by the attempt that runs, and kept for those after it. While it is computed its
-   vector changes, so an attempt that may have sent of it breaks if the worker is lost; with a share
-   that is whole it goes on without one.
-2. A worker that has computed its share may begin the next round early, on the result that is coming
-   in, one bucket after the other. That is a guess: that the attempt's result becomes the entry's,
-   and that the next share begins with the samples that the node expects. Nothing depends on it.
-3. What is begun early writes only what nobody needs: the other copy of the state, and the vector
-   that does not hold the share of this round, which may be asked for again.
-4. Its ticket goes with the request to apply a result only if that is the very result.
+1. The running attempt uses the share, which is kept for later attempts. The share's vector changes
+   while it is computed, so losing the worker aborts an attempt that may have sent part of it. With
+   a complete share, the attempt continues without a worker.
+2. After computing its share, a worker may start the next round speculatively on the incoming
+   result, bucket by bucket. It assumes that the attempt's result will be committed and that the
+   next share starts with the expected samples. Correctness does not depend on either assumption.
+3. A speculative round writes only unused memory: the spare state copy, and the vector that does not
+   hold the current share, which may be needed again.
+4. The request to apply a result carries the speculative round's ticket only if the round was
+   started on exactly that result.
 """
 
 import math
@@ -40,45 +41,48 @@ from greedw_p2p.work.results import ResultRing
 from greedw_p2p.work.shares import Runs, Share, ShareKey, missing
 
 EARLY_US_MIN: Final = 20_000
-"""How long a share takes at least if the next one is to begin early. Telling the worker of each
-bucket would cost more than is gained with a shorter one."""
+"""Minimum compute time of a share, in microseconds, for starting the next round speculatively. With
+a shorter share, notifying the worker of each bucket costs more than speculation gains."""
 
 WHOLE_SPEED: Final = 100
-"""Percent. A host that gives less rests while others compute, and begins nothing early."""
+"""The ``allowed_percent`` of an unthrottled host. A throttled host sleeps while the others compute,
+so it never speculates."""
 
 
 @dataclass(slots=True)
 class Running:
-    """The attempt that takes what this node computes, and its result while it comes in."""
+    """The attempt that consumes this node's share, and its incoming result."""
 
     order: BeginAttempt
     runs: Runs
     region: int | None
-    """Where its result is written; None where there is none, or its bytes are written over."""
+    """The region that receives the result; None if there is no result or the region was released.
+    """
 
     next_run: UnitRun | None = None
-    """With which this node will probably begin the next round, if that may begin early."""
+    """The samples that this node's next share probably starts with; None if speculation is not
+    allowed."""
 
     arrived: list[int] = field(default_factory=list[int])
-    """The buckets of the result that are whole."""
+    """The result buckets that have arrived completely."""
 
     ticket: int = 0
-    """Of the round that was begun on it, 0 if none was."""
+    """The ticket of the speculative round started on this result; 0 if none."""
 
     digest: ContentDigest | None = None
-    """The result's, once all of it is whole."""
+    """The digest of the result, once it is complete."""
 
 
 class JobSums:
-    """What one job's attempts use of its memory; ``me`` is this node."""
+    """Coordinator of one job's attempts and their buffers on node ``me``."""
 
     def __init__(self, me: NodeId, line: WorkerLine, copies: StateCopies) -> None:
         self.results = ResultRing(0)
         self.begins_early = False
-        """Whether the job can begin a round on a part of the result before it."""
+        """Whether the job supports speculative rounds, which start on a partial result."""
 
         self.own = 0
-        """Which of the two vectors of sums holds the share."""
+        """The index (0 or 1) of the partial-sum vector that holds the share."""
 
         self._me: Final = me
         self._line: Final = line
@@ -89,12 +93,13 @@ class JobSums:
         self._fetching: tuple[FetchResult, int] | None = None
         self._tickets = 0
         self._share_us = EARLY_US_MIN
-        """How long the newest share took; the first one may be a long one."""
+        """The compute time of the latest share. Until one is measured, shares are assumed long
+        enough for speculation."""
 
     # -- attempts -------------------------------------------------------------------------------
 
     def begin(self, event: ev.AttemptBegan) -> None:
-        """Have this node's share computed, or what is missing of it, and take part."""
+        """Request this node's share, or its missing part, and join the attempt."""
         order = event.order
         self._leave_attempt()
         region = self._take_region() if order.kind.trains else None
@@ -109,7 +114,7 @@ class JobSums:
         lacking = None if share is None else missing(share.runs, runs)
         asked: Compute | Evaluate | None = None
         if lacking == ():
-            pass  # it is there, or is being computed
+            pass  # the share is complete or being computed
         elif not self._line.is_there:
             share = None
         elif share is not None and lacking is not None:
@@ -121,7 +126,7 @@ class JobSums:
             share = self._share = Share(key, runs)
             asked = self._request(event, runs, cut=self._cut(event, share))
         if asked is not None:
-            # Before the rest, for a large attempt takes a while to set up.
+            # Start the worker first, because setting up a large attempt is slow.
             self._line.ask(asked, share, sum(run.units for run in asked.ranges))
         running.next_run = self._next_run(event, asked)
         follows = running.next_run is not None
@@ -134,7 +139,7 @@ class JobSums:
                 self._pass_figures(share)
 
     def finished(self, event: AttemptFinished) -> None:
-        """Remember whose bytes are in the region that the running attempt wrote."""
+        """Record the digest of the result that the running attempt wrote to its region."""
         running = self._running
         if running is None or running.region is None or running.digest is not None:
             return
@@ -142,17 +147,17 @@ class JobSums:
             running.digest = event.digest
             self.results.keep(running.region, event.digest)
             if self.results.find(event.digest) != running.region:
-                # It was here before, so this region is free to be written over.
+                # Another region already holds this result, so this region was freed.
                 running.region, running.ticket = None, 0
 
     def commit(self) -> None:
-        """Take note of another committed state: a share of the old one is of no use."""
+        """Advance to a new committed state, which makes the current share obsolete."""
         self._lone.committed(self.results.accepted, self._copies.version)
         self.results.commit()
         self._line.drop(self._share)
 
     def _leave_attempt(self) -> None:
-        """Let go of what the attempt before was using; nothing reaches its region any more."""
+        """Release the previous attempt's resources; its region receives no more data."""
         running = self._running
         region = None if running is None or running.digest is not None else running.region
         if region is not None and self._lone.lets_go(region):
@@ -160,7 +165,7 @@ class JobSums:
         self._running = None
 
     def _train_alone(self, event: ev.AttemptBegan, region: int) -> None:
-        """Have rounds trained by this node alone; it needs both vectors of sums for that."""
+        """Start a solo segment, which needs both partial-sum vectors and so discards the share."""
         self._line.drop(self._share)
         self._share = None
         self._running = Running(event.order, (), region)
@@ -168,8 +173,8 @@ class JobSums:
             self._lone.begin(event, region, self._copies.version)
 
     def trained_alone(self, stretch: object, report: TrainedAlone) -> None:
-        """Take what was trained alone."""
-        assert isinstance(stretch, Stretch), "that is what was asked for"
+        """Handle the worker's report of a finished solo segment."""
+        assert isinstance(stretch, Stretch), "the reply must belong to a solo segment"
         is_wanted, running = self._lone.ended(stretch, report), self._running
         is_called_off = not report.rounds and math.isfinite(report.tally.loss_sum)
         if not is_wanted or running is None or is_called_off:
@@ -195,7 +200,7 @@ class JobSums:
         return Compute(*share, extends, cut, event.allowed_percent, self.own)
 
     def _cut(self, event: ev.AttemptBegan, share: Share) -> Cut | None:
-        """Let others have of a share that is computed anew; None where it stays as it is."""
+        """Offer a new share for work stealing and return its blocks; None if it is not split."""
         order = event.order
         paces = order.speeds, order.spec.grain, event.fixed_units
         division = divide(order.plan, self._me, *paces, sends_meanwhile=order.spec.divides)
@@ -209,16 +214,16 @@ class JobSums:
     # -- the share ------------------------------------------------------------------------------
 
     def bucket_ready(self, bucket: int) -> None:
-        """Let a bucket go up, if nothing is added to it any more."""
+        """Release a bucket to the all-reduce if its partial sum is final."""
         share = self._share
         if share is not None and share is self._line.answers_next and share.is_final:
             share.buckets.append(bucket)
             self._line.out.append(ev.OwnReady(bucket))
 
     def computed(self, share: object, report: Computed) -> None:
-        """Take a computation; the figures go up with the last one of the share."""
+        """Record a finished computation; after the share's last one, pass on the metrics."""
         if not isinstance(share, Share) or share is not self._share:
-            return  # it was given up meanwhile
+            return  # the share was abandoned in the meantime
         share.done.append(report)
         if share.is_whole and share.is_open:
             self._line.out.append(ev.CloseShare())
@@ -226,7 +231,7 @@ class JobSums:
             self._pass_figures(share)
 
     def close_share(self, runs: Runs) -> None:
-        """Take over what an open share has become."""
+        """End work stealing for the share, and adopt its final ranges."""
         share, running = self._share, self._running
         if share is None or running is None or not share.is_open:
             return
@@ -238,7 +243,7 @@ class JobSums:
             self._pass_figures(share)
 
     def lose_share(self) -> None:
-        """Forget a share that is half computed, and break the attempt that uses it."""
+        """Discard a partly computed share and abort the attempt that uses it."""
         share = self._share
         if share is None or share.is_whole:
             return
@@ -250,22 +255,22 @@ class JobSums:
 
     @property
     def _next_own(self) -> int:
-        """The vector for the next share: not that of this one where it may be begun early."""
+        """The vector for the next share: the other one if the job supports speculation."""
         return 1 - self.own if self.begins_early and self._share is not None else self.own
 
     def _pass_figures(self, share: Share) -> None:
-        """Give the attempt the figures of a whole share; the worker has nothing else to do now."""
+        """Pass a complete share's metrics to the attempt, and let the idle worker speculate."""
         running = self._running
-        assert running is not None, "a share is computed for an attempt"
+        assert running is not None, "a share must belong to an attempt"
         figures = share.figures
         self._share_us = figures.compute_us
         self._begin_early(running)
         self._line.out.append(ev.AddOwnSums(running.order, running.runs, figures))
 
-    # -- rounds that begin early ----------------------------------------------------------------
+    # -- speculative rounds ---------------------------------------------------------------------
 
     def result_arrived(self, bucket: int) -> None:
-        """Take note that a bucket of the result is whole, and tell the worker if it has begun."""
+        """Record a complete result bucket, and notify the worker if it is speculating."""
         running = self._running
         if running is not None:
             running.arrived.append(bucket)
@@ -273,41 +278,41 @@ class JobSums:
                 self._line.ask(BucketArrived(running.ticket, bucket))
 
     def early_on(self, digest: ContentDigest) -> tuple[int, int]:
-        """Return the ticket of the round begun on this very result, and its samples; else 0."""
+        """Return the ticket and sample count of the speculation on this result, or (0, 0)."""
         running = self._running
         if running is None or running.digest != digest or running.next_run is None:
             return 0, 0
         return (running.ticket, running.next_run.units) if running.ticket else (0, 0)
 
     def worker_gone(self) -> None:
-        """Expect nothing any more of what was begun early, or trained alone."""
+        """Discard the speculative round and the solo segment of a worker that has exited."""
         region = self._lone.worker_gone()
         if region is not None:
             self.results.give_back(region)
         self.not_begun()
 
     def not_begun(self, ticket: int | None = None) -> None:
-        """Forget the round that was begun early; ``ticket`` if it is that one."""
+        """Discard the speculative round; if ``ticket`` is given, only if it matches."""
         running = self._running
         if running is not None and ticket in (None, running.ticket):
             running.ticket = 0
 
     def _next_run(self, event: ev.AttemptBegan, asked: Compute | Evaluate | None) -> UnitRun | None:
-        """Return the samples that the next share begins with, None where it may not early.
+        """Return the samples to compute speculatively, or None if speculation is not allowed.
 
-        If others may take a part of this share, no more samples are begun early than are computed
-        while sums travel, and the others stay free to be taken.
+        With work stealing, only as many samples as the last block are started, which is what can be
+        computed while gradients are in transit. The other samples remain stealable.
         """
         samples = event.order.next_samples
         if samples is None or not self.begins_early or event.allowed_percent < WHOLE_SPEED:
             return None
         if self._share_us < EARLY_US_MIN:
-            return None  # nor will this share take that long, most likely
+            return None  # this share will most likely be too short as well
         cut = asked.cut if isinstance(asked, Compute) else None
         return samples if cut is None else UnitRun(samples.start, min(samples.units, cut.last))
 
     def _begin_early(self, running: Running) -> None:
-        """Begin the next round on what is there of the result, if that costs nobody anything."""
+        """Start the next round speculatively on the partial result, if that delays nothing."""
         line, region, samples = self._line, running.region, running.next_run
         if samples is None or region is None or running.ticket or self._share_us < EARLY_US_MIN:
             return
@@ -320,7 +325,7 @@ class JobSums:
     # -- results --------------------------------------------------------------------------------
 
     def fetch(self, order: FetchResult) -> None:
-        """Have a result fetched that no attempt of this node will bring, one at a time."""
+        """Fetch a result that no local attempt will produce, replacing any fetch in progress."""
         if self.results.find(order.digest) is not None:
             self._line.out.append(ResultFetched(order.index, order.digest))
             return
@@ -331,9 +336,9 @@ class JobSums:
         self._line.out.append(ev.FetchInto(order, region))
 
     def fetched(self, event: ResultFetched | ResultNotFetched) -> None:
-        """Take a result that has come, or has not."""
+        """Handle the success or failure of a fetch."""
         if self._fetching is None or self._fetching[0].digest != event.digest:
-            return  # another one is fetched by now
+            return  # a newer fetch has replaced this one
         (order, region), self._fetching = self._fetching, None
         if isinstance(event, ResultFetched):
             self.results.keep(region, event.digest, is_state=order.is_state)
@@ -342,7 +347,7 @@ class JobSums:
         self._line.out.append(event)
 
     def _take_region(self) -> int:
-        """Return a region to be written."""
+        """Reserve a result region, detaching it from the running attempt if necessary."""
         region = self.results.take(self._copies.applied_region)
         running = self._running
         if running is not None and running.region == region:

@@ -1,83 +1,91 @@
-"""Tells a worker that takes long from one that stands still, and that from one that hangs.
+"""The worker watchdog, which distinguishes slow, stalled and hung workers.
 
-Others wait for one that takes long; without one that stands still they go on. One that hangs is
-ended.
+Peers wait for a slow worker and continue without a stalled one. A hung worker is killed.
 
-Time is counted in the daemon's own ticks, each for a second at most: while the daemon stood still,
-so did its worker, and it must not be blamed for that.
+Time is counted in the daemon's ticks, each capped at ``TICK_US_MAX`` (1 s). If the daemon was
+suspended, so was its worker, and that time must not count against the worker.
 """
 
 from collections import deque
 from typing import Final
 
 ALLOWANCE_US_MIN: Final = 30_000_000
-"""Kernels may compile, and a host may swap."""
+"""Minimum silence in microseconds before a worker counts as hung. It allows for kernel compilation
+and swapping."""
 
 ALLOWANCE_FACTOR: Final = 8
-"""Times what the same work usually takes: a busy host slows down."""
+"""Multiple of a request's usual duration after which a worker counts as stalled or hung. It allows
+for slowdowns on a busy host."""
 
 PATIENCE_US_MIN: Final = 2_000_000
-"""After this in silence, or the same times of the usual, others need not wait: as long as the
-failure detector gives a machine."""
+"""Minimum silence in microseconds before a worker counts as stalled and peers stop waiting for it.
+It equals the failure detector's timeout for a machine."""
 
 FIRST_ALLOWANCE_US: Final = 600_000_000
-"""For computations before the first that ended: nobody knows how long they take."""
+"""Timeout in microseconds until a worker has finished its first computation, whose duration is
+unknown."""
 
 TICK_US_MAX: Final = 1_000_000
+"""Maximum time that one tick counts, in microseconds, so that a daemon pause is not charged."""
+
 USUAL_WEIGHT: Final = 0.3
+"""Weight of the latest computation in the EWMA of the time per sample."""
 
 
 class WorkerWatch:
-    """Counts how long a worker has been silent while something is asked of it."""
+    """A timer of a worker's silence while requests are outstanding."""
 
     def __init__(self) -> None:
         self.progress = 0
-        """Grows with each sign of life, and with each tick until it stands still."""
+        """A counter that grows with each message from the worker, and with each tick of a request
+        until the worker stalls."""
 
         self.silent_us = 0
-        """How long it has been silent while something was asked of it."""
+        """The time since the worker's last message, counted only while a request is outstanding."""
 
         self._longest_us = 0
         self._in_steps = False
-        """Its longest silence since its last answer; and whether it says now how it gets on."""
+        """Whether the worker reports progress during the current request. If so, the timeouts are
+        based on ``_longest_us``, its longest silence since its last reply."""
 
         self._asked: deque[int] = deque()
         self._unit_us = 0.0
         self._timed_units = self._timed_us = 0
         self._newest_units = self._unasked_units = 0
         self._is_new = True
-        """Whether this very worker has computed nothing yet."""
+        """Whether the current worker process has not finished a computation yet."""
 
     @property
     def allowance_us(self) -> int:
-        """How long the worker may be silent over what it is doing before it is ended."""
+        """The silence permitted for the current request before the worker is killed."""
         is_first = self._is_new and bool(self._asked and self._asked[0]) and not self._in_steps
         return self._limit_us(FIRST_ALLOWANCE_US if is_first else ALLOWANCE_US_MIN)
 
     @property
     def stands_still(self) -> bool:
-        """Tell whether it is silent for longer than it usually is over what it is doing."""
+        """Whether the worker has been silent for much longer than its request usually takes."""
         return bool(self._asked) and self.silent_us > self._limit_us(PATIENCE_US_MIN)
 
     def timed(self, units: int, round_us: int) -> None:
-        """Note what a round took when the job was loaded: it counts until one has been answered.
+        """Record the round time measured at job load, used until a computation has finished.
 
-        Who follows a node that trains alone may never answer one, and that node late.
+        A node that follows a solo trainer may never finish a computation, and the trainer finishes
+        its first one late.
         """
         self._timed_units, self._timed_us = units, round_us
 
     def asked(self, units: int) -> None:
-        """Note a request that is to be answered: so many samples, or 0.
+        """Record a request of ``units`` samples that expects a reply.
 
-        That stands for what takes no longer than the newest samples did, such as applying a result:
-        it goes through the whole model as well.
+        0 stands for work that takes no longer than the latest computation, such as applying a
+        result, which also passes over the whole model.
         """
         if not self._asked:
             self.silent_us = 0
         self._asked.append(units)
 
     def answered(self, compute_us: int = 0) -> None:
-        """Note the answer to the oldest request, and how long its samples took, if it tells."""
+        """Record the reply to the oldest request, and update the EWMA of the time per sample."""
         self._longest_us, self._in_steps = 0, False
         units = self._asked.popleft()
         if units and compute_us:
@@ -88,9 +96,10 @@ class WorkerWatch:
             self._is_new = False
 
     def forget(self) -> None:
-        """Begin with another worker. It may take long at first, but others wait no longer for it.
+        """Reset for a new worker, which gets the long first timeout for hangs but not stalls.
 
-        Else a program that hangs each time would hold all of them up for as long as that.
+        Otherwise a program that hangs on every start would block all peers for the whole first
+        timeout each time.
         """
         self.silent_us = self._longest_us = self._unasked_units = 0
         self._in_steps = False
@@ -98,9 +107,10 @@ class WorkerWatch:
         self._is_new = True
 
     def heard(self, *, in_steps: bool = False, unasked_units: int = 0) -> None:
-        """Note a sign of life; ``in_steps`` if others follow until the answer comes.
+        """Record a message from the worker; ``in_steps`` if it will keep reporting progress.
 
-        Before the next one it computes ``unasked_units`` samples, whatever it is asked meanwhile.
+        ``unasked_units`` is the number of samples that the worker computes before its next message,
+        regardless of its requests.
         """
         self._unasked_units = unasked_units
         self._longest_us = max(self._longest_us, self.silent_us)
@@ -109,7 +119,7 @@ class WorkerWatch:
         self.progress += 1
 
     def tick(self, elapsed_us: int) -> bool:
-        """Let time pass; tell whether the worker hangs."""
+        """Advance the timer and return whether the worker is hung."""
         if not self._asked:
             return False
         self.silent_us += min(elapsed_us, TICK_US_MAX)
@@ -118,7 +128,7 @@ class WorkerWatch:
         return self.silent_us > self.allowance_us
 
     def _limit_us(self, least_us: int) -> int:
-        if self._in_steps:  # whatever all of it takes
+        if self._in_steps:  # independent of the request's total duration
             return max(least_us, ALLOWANCE_FACTOR * (self._longest_us + TICK_US_MAX))
         units = (self._asked[0] if self._asked else 0) or self._newest_units
         units += self._unasked_units

@@ -1,1 +1,1 @@
-"""What the measured links mean for a plan: rates, bounds, and how long it takes."""
+"""The network cost model: link costs, sites, lower bounds, and chunk and buffer sizes."""

@@ -1,4 +1,4 @@
-"""What no all-reduce can beat, whatever its plan."""
+"""Lower bounds on the time of an all-reduce, for any plan."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -7,20 +7,21 @@ from greedw_p2p.plan.costs.cuts import Cuts
 from greedw_p2p.plan.costs.network import Network
 
 SPLIT_SITES_MAX: Final = 6
-"""Up to so many sites all ways to split them in two are looked at, 31; beyond, one against the
-rest."""
+"""Maximum number of sites for which all bipartitions are checked (31 for 6 sites). Their number
+grows exponentially, so with more sites each is only checked against the rest."""
 
 _RATE_UNIT: Final = 1 << 62
-"""Rates are this many parts of a MiB per nanosecond: large enough for the slowest cost."""
+"""Fixed-point scale of bandwidths: this value is 1 MiB per ns. It is large enough to resolve the
+slowest link."""
 
 
 def bound_ns_per_mib(network: Network) -> int:
-    """Return the time per MiB that no all-reduce among these nodes can beat.
+    """Return a lower bound on the all-reduce time among these nodes, in ns per MiB.
 
-    The slowest node must send and receive all of it once; all nodes together must send and receive
-    it 2 (N - 1) times; those that everybody can connect with must forward what others cannot send
-    each other; and it must cross, both ways, whatever separates one group of sites from the others,
-    whose cuts add up.
+    The bound is the maximum over four constraints. The slowest node must send and receive the
+    gradient once. All nodes together must send and receive it 2 (N - 1) times. Open nodes must
+    relay for nodes that cannot connect to each other. The gradient must cross every bipartition of
+    the sites in both directions, at the summed bandwidth of the cuts between the two sides.
     """
     count = len(network)
     if count < 2:
@@ -37,10 +38,10 @@ def bound_ns_per_mib(network: Network) -> int:
 
 
 def forwarding_ns_per_mib(network: Network, costs: Sequence[int]) -> int:
-    """Return what it costs the open nodes together to serve all others, 0 if all are open.
+    """Return the relay bound of the open nodes in ns per MiB; 0 if all or none are open.
 
-    Between the other nodes, groups that cannot connect with each other send all of it once to the
-    open ones, and get all of it from them.
+    The other nodes form groups that cannot connect to each other. Each group sends the whole
+    gradient to the open nodes once and receives the whole result from them.
     """
     if not network.has_shut_pairs or not network.open_nodes:
         return 0
@@ -49,7 +50,7 @@ def forwarding_ns_per_mib(network: Network, costs: Sequence[int]) -> int:
 
 
 def crossing_ns_per_mib(cuts: Cuts) -> int:
-    """Return what the slowest way from some sites to all others costs, 0 if nothing is slow."""
+    """Return the ns per MiB across the slowest bipartition of sites; 0 if none is slow."""
     if cuts.count < 2:
         return 0
     everyone = (1 << cuts.count) - 1
@@ -63,7 +64,7 @@ def crossing_ns_per_mib(cuts: Cuts) -> int:
 
 
 def _way_ns_per_mib(cuts: Cuts, group: int) -> int:
-    """Return the cost of all cuts together that lead out of a group of sites, a bit mask."""
+    """Return the combined ns per MiB of the cuts leaving ``group``, a bit mask of sites."""
     rates = 0
     for source in range(cuts.count):
         for target in range(cuts.count):

@@ -1,8 +1,8 @@
-"""Sites, and the links between them that all their pairs share.
+"""Detection of sites and of the shared links (cuts) between them.
 
-Nodes that reach each other as fast as their own capacities allow form a site: a connected component
-of the pairs that are not slow. What lies between two sites is one thing, a cut: what is known of
-it, from any pair that crosses it, holds for all of them.
+A site is a connected component of the pairs that are not slow, that is, of nodes that reach each
+other as fast as their own capacities allow. The path between two sites is a cut. All pairs that
+cross a cut share it, so a measurement of one of them applies to all.
 """
 
 from collections.abc import Sequence
@@ -16,21 +16,21 @@ from numpy.typing import NDArray
 Matrix: TypeAlias = NDArray[np.int64]
 Row: TypeAlias = NDArray[np.int64]
 Mask: TypeAlias = NDArray[np.bool_]
-"""A matrix of yes and no."""
+"""A boolean matrix."""
 
 _UNKNOWN: Final = 1 << 62
-"""A cost beyond all others, where the least of several is looked for."""
+"""Sentinel above every real cost: the initial value when taking a minimum."""
 
 SLOW_PAIR_TENTHS: Final = 17
-"""A pair is slow by itself if it costs this many tenths of what its ends do: less is noise of the
-estimates."""
+"""A pair is slow if its cost is at least this many tenths of its slower endpoint's cost. Smaller
+ratios are measurement noise."""
 
 
 class Pairs(NamedTuple):
-    """What pairs cost by themselves, as arrays of the same length, by rank.
+    """Measured costs of directed node pairs, as parallel arrays; nodes are given by rank.
 
-    ``ns_per_mib`` is the cost from ``source`` to ``target``; ``since`` the entry that told so;
-    ``is_held`` whether transfers told it that this way held back.
+    ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``since`` is the entry that set
+    it. ``is_held`` marks costs measured on real transfers whose bottleneck was this link.
     """
 
     source: Row
@@ -46,9 +46,10 @@ NO_PAIRS: Final = Pairs(_NOTHING, _NOTHING, _NOTHING, _NOTHING, _NOTHING.astype(
 
 @dataclass(frozen=True, eq=False)
 class Cuts:
-    """Which site each node is of, by rank, and what the cut from one site to another costs.
+    """The site of each node, by rank, and the cost of the cut between each two sites.
 
-    ``costs`` are nanoseconds per MiB, from row to column; 0 where nothing is known to be slow.
+    ``costs`` are in ns per MiB, from the row's site to the column's; 0 if the cut is not known to
+    be slow.
     """
 
     site_of: tuple[int, ...]
@@ -56,7 +57,7 @@ class Cuts:
 
     @property
     def count(self) -> int:
-        """How many sites there are."""
+        """The number of sites."""
         return len(self.costs)
 
     @cached_property
@@ -68,22 +69,22 @@ class Cuts:
         )
 
     def both_ways(self, one: int, other: int) -> int:
-        """Return the cost of the worse direction of the cut between two sites."""
+        """Return the cost of the slower direction of the cut between two sites."""
         return max(self.costs[one][other], self.costs[other][one])
 
 
 def one_site(count: int) -> Cuts:
-    """Return what holds where no pair is slow."""
+    """Return the layout of a network without slow pairs: all nodes in one site."""
     return Cuts((0,) * count, ((0,),))
 
 
 def cuts_of(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> tuple[Matrix, Cuts]:
-    """Return the slow pairs, symmetric, and the sites with their cuts.
+    """Return the symmetric matrix of slow-pair costs, and the sites with their cuts.
 
     Args:
-        pairs: what was measured, each pair at most once.
-        upload: what all that a node sends costs.
-        download: what all that a node receives costs.
+        pairs: the measurements, at most one per directed pair.
+        upload: each node's total upload cost in ns per MiB.
+        download: each node's total download cost in ns per MiB.
     """
     count = len(upload)
     slow_pair: Matrix = np.zeros((count, count), dtype=np.int64)
@@ -106,7 +107,7 @@ def cuts_of(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> tup
 
 
 def components(joined: Mask) -> list[int]:
-    """Return the number of each node's connected component, in the order of their first nodes."""
+    """Return each node's connected component, numbered in order of their lowest ranks."""
     count = len(joined)
     site_of = [-1] * count
     sites = 0
@@ -127,10 +128,10 @@ def components(joined: Mask) -> list[int]:
 
 
 def _costs_of(pairs: Pairs, sites: Row) -> Matrix:
-    """Return what each cut costs by the best word since transfers last told of it.
+    """Return each cut's cost: the lowest measured since it last limited a real transfer.
 
-    Probes that cross a cut at the same time each see a part of it, so a slower one tells nothing. A
-    cut that was measured one way only counts as equal the other way.
+    Concurrent probes across a cut each get only part of its bandwidth, so a slower measurement
+    carries no information. A cut measured in one direction only is assumed to be symmetric.
     """
     count = int(sites.max()) + 1
     one, other = sites[pairs.source], sites[pairs.target]

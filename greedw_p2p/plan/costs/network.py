@@ -1,7 +1,8 @@
-"""What the view's link cells mean for planning: node capacities, latencies, slow pairs, cuts.
+"""The planner's network model: node capacities, latencies, slow pairs and cuts.
 
-Pairs that cannot connect are no links. Of two machines behind routers neither can dial the other:
-they meet through one that both can dial.
+The model is derived from the view's link cells. A cost is an inverse bandwidth, in ns per MiB. An
+unreachable pair has no link: for example, two machines behind NAT cannot dial each other and must
+relay through a machine that both can dial.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,40 +24,43 @@ from greedw_p2p.plan.costs.cuts import NO_PAIRS, Cuts, Mask, Matrix, Pairs, comp
 from greedw_p2p.view import View
 
 HOP_US: Final = 50
-"""What a hop costs beside its latency: a wake-up, a sum, a send. Keeps depth in hops from being
-free where latencies are short."""
+"""Overhead of a hop on top of its latency, in microseconds: a wake-up, an addition and a send. It
+makes tree depth count even when latencies are short."""
 
 FAST_NS_PER_MIB: Final = 3 * COST_NS_PER_MIB_FASTEST // 2
-"""Where every node is at least this fast (2.7 Gbit/s), the CPU limits the rate, not the links."""
+"""Cost threshold (2.7 Gbit/s): if every node is at least this fast, the CPU is the bottleneck
+rather than the links."""
 
 CPU_NS_PER_MIB: Final = COST_NS_PER_MIB_FASTEST * 9 // 16
-"""What such a node sends and receives costs: 0.9 GB/s each way, as measured with four of them on
-two cores. All of them count as equal: their differences are those of a busy host, and noise."""
+"""Upload and download cost of a CPU-bound node: 0.9 GB/s in each direction, measured with four
+nodes on two cores. All such nodes count as equal, because their differences are host load and
+noise."""
 
 _COSTS: Final = np.array([cost_ns_per_mib(code) for code in range(COST_CODE_MAX + 1)])
 _LATENCIES: Final = np.array([latency_us(code) for code in range(LATENCY_CODE_MAX + 1)])
 
 _UNKNOWN: Final = 1 << 62
-"""A cost beyond all others, where the least of several is looked for."""
+"""Sentinel above every real cost: the initial value when taking a minimum."""
 
 Rows: TypeAlias = Sequence[Sequence[int]]
-"""A matrix to be read one number at a time: as lists, that is three times faster."""
+"""A matrix as nested lists, which is three times faster than NumPy for scalar reads."""
 
 
 @dataclass(frozen=True, eq=False)
 class Network:
-    """Costs among some nodes, as integers indexed by the nodes' rank in id order.
+    """Integer link costs among a set of nodes, indexed by rank (position in id order).
 
-    ``upload`` and ``download`` are what all that a node sends and receives costs, in nanoseconds
-    per MiB; ``cost`` is the worse of the two, for trees that carry as much one way as the other.
-    ``hop_us`` is the time of both directions of a hop, symmetric. ``slow_pair`` is a pair's own
-    cost in nanoseconds per MiB where it is clearly above both ends', else 0; symmetric, the worse
-    direction. ``cuts`` says which of the slow pairs share one link between two sites.
+    ``upload`` and ``download`` are the costs of a node's total outgoing and incoming traffic, in ns
+    per MiB. ``cost`` is the higher of the two, for trees that carry the same load in both
+    directions. ``hop_us`` is the symmetric round-trip time of a hop. ``slow_pair`` is a pair's own
+    cost in ns per MiB if that clearly exceeds both endpoints' costs, else 0; it is symmetric and
+    holds the slower direction. ``cuts`` identifies the slow pairs that share a link between two
+    sites.
 
-    ``shut`` are the pairs that cannot connect, both ways round; the others join all nodes, so that
-    there is a tree. Where by what is known there is none, ``groups`` are the nodes that hang
-    together, more than one group, and no pair counts as shut: who takes part in a round is for
-    those to find out who are there.
+    ``shut`` is the symmetric mask of pairs that cannot connect. The remaining pairs always connect
+    all nodes, so a spanning tree exists. If the measurements allow no spanning tree, ``groups``
+    lists the two or more connected components and no pair is marked unreachable; participant
+    selection then determines at run time which nodes take part in a round.
     """
 
     nodes: tuple[NodeId, ...]
@@ -77,8 +81,9 @@ class Network:
 
         Args:
             nodes: the nodes, in any order.
-            links: what was measured, in any order.
-            since: for each of the links the entry that brought its cost; all the same if empty.
+            links: the link measurements, in any order.
+            since: for each link, the entry that set its cost; if empty, all links are equally
+                recent.
         """
         ranked = tuple(sorted(nodes))
         measured = _Measured(ranked, tuple(links), since)
@@ -106,12 +111,12 @@ class Network:
 
     @property
     def is_fast(self) -> bool:
-        """Whether the CPU limits the rate everywhere, and no link does."""
+        """Whether the CPU, not a link, is the bottleneck at every node."""
         return max(self.cost) <= FAST_NS_PER_MIB and not self.has_slow_pairs
 
     @cached_property
     def has_slow_pairs(self) -> bool:
-        """Whether any pair is clearly slower than both its ends."""
+        """Whether any pair is clearly slower than both of its endpoints."""
         return bool(self.slow_pair.any())
 
     @cached_property
@@ -121,18 +126,18 @@ class Network:
 
     @cached_property
     def open_nodes(self) -> tuple[int, ...]:
-        """The nodes that all others can connect with."""
+        """The open nodes: those that can connect to every other node."""
         return tuple(np.flatnonzero(~self.shut.any(axis=1)).tolist())
 
     @cached_property
     def closed_groups(self) -> int:
-        """How many groups the other nodes form that cannot connect with each other."""
+        """The number of connected components that remain without the open nodes."""
         closed = self.shut.any(axis=1)
         return max(components(~self.shut[np.ix_(closed, closed)]), default=-1) + 1
 
     @cached_property
     def leaders(self) -> tuple[int, ...]:
-        """The nodes that can lead: no other one can connect with more. Who leads must be heard."""
+        """The nodes with the fewest unreachable peers; a leader must reach the participants."""
         missed = self.shut.sum(axis=1)
         return tuple(np.flatnonzero(missed == missed.min()).tolist())
 
@@ -148,7 +153,7 @@ class Network:
 
     @cached_property
     def reach_us(self) -> list[int]:
-        """Each node's hop times to all others, summed: small in the middle of the network."""
+        """Each node's summed hop time to all others; smallest for central nodes."""
         return cast("list[int]", self.hop_us.sum(axis=1).tolist())
 
 
@@ -156,7 +161,7 @@ _KEY: Final = "network"
 
 
 def network_of(view: View) -> Network:
-    """Return the network of a view's members, derived once and kept with the view."""
+    """Return the network of a view's members, cached on the view."""
     found = view.derived.get(_KEY)
     if found is None:
         found = view.derived[_KEY] = Network.of(view.members, view.links, view.since)
@@ -165,7 +170,7 @@ def network_of(view: View) -> Network:
 
 
 def shut_members(view: View) -> dict[NodeId, frozenset[NodeId]]:
-    """Return with whom each member cannot connect, as plans for all members have it."""
+    """Return each member's unreachable peers, as assumed by plans over all members."""
     members, shut = view.members, network_of(view).shut
     return {
         node: frozenset(members[other] for other in np.flatnonzero(row).tolist())
@@ -174,26 +179,26 @@ def shut_members(view: View) -> dict[NodeId, frozenset[NodeId]]:
 
 
 def is_shut(view: View, one: NodeId, other: NodeId) -> bool:
-    """Tell whether one of two nodes says that they cannot connect."""
+    """Return whether either node reports that the pair cannot connect."""
     words = (view.link_of.get(pair) for pair in ((one, other), (other, one)))
     return one != other and any(word is not None and word.is_shut for word in words)
 
 
 def keep_network(view: View, network: Network) -> None:
-    """Keep with a view the network that its stripes were chosen for, which is its own."""
+    """Cache on the view the network, already derived from it, that chose its stripes."""
     assert network.nodes == view.members
     view.derived[_KEY] = network
 
 
 class _Measured:
-    """The cells of some nodes as arrays, by rank."""
+    """The link cells among a set of nodes, as arrays indexed by rank."""
 
     def __init__(
         self, ranked: tuple[NodeId, ...], links: tuple[LinkCell, ...], since: Sequence[int]
     ) -> None:
         rank = {node: index for index, node in enumerate(ranked)}
         self._count = len(ranked)
-        # Field by field, because there may be forty thousand cells.
+        # Build one array per field for speed: there may be 40,000 cells.
         source = np.array([rank.get(cell.peer, -1) for cell in links], dtype=np.int64)
         target = np.array([rank.get(cell.writer, -1) for cell in links], dtype=np.int64)
         pairs = np.flatnonzero((source >= 0) & (target >= 0) & (source != target))
@@ -216,7 +221,7 @@ class _Measured:
         ]
 
     def capacities(self) -> tuple[tuple[int, ...], tuple[int, ...]]:
-        """Return what each node's uploads and downloads cost."""
+        """Return each node's upload cost and download cost, in ns per MiB."""
         best_sent = np.full(self._count, _UNKNOWN)
         best_received = np.full(self._count, _UNKNOWN)
         np.minimum.at(best_sent, self.pairs.source, self.pairs.ns_per_mib)
@@ -228,7 +233,7 @@ class _Measured:
         return upload, download
 
     def shut(self) -> tuple[Mask, tuple[tuple[int, ...], ...]]:
-        """Return the pairs that cannot connect, and who hangs together."""
+        """Return the mask of unreachable pairs and the connected components."""
         shut: Mask = np.zeros((self._count, self._count), dtype=np.bool_)
         everybody = (tuple(range(self._count)),)
         source, target = self._shut
@@ -242,7 +247,7 @@ class _Measured:
         return np.zeros_like(shut), tuple(tuple(group.tolist()) for group in groups)
 
     def hop_us(self) -> Matrix:
-        """Return the time of both directions of each hop; the best known where it is unknown."""
+        """Return each hop's round-trip time; an unmeasured link gets the lowest known latency."""
         source, target, latency = self._latencies
         known = latency != CODE_UNKNOWN
         told = _LATENCIES[latency[known]]
@@ -257,12 +262,12 @@ class _Measured:
 
 
 def _told(words: Iterable[tuple[int, int, Source]], best_pairs: list[int]) -> tuple[int, ...]:
-    """Return what each node says of itself, its best pair where it does not, else a default.
+    """Return each node's self-reported cost, else its best pair's cost, else a default.
 
-    A node that says "at least" was held back by something else, so a pair of it that was better
-    counts. One of which nothing is known counts as good as the best one known, so that it is tried,
-    but not better: the absolute default would make it the hub of a slow network before anything is
-    known of it.
+    An ``AT_LEAST`` report means that the bottleneck was elsewhere, so a faster pair of that node
+    overrides it. A node without measurements gets the cost of the best known node. It is therefore
+    tried, but not preferred: the fastest possible cost would make it the hub of a slow network
+    before it has been measured.
     """
     costs = list(best_pairs)
     for node, code, source in words:

@@ -1,6 +1,6 @@
-"""Rooted trees over ranks: the plain functions that building, judging and re-rooting share.
+"""Operations on rooted trees, used to build, evaluate and re-root them.
 
-A tree is a tuple of parents, indexed by rank in id order; the root is its own parent.
+A tree is a tuple of parents, indexed by rank (position in id order). The root is its own parent.
 """
 
 from collections.abc import Container, Sequence
@@ -12,7 +12,7 @@ Parents: TypeAlias = tuple[int, ...]
 
 
 def neighbours(parents: Parents) -> list[list[int]]:
-    """Return each node's neighbours, ascending."""
+    """Return the adjacency lists of a tree, each sorted."""
     adjacent: list[list[int]] = [[] for _ in parents]
     for node, parent in enumerate(parents):
         if node != parent:
@@ -22,7 +22,7 @@ def neighbours(parents: Parents) -> list[list[int]]:
 
 
 def parents_from(adjacent: Sequence[Sequence[int]], root: int) -> Parents:
-    """Return the parents of a tree given by its neighbours."""
+    """Return the parents of a tree given as adjacency lists."""
     parents = [root] * len(adjacent)
     stack = [root]
     while stack:
@@ -73,7 +73,7 @@ def distances(adjacent: Sequence[Sequence[int]], hop_us: Rows, start: int) -> li
 def eccentricities(parents: Parents, hop_us: Rows) -> list[int]:
     """Return each node's distance to the node furthest from it, in microseconds.
 
-    In a tree that is the distance to the further end of any longest path.
+    In a tree, the furthest node is always one of the two ends of any longest path.
     """
     adjacent = neighbours(parents)
     start = distances(adjacent, hop_us, 0)
@@ -85,7 +85,7 @@ def eccentricities(parents: Parents, hop_us: Rows) -> list[int]:
 
 
 def depth_in_hops(parents: Parents) -> int:
-    """Return how many edges lie between the root and the node furthest below it."""
+    """Return the number of edges from the root to the deepest node."""
     depth: dict[int, int] = {}
     for start in range(len(parents)):
         path = [start]
@@ -98,13 +98,13 @@ def depth_in_hops(parents: Parents) -> int:
 
 
 def centre_of(parents: Parents, hop_us: Rows) -> int:
-    """Return the node from which the furthest one is nearest; ties to the smaller id."""
+    """Return the node with the lowest eccentricity; ties go to the lower rank."""
     eccentricity = eccentricities(parents, hop_us)
     return eccentricity.index(min(eccentricity))
 
 
 def bottleneck_ns_per_mib(parents: Parents, network: Network) -> int:
-    """Return what limits an all-reduce over the tree: the busiest node or the slowest edge."""
+    """Return the cost of the tree's all-reduce bottleneck: the busiest node or slowest edge."""
     loads = (degree * cost for degree, cost in zip(degrees(parents), network.cost, strict=True))
     slow = network.slow_rows
     pairs = (slow[node][parent] for node, parent in enumerate(parents))
@@ -112,21 +112,22 @@ def bottleneck_ns_per_mib(parents: Parents, network: Network) -> int:
 
 
 def slow_edges(parents: Parents, network: Network) -> int:
-    """Return how many edges use a slow pair: each crosses a link that others may share."""
+    """Return the number of edges that use a slow pair, and so a possibly shared link."""
     slow = network.slow_rows
     return sum(1 for node, parent in enumerate(parents) if slow[node][parent])
 
 
 def uses_any(parents: Parents, pairs: Container[tuple[int, int]]) -> bool:
-    """Tell whether an edge of the tree is among these pairs, which are listed both ways round."""
+    """Return whether the tree has an edge in ``pairs``, which lists both directions."""
     return any((node, parent) in pairs for node, parent in enumerate(parents) if node != parent)
 
 
 def reaching(count: int, root: int, avoided: Container[tuple[int, int]]) -> Parents:
-    """Return the flattest tree from ``root`` without the avoided pairs, listed both ways round.
+    """Return a breadth-first tree from ``root`` that avoids the given pairs if possible.
 
-    Each node hangs below the one of the least rank among those that are nearest to the root. Who
-    cannot be reached so hangs below the root all the same: a plan spans its participants.
+    ``avoided`` lists both directions of each pair. A node's parent is the lowest rank among its
+    permitted neighbors nearest to the root. A node that cannot be reached is attached to the root
+    anyway, because a plan must span its participants.
     """
     parents = [-1] * count
     parents[root] = root
@@ -143,6 +144,6 @@ def reaching(count: int, root: int, avoided: Container[tuple[int, int]]) -> Pare
 
 
 def total_eccentricities(one: Parents, other: Parents, hop_us: Rows) -> list[int]:
-    """Return each node's distances to the nodes furthest from it in two trees, added up."""
+    """Return the sum of each node's eccentricities in two trees, in microseconds."""
     pairs = zip(eccentricities(one, hop_us), eccentricities(other, hop_us), strict=True)
     return [sum(pair) for pair in pairs]

@@ -1,7 +1,7 @@
-"""Chunk, window and send buffers of a plan: how many bytes are under way, where.
+"""Chunk size, window and send buffers of a plan, which bound the bytes in flight.
 
-Bytes in flight decide more than anything else: too many fill every queue on the way, too few starve
-a link. The rules and figures come from measurements with shaped links and without.
+The bytes in flight matter more than any other setting: too many fill every queue on the path, and
+too few starve a link. The rules and constants come from measurements on shaped and unshaped links.
 """
 
 from collections.abc import Sequence
@@ -13,57 +13,70 @@ from greedw_p2p.plan.costs.rooted import depth_in_hops
 from greedw_p2p.view import Stripe
 
 CHUNK_BYTES: Final = (16 * KIB, 256 * KIB), (32 * KIB, 512 * KIB), (64 * KIB, 512 * KIB)
-"""The least and the most of a chunk, for a small, a middling and a large gradient. A step up or
-down was measured to be worth 1 to 4 % on slow links. Where processors are the limit, the most
-counts: half of it took 8 to 20 % longer."""
+"""Minimum and maximum chunk size in bytes, for small, medium and large gradients. On slow links,
+doubling or halving the size changed the time by 1 to 4 %. CPU-bound networks use the maximum: half
+of it took 8 to 20 % longer."""
 
 CHUNK_NS: Final = 300_000, 800_000, 2_000_000
-"""Within these bounds a chunk is on the way for at least this long at the slowest link: each costs
-every node some 0.1 ms of its processor, and should not cost more than its bytes do. With 4 nodes
-on 2 cores and 0.8 MB, chunks of 16 KiB took 1.4 times as long as ones of 64. The larger a gradient
-is, the less it matters that each hop waits for a whole chunk."""
+"""Minimum transmission time of a chunk on the slowest link, in ns, per gradient size class and
+subject to ``CHUNK_BYTES``. Each chunk costs every node about 0.1 ms of CPU time, which should not
+exceed its transmission time. With 4 nodes on 2 cores and 0.8 MB, 16 KiB chunks took 1.4 times as
+long as 64 KiB chunks. The larger the gradient, the less the store-and-forward delay of each hop
+matters."""
 
 SMALL_BYTES_MAX: Final = 1 * MIB
+"""Largest gradient, in bytes, of the small size class."""
+
 MIDDLING_BYTES_MAX: Final = 20 * MIB
+"""Largest gradient, in bytes, of the medium size class."""
 
 WINDOW_NS: Final = 300_000_000
-"""Chunks under way cover 0.3 s of the gradient's own rate, so that one late node stops nobody."""
+"""Time that the chunks in flight cover at the all-reduce's throughput: 0.3 s, so that one late node
+does not stall the others."""
 
 WINDOW_BYTES_MIN_FAST: Final = 8 * MIB
-"""Where nothing limits the rate, 4 MiB made a chain 1.6 times slower."""
+"""Minimum window in bytes on a CPU-bound network, where 4 MiB made a chain 1.6 times slower."""
 
 WINDOW_BYTES_MAX: Final = 32 * MIB
-"""Of all stripes together: what a node may have to hold beyond its own buffers."""
+"""Maximum window in bytes over all stripes. It bounds the data that a node holds beyond its own
+buffers."""
 
 WINDOW_CHUNKS_MIN: Final = 8
+"""Minimum number of chunks in flight per stripe, so that slow links still pipeline."""
+
 WINDOW_CHUNKS_PER_HOP: Final = 2
-"""Chunks of a stripe under way for each hop of its way up and down, so that no hop is idle."""
+"""Minimum chunks in flight per stripe for each hop up and down, so that no hop is idle."""
 
 SEND_BUFFER_NS: Final = 12_000_000
-"""A connection holds this much of its own flow, so that all of a node together hold as much of its
-rate: 10 to 20 ms were measured to be best."""
+"""Time of its own flow that a connection's send buffer holds: 12 ms. A node's buffers together then
+hold the same time at its total bandwidth; 10 to 20 ms measured best."""
 
 SEND_BUFFER_BYTES_MAX: Final = 128 * KIB
+"""Cap in bytes on the queued part of a send buffer, except as allowed by ``TURN_NS``."""
+
 TURN_NS: Final = 4_000_000
-"""A fast flow may have more than that: what it carries until a busy loop comes round again. Else
-links that were measured a little too slow for ``is_fast`` took nearly twice as long."""
+"""Time until a busy event loop runs again: 4 ms. A fast flow may buffer this much, even beyond
+``SEND_BUFFER_BYTES_MAX``. Without that allowance, links measured slightly too slow for ``is_fast``
+took nearly twice as long."""
 
 SEND_BUFFER_BYTES_FAST: Final = 512 * KIB, 1 * MIB, 2 * MIB
-"""Where nothing limits the rate, by the size of the gradient. What the kernel takes at once costs
-no further turn of the loop: with 100 MB, a quarter of it took 5 to 10 % longer."""
+"""Send buffer in bytes on a CPU-bound network, per gradient size class. Data that the kernel
+accepts in one call needs no further event loop iteration: with 100 MB, a quarter of this size took
+5 to 10 % longer."""
 
 SEND_BUFFER_BYTES_FAR_MAX: Final = 8 * MIB
-"""With what is in flight on a long path: 1 Gbit/s over 64 ms."""
+"""Maximum send buffer in bytes, including the bandwidth-delay product of a long path: 1 Gbit/s at
+64 ms."""
 
 assert all(least % 64 == 0 and most <= CHUNK_BYTES_MAX for least, most in CHUNK_BYTES)
 
 
 def chunk_bytes_of(network: Network, gradient_bytes: int) -> int:
-    """Return the size of a chunk, of any stripe: the most where processors are the limit."""
+    """Return the chunk size in bytes for all stripes; the maximum on a CPU-bound network."""
     size, most = CHUNK_BYTES[_size_class(gradient_bytes)]
     if network.is_fast:
         return most
-    # A slow pair within a site is avoided; a cut between two has to be crossed.
+    # Plans avoid a slow pair within a site, but must cross the cuts between sites.
     slowest = max(*network.cost, *map(max, network.cuts.costs), 1)
     wanted = CHUNK_NS[_size_class(gradient_bytes)] * MIB // slowest
     while size < min(wanted, most):
@@ -74,13 +87,13 @@ def chunk_bytes_of(network: Network, gradient_bytes: int) -> int:
 def window_chunks_of(
     network: Network, stripes: Sequence[Stripe], load_ns_per_mib: int, chunk_bytes: int
 ) -> int:
-    """Return how many chunks of each stripe a leaf may have under way.
+    """Return the number of chunks of each stripe that a leaf may have in flight.
 
     Args:
-        network: the nodes.
-        stripes: what they exchange.
-        load_ns_per_mib: what the busiest of them takes, 0 for a node alone.
-        chunk_bytes: the size of a chunk.
+        network: the link costs.
+        stripes: the plan's stripes.
+        load_ns_per_mib: the load of the busiest resource; 0 for a single node.
+        chunk_bytes: the chunk size.
     """
     hops = [depth_in_hops(s.up.parents) + depth_in_hops(s.down.parents) for s in stripes]
     ns = WINDOW_NS + 2_000 * sum(max(row) for row in network.hop_rows) // len(network) * max(hops)
@@ -98,16 +111,17 @@ def send_buffers_of(
     chunk_bytes: int,
     gradient_bytes: int,
 ) -> tuple[int, ...]:
-    """Return for each node how much the kernel may hold of each of its bulk connections.
+    """Return, for each node, the kernel send buffer in bytes of each bulk connection.
 
-    That is some time of the flow on it, the stripe's part of the gradient's own rate, and what the
-    longest of its paths has in flight; a chunk at least.
+    A buffer holds ``SEND_BUFFER_NS`` of the connection's flow (the stripe's fraction of the
+    all-reduce's throughput), plus the bandwidth-delay product of the node's longest edge. It holds
+    at least one chunk.
     """
     fast_bytes = SEND_BUFFER_BYTES_FAST[_size_class(gradient_bytes)]
     if network.is_fast:
         return (max(fast_bytes, chunk_bytes),) * len(network)
     if not load_ns_per_mib:
-        return (chunk_bytes,) * len(network)  # a node alone has no connections
+        return (chunk_bytes,) * len(network)  # a single node has no connections
     total = sum(stripe.weight for stripe in stripes)
     weight = max(stripe.weight for stripe in stripes)
     part_ns = load_ns_per_mib * total // weight
@@ -122,12 +136,12 @@ def send_buffers_of(
 
 
 def _size_class(gradient_bytes: int) -> int:
-    """Return 0 for a small gradient, 1 for a middling and 2 for a large one."""
+    """Return 0 for a small gradient, 1 for a medium one and 2 for a large one."""
     return (gradient_bytes > SMALL_BYTES_MAX) + (gradient_bytes > MIDDLING_BYTES_MAX)
 
 
 def _longest_hops_us(network: Network, stripes: Sequence[Stripe]) -> list[int]:
-    """Return for each node the longest round trip to a neighbour in any tree."""
+    """Return each node's longest round-trip time to a neighbor in any tree."""
     longest = [0] * len(network)
     hop = network.hop_rows
     for stripe in stripes:

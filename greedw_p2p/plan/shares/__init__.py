@@ -1,1 +1,1 @@
-"""Who computes how much: speeds as they are agreed, and the shares that follow."""
+"""Work allocation: the agreed compute speeds and the shares derived from them."""

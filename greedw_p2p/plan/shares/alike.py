@@ -1,7 +1,7 @@
-"""Which differences between nodes' speeds are real: those within the noise count as none.
+"""Noise filter for compute speeds: group the nodes whose speeds are indistinguishable.
 
-Shares that follow every measured difference are never equal on equal machines, nor ever the same.
-So nodes whose speeds cannot be told apart get the same one, and so the same share.
+Shares that tracked every measured difference would be unequal on identical machines and would never
+settle. All nodes of a group therefore get the same speed, and so the same share.
 """
 
 from collections.abc import Sequence
@@ -15,32 +15,37 @@ from greedw_p2p.plan.shares.told_speeds import TIME_NS_MAX
 from greedw_p2p.view import Speed
 
 SLICE_US: Final = 5_000
-"""Whoever waits for a core waits so long at a time, as measured on Linux with four to eight workers
-on two cores."""
+"""Typical length of one run-queue wait in microseconds, measured on Linux with four to eight
+workers on two cores."""
 
 CROWDING_US: Final = 300_000
-"""What a node waits for a core is that of so much computing, and at least of three rounds. It may
-change from one moment to the next, and is forgotten sooner than a pace."""
+"""Averaging window of a node's run-queue wait, in microseconds of compute time; it spans at least
+three rounds. The wait can change abruptly, so this window is shorter than that of the compute
+speed."""
 
 DEVIATIONS: Final = 3
-"""So many standard deviations from what all wait, a node's waiting may still be chance. It counts
-in full from twice as many on, and in between by degrees, so that no share jumps."""
+"""Standard deviations from the cluster's median run-queue wait within which a node's own wait
+counts as noise. The difference counts in full from twice this value and is phased in linearly in
+between, so that no share jumps."""
 
 ALIKE_PER_MILLE: Final = 80
-"""Speeds so close are one, if they are known well. That costs half as much of a round at most."""
+"""Maximum relative difference, in per mille, at which two well-measured speeds count as equal.
+Equalizing them lengthens a round by at most half of this."""
 
 ALIKE_AT_FIRST_PER_MILLE: Final = 300
+"""Maximum tolerance, in per mille, for a speed that is still noisy after a short measurement."""
+
 KNOWN_WELL_US: Final = 400_000
-"""After so much computing a speed is known well. Before that the noise of what was measured is
-larger, and falls with the root of the time."""
+"""Compute time in microseconds after which a speed counts as well measured. Before that the noise
+is larger; it falls with the square root of the time."""
 
 
 def told_apart(speeds: Sequence[Speed], units: int) -> tuple[Speed, ...]:
-    """Return the speeds that plans go by: with what nodes wait for a core, and equal where alike.
+    """Return the speeds used for planning: run-queue wait added, similar speeds equalized.
 
     Args:
-        speeds: of all members that are known, in any order, which is kept.
-        units: an equal share of a round: its time is what is compared.
+        speeds: the known speeds of the members, in any order; the result has the same order.
+        units: an equal share of a round; nodes are compared by their time for this share.
     """
     waits = [speed.crowding for speed in speeds]
     crowding = (median_low(waits) + median_high(waits)) // 2
@@ -66,13 +71,13 @@ def told_apart(speeds: Sequence[Speed], units: int) -> tuple[Speed, ...]:
 
 
 def _band_per_mille(speed: Speed) -> int:
-    """Return by how much another speed may differ from this one and still be the same."""
+    """Return the tolerance, in per mille, within which another speed counts as equal."""
     noise = ALIKE_PER_MILLE * isqrt(1_000_000 * KNOWN_WELL_US // max(speed.ran_us, 1)) // 1000
     return min(max(noise, ALIKE_PER_MILLE), ALIKE_AT_FIRST_PER_MILLE)
 
 
 def _pace(speed: Speed, crowding: int) -> tuple[int, int]:
-    """Return (fixed_ns, unit_ns) of a node with what it waits, if that is not chance alone."""
+    """Return a node's (fixed_ns, unit_ns), including its run-queue wait net of noise."""
     ran_us = min(max(speed.ran_us, 1), CROWDING_US)
     common_us = ran_us * crowding // 1_000_000
     chance_us = DEVIATIONS * isqrt((common_us + SLICE_US) * SLICE_US)

@@ -1,15 +1,16 @@
-"""Shares: how many work units each node computes, so that all finish together.
+"""Allocation of a round's work units to nodes so that all finish at the same time.
 
-Greedy highest averages: each unit goes to the node that would finish it first. With finish times
-that grow with the units this minimises the last finish time exactly.
+A node's timing is the pair (fixed_ns, unit_ns): it needs fixed_ns + n x unit_ns for n units. The
+allocation uses the greedy highest-averages method, in which each unit goes to the node that would
+finish it first. Finish times grow with the number of units, so this minimizes the makespan exactly.
 
-When participants drop out of an entry, those who stay keep the runs of units they have, whose sums
-they may have computed already, and only what was the others' is shared out anew.
+When participants drop out of an entry, the remaining ones keep their ranges of units, because they
+may have computed those gradients already. Only the lost ranges are reallocated.
 
-Where samples belong together, a whole grain of them is shared out as one unit.
+If samples must be computed together, whole micro-batches are allocated instead of single units.
 
-A host that lets greedw use half of its speed counts as half as fast, and one that pauses gets
-nothing while others work. A job may bound what one node computes.
+A node throttled to 50 % counts as half as fast, and a paused node gets no work unless all are
+paused. A job may cap the share of any one node.
 """
 
 from collections import deque
@@ -25,25 +26,26 @@ from greedw_p2p.plan.plan import NodeUnits, Quota
 from greedw_p2p.view import Speed, View
 
 PAUSED: Final = (0, 0)
-"""The pace of a node whose host lets it compute nothing."""
+"""The timing that marks a node paused by its CPU throttle."""
 
 SPLITS_KEPT: Final = 16
-"""Shares move seldom, and every attempt asks for them: the newest few are kept."""
+"""Number of allocations in the LRU caches. Every attempt needs the shares, but they rarely change.
+"""
 
 
 def allocate(
     nodes: Sequence[NodeId], units: int, speeds: Iterable[Speed], most_percent: int = 100
 ) -> tuple[Quota, ...]:
-    """Split ``units`` among ``nodes``; the parts add up exactly, sorted by node.
+    """Split ``units`` among ``nodes``; the quotas are sorted by node and add up exactly.
 
-    Every node that does not pause gets at least one unit if there are enough; otherwise the fastest
-    get one each.
+    Every node that is not paused gets at least one unit if there are enough; otherwise the fastest
+    nodes get one each.
 
     Args:
-        nodes: who takes part, in any order, at least one.
-        units: size of the round, >= 0.
-        speeds: what is known; a node without a speed counts as the median of those with one.
-        most_percent: of the units, what one node gets at most, if there are nodes enough.
+        nodes: the participants, in any order; at least one.
+        units: the size of the round, >= 0.
+        speeds: the known speeds; a node without one gets the median.
+        most_percent: cap on one node's share, in percent of ``units``, if there are enough nodes.
     """
     paces = paces_of(sorted(nodes), speeds)
     shares = split(paces, units, most_percent)
@@ -51,7 +53,7 @@ def allocate(
 
 
 def spans_of(quotas: Iterable[Quota]) -> tuple[NodeUnits, ...]:
-    """Return the runs of units of a first attempt: one for each node, in the order given."""
+    """Return the unit ranges of a first attempt: one per node, in the given order."""
     spans: list[NodeUnits] = []
     start = 0
     for quota in quotas:
@@ -67,15 +69,15 @@ def spans_after(
     grain: int = 1,
     most_percent: int = 100,
 ) -> tuple[NodeUnits, ...]:
-    """Return the runs of units of an attempt, sorted by start; they cover ``units`` exactly.
+    """Return an attempt's unit ranges, sorted by start; they cover ``units`` exactly.
 
     Args:
-        lists: the participants of the attempts so far, each list a part of the one before it; the
-            last one is of this attempt.
-        units: size of the round.
-        speeds: what is known, as for ``allocate``.
-        grain: every run begins at a multiple of it.
-        most_percent: what one node gets at most in the first attempt, as for ``allocate``.
+        lists: the participants of each attempt so far, ending with this attempt. Each list is a
+            subset of the previous one.
+        units: the size of the round.
+        speeds: the known speeds, as for ``allocate``.
+        grain: the micro-batch size; every range starts at a multiple of it.
+        most_percent: cap on one node's share in the first attempt, as for ``allocate``.
     """
     return _spans_after(tuple(map(tuple, lists)), units, tuple(speeds), grain, most_percent)
 
@@ -97,19 +99,19 @@ def _spans_after(
 
 
 def grains_of(units: int, grain: int) -> int:
-    """Return how many grains there are; the last one may be smaller."""
+    """Return the number of micro-batches in ``units``; the last one may be smaller."""
     return -(-units // grain)
 
 
 def of_grains(speeds: Sequence[Speed], grain: int) -> Sequence[Speed]:
-    """Return the speeds by whole grains instead of by unit."""
+    """Return the speeds with ``unit_ns`` scaled to a whole micro-batch."""
     if grain == 1:
         return speeds
     return [msgspec.structs.replace(speed, unit_ns=speed.unit_ns * grain) for speed in speeds]
 
 
 def _ground(span: NodeUnits, units: int, grain: int) -> NodeUnits:
-    """Return a run of grains as one of the ``units`` that they consist of."""
+    """Convert a range of micro-batches to a range of work units, clipped to ``units``."""
     start, stop = (min(at * grain, units) for at in (span.start, span.start + span.units))
     return NodeUnits(start, stop - start, span.node)
 
@@ -117,7 +119,7 @@ def _ground(span: NodeUnits, units: int, grain: int) -> NodeUnits:
 def _without_the_lost(
     spans: Sequence[NodeUnits], staying: Sequence[NodeId], speeds: Iterable[Speed]
 ) -> tuple[NodeUnits, ...]:
-    """Share the runs of nodes that do not stay out among those who do, by speed."""
+    """Reallocate the ranges of dropped nodes among the remaining nodes, by speed."""
     present = frozenset(staying)
     kept = [span for span in spans if span.node in present]
     lost = deque((span.start, span.units) for span in spans if span.node not in present)
@@ -136,10 +138,11 @@ def _without_the_lost(
 
 
 def paces_of(nodes: Sequence[NodeId], speeds: Iterable[Speed]) -> list[tuple[int, int]]:
-    """Return (fixed_ns, unit_ns) of each node, the median of the known where it is unknown.
+    """Return each node's (fixed_ns, unit_ns); a node of unknown speed gets the median.
 
-    What a host allows is in them: who pauses has PAUSED, unless all do. The work must go on then,
-    and each host slows it down by itself.
+    The timings include the CPU throttle, and a paused node gets ``PAUSED``. If all nodes are
+    paused, the throttle is ignored: the work must still be assigned, and each host slows it down
+    locally.
     """
     told = {speed.node: speed for speed in speeds}
     known = {
@@ -163,10 +166,10 @@ def _slowed(pace: tuple[int, int], percent: int) -> tuple[int, int]:
 
 
 def split(paces: Sequence[tuple[int, int]], units: int, most_percent: int = 100) -> list[int]:
-    """Split ``units`` among nodes with these (fixed_ns, unit_ns); ties to the earlier node.
+    """Split ``units`` among nodes with the given timings; ties go to the earlier node.
 
-    Nobody gets more than ``most_percent`` of them, or than all get alike where that is more: what
-    is above it goes to the others by the same rule.
+    No node gets more than ``most_percent`` of the units or an equal share, whichever is larger. The
+    excess is split among the other nodes by the same rule.
     """
     shares = [0] * len(paces)
     ranks = [rank for rank, pace in enumerate(paces) if pace != PAUSED]
@@ -202,7 +205,7 @@ def _split(paces: tuple[tuple[int, int], ...], units: int) -> tuple[int, ...]:
 
 
 def makespan_ns(paces: Sequence[tuple[int, int]], shares: Sequence[int]) -> int:
-    """Return when the last node with work finishes, 0 if none has any."""
+    """Return the finish time of the last node that has work; 0 if none has any."""
     return max(
         (fixed + share * unit for (fixed, unit), share in zip(paces, shares, strict=True) if share),
         default=0,
@@ -210,7 +213,7 @@ def makespan_ns(paces: Sequence[tuple[int, int]], shares: Sequence[int]) -> int:
 
 
 def compute_ns(view: View, units: int) -> int:
-    """Return how long the last node of a view computes at a round; 0 while no speed is known."""
+    """Return the compute makespan of a round of the view's members; 0 without speeds."""
     if not view.speeds or not units:
         return 0
     grain = view.traffic.grain
@@ -220,11 +223,12 @@ def compute_ns(view: View, units: int) -> int:
 
 
 def _proportional_start(paces: Sequence[tuple[int, int]], units: int) -> list[int]:
-    """Return shares that the greedy rule is sure to reach, so that few units remain to hand out.
+    """Return initial shares that the greedy rule is sure to reach, leaving it few units.
 
-    These are the units that every node finishes by a time before which not all units can be
-    finished. The greedy rule hands them out first, in some order. The time is found by bisection,
-    between the first and the last end of equal shares, and no more exactly than that needs.
+    The shares are the units that each node finishes by a deadline at which at most ``units`` are
+    finished in total. The greedy rule would assign these first, in some order. The deadline is
+    found by bisection between the earliest and the latest finish time of equal shares. The
+    bisection stops once at most two units per node remain.
     """
 
     def finished(time_ns: int) -> list[int]:

@@ -1,9 +1,9 @@
-"""How a share is cut in blocks, so that another node can take what is not begun.
+"""Splitting of a share into blocks, so that other nodes can steal unstarted work.
 
-Every block costs something: a computation has a fixed part, and its sums are added to those before.
-And sums leave only while the last block is computed, so that one must be long enough to send them,
-unless none leaves before the end.
-So a share is cut no finer than either allows; one that is computed in a moment is not cut at all.
+Two costs limit how small a block can be. First, every block has a fixed compute overhead, and its
+gradients must be added to the earlier ones. Second, gradients are sent only while the last block is
+computed, so that block must last long enough to send them (unless the job sends nothing before the
+end). A share that takes less than ``SHORTEST_US`` is not split.
 """
 
 from dataclasses import dataclass
@@ -15,26 +15,27 @@ from greedw_p2p.plan.shares.allocation import PAUSED, paces_of
 from greedw_p2p.view import Speed
 
 SHORTEST_US: Final = 40_000
-"""Shares that should be done by then are not cut: to ask for units takes a millisecond or two on a
-busy host, and the next round's shares follow a change anyway."""
+"""Minimum expected compute time of a round, in microseconds, for shares to be split. A steal
+request takes 1 to 2 ms on a busy host, and the next round's shares adapt to a slowdown anyway."""
 
 BLOCKS: Final = 8
-"""Blocks of a share, at most. Who becomes four times slower is stuck in one of them for the time of
-four. But each block has its price: 384 samples of Mnist-CNN took 15 to 19 % longer in 16 blocks
-than in one, and 0 to 11 % longer in 8."""
+"""Maximum number of blocks per share. A node that becomes four times slower is stuck in one block
+for the time of four, which favors small blocks. But each block adds overhead: 384 samples of
+Mnist-CNN took 15 to 19 % longer in 16 blocks than in one, and 0 to 11 % longer in 8."""
 
 FIXED_TIMES: Final = 12
-"""A block has at least so many times the units that it costs before its first one."""
+"""Minimum block size as a multiple of a block's fixed overhead, so that the overhead stays small.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """The blocks of one node's share, and when everybody should be done by the agreed speeds.
+    """The block sizes of one node's share, and all nodes' expected finish times.
 
-    ``block`` units are begun at once, and at least ``last`` in the end. ``paces`` are the
-    (fixed_ns, unit_ns) of each node that does not pause, and ``ends_us`` when it should be done,
-    from the beginning of the round; ``due_us`` is the latest of these. Until ``opens_us`` this node
-    applies the result of the round before.
+    The worker starts ``block`` units at a time, and the last block has at least ``last`` units.
+    ``paces`` holds the (fixed_ns, unit_ns) of each node that is not paused. ``ends_us`` holds their
+    expected finish times by the agreed speeds, relative to the start of the round, and ``due_us``
+    is the latest of them. Until ``opens_us``, this node is applying the previous round's result.
     """
 
     grain: int
@@ -55,15 +56,15 @@ def divide(
     *,
     sends_meanwhile: bool = True,
 ) -> Division | None:
-    """Return how a node's share of a first attempt is cut; None where it stays in one piece.
+    """Return the blocks of a node's share in a first attempt; None if it is not split.
 
     Args:
-        plan: the attempt's.
-        me: whose share it is.
-        speeds: what is agreed; where nothing is, nobody can tell who is late.
-        grain: blocks begin at multiples of it.
-        fixed_units: what a block costs here before its first unit, in units.
-        sends_meanwhile: whether sums leave while the last block is computed.
+        plan: the attempt's plan.
+        me: the node that owns the share.
+        speeds: the agreed speeds; without them, stragglers cannot be detected.
+        grain: the micro-batch size; blocks start at multiples of it.
+        fixed_units: the fixed overhead of a block on this node, expressed in work units.
+        sends_meanwhile: whether gradients are sent while the last block is computed.
     """
     if not speeds or len(plan.nodes) < 2:
         return None
@@ -86,7 +87,7 @@ def divide(
 def foreseen(
     plan: Plan, speeds: tuple[Speed, ...]
 ) -> tuple[dict[NodeId, tuple[int, int]], dict[NodeId, int], dict[NodeId, int]]:
-    """Return the paces of who does not pause, all nodes' units, and when each should be done."""
+    """Return the unpaused nodes' timings, all nodes' units, and the expected finish times."""
     told = zip(plan.nodes, paces_of(plan.nodes, speeds), strict=True)
     paces = {node: pace for node, pace in told if pace != PAUSED}
     units = dict.fromkeys(plan.nodes, 0)
@@ -100,5 +101,5 @@ def foreseen(
 
 
 def _whole(time_ns: int, unit_ns: int, grain: int) -> int:
-    """Return the units, in whole grains, that take at least so long."""
+    """Return the fewest units, in whole micro-batches, that take at least ``time_ns``."""
     return -(-time_ns // (unit_ns * grain)) * grain

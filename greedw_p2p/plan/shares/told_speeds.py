@@ -1,8 +1,8 @@
-"""What members tell of how fast they compute, within bounds.
+"""Validation and clamping of the compute speeds that members report.
 
-Shares follow these figures, and a member that is broken or lies may tell anything. A speed that no
-machine of the cluster can have is brought back to one that it might, on every node alike; who told
-it is named in the events.
+Shares depend on these values, and a faulty or dishonest member can report anything. Every node
+clamps an impossible speed to the same plausible value, and an event names the member that reported
+it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -15,18 +15,20 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.view import RoundReport
 
 FASTER_TIMES_MAX: Final = 4096
-"""A core of a server is about 100 times as fast as one of the smallest board, and a worker may have
-many of them."""
+"""Maximum plausible speed as a multiple of the cluster's median. A server core is about 100 times
+as fast as a core of the smallest single-board computer, and a worker may have many cores."""
 
 TIME_NS_MAX: Final = 86_400 * 10**9
-"""A day: more than any round takes, and small enough for every product in a plan."""
+"""Cap on reported times, in ns: one day. It exceeds any round and keeps the planner's products from
+overflowing."""
 
 
 class ToldSpeed(msgspec.Struct, frozen=True, gc=False):
-    """What a report says of a speed: ``fixed_ns`` before the first unit, ``unit_ns`` for each.
+    """The speed in one report: ``fixed_ns`` of overhead plus ``unit_ns`` per work unit.
 
-    That is while it has a core: it had one for ``ran_us``, and waited for one for ``waited_us``.
-    ``is_plausible`` is false where it said something else, which could not be.
+    Both exclude run-queue wait: the worker ran for ``ran_us`` and waited for a core for
+    ``waited_us``. ``is_plausible`` is false if the reported values were impossible and had to be
+    clamped.
     """
 
     units: int
@@ -39,20 +41,21 @@ class ToldSpeed(msgspec.Struct, frozen=True, gc=False):
 
 
 def told_speeds(reports: Iterable[RoundReport]) -> Mapping[NodeId, ToldSpeed]:
-    """Return the speeds that the reports of one entry tell, of those that computed anything.
+    """Return the clamped speeds in one entry's reports, by node.
 
-    Who says that it took no time at all tells none.
+    Reports with no units or with a compute time of zero are ignored.
     """
     return _told_speeds(tuple(reports))
 
 
-@lru_cache(1)  # the view asks, and then who tells people
+@lru_cache(1)  # called twice per entry: for the view, then for the events
 def _told_speeds(reports: tuple[RoundReport, ...]) -> dict[NodeId, ToldSpeed]:
     told = {r.node: _told(r) for r in sorted(reports) if r.units and r.compute_us}
     paces = sorted(speed.unit_ns for speed in told.values())
     if len(paces) < 2:
         return told
-    # Of two the slower one: too slow a word only brings its node less to do.
+    # With two nodes, use the slower as the median: reporting too slow a speed only shrinks the
+    # reporter's own share.
     least_ns = paces[len(paces) // 2] // FASTER_TIMES_MAX
     return {
         node: (
@@ -65,7 +68,7 @@ def _told_speeds(reports: tuple[RoundReport, ...]) -> dict[NodeId, ToldSpeed]:
 
 
 def implausible(reports: Iterable[RoundReport]) -> tuple[RoundReport, ...]:
-    """Return the reports whose speeds cannot be, sorted."""
+    """Return the reports with implausible speeds, sorted."""
     known = sorted(reports)
     told = told_speeds(known)
     return tuple(
@@ -77,7 +80,8 @@ def implausible(reports: Iterable[RoundReport]) -> tuple[RoundReport, ...]:
 
 def _told(report: RoundReport) -> ToldSpeed:
     time_us = min(report.compute_us, TIME_NS_MAX // 1000)
-    # Who waited all the time computed nothing, and counts as too fast for any machine.
+    # A report of nothing but waiting leaves 1 us of compute time, which is then clamped as too
+    # fast.
     waited_us = min(report.waited_us, time_us - 1)
     ran_ns = (time_us - waited_us) * 1000
     fixed_ns = min(report.fixed_us * 1000, ran_ns)

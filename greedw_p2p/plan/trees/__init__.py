@@ -1,1 +1,1 @@
-"""Trees and stripes along which sums travel: how each kind is built."""
+"""Construction of the trees and stripes that carry the all-reduce."""

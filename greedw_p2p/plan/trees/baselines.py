@@ -1,8 +1,8 @@
-"""The plans that others use, to compare with: star, sharded star, ring, chain, spanning tree.
+"""Baseline topologies: star, sharded star, ring, chain and minimum spanning tree.
 
-They run over the same transport as all plans. The ring and the chain take the nodes in latency
-order (``plan.rings``). Where pairs cannot connect, what comes out may use some of those all the
-same: then there is no such plan.
+Baselines use the same transport as all other plans, so they can be compared directly. The ring and
+the chain order the nodes by latency (``rings.py``). A baseline may contain an unreachable pair, in
+which case the caller discards it.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,7 +20,7 @@ from greedw_p2p.view import Stripe
 
 
 def star_stripes(network: Network) -> tuple[Stripe, ...]:
-    """Return the star around the node with the best links, as a parameter server has it."""
+    """Return a star around the node with the best links, like a parameter server."""
     reach = network.reach_us
     hubs = network.open_nodes or range(len(network))
     hub = min(hubs, key=lambda node: (network.cost[node], reach[node], node))
@@ -29,14 +29,14 @@ def star_stripes(network: Network) -> tuple[Stripe, ...]:
 
 
 def sharded_star_stripes(network: Network) -> tuple[Stripe, ...]:
-    """Return a star around every node, or 32 of them, each for its part of the gradient."""
+    """Return one star per open node, up to ``SHARDS_MAX``, each for a gradient shard."""
     hubs = network.open_nodes or range(len(network))
     stars = [_star(len(network), hubs[place]) for place in shard_places(len(hubs))]
     return even_stripes([(star, star) for star in stars])
 
 
 def mst_stripes(network: Network) -> tuple[Stripe, ...]:
-    """Return the spanning tree of the least latency in all, whatever its nodes can carry.
+    """Return the minimum spanning tree by latency, ignoring the nodes' bandwidth.
 
     Source: R. C. Prim, BSTJ 36 (1957).
     """
@@ -61,8 +61,8 @@ def _star(count: int, hub: int) -> Parents:
 
 
 SHARDED: Final = PlanStyle.SHARDED_STAR, PlanStyle.RING
-"""Those with a stripe for every node. Automatic plans leave them to those who ask for them where
-there are more nodes than stripes: each node would have thousands of connections."""
+"""Styles with up to one stripe per node. The automatic style skips them above ``SHARDS_MAX`` nodes,
+where each node would have thousands of connections; they can still be requested explicitly."""
 
 BASELINES: Final[Mapping[PlanStyle, Callable[[Network], tuple[Stripe, ...]]]] = {
     PlanStyle.STAR: star_stripes,
@@ -71,4 +71,4 @@ BASELINES: Final[Mapping[PlanStyle, Callable[[Network], tuple[Stripe, ...]]]] = 
     PlanStyle.CHAIN: chain_stripes,
     PlanStyle.MST: mst_stripes,
 }
-"""How to make each, by name."""
+"""The builder function of each baseline style."""

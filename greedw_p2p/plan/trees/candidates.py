@@ -1,4 +1,4 @@
-"""What may be chosen: greedy trees, striped trees, and what others use, the simplest first."""
+"""Candidate generation: greedy trees, striped trees and baselines, simplest first."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -16,27 +16,27 @@ from greedw_p2p.plan.trees.tree import build_tree, caps_within, spare_ends
 from greedw_p2p.view import Stripe
 
 TREES: Final = 2, 4, 8
-"""Numbers of striped trees that are tried."""
+"""Numbers of striped trees to try."""
 
 FLATTER: Final = 1, 2, 4, 1 << 20
-"""How many times its least bottleneck a flat tree may load its hubs, for small messages: in the end
-everybody hangs below one node."""
+"""Hub load limits for flat trees, as multiples of the greedy tree's bottleneck. Flat trees suit
+small messages; the last value yields a star."""
 
 SEPARATE_PERCENT: Final = 5
-"""Trees up and down are separate where that takes this much off the busiest node's load: they need
-twice the connections."""
+"""Minimum reduction of the busiest node's load, in percent, for trying separate reduce and
+broadcast trees. They need twice as many connections."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """Stripes that may be chosen: ``name`` says what they are."""
+    """A named set of stripes that the planner may choose."""
 
     name: str
     stripes: tuple[Stripe, ...]
 
 
 def greedy_candidates(network: Network) -> Iterator[Candidate]:
-    """Yield single trees: the one that loads its nodes least first, then flatter ones."""
+    """Yield single trees: first the one with the lowest node load, then flatter ones."""
     seen: list[tuple[Parents, Parents]] = []
     for name, up, down in _single_trees(network):
         if (up, down) not in seen:
@@ -66,11 +66,11 @@ def _single_trees(network: Network) -> Iterator[tuple[str, Parents, Parents]]:
 
 
 def striped_candidates(network: Network, count: int) -> Iterator[Candidate]:
-    """Yield ``count`` striped trees, also with separate trees up and down where that may help."""
+    """Yield ``count`` striped trees, and separate up and down trees if those may help."""
     floor = bound_ns_per_mib(network)
     trees = striped_trees(network, network.cost, count, load_floor=floor)
     if trees is not None and not (network.has_shut_pairs and len(set(trees)) == 1):
-        # Where one node must be the hub, there is one tree, however often it is counted.
+        # If one node must be the hub, all trees are identical and striping gains nothing.
         yield Candidate(f"{count} trees", even_stripes([(tree, tree) for tree in trees]))
     if _is_lopsided(network):
         pairs = separate_trees(network, count, load_floor=floor)
@@ -79,13 +79,13 @@ def striped_candidates(network: Network, count: int) -> Iterator[Candidate]:
 
 
 def baseline_candidate(network: Network, style: PlanStyle) -> Candidate | None:
-    """Return what others use, by name; None where that takes pairs that cannot connect."""
+    """Return the baseline of a style; None if it needs an unreachable pair."""
     stripes = BASELINES[style](network)
     return None if uses_shut_pairs(stripes, network) else Candidate(style.value, stripes)
 
 
 def uses_shut_pairs(stripes: Iterable[Stripe], network: Network) -> bool:
-    """Tell whether any tree joins two nodes that cannot connect."""
+    """Return whether any tree has an edge between two nodes that cannot connect."""
     return network.has_shut_pairs and any(
         network.shut[node, parent]
         for stripe in stripes
@@ -95,7 +95,7 @@ def uses_shut_pairs(stripes: Iterable[Stripe], network: Network) -> bool:
 
 
 def baseline_floor_ns_per_mib(network: Network, style: PlanStyle) -> int:
-    """Return a time per MiB that a baseline takes at least: what it loads its worst node with."""
+    """Return a lower bound for a baseline in ns per MiB: the load on its busiest node."""
     worst, ends = max(network.cost), len(network) - 1
     match style:
         case PlanStyle.STAR:
@@ -110,7 +110,7 @@ def baseline_floor_ns_per_mib(network: Network, style: PlanStyle) -> int:
 
 
 def _is_lopsided(network: Network) -> bool:
-    """Tell whether separate trees would relieve the busiest node clearly."""
+    """Return whether separate up and down trees would clearly relieve the busiest node."""
     if network.upload == network.download:
         return False
     together = _least_load(network.cost)

@@ -1,8 +1,8 @@
-"""Exact search for the best tree of a few nodes: dynamic programming over sets of nodes.
+"""Exact search for the best tree over a few nodes, by dynamic programming on subsets.
 
-A set of nodes is a bit mask. The tree over a set rooted at r, whose root has at most k children, is
-the best way to cut off one child's subtree, the one that holds the set's smallest other node, and
-to build the rest with k - 1 children. Three to the power of N steps: for a handful of nodes only.
+A subset is a bit mask. The best tree over a subset with root r and at most k children of r is found
+by splitting off the child subtree that contains the subset's lowest other node, and building the
+rest with k - 1 children. This takes 3^N steps, so it is only usable for small N.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,12 +12,13 @@ from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted import Parents
 
 EXACT_NODES_MAX: Final = 6
-"""729 pairs of sets, 2 ms. It grows more than threefold with each node, and the daemon's loop waits
-for it: seven would take 5 ms, eight up to 40 on a busy host."""
+"""Maximum number of nodes for the exact search, which blocks the daemon's event loop. Six nodes
+take 2 ms (729 pairs of subsets). The time more than triples per node: seven would take 5 ms, and
+eight up to 40 ms on a busy host."""
 
 
 def _splits(members: int) -> Iterator[int]:
-    """Yield the subsets of ``members`` that hold its smallest one."""
+    """Yield the subsets of ``members`` that contain its lowest node."""
     smallest = members & -members
     others = members ^ smallest
     subset = others
@@ -29,7 +30,7 @@ def _splits(members: int) -> Iterator[int]:
 
 
 def _allowed(network: Network, budget: int) -> list[int]:
-    """Return for each node the mask of nodes that it may be joined with under the budget."""
+    """Return, for each node, the bit mask of its permitted neighbors within the budget."""
     count = len(network)
     barred = ((network.slow_pair > budget) | network.shut).tolist()
     return [
@@ -39,12 +40,12 @@ def _allowed(network: Network, budget: int) -> list[int]:
 
 
 def is_feasible(network: Network, caps: Sequence[int], budget: int) -> bool:
-    """Tell whether a spanning tree keeps to ``caps`` and uses no pair slower than ``budget``."""
+    """Return whether a spanning tree exists within ``caps`` with no pair above ``budget``."""
     count = len(network)
     allowed = _allowed(network, budget)
     too_many = 1 << 30
     fewest = [[too_many] * count for _ in range(1 << count)]
-    # Mask of the nodes under which a set can hang as one child's subtree.
+    # For each subset, the mask of nodes that can root it and still have room for a parent.
     heads = [0] * (1 << count)
     for members in range(1, 1 << count):
         for root in range(count):
@@ -69,14 +70,14 @@ def is_feasible(network: Network, caps: Sequence[int], budget: int) -> bool:
 
 
 _Value: TypeAlias = tuple[int, int]
-"""Slow pairs in use, then depth in microseconds: what to minimise, in this order."""
+"""The objective, minimized lexicographically: slow pairs in use, then depth in microseconds."""
 
 _Choice: TypeAlias = tuple[int, int]
-"""The subtree cut off (a mask) and its root."""
+"""The subtree that is split off (a bit mask) and its root."""
 
 
 class _Search:
-    """Best value and choice for each (set, root, most children)."""
+    """Memoized best value and choice for each (subset, root, maximum children)."""
 
     def __init__(self, network: Network, caps: Sequence[int], budget: int) -> None:
         self._count = len(network)
@@ -87,7 +88,7 @@ class _Search:
         self._memory: dict[tuple[int, int, int], tuple[_Value, _Choice] | None] = {}
 
     def best(self, members: int, root: int, children: int) -> _Value | None:
-        """Return the value of the best tree over ``members``, None if there is none."""
+        """Return the value of the best tree over ``members``; None if none exists."""
         if members == 1 << root:
             return 0, 0
         if not children:
@@ -117,11 +118,11 @@ class _Search:
         return min(found, default=None)
 
     def _room(self, members: int, children: int) -> int:
-        """Return a cap on children that is never looser than needed, so that memory is shared."""
+        """Clamp a child limit to the subset's size, so that equivalent states share a memo."""
         return min(children, members.bit_count() - 1)
 
     def tree(self) -> Parents | None:
-        """Return the best tree over all nodes from its best root, None if there is none."""
+        """Return the best tree over all nodes and all roots; None if none exists."""
         everyone = (1 << self._count) - 1
         roots: list[tuple[_Value, int]] = []
         for root in range(self._count):
@@ -139,7 +140,7 @@ class _Search:
     def _write(self, parents: list[int], members: int, root: int, children: int) -> None:
         while members != 1 << root:
             found = self._memory[members, root, children]
-            assert found is not None, "only trees that exist are written"
+            assert found is not None, "only feasible trees are reconstructed"
             subtree, head = found[1]
             parents[head] = root
             self._write(parents, subtree, head, self._room(subtree, self._caps[head] - 1))
@@ -148,5 +149,5 @@ class _Search:
 
 
 def best_tree(network: Network, caps: Sequence[int], budget: int) -> Parents | None:
-    """Return the tree within ``caps`` and ``budget`` with fewest slow pairs, then least depth."""
+    """Return the best tree within ``caps`` and ``budget``: fewest slow pairs, then depth."""
     return _Search(network, caps, budget).tree()

@@ -1,4 +1,8 @@
-"""Growing a tree under a budget, as in Prim's algorithm, with a limit on every node's degree."""
+"""Degree-constrained tree growth under a cost budget, based on Prim's algorithm.
+
+``caps`` holds each node's maximum degree, and ``budget`` is the highest permitted cost of a slow
+pair in ns per MiB. A slot is a node's unused capacity for one more child.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
@@ -11,44 +15,47 @@ from greedw_p2p.plan.costs.network import Network, Rows
 from greedw_p2p.plan.costs.rooted import Parents, eccentricities, slow_edges
 
 ATTACHED_NODES_MAX: Final = 100
-"""Nodes to attach over all growths of one network: ten nodes are grown from every root, over fifty
-from one only, so that a plan takes a few milliseconds."""
+"""Total number of nodes that ``grow`` attaches over all the roots it tries, so that a plan takes a
+few milliseconds. With 10 nodes it tries every root; with more than 50, only one."""
 
 ATTACHED_NODES_MAX_ANY: Final = 64
-"""The same where only the budget is in question, which is asked several times."""
+"""The same limit for ``grow_any``. It is lower because the budget search calls that function
+several times."""
 
 COMPILED_NODES_MIN: Final = 33
-"""From so many nodes on the loops run compiled. Below, plain Python takes a millisecond at most,
-and no process that plans for a handful of nodes has to load a compiler."""
+"""Minimum number of nodes for using the compiled loops. Below it, plain Python takes at most 1 ms,
+and small clusters avoid loading the compiler."""
 
 FEW_PLACES: Final = 16
-"""Open places that are all tried rather than looked at last: a matter of speed alone."""
+"""Maximum number of nodes with free slots for which a new parent is searched eagerly rather than
+lazily. It affects only the running time."""
 
 SLOW_US: Final = 1 << 44
-"""Added to the depth of a node behind a slow pair, so that these are used last: more than a
-thousand hops of the longest latency on the scale."""
+"""Depth penalty in microseconds for using a slow pair, so that slow pairs are used last. It exceeds
+1,000 hops of the highest encodable latency."""
 
 STRANDED_US: Final = 1 << 47
-"""Added where a node would take the last free place at its site while others of it are outside:
-they would have to cross the cut once more."""
+"""Depth penalty in microseconds for taking a site's last free slot while other nodes of the site
+are unattached. Those nodes would have to cross the cut again."""
 
 SHUT_US: Final = 1 << 49
-"""Added to the hop of a pair that cannot connect, where all nodes must be gone over: the last one
-to be taken, but before any that is done with."""
+"""Penalty in microseconds for an unreachable pair, in algorithms that must visit every node. Such a
+pair is chosen last, but before an already visited node (``FORBIDDEN_US``)."""
 
 FORBIDDEN_US: Final = 1 << 50
+"""Sentinel above every penalized depth, in microseconds: marks a pair that must not be used."""
 
 JoinedSites: TypeAlias = Sequence[tuple[int, int]]
-"""Pairs of sites between which edges may run."""
+"""Pairs of sites that an edge may connect."""
 
 
 def grow(network: Network, caps: Sequence[int], budget: int) -> Parents | None:
-    """Return the best tree grown from several roots, or None if growth failed from all.
+    """Return the best tree grown from several roots, or None if all of them failed.
 
-    The tree keeps to ``caps`` and uses no shut pair, nor one slower than ``budget``. Each step
-    attaches the node that comes out nearest to the root, without slow pairs if it can be, and among
-    equals the one with the most room for children; never a leaf at the last free place. None does
-    not mean that there is no such tree.
+    The tree respects ``caps`` and uses no pair that is unreachable or slower than ``budget``. Each
+    step attaches the node that ends up nearest to the root, avoiding slow pairs if possible; ties
+    go to the node with the highest cap. A leaf never takes the last free slot while other nodes are
+    unattached. The search is a heuristic, so None does not prove that no tree exists.
     """
     return min(
         _grown(network, caps, budget, ATTACHED_NODES_MAX),
@@ -58,7 +65,7 @@ def grow(network: Network, caps: Sequence[int], budget: int) -> Parents | None:
 
 
 def grow_any(network: Network, caps: Sequence[int], budget: int) -> Parents | None:
-    """Return the first tree that grows, or None: where only the budget is in question."""
+    """Return the first tree found, or None; a cheap test of whether a budget suffices."""
     return next(_grown(network, caps, budget, ATTACHED_NODES_MAX_ANY), None)
 
 
@@ -73,11 +80,11 @@ def grow_from(
     """Return the tree grown from ``root``, or None if growth failed.
 
     Args:
-        network: the nodes.
-        caps: the most tree neighbours of each, at least one.
-        root: where growth starts.
-        budget: the cost of the slowest pair that may be used.
-        joined: the pairs of sites that an edge may join; any if None.
+        network: the link costs.
+        caps: each node's maximum degree, at least 1.
+        root: the node to start from.
+        budget: the highest permitted cost of a slow pair, in ns per MiB.
+        joined: the pairs of sites that an edge may connect; None allows all.
     """
     site_of = network.cuts.site_of
     steps = network.hop_us + _penalties(network, budget, joined)
@@ -94,13 +101,13 @@ def grow_from(
 
 
 def roomiest_root(network: Network, caps: Sequence[int]) -> int:
-    """Return the node with the most room, the most central among equals."""
+    """Return the node with the highest degree cap; ties go to the most central node."""
     reach = network.reach_us
     return min(range(len(network)), key=lambda node: (-caps[node], reach[node], node))
 
 
 def warm() -> None:
-    """Compile the loops, or load them from the cache, so that no plan waits for it."""
+    """Compile the growth loop, or load it from the cache, before a plan needs it."""
     matrix, pair = np.ones((2, 2), dtype=np.int64), np.zeros(2, dtype=np.int64)
     _compiled_attach_all()(matrix, matrix, pair + 1, pair, 1, 0)
 
@@ -130,14 +137,14 @@ def _grown(
 
 
 def _roots(network: Network, caps: Sequence[int]) -> list[int]:
-    """Return the nodes to start from: the roomiest, then the most central ones with room."""
+    """Return the roots to try: the highest cap first, then non-leaf nodes by centrality."""
     reach = network.reach_us
     roomiest = roomiest_root(network, caps)
     central = sorted(range(len(network)), key=lambda node: (caps[node] < 2, reach[node], node))
     return [roomiest, *(node for node in central if node != roomiest)]
 
 
-def attach_all_reference(  # noqa: PLR0915 - one loop, whose parts a compiler must see at once
+def attach_all_reference(  # noqa: PLR0915 - one loop, which must be compiled as a whole
     hop_us: Rows,
     steps: Rows,
     caps: Sequence[int],
@@ -145,13 +152,13 @@ def attach_all_reference(  # noqa: PLR0915 - one loop, whose parts a compiler mu
     sites: int,
     root: int,
 ) -> list[int]:
-    """Grow a tree from one root; return its parents, nothing if a node cannot be attached.
+    """Grow a tree from one root and return its parents; empty if a node cannot attach.
 
-    This is the specification of its compiled twin, and what runs for few nodes. ``steps`` are the
-    hops with their penalties, symmetric. ``key`` holds, for each node outside, the depth at the
-    best place where it could be attached, and ``parents`` that place: among equals the one of the
-    least rank. Where that place has been taken meanwhile, the key is a lower bound, and another
-    place is looked for only when the node might come first by it.
+    This function runs as plain Python for small networks and is the source of the compiled version.
+    ``steps`` is the symmetric matrix of hop times plus penalties. For each unattached node, ``key``
+    holds its depth under its best parent, and ``parents`` holds that parent (ties go to the lowest
+    rank). If the parent has since run out of slots, the key is only a lower bound, and a new parent
+    is searched only when that bound makes the node a contender.
     """
     count = len(caps)
     parents = [root] * count
@@ -171,16 +178,16 @@ def attach_all_reference(  # noqa: PLR0915 - one loop, whose parts a compiler mu
     places_of_site[site_of[root]] = caps[root]
     outside_of_site[site_of[root]] -= 1
     while True:
-        # What the new node offers to all outside.
+        # Relax the keys of all unattached nodes through the newly attached node.
         if room[node] > 0:
             for other in outside:
                 offer = depth[node] + steps[node][other]
                 if offer < key[other] or (offer == key[other] and node < parents[other]):
                     key[other] = offer
                     parents[other] = node
-        # The nearest of those that do not close the last place. Those whose own place is taken come
-        # with their lower bound: where few places are open another one is found at once, else only
-        # for the one that comes first, and all are looked at again.
+        # Pick the nearest node that does not use up the last free slot. A node whose parent is full
+        # competes with its lower bound. If few nodes have free slots, it gets a new parent
+        # immediately; otherwise only the winner gets one, and the scan repeats.
         again = True
         while again:
             node, nearest, again = -1, FORBIDDEN_US, False

@@ -1,8 +1,9 @@
-"""Local repair of a grown tree: exchange one edge at a time while that helps.
+"""Local search on a grown tree: exchange one edge at a time while the tree improves.
 
-Growth is greedy: it cannot know that a node attached early would have served better elsewhere. An
-exchange takes an edge out and joins the two halves by the best other pair with room. The aim is
-the order of ``plan.tree``: fewer slow pairs, then a shorter longest path, which bounds the depth.
+Growth is greedy, so a node attached early may fit better elsewhere. An exchange removes one edge
+and reconnects the two halves through the best pair of nodes that are below their degree caps. The
+objective follows ``tree.py``: fewer slow pairs first, then a shorter longest path, which bounds the
+depth.
 """
 
 from collections.abc import Sequence
@@ -16,22 +17,24 @@ from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted import Parents, distances, neighbours, parents_from
 
 REPAIR_NODES_MAX: Final = 128
-"""Larger trees are left as grown: an exchange looks at every pair of nodes."""
+"""Maximum number of nodes for a repair. Larger trees stay as grown, because an exchange examines
+every pair of nodes."""
 
 STEPS_MAX: Final = 600
-"""Nodes that may be walked over, once for each edge that is tried, before the repair ends."""
+"""Work budget of a repair in node visits, which bounds its running time. Each edge that is tried
+visits all nodes once."""
 
 _IMPOSSIBLE: Final = 1 << 60
 
 _Value: TypeAlias = tuple[int, int]
-"""Slow pairs in use, then the longest path in microseconds."""
+"""The objective: slow pairs in use, then the longest path in microseconds."""
 
 _Exchange: TypeAlias = tuple[_Value, tuple[int, int], tuple[int, int]]
-"""What comes out of it, the edge to take out, the edge to put in."""
+"""The resulting objective value, the edge to remove and the edge to add."""
 
 
 def repaired(parents: Parents, network: Network, caps: Sequence[int], budget: int) -> Parents:
-    """Return a tree at least as good, within the same ``caps`` and ``budget``, root unchanged."""
+    """Return a tree that is no worse, with the same root, ``caps`` and ``budget``."""
     if len(network) > REPAIR_NODES_MAX:
         return parents
     repair = _Repair(parents, network, caps, budget)
@@ -54,7 +57,7 @@ class _Repair:
         self._caps = np.array(caps, dtype=np.int64)
 
     def improve(self) -> bool:
-        """Make the best exchange, if one that helps is found in the steps that are left."""
+        """Apply the best improving exchange within the work budget; False if there is none."""
         path = self._longest_path()
         slow = self._slow_edges()
         now = (len(slow), int(sum(self._hop[a, b] for a, b in path)))
@@ -91,7 +94,7 @@ class _Repair:
         return path
 
     def _best_exchange(self, edge: tuple[int, int], slow_now: int) -> _Exchange:
-        """Return the best pair to put in for ``edge``; the tree is as before afterwards."""
+        """Return the best replacement for ``edge``, leaving the tree unchanged."""
         a, b = edge
         self._cut(a, b)
         (near, near_reach, near_longest), (far, far_reach, far_longest) = (
@@ -112,7 +115,7 @@ class _Repair:
         return (slow_after, int(longest[row, column])), edge, (int(near[row]), int(far[column]))
 
     def _half(self, start: int) -> tuple[NDArray[np.int64], NDArray[np.int64], int]:
-        """Return the nodes of a half, each one's distance to its furthest, and the greatest."""
+        """Return the nodes of the half containing ``start``, their eccentricities, and the max."""
         from_start = distances(self.adjacent, self._hop_rows, start)
         one = from_start.index(max(from_start))
         from_one = distances(self.adjacent, self._hop_rows, one)

@@ -1,11 +1,12 @@
-"""Chains of nodes, and the ring as stripes: chains that are one ring, each cut at another place.
+"""Chains, and the ring all-reduce expressed as stripes: one ring cut at several nodes.
 
-Stripe s is summed along the chain from the node after s round to s, and spread along the chain from
-s round to the node before it. So every node has one stream in and one stream out. In each stripe
-the root and the node before it send once instead of twice, and the root and the node after it
-receive once. With a cut at every other node of an even ring that spares each node one of each, as a
-cut at every node does with twice the stripes: all carry 2 (N - 1) / N times the gradient, the least
-there is. An odd ring must be cut at every node for that.
+The stripe rooted at node s is reduced along the chain from the successor of s around to s, and
+broadcast along the chain from s around to its predecessor. Every node therefore has one incoming
+and one outgoing stream. In each stripe, the root and its predecessor send once instead of twice,
+and the root and its successor receive once. Cutting an even ring at every other node saves each
+node one send and one receive, which is as effective as cutting at every node with twice the
+stripes: every node carries 2 (N - 1) / N times the gradient, the optimum. An odd ring reaches the
+optimum only if it is cut at every node.
 """
 
 from collections.abc import Sequence
@@ -20,17 +21,18 @@ from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.view import Stripe
 
 SHARDS_MAX: Final = 32
-"""Stripes of a ring or a sharded star at most: each is a connection at every node."""
+"""Maximum number of stripes of a ring or sharded star, because each stripe needs a connection at
+every node."""
 
 RING_OF_HALVES_MIN: Final = 6
-"""Smaller rings are cut at every node: a stripe of half the gradient leaves gaps at who passes it
-on."""
+"""Minimum number of nodes for cutting a ring at every other node. Smaller rings are cut at every
+node, because a stripe with half of the gradient leaves idle gaps at the nodes that forward it."""
 
 
 def near_order(network: Network) -> list[int]:
-    """Return all nodes, each followed by the nearest one left, without slow pairs if it can be.
+    """Return the nodes in nearest-neighbor order, avoiding slow pairs if possible.
 
-    It starts with the first node; ties go to the smaller rank.
+    The order starts at rank 0, and ties go to the lower rank.
     """
     steps = network.hop_us + np.where(network.slow_pair > 0, SLOW_US, 0)
     steps += np.where(network.shut, SHUT_US, 0)
@@ -43,12 +45,12 @@ def near_order(network: Network) -> list[int]:
 
 
 def ring_stripes(network: Network) -> tuple[Stripe, ...]:
-    """Return the ring over the nodes in near order, cut at every other node, or at every one."""
+    """Return the stripes of the ring over the nodes in nearest-neighbor order."""
     return _ring_over(near_order(network))
 
 
 def ring_cut_at(stripes: Sequence[Stripe], root: int) -> tuple[Stripe, ...] | None:
-    """Return the same ring with its first stripe rooted at ``root``; None if it is no ring."""
+    """Rotate a ring so that its first stripe is rooted at ``root``; None if not a ring."""
     parents = stripes[0].down.parents
     below = {parent: node for node, parent in enumerate(parents) if node != parent}
     order = [node for node, parent in enumerate(parents) if node == parent]
@@ -61,14 +63,14 @@ def ring_cut_at(stripes: Sequence[Stripe], root: int) -> tuple[Stripe, ...] | No
 
 
 def chain_stripes(network: Network) -> tuple[Stripe, ...]:
-    """Return one chain over the nodes in near order, rooted in its middle."""
+    """Return one chain over the nodes in nearest-neighbor order, rooted at its center."""
     chain = _chained(near_order(network))
     rooted = rerooted(chain, centre_of(chain, network.hop_rows))
     return even_stripes([(rooted, rooted)])
 
 
 def shard_places(count: int) -> Sequence[int]:
-    """Return the places among ``count`` nodes at which to root a stripe each, evenly spread."""
+    """Return evenly spread positions among ``count`` nodes, one for each stripe's root."""
     shards = min(count, SHARDS_MAX)
     return [shard * count // shards for shard in range(shards)]
 
@@ -78,20 +80,20 @@ def _ring_over(order: Sequence[int]) -> tuple[Stripe, ...]:
     trees: list[tuple[Parents, Parents]] = []
     for place in _cuts_of_ring(len(order)):
         turned = [*order[place:], *order[:place]]
-        # Up from the node after the root, round to it; down from it to the one before.
+        # Reduce from the root's successor around to the root; broadcast on to its predecessor.
         trees.append((_chained([turned[0], *reversed(turned[1:])]), _chained(turned)))
     return even_stripes(trees)
 
 
 def _cuts_of_ring(count: int) -> Sequence[int]:
-    """Return the places at which a ring is cut, all the same to every node as far as can be."""
+    """Return the positions at which to cut a ring, loading the nodes as evenly as possible."""
     if count % 2 == 0 and RING_OF_HALVES_MIN <= count <= 2 * SHARDS_MAX:
         return range(0, count, 2)
     return shard_places(count)
 
 
 def _chained(order: Sequence[int]) -> Parents:
-    """Return the chain that is rooted at the first of these nodes."""
+    """Return the chain through ``order``, rooted at its first node."""
     parents = [order[0]] * len(order)
     for node, parent in zip(order[1:], order, strict=False):
         parents[node] = parent

@@ -1,4 +1,4 @@
-"""What stripes look like as a whole, for people: one tree, several, stars, a ring."""
+"""Classification of a plan's stripes for display: tree, star, chain, ring or mixed."""
 
 from collections.abc import Sequence
 from enum import StrEnum
@@ -8,22 +8,22 @@ from greedw_p2p.view import Stripe
 
 
 class Form(StrEnum):
-    """What the trees of a plan look like, in one word."""
+    """The topology of a plan's trees."""
 
     TREE = "tree"
     STAR = "star"
     CHAIN = "chain"
     RING = "ring"
     MIXED = "mixed"
-    """Several of no one form."""
+    """The trees have different topologies."""
 
 
 def form_of(stripes: Sequence[Stripe]) -> Form:
-    """Return the form that all stripes have in common.
+    """Return the topology that all stripes have in common.
 
-    The stripes of a ring are chains along one circle: what a node sums it always sends to the same
-    one, and what it spreads as well. Of three nodes each tree is a star and a chain: it counts as
-    a tree.
+    The stripes of a ring are chains along one cycle: each node sends to the same successor in both
+    the reduce and the broadcast phase. A tree of three nodes is both a star and a chain, and is
+    classified as a tree.
     """
     if len(stripes) > 1 and _is_ring(stripes):
         return Form.RING
@@ -33,7 +33,7 @@ def form_of(stripes: Sequence[Stripe]) -> Form:
 
 
 def in_words(form: Form, stripes: int) -> str:
-    """Return the form of so many stripes in words: "one tree", "8 ring stripes", "4 stars"."""
+    """Describe a plan's topology, such as "one tree", "8 ring stripes" or "4 stars"."""
     if form is Form.RING:
         return f"{stripes} ring stripes"
     if form is Form.MIXED:
@@ -50,7 +50,7 @@ def _form(parents: Parents) -> Form:
 
 
 def _is_ring(stripes: Sequence[Stripe]) -> bool:
-    """Tell whether each node has one successor, to which it sends in all trees."""
+    """Return whether each node sends to a single, distinct successor in all trees."""
     successor: dict[int, int] = {}
     for stripe in stripes:
         hops = [(node, parent) for node, parent in enumerate(stripe.up.parents)]

@@ -1,13 +1,13 @@
-"""Striped trees: several trees, each of which carries its part of the gradient.
+"""Striped trees: several trees that each carry a fraction of the gradient.
 
-All trees together have tree ends to hand out, 2 (N - 1) each. They go one by one to the node that
-bears one more most cheaply, the highest-averages rule of d'Hondt over all trees at once: that keeps
-the greatest load within 1 + 1/K of the bound for K trees. Each tree is then grown as flat as the
-ends allow that those before it have left over, so it is built on their load: who was a hub in one
-is a leaf in others.
+Each tree has 2 (N - 1) edge endpoints ("ends"), and a node's degree is its number of ends. The ends
+of all trees are assigned one at a time to the node whose load would be lowest with one more (the
+D'Hondt highest-averages method). For K trees, this keeps the maximum load within a factor of 1 +
+1/K of the lower bound. Each tree is then grown as flat as the ends left by the earlier trees allow,
+so a hub in one tree tends to be a leaf in the others.
 
-Between sites each tree crosses each cut that it needs once: the ends are handed out site by site,
-and the cuts that join the sites are chosen, stripe by stripe, by what they carry already.
+With several sites, each tree crosses each cut that it needs exactly once. Ends are assigned per
+site, and each stripe picks its cuts according to the load that they already carry.
 """
 
 from collections.abc import Sequence
@@ -21,12 +21,12 @@ from greedw_p2p.plan.trees.growth import JoinedSites, grow_from, roomiest_root
 from greedw_p2p.view import Stripe, Tree
 
 HUB_PERCENT: Final = 50
-"""Where something else is the limit, hubs take this much of its load at most: deeper trees with
-idle hubs were measured to be faster than flat ones with full hubs."""
+"""Limit on a hub's load, in percent of the bottleneck's load, when the bottleneck is elsewhere.
+Deeper trees with idle hubs measured faster than flat trees with saturated hubs."""
 
 
 def even_stripes(trees: Sequence[tuple[Parents, Parents]]) -> tuple[Stripe, ...]:
-    """Return a stripe of equal weight for each pair of a tree up and one down."""
+    """Return one stripe of equal weight for each (reduce tree, broadcast tree) pair."""
     stripes: list[Stripe] = []
     for up, down in trees:
         tree = Tree(up)
@@ -40,11 +40,11 @@ def striped_trees(
     """Return ``count`` trees that share the load, or None if growth fails.
 
     Args:
-        network: the nodes.
-        costs: what a tree end costs each of them.
-        count: how many trees, at least one.
-        load_floor: nanoseconds per MiB that the all-reduce takes anyway. Up to half of it a node
-            may have more ends than its part, for flatter trees.
+        network: the link costs.
+        costs: each node's cost per tree edge, in ns per MiB.
+        count: the number of trees, at least 1.
+        load_floor: a lower bound on the all-reduce in ns per MiB. To get flatter trees, a node may
+            exceed its assigned degree while its load stays within ``HUB_PERCENT`` of this bound.
     """
     joined = _joined_sites(network, count)
     ends = shared_ends(costs, network.cuts, count, joined)
@@ -55,7 +55,7 @@ def striped_trees(
     ]
     trees: list[Parents] = []
     for left, sites in zip(range(count - 1, -1, -1), joined, strict=True):
-        # Each tree after this one needs an end at every node.
+        # Reserve one edge at every node for each remaining tree.
         now = [max(cap - left, 1) for cap in caps]
         tree = grow_from(network, now, roomiest_root(network, now), joined=sites)
         if tree is None:
@@ -68,10 +68,11 @@ def striped_trees(
 def separate_trees(
     network: Network, count: int, *, load_floor: int = 0
 ) -> tuple[tuple[Parents, Parents], ...] | None:
-    """Return pairs of a tree up, by what children cost there, and one down, from the same roots.
+    """Return ``count`` pairs of separately built reduce and broadcast trees, or None.
 
-    Each child in a tree up costs its parent a download, in a tree down an upload. Where capacities
-    differ much, who is a good parent in one is not in the other.
+    The two trees of a pair have the same root. A child costs its parent a download in the reduce
+    tree and an upload in the broadcast tree. On asymmetric links, a good parent in one tree is
+    therefore a poor parent in the other.
     """
     ups = striped_trees(network, network.download, count, load_floor=load_floor)
     downs = striped_trees(network, network.upload, count, load_floor=load_floor)
@@ -89,13 +90,13 @@ def _from_one_root(up: Parents, down: Parents, network: Network) -> tuple[Parent
 def shared_ends(
     costs: Sequence[int], cuts: Cuts, count: int, joined: Sequence[JoinedSites]
 ) -> list[int]:
-    """Return how many tree ends each node has in all trees together; ties to the smaller rank.
+    """Return each node's total degree over all trees; ties go to the lower rank.
 
     Args:
-        costs: what an end costs each node.
-        cuts: the sites; each gets the ends of its inner edges and of the cuts it is joined by.
-        count: how many trees.
-        joined: for each tree the pairs of sites that it joins.
+        costs: each node's cost per tree edge, in ns per MiB.
+        cuts: the sites; each gets the ends of its internal edges and of the edges across its cuts.
+        count: the number of trees.
+        joined: for each tree, the pairs of sites that it connects.
     """
     crossing = [0] * cuts.count
     for pairs in joined:
@@ -120,10 +121,10 @@ def shared_ends(
 
 
 def _joined_sites(network: Network, count: int) -> list[list[tuple[int, int]]]:
-    """Return for each tree the pairs of sites to join: a spanning tree of the sites each.
+    """Return, for each tree, the pairs of sites to connect: a spanning tree of the sites.
 
-    As in Kruskal's algorithm the pair that would carry least comes first, with what the trees
-    before have put on it; among equals the one that is nearer.
+    As in Kruskal's algorithm, the cut with the lowest resulting load comes first, counting the load
+    of the earlier trees. Ties go to the less used cut, then to the lower latency.
     """
     cuts = network.cuts
     carried: dict[tuple[int, int], int] = {

@@ -1,19 +1,18 @@
-"""The greedy tree.
+"""Construction of the single greedy tree.
 
-Minimise, in this order: the bottleneck, which is the greatest of degree x cost over the nodes and
-of the cost of each slow pair in use; the number of slow pairs in use (they may share one link);
-the latency from the centre to the furthest node; ids.
+The objective is lexicographic: (1) the bottleneck, which is the maximum of degree x cost over all
+nodes and of the cost of each slow pair in use; (2) the number of slow pairs in use, since they may
+share one link; (3) the latency from the center to the furthest node; (4) node ids. Unreachable
+pairs are never used.
 
-Pairs that cannot connect are never used.
+If only node capacities matter, every node starts with degree 1, and the remaining N - 2 edge
+endpoints go one at a time to the node with the lowest (degree + 1) x cost. This is the D'Hondt
+highest-averages method, and it is optimal. With slow or unreachable pairs, a tree is grown under a
+bottleneck budget as in Prim's algorithm (BSTJ 36, 1957), and bisection finds the lowest budget. If
+growth misses the proven lower bound on a small network, an exact search decides (``exact.py``).
 
-With node capacities alone, the N - 2 spare tree ends go one by one to the node with the least
-(degree + 1) x cost, the highest-averages rule of d'Hondt, which is exactly optimal. With slow or
-shut pairs, a tree is grown under a budget as in Prim's algorithm (BSTJ 36, 1957), and the least
-budget found by bisection. Where growth misses a proven bound and the nodes are few, an exact search
-decides (``plan.exact``).
-
-Hubs are kept at half of the bottleneck's load where the spare ends allow it: a deeper tree with
-idle hubs was measured to be faster than a flat one with full ones.
+Hubs are limited to half of the bottleneck's load if the degrees allow it, because a deeper tree
+with idle hubs measured faster than a flat tree with saturated hubs.
 """
 
 from collections.abc import Sequence
@@ -31,7 +30,7 @@ from greedw_p2p.plan.trees.repair import repaired
 
 
 def build_tree(network: Network) -> Parents:
-    """Return the greedy tree over all nodes of the network, rooted at its latency centre."""
+    """Return the greedy tree over all nodes of the network, rooted at its latency center."""
     count = len(network)
     if count <= 2:
         return (0,) * count
@@ -43,12 +42,12 @@ def build_tree(network: Network) -> Parents:
         (e * cost for e, cost in zip(ends, network.cost, strict=True) if e > 1), default=0
     )
     tree = _tree_within(network, budget, max(hub_load, budget // 2)) or fallback
-    assert tree is not None, "a budget comes with a tree, or an exact search finds one"
+    assert tree is not None, "growth or the exact search must find a tree within the budget"
     return rerooted(tree, centre_of(tree, network.hop_rows))
 
 
 def spare_ends(costs: Sequence[int]) -> list[int]:
-    """Return the degrees of a tree with the least max(degree x cost); ties to the smaller id."""
+    """Return the tree degrees that minimize max(degree x cost); ties go to the lower rank."""
     degree = [1] * len(costs)
     heap = [(2 * cost, index) for index, cost in enumerate(costs)]
     heapify(heap)
@@ -60,9 +59,9 @@ def spare_ends(costs: Sequence[int]) -> list[int]:
 
 
 def spanning_bottleneck(network: Network) -> int:
-    """Return the least cost of a slow pair that every spanning tree must use, 0 if none.
+    """Return the slow-pair cost that no spanning tree can avoid; 0 if there is none.
 
-    The greatest edge of a minimum spanning tree over the slow pairs' costs.
+    This is the heaviest edge of a minimum spanning tree over the slow pairs' costs.
     """
     if not network.has_slow_pairs:
         return 0
@@ -80,11 +79,11 @@ def spanning_bottleneck(network: Network) -> int:
 
 
 _BEYOND: Final = 1 << 62
-"""A cost beyond all others: of a pair that cannot connect, and of a node that is in the tree."""
+"""Sentinel above every real cost, for unreachable pairs and for nodes already in the tree."""
 
 
 def caps_within(costs: Sequence[int], load: int) -> list[int]:
-    """Return the most tree ends that each node may have under a load; a leaf is always allowed."""
+    """Return each node's maximum degree under ``load`` ns per MiB; always at least 1."""
     return [max(load // cost, 1) for cost in costs]
 
 
@@ -93,9 +92,9 @@ def _load(costs: Sequence[int], degree: Sequence[int]) -> int:
 
 
 def _least_budget(network: Network, bound: int) -> tuple[int, Parents | None]:
-    """Return the least bottleneck for which a tree is found, and a tree if one was grown.
+    """Return the lowest bottleneck for which a tree is found, and the tree if one was grown.
 
-    ``bound`` is a proven lower one, which is nearly always reached.
+    ``bound`` is a proven lower bound, which is nearly always reached.
     """
     if not network.has_slow_pairs and not network.has_shut_pairs:
         return bound, None
@@ -108,7 +107,7 @@ def _least_budget(network: Network, bound: int) -> tuple[int, Parents | None]:
     while tree is None:
         low, high = high, 2 * high
         tree = _grown(network, high)
-    # Codes are 9 % apart: a finer search than 3 % finds next to nothing.
+    # Quantized costs are 9 % apart, so searching more finely than 3 % gains almost nothing.
     while high - low > max(high // 32, 1):
         middle = (low + high) // 2
         better = _grown(network, middle)
@@ -120,7 +119,7 @@ def _least_budget(network: Network, bound: int) -> tuple[int, Parents | None]:
 
 
 def _least_exact(network: Network, bound: int) -> int:
-    """Return the least bottleneck of any tree, by bisection over all values it can take."""
+    """Return the lowest bottleneck of any tree, by bisection over all possible values."""
     loads = {ends * cost for cost in network.cost for ends in range(1, len(network))}
     values = loads | {int(cost) for cost in network.slow_pair.flat}
     candidates = sorted(value for value in values if value >= bound)
@@ -140,7 +139,7 @@ def _grown(network: Network, budget: int) -> Parents | None:
 
 
 def _tree_within(network: Network, budget: int, hub_load: int) -> Parents | None:
-    """Return a good tree within the budget, with hubs loaded to ``hub_load`` if that can be."""
+    """Return a good tree within the budget, with hubs limited to ``hub_load`` if possible."""
     for load in (hub_load, budget):
         caps = caps_within(network.cost, load)
         if len(network) <= EXACT_NODES_MAX:
