@@ -1,1 +1,4 @@
-"""A cluster of real nodes in one process: virtual time, seeded delays and faults, and an oracle."""
+"""Deterministic simulator: real nodes in one process, with virtual time and seeded faults.
+
+An oracle checks the protocol's invariants after every effect.
+"""

@@ -1,4 +1,4 @@
-"""One attempt at one simulated host: its stripes, and the sums that they carry."""
+"""State of one all-reduce attempt on a simulated host: its stripes and partial sums."""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -13,17 +13,18 @@ from greedw_p2p.reduction.parts import Part, Tally, UnitRun
 from greedw_p2p.testing.numbers import BUCKET_VALUES, BUCKETS, SIM_VALUES, Sums
 
 AttemptKey = tuple[LineageId, EntryIndex, Ballot]
-"""Which attempt it is. Two lineages may each have one at the same entry with the same ballot."""
+"""Identifier of an attempt. It includes the lineage, because two lineages can use the same entry
+index and ballot."""
 
 CHUNK_VALUES: Final = 2
-"""Sums that travel in one piece, at most."""
+"""Maximum number of values in a chunk."""
 
 WINDOW_CHUNKS: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class BulkItem:
-    """What travels on a tree edge: a chunk's sums, or a summary up or down."""
+    """A message on a tree edge: the values of a chunk, or a reduce or broadcast summary."""
 
     stripe: int
     is_result: bool
@@ -32,7 +33,7 @@ class BulkItem:
 
 @dataclass(slots=True)
 class SimStripe:
-    """One stripe of an attempt at one host: the machine, its places in both trees, its pieces."""
+    """One stripe of an attempt on one host: its state machine, tree neighbors and chunks."""
 
     number: int
     machine: StripeAttempt
@@ -41,55 +42,55 @@ class SimStripe:
     down_parent: NodeId | None
     down_children: tuple[NodeId, ...]
     chunks: list[tuple[int, int]]
-    """The sums [start, stop) of each piece."""
+    """Range [start, stop) of the values in each chunk."""
 
     slots: list[list[Sums]]
     inboxes: dict[NodeId, deque[BulkItem]] = field(default_factory=dict[NodeId, "deque[BulkItem]"])
-    """What came from each neighbour, on one connection whatever the two are to each other."""
+    """Received items by neighbor. Each neighbor has one connection, even if it is in both trees."""
 
     ready: int = 0
-    """Pieces of the own sums that are final."""
+    """Number of chunks of the local partial sum that are final."""
 
     end: tuple[Tally, Part | None] | None = None
-    """What the round came to by this stripe, once its part of the result is whole here."""
+    """The round's metrics and contributions, set once this stripe of the result is complete."""
 
     @property
     def neighbours(self) -> tuple[NodeId | None, ...]:
-        """Whom this host needs: parents and children in both trees."""
+        """This host's parents and children in the reduce tree and the broadcast tree."""
         return (self.up_parent, *self.up_children, self.down_parent, *self.down_children)
 
 
 @dataclass(slots=True)
 class SimAttempt:
-    """One attempt at one host: its stripes, and the sums that they carry."""
+    """One all-reduce attempt on one host: its stripes and the vectors that they reduce."""
 
     order: BeginAttempt
     stripes: list[SimStripe]
     base: StateDigest
-    """The state that the sums are to be computed on."""
+    """The state on which the gradients must be computed."""
 
     own: list[int]
     result: list[int]
-    """Regions of the job's memory."""
+    """The result vector. Like ``own``, it is a region of the job's memory."""
 
     runs: tuple[UnitRun, ...] = ()
-    """The samples that this host has computed, once it has."""
+    """The samples that this host computed; empty until its share is finished."""
 
     missing: list[int] = field(default_factory=lambda: [BUCKET_VALUES] * BUCKETS)
-    """Sums of each bucket of the result that are not what they will be."""
+    """Number of values in each bucket of the result that are not final yet."""
 
     @property
     def key(self) -> AttemptKey:
-        """Which attempt this is."""
+        """The identifier of this attempt."""
         return self.order.lineage, self.order.index, self.order.ballot
 
     @property
     def open_stripes(self) -> list[SimStripe]:
-        """The stripes whose part of the result is not whole here yet."""
+        """The stripes whose part of the result is still incomplete on this host."""
         return [stripe for stripe in self.stripes if stripe.end is None]
 
     def figures(self) -> tuple[Tally, Part | None]:
-        """Return what the round came to: by the first stripe, whose root is the leader."""
+        """Return the round's metrics from stripe 0, whose root is the leader."""
         end = self.stripes[0].end
         assert end is not None
         return end
@@ -103,7 +104,7 @@ class SimAttempt:
         own: list[int],
         result: list[int],
     ) -> "SimAttempt":
-        """Set an attempt up as its plan says, on the state ``base``, with regions of memory."""
+        """Create an attempt from its plan, for the state ``base`` and two memory regions."""
         values = SIM_VALUES if order.kind is EntryKind.ROUND else 0
         bounds = (0, *accumulate(stripe.weight for stripe in order.plan.stripes))
         stripes: list[SimStripe] = []
@@ -115,11 +116,11 @@ class SimAttempt:
         return cls(order, stripes, base, own if values else [], result if values else [])
 
     def stripe(self, number: int) -> SimStripe:
-        """Return a stripe by its number."""
+        """Return the stripe with the given number."""
         return next(stripe for stripe in self.stripes if stripe.number == number)
 
     def made_final(self, start: int, stop: int) -> list[int]:
-        """Take note that sums of the result are final; return the buckets that are whole by it."""
+        """Mark the result values [start, stop) as final; return the buckets they complete."""
         whole: list[int] = []
         for place in range(start, stop):
             bucket = place // BUCKET_VALUES
@@ -129,7 +130,7 @@ class SimAttempt:
         return whole
 
     def combine(self, stripe: SimStripe, chunk: int) -> None:
-        """Sum one chunk in the order of the tree."""
+        """Add the children's partial sums to the local one for a chunk, in tree order."""
         start, stop = stripe.chunks[chunk]
         for place in range(start, stop):
             parts = (sums[chunk][place - start] for sums in stripe.slots)

@@ -1,4 +1,4 @@
-"""One simulated host's end of the data plane: it drives the real all-reduce machine."""
+"""A simulated host's data plane, which drives the real all-reduce state machine."""
 
 from collections import deque
 from collections.abc import Callable
@@ -26,26 +26,26 @@ EARLY_KEPT = 256
 
 
 class BulkHost(ExchangeHost, Protocol):
-    """What the data plane needs of its host."""
+    """The host interface that the data plane uses."""
 
     def later(self, delay_us: int, event: events.Event) -> None:
-        """Hand its node an event of its own making."""
+        """Deliver a local event to the host's node after a delay."""
         ...
 
     def at_result(self) -> bool:
-        """Let a fault strike when a result is whole; False if the host does not go on."""
+        """Run the fault hook for a complete result; return False if the host crashed."""
         ...
 
     def summed(self, attempt: SimAttempt) -> None:
-        """Show own sums to whoever watches; the host may not live on."""
+        """Report the local partial sum to the oracle. A fault may crash the host here."""
         ...
 
     def trained_alone(self, effect: work.StretchEnded) -> None:
-        """Show what this host has trained alone to whoever watches."""
+        """Report a finished solo segment to the oracle."""
         ...
 
     def refused(self, reason: str) -> None:
-        """Tell whoever watches that what came together is not the round."""
+        """Report to the oracle that the reduced contributions do not match the round."""
         ...
 
     def send_bulk(self, to: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
@@ -53,28 +53,28 @@ class BulkHost(ExchangeHost, Protocol):
         ...
 
     def allowed_percent_of(self, node: NodeId) -> int:
-        """Return how much of its speed a host lets the work use."""
+        """Return a host's CPU limit, in percent."""
         ...
 
     def unit_us_of(self, node: NodeId) -> int:
-        """Return how long a sample takes another host."""
+        """Return a host's compute time per sample, in microseconds."""
         ...
 
     def fault_at(self, node: NodeId) -> str:
-        """Return the fault of a host's newest share, for the report that rides up from it."""
+        """Return the program error of a host's latest share, for its round report."""
         ...
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
-        """Tell whether a round's gradients are finite where a host computes them."""
+        """Return whether a host computes finite gradients in a round."""
         ...
 
 
 class BulkWorker(Protocol):
-    """The job whose sums travel."""
+    """The job whose gradients the data plane reduces."""
 
     @property
     def memory(self) -> SimMemory:
-        """Its regions."""
+        """The job's memory regions."""
         ...
 
     @property
@@ -83,12 +83,12 @@ class BulkWorker(Protocol):
         ...
 
     def tell(self, event: work.Event) -> None:
-        """Tell the machine of its work what has happened."""
+        """Pass an event to the job's executor."""
         ...
 
 
 class SimBulk:
-    """The attempt that runs here, if any."""
+    """The data plane of one host. It runs at most one attempt at a time."""
 
     def __init__(self, host: BulkHost) -> None:
         self._host = host
@@ -98,19 +98,19 @@ class SimBulk:
         self._exchange: SimExchange | None = None
         self._early: deque[tuple[NodeId, AttemptKey, BulkItem]] = deque(maxlen=EARLY_KEPT)
         self.moved = 0
-        """Grows with every chunk that comes or goes."""
+        """Progress counter, incremented for every item sent or received."""
 
-    # -- what the machine of a job's work says ----------------------------------------------------
+    # -- effects of the job executor ---------------------------------------------------------
 
     def make_way(self) -> None:
-        """End whatever runs, and the open share with it."""
+        """Abort the current attempt, if any, and close its share."""
         self._attempt = None
         if self._worker is not None:
             self.close_share(self._worker)
         self._exchange = None
 
     def join(self, worker: BulkWorker, effect: work.JoinAttempt) -> None:
-        """Take part in an attempt."""
+        """Join an attempt, and process the items that arrived before it started."""
         memory, order = worker.memory, effect.order
         regions = memory.sums[effect.own], memory.results[effect.region]
         me = self._host.node_id
@@ -121,7 +121,7 @@ class SimBulk:
             self.arrived(sender, key, item)
 
     def open_share(self, effect: work.OfferShare, wake: Callable[[], None]) -> SimShare:
-        """Let others have units of this host's share; ``wake`` lets its worker look again."""
+        """Open the local share for work stealing; ``wake`` wakes the idle worker."""
         order = effect.order
 
         def is_running() -> bool:
@@ -137,13 +137,13 @@ class SimBulk:
         return exchange.share
 
     def close_share(self, worker: BulkWorker) -> None:
-        """Let nobody have units of the share any more, and tell what it has become."""
+        """Close the share for work stealing, and report its final units to the executor."""
         if self._exchange is not None:
             self._exchange.end()
             worker.tell(work.ShareClosed(self._exchange.runs))
 
     def own_ready(self, bucket: int) -> None:
-        """Let the own sums go up to this bucket."""
+        """Mark the local partial sum as final up to and including a bucket."""
         attempt, ready = self._attempt, (bucket + 1) * BUCKET_VALUES
         if attempt is None:
             return
@@ -152,7 +152,7 @@ class SimBulk:
             self._advance(attempt, stripe, reduction.OwnChunksReady(stripe.ready))
 
     def own_finished(self, effect: work.AddOwnSums) -> None:
-        """Add the own figures."""
+        """Add the local share's metrics and contributions to every stripe."""
         attempt = self._attempt
         if attempt is None or attempt.order is not effect.order:
             return
@@ -166,12 +166,12 @@ class SimBulk:
             self._advance(attempt, stripe, reduction.OwnFinished(part))
 
     def own_lost(self, order: effects.BeginAttempt) -> None:
-        """Break the attempt: this host's share does not come."""
+        """Fail the attempt because this host's share was lost."""
         if self._attempt is not None and self._attempt.order is order:
             self._break(self._attempt, self._host.node_id, "the worker died")
 
     def trained_alone(self, effect: work.StretchEnded) -> None:
-        """Tell the node what this host has trained alone."""
+        """Report a finished solo segment to the oracle and to the node."""
         order, report = effect.order, effect.report
         self._host.trained_alone(effect)
         member, units = order.participants[0], order.stop - order.start
@@ -193,25 +193,25 @@ class SimBulk:
         )
         self._host.later(0, finished)
 
-    # -- what else happens ------------------------------------------------------------------------
+    # -- events from the network and the node ------------------------------------------------
 
     def told(self, sender: MemberId, message: StealingMessage) -> None:
-        """Handle what another participant says of a round's units."""
+        """Handle a work-stealing message from another participant."""
         if self._exchange is not None:
             self._exchange.told(sender, message)
 
     def cancel(self, index: EntryIndex, ballot: Ballot) -> None:
-        """Give an attempt up, if it is the one that runs."""
+        """Cancel the current attempt if it has this index and ballot."""
         if self._attempt is not None and self._attempt.key[1:] == (index, ballot):
             self._attempt = None
 
     def forget(self) -> None:
-        """Forget all: the process has ended."""
+        """Discard all state, because the process has exited."""
         self._attempt = self._worker = self._exchange = None
         self._early.clear()
 
     def arrived(self, sender: NodeId, key: AttemptKey, item: BulkItem) -> None:
-        """Take what a tree neighbour sent; keep it if the attempt has not begun here."""
+        """Handle an item from a tree neighbor; buffer it if its attempt has not started."""
         running = self._attempt
         if running is None or running.key != key:
             self._early.append((sender, key, item))
@@ -222,7 +222,7 @@ class SimBulk:
         self._drain(running, stripe, sender)
 
     def lost(self, peer: NodeId) -> None:
-        """Break the running attempt if a stripe that is not through uses an edge to ``peer``."""
+        """Fail the current attempt if an incomplete stripe uses an edge to ``peer``."""
         attempt = self._attempt
         if attempt is None:
             return
@@ -237,7 +237,7 @@ class SimBulk:
         self._host.later(0, events.AttemptBroken(order.index, order.ballot, peer, phase, reason))
 
     def _drain(self, attempt: SimAttempt, stripe: SimStripe, sender: NodeId) -> None:
-        """Hand the machine what a neighbour sent, in its order, as far as it can take it."""
+        """Feed a neighbor's items to the state machine in order, while it has free slots."""
         inbox = stripe.inboxes.get(sender, deque())
         while inbox and self._attempt is attempt:
             item = inbox[0]
@@ -269,7 +269,7 @@ class SimBulk:
 
     def _advance(self, attempt: SimAttempt, stripe: SimStripe, event: reduction.Event) -> None:
         if self._attempt is not attempt:
-            return  # it broke at the step before
+            return  # an earlier step ended the attempt
         try:
             actions = stripe.machine.handle(event)
         except PeerError as error:
@@ -299,7 +299,7 @@ class SimBulk:
                     self._finish(attempt, *attempt.figures())
 
     def _reduce(self, attempt: SimAttempt, stripe: SimStripe, chunk: int) -> None:
-        """Sum a chunk, where there is anything to add, and send it where it goes."""
+        """Add the children's sums to a chunk, then send it up, or broadcast it at the root."""
         if stripe.up_children or stripe.up_parent is None:
             attempt.combine(stripe, chunk)
         if stripe.up_parent is None:
@@ -310,7 +310,7 @@ class SimBulk:
             self._send_up(attempt, stripe, tuple(values[slice(*stripe.chunks[chunk])]))
 
     def _made_final(self, attempt: SimAttempt, start: int, stop: int) -> None:
-        """Tell of the buckets of the result that are whole by these sums."""
+        """Mark result values as final, and notify the executor of completed buckets."""
         for bucket in attempt.made_final(start, stop):
             if self._follows and self._worker is not None:
                 self._worker.tell(work.ResultBucket(bucket))
@@ -320,7 +320,7 @@ class SimBulk:
         self._send_down(attempt, stripe, tuple(values))
 
     def _send_up(self, attempt: SimAttempt, stripe: SimStripe, content: Sums | Part) -> None:
-        assert stripe.up_parent is not None, "the root sends nothing up"
+        assert stripe.up_parent is not None, "the root has no parent"
         self.moved += 1
         item = BulkItem(stripe.number, is_result=False, content=content)
         self._host.send_bulk(stripe.up_parent, attempt.key, item)
@@ -332,7 +332,7 @@ class SimBulk:
             self._host.send_bulk(child, attempt.key, item)
 
     def _finish(self, attempt: SimAttempt, figures: Tally, part: Part | None) -> None:
-        self._attempt = None  # all has come in, and all was sent: no loss breaks it any more
+        self._attempt = None  # all data was received and sent, so a disconnect cannot fail it
         if part is not None and not self._host.at_result():
             return
         order = attempt.order
@@ -351,7 +351,7 @@ class SimBulk:
         self._host.later(0, finished)
 
     def _report(self, order: effects.BeginAttempt, member: MemberId, units: int) -> RoundReport:
-        """Return a participant's report, as what it has computed and its speed make it."""
+        """Return a participant's round report, derived from its units and its speed."""
         compute_us = FIXED_US + units * self._host.unit_us_of(member.node)
         return RoundReport(
             node=member.node,

@@ -1,4 +1,4 @@
-"""A campaign: many seeds under one order, what they came to, and what those that failed take."""
+"""Simulation campaigns: run many seeds, total their outcomes, and shrink the failures."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,7 +14,11 @@ SHRINK_TRIES = 60
 
 @dataclass(frozen=True, slots=True)
 class CampaignOrder:
-    """What to run: ``profile`` empty lets all take turns, ``only`` leaves out all other faults."""
+    """The seeds and options of a campaign.
+
+    With an empty ``profile`` the seeds cycle through all profiles. ``only`` keeps just the faults
+    with those indices.
+    """
 
     first: int
     stop: int
@@ -24,16 +28,16 @@ class CampaignOrder:
     only: frozenset[int] | None = None
 
     def planned(self, seed: int) -> Planned:
-        """Return the plan of a seed."""
+        """Return the run plan of a seed."""
         profile = profile_named(self.profile) if self.profile else profile_of(seed)
-        assert profile is not None, f"there is no profile {self.profile}"
+        assert profile is not None, f"unknown profile {self.profile}"
         plan = plan_seed(seed, profile, nodes=self.nodes, kinds=self.kinds)
         return plan if self.only is None else plan.only(self.only)
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A run that failed: how it is repeated, whole and with no more faults than it takes."""
+    """A failed run, with commands that replay it with all faults and with a minimal set."""
 
     seed: int
     profile: str
@@ -41,15 +45,15 @@ class Failure:
     fault: str
     replay: str
     shrunk: str
-    """The shorter command; empty where it was not tried."""
+    """Replay command with the minimal set of faults; empty if the run was not shrunk."""
 
     faults: tuple[str, ...]
-    """The faults that the shorter one has, in words."""
+    """Human-readable faults of the shrunk run, or all faults if it was not shrunk."""
 
 
 @dataclass(slots=True)
 class CampaignTotals:
-    """What the runs so far came to."""
+    """Totals over the runs of a campaign so far."""
 
     seeds: int = 0
     rounds: int = 0
@@ -60,18 +64,18 @@ class CampaignTotals:
     violations: int = 0
     stalls: int = 0
     frozen: int = 0
-    """Runs that ended with too few nodes up, so that only safety was asked of them."""
+    """Number of runs that ended with too few running nodes, so that only safety was checked."""
 
     profiles: dict[str, int] = field(default_factory=dict[str, int])
 
     def add(self, outcome: RunOutcome) -> None:
-        """Count a run, and what was wrong with it."""
+        """Count a run, including its violation or stall."""
         self.count(outcome)
         self.violations += bool(outcome.fault) and not outcome.stalled
         self.stalls += outcome.stalled
 
     def count(self, outcome: RunOutcome) -> None:
-        """Count a run that was meant to fail, or not."""
+        """Count a run but not its failure, which is expected in a mutation test."""
         self.seeds += 1
         self.rounds += outcome.rounds
         self.entries += outcome.entries
@@ -88,7 +92,7 @@ def run_seed(order: CampaignOrder, seed: int) -> RunOutcome:
 
 
 def explain_failure(order: CampaignOrder, outcome: RunOutcome, *, shrinks: bool) -> Failure:
-    """Return a failed run with its replay, and with fewer faults if it may be tried."""
+    """Return a failed run's report, with a minimal set of faults if ``shrinks`` is set."""
     planned = order.planned(outcome.seed)
     shrunk = ""
     if shrinks:
@@ -106,7 +110,7 @@ def explain_failure(order: CampaignOrder, outcome: RunOutcome, *, shrinks: bool)
 
 
 def shrink_plan(planned: Planned, *, stalled: bool) -> Planned:
-    """Return the plan with only those of its faults that it takes to fail in the same manner."""
+    """Return the plan with only the faults that are needed for the same kind of failure."""
 
     def fails(numbers: tuple[int, ...]) -> bool:
         outcome = run(planned.only(frozenset(numbers)))
@@ -117,21 +121,22 @@ def shrink_plan(planned: Planned, *, stalled: bool) -> Planned:
 
 
 def hunt_named(name: str) -> Kill:
-    """Hunt the mutant of that name."""
+    """Search for a seed that exposes the named mutant."""
     mutant = mutant_named(name)
-    assert mutant is not None, f"there is no mutant {name}"
+    assert mutant is not None, f"unknown mutant {name}"
     return hunt(mutant)
 
 
+# Delta debugging: test each subset and each complement, then refine the partition.
 # Source: A. Zeller and R. Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", IEEE
-# Trans. Software Engineering 28 (2002): split into parts, try each part and each complement,
-# refine.
+# Trans. Software Engineering 28 (2002).
 def shrink(
     numbers: tuple[int, ...], fails: Callable[[tuple[int, ...]], bool], *, tries: int
 ) -> tuple[int, ...]:
-    """Return a part of ``numbers`` that still fails, and from which nothing can be left out alone.
+    """Return a 1-minimal failing subset of ``numbers``: no single element can be removed.
 
-    ``fails`` is asked at most ``tries`` times, after which what was reached is returned.
+    ``fails`` is called at most ``tries`` times. After that, the smallest failing subset so far is
+    returned.
     """
     left = tries
 

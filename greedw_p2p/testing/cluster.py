@@ -1,6 +1,6 @@
-"""A whole cluster in one process: real nodes, virtual time, seeded delays and faults.
+"""A simulated cluster in one process: real nodes, virtual time, seeded delays and faults.
 
-The same seed gives the same run, to the last effect; the trace digest says so.
+The same seed produces the same sequence of effects, and therefore the same trace digest.
 """
 
 import functools
@@ -44,7 +44,7 @@ RESULT_BYTES: Final = 300_000
 STATE_BYTES: Final = 600_000
 VALUE_BYTES: Final = RESULT_BYTES // SIM_VALUES
 INSTALL_US: Final = 2_000
-"""How long a state takes that is here already."""
+"""Time to install a state that is already in the host's memory or on its disk."""
 
 REBIRTH_US: Final = 5_000
 FORM_US: Final = 30_000_000
@@ -52,28 +52,28 @@ LOOK_EVERY_US: Final = 5_000
 
 
 class Strikes:
-    """Faults that strike at a step of the protocol; this one never does."""
+    """Hooks for injecting faults at protocol steps. This base class injects none."""
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
-        """Strike before an effect is carried out; False if the host does not go on."""
+        """Inject faults before an effect is performed; return False if the host crashed."""
         return True
 
     def after(self, host: SimHost, effect: effects.Effect) -> None:
-        """Strike after an effect was carried out."""
+        """Inject faults after an effect was performed."""
 
     def at_step(self, host: SimHost, step: str) -> bool:
-        """Strike at a step that is no effect; False if the host does not go on."""
+        """Inject faults at a step that is not an effect; return False if the host crashed."""
         return True
 
 
 class SimCluster:
-    """Hosts, network, time and oracle. Host 0 founds the cluster; the others are told to join."""
+    """Hosts, network, virtual time and oracle. Host 0 founds the cluster; the others join."""
 
     def __init__(
         self, hosts: int, seed: int, options: NetworkOptions | None = None, replay: str = ""
     ) -> None:
         self.seed = seed
-        self.rng = random.Random(seed)  # noqa: S311 - a simulation is seeded, not secret
+        self.rng = random.Random(seed)  # noqa: S311 - not used for cryptography
         self.agenda = Agenda()
         self.network = SimNetwork(self.agenda, random.Random(seed + 1), options or NetworkOptions())  # noqa: S311
         self.hosts = [self._host(number) for number in range(hosts)]
@@ -81,7 +81,7 @@ class SimCluster:
         self.oracle = Oracle(lambda: f"replay: {told}", self.hosts, self.network.is_blocked)
         self._by_node = {host.node_id: host for host in self.hosts}
         self.loses: Callable[[SimHost, effects.Send], bool] = lambda _host, _send: False
-        """Tells which control messages get lost, as they do when a connection breaks."""
+        """Predicate that selects control messages to drop, as a broken connection would."""
 
         self.strikes: Strikes = Strikes()
         transfers = Transfers(self.network, result_bytes=RESULT_BYTES, state_bytes=STATE_BYTES)
@@ -93,7 +93,7 @@ class SimCluster:
 
     @classmethod
     def formed(cls, hosts: int, seed: int, options: NetworkOptions | None = None) -> "SimCluster":
-        """Return a cluster of which all hosts are members."""
+        """Return a cluster in which all hosts are members."""
         cluster = cls(hosts, seed, options)
         cluster.found()
         cluster.run_for(TICK_US)
@@ -102,7 +102,7 @@ class SimCluster:
         cluster.run_until(lambda: cluster.are_members(*range(hosts)), within_us=FORM_US)
         return cluster
 
-    # -- running ------------------------------------------------------------------------------
+    # -- controlling the cluster ---------------------------------------------------------------
 
     def found(self) -> SimHost:
         """Start host 0 as the founder."""
@@ -116,7 +116,7 @@ class SimCluster:
         return founder
 
     def join(self, number: int) -> None:
-        """Start a host as a newcomer that knows the hosts that are up."""
+        """Start a host as a joining node whose contacts are the running hosts."""
         host = self.hosts[number]
         contacts = tuple(h.member for h in self.hosts if h.is_up and h is not host)
         host.disk.incarnation += 1
@@ -125,17 +125,17 @@ class SimCluster:
         )
 
     def restart(self, number: int) -> None:
-        """Start a host that has ended from what is on its disk, as a new life."""
+        """Restart a stopped host from its disk, as a new incarnation."""
         self._next_life(self.hosts[number])
 
     def crash(self, number: int) -> None:
-        """Kill a host's process: its connections end, its memory is gone."""
+        """Kill a host's process, which closes its connections and discards its memory."""
         host = self.hosts[number]
         host.crash()
         self.connections.closed(host)
 
     def lose_power(self, number: int, *, torn: bool = True) -> None:
-        """Cut a host's power: nothing tells of it, and what was not synced may be torn."""
+        """Cut a host's power. Peers are not notified, and unsynced writes may be torn."""
         host = self.hosts[number]
         host.crash()
         host.has_no_power = True
@@ -144,7 +144,7 @@ class SimCluster:
         self.connections.vanished(host)
 
     def pause(self, number: int, for_us: int) -> None:
-        """Stop a host's process for a while; connections stay."""
+        """Suspend a host's process for ``for_us`` microseconds; its connections stay open."""
         self.hosts[number].pause(self.agenda.now_us + for_us)
 
     def drop_connection(self, one: int, other: int) -> None:
@@ -152,19 +152,19 @@ class SimCluster:
         self.connections.reset(self.hosts[one].node_id, self.hosts[other].node_id)
 
     def drop_bulk(self, one: int, other: int) -> None:
-        """Reset the bulk connection between two hosts; the attempt that uses it is broken."""
+        """Reset the bulk connection between two hosts, which fails any attempt that uses it."""
         self.connections.reset_bulk(self.hosts[one].node_id, self.hosts[other].node_id)
 
     def block(self, one: int, other: int) -> None:
-        """Let nothing through from one host to another; connections stay."""
+        """Block the traffic from one host to another; their connections stay open."""
         self.network.block(self.hosts[one].node_id, self.hosts[other].node_id)
 
     def unblock(self, one: int, other: int) -> None:
-        """Let everything through again, and what has waited first."""
+        """Unblock the traffic from one host to another; held messages are delivered first."""
         self.network.unblock(self.hosts[one].node_id, self.hosts[other].node_id)
 
     def leave(self, number: int) -> int:
-        """Ask a host to leave; returns the request's number."""
+        """Ask a host to leave, and return the request id."""
         self._requests += 1
         self.hosts[number].deliver(events.Leave(self._requests))
         return self._requests
@@ -182,7 +182,7 @@ class SimCluster:
         alone: bool = False,
         data_dir: str = "",
     ) -> JobId:
-        """Submit a job at a host."""
+        """Submit a job on a host, and return its id."""
         self._requests += 1
         spec = JobSpec(
             id=JobId(f"sim-{self._requests}"),
@@ -208,29 +208,33 @@ class SimCluster:
         return spec.id
 
     def evict(self, number: int, victim: int) -> int:
-        """Ask a host to have another one removed for good; returns the request's number."""
+        """Ask a host to evict another host permanently, and return the request id."""
         self._requests += 1
         who = self.hosts[victim].name
         self.hosts[number].deliver(events.EvictMember(self._requests, who))
         return self._requests
 
     def stop_job(self, number: int, job: JobId) -> int:
-        """Ask to stop a job; returns the request's number."""
+        """Ask a host to stop a job, and return the request id."""
         self._requests += 1
         self.hosts[number].deliver(events.StopJob(self._requests, job))
         return self._requests
 
     def run_for(self, duration_us: int) -> None:
-        """Let virtual time pass."""
+        """Advance virtual time by ``duration_us`` microseconds."""
         self.run_until(lambda: False, within_us=duration_us, demand=False)
 
     def run_until(
         self, condition: Callable[[], bool], *, within_us: int, demand: bool = True
     ) -> bool:
-        """Run until the condition holds; a stall if it does not in time and is demanded."""
+        """Run until the condition holds or the time is up, and return whether it holds.
+
+        Raises:
+            ViolationError: ``demand`` is set and the condition did not hold within ``within_us``.
+        """
         deadline_us = self.agenda.now_us + within_us
         while not condition():
-            # Not after every event: conditions look at every host, and most events change none.
+            # Poll at intervals: conditions inspect every host, and most events do not affect them.
             looked_us = self.agenda.now_us
             while self.agenda.now_us < looked_us + LOOK_EVERY_US:
                 running = self.agenda.step()
@@ -243,21 +247,21 @@ class SimCluster:
                 return condition()
         return True
 
-    # -- looking ------------------------------------------------------------------------------
+    # -- inspecting the cluster ----------------------------------------------------------------
 
     def status(self, number: int) -> NodeStatus:
-        """Return what a host tells of itself."""
+        """Return the status that a host reports."""
         node = self.hosts[number].node
         assert node is not None, f"host {number} is down"
         return node.status(self.agenda.now_us)
 
     def statuses(self) -> list[NodeStatus]:
-        """Return the status of every host that is up."""
+        """Return the status of every running host."""
         return [self.status(n) for n, host in enumerate(self.hosts) if host.is_up]
 
     def are_members(self, *numbers: int) -> bool:
-        """Tell whether exactly these hosts are the members, as each of them sees it."""
-        # Asked after every few events: a whole status would take longer than they do.
+        """Return whether each of these hosts sees exactly these hosts as the members."""
+        # Called every few events, so it avoids building a status, which takes longer than they do.
         wanted = {self.hosts[n].node_id for n in numbers}
         nodes = (self.hosts[n].node for n in numbers)
         return all(
@@ -266,22 +270,22 @@ class SimCluster:
         )
 
     def jobs(self, number: int) -> tuple[JobStatus, ...]:
-        """Return the jobs of a host's status, newest last."""
+        """Return the jobs in a host's status, newest last."""
         node = self.hosts[number].node
         assert node is not None, f"host {number} is down"
         return node.jobs(self.agenda.now_us)
 
     def job_state(self, number: int) -> str:
-        """Return the state of the newest job, as a host tells it; empty without one."""
+        """Return the state of the newest job on a host, or an empty string if it has none."""
         jobs = self.jobs(number)
         return jobs[-1].state if jobs else ""
 
     def trace_digest(self) -> str:
-        """Return the digest of every effect so far, with its time and host."""
+        """Return the digest of all effects so far, including their times and hosts."""
         return self._trace.hexdigest()
 
     def describe(self) -> str:
-        """Return what each host is doing, and how to replay."""
+        """Return the time, the seed and the status of each running host, for error messages."""
         lines = [f"t={self.agenda.now_us / 1e6:.3f} s, seed={self.seed}"]
         for status in self.statuses():
             jobs = [(job.id, job.state, job.round, job.reason) for job in status.jobs]
@@ -289,11 +293,11 @@ class SimCluster:
             lines.append(f"    pause: {status.pause!r}")
         return "\n".join(lines)
 
-    # -- what hosts ask for (Wires) -----------------------------------------------------------
+    # -- services for hosts (``Wires``) --------------------------------------------------------
 
     def send_control(self, host: SimHost, effect: effects.Send) -> None:
-        """Deliver in order, if the connection stands."""
-        assert host.node is not None, "only a running node sends"
+        """Send a control message in order, or drop it if the hosts are not connected."""
+        assert host.node is not None, "only a running node sends messages"
         target = self._by_node[effect.to.node]
         sender, lineage = host.member.id, host.node.lineage
         self.oracle.sent(host, lineage, effect.message)
@@ -309,7 +313,7 @@ class SimCluster:
         self.connections.send(host.node_id, target.node_id, deliver)
 
     def send_bulk(self, host: SimHost, to: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
-        """Deliver on the tree edge."""
+        """Send a chunk or a summary on a tree edge."""
         target = self._by_node[to]
         sender = host.node_id
         nbytes = VALUE_BYTES * len(item.content) if isinstance(item.content, tuple) else 0
@@ -317,7 +321,7 @@ class SimCluster:
         self.network.send(sender, to, BULK, deliver, nbytes)
 
     def tell(self, host: SimHost, to: MemberId, message: StealingMessage) -> None:
-        """Deliver in order with the messages of nodes, if the connection stands."""
+        """Send a work-stealing message on the control connection, if there is one."""
         target, sender = self._by_node[to.node], host.member.id
         if not self.connections.connects(host.node_id, target.node_id):
             return
@@ -329,27 +333,27 @@ class SimCluster:
         self.connections.send(host.node_id, target.node_id, deliver)
 
     def trained_alone(self, host: SimHost, effect: StretchEnded) -> None:
-        """Show what a host has trained alone to the oracle."""
+        """Report a host's finished solo segment to the oracle."""
         self.oracle.trained_alone(host, effect)
 
     def refused(self, host: SimHost, reason: str) -> None:
-        """Show a sum that was refused to the oracle."""
+        """Report to the oracle that a host rejected a partial sum."""
         self.oracle.refused(host, reason)
 
     def dial(self, host: SimHost, effect: effects.Dial) -> None:
-        """Connect the two hosts after a moment, if the other is up."""
+        """Connect two hosts after the dial delay, if the target is running."""
         self.connections.dial(host, self._by_node[effect.node])
 
     def give_up_on(self, host: SimHost, effect: effects.GiveUpOn) -> None:
-        """End what a host expects of a life of another one."""
+        """Abort a host's transfers with one incarnation of a peer."""
         self.connections.given_up(host, effect)
 
     def coming_to(self, host: SimHost) -> set[NodeId]:
-        """Return the hosts whose bytes are coming in right now."""
+        """Return the hosts from which this host is currently receiving bulk data."""
         return self.network.coming_to(host.node_id)
 
     def fetch(self, host: SimHost, effect: effects.FetchResult) -> None:
-        """Bring a result's bytes over the control connection, if it stands and they are there."""
+        """Fetch a result from its holder, or fail if the hosts are not connected."""
         holder = self._by_node[effect.holder]
         if not self.connections.connects(host.node_id, holder.node_id):
             host.fetch_failed(effect, "not connected")
@@ -357,8 +361,8 @@ class SimCluster:
         self.transfers.fetch(host, holder, effect)
 
     def fetch_data(self, host: SimHost, effect: effects.FetchData) -> None:
-        """Bring a job's data over the control connection, if it stands and they are there."""
-        assert effect.holder is not None, "somebody is asked"
+        """Fetch a job's data from its holder, or fail if the hosts are not connected."""
+        assert effect.holder is not None, "the request names a holder"
         holder = self._by_node[effect.holder]
         if not self.connections.connects(host.node_id, holder.node_id):
             host.data.not_fetched(effect, "not connected")
@@ -366,7 +370,7 @@ class SimCluster:
         self.transfers.fetch_data(host, holder, effect)
 
     def install(self, host: SimHost, effect: effects.InstallState) -> None:
-        """Bring a state's bytes from a peer, or from this host's own memory or disk."""
+        """Install a state from this host's own memory or disk, or else fetch it from a peer."""
         self.transfers.replace(host, effects.InstallState)
         if host.states.has(effect.spec.id, effect.state):
             host.when_running(INSTALL_US, functools.partial(host.installed, effect, 0))
@@ -378,29 +382,29 @@ class SimCluster:
         self.transfers.install(host, holder, effect)
 
     def allowed_percent_of(self, node: NodeId) -> int:
-        """Return how much of its speed a host lets the work use."""
+        """Return a host's CPU limit, in percent."""
         return self._by_node[node].allowed_percent
 
     def unit_us_of(self, node: NodeId) -> int:
-        """Return how long a host computes at a sample."""
+        """Return a host's compute time per sample, in microseconds."""
         return self._by_node[node].unit_us
 
     def fault_at(self, node: NodeId) -> str:
-        """Return the fault of a host's newest share, for the report that rides up from it."""
+        """Return the program error of a host's latest share, for its round report."""
         return self._by_node[node].program.fault
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
-        """Tell whether a round's gradients are finite where a host computes them."""
+        """Return whether a host computes finite gradients in a round."""
         host = self._by_node[node]
         is_faulty = round_number in host.program.faulty_rounds
         return not is_faulty and round_number not in host.infinite_rounds
 
     def ended(self, host: SimHost) -> None:
-        """Close the connections of a host that has stopped, after what was sent on them."""
+        """Close a stopped host's connections, after the messages in flight are delivered."""
         self.connections.closed(host)
 
     def reborn(self, host: SimHost) -> None:
-        """Begin the next life of a host that gave up its votes."""
+        """Restart a host that stopped in order to start a new incarnation."""
         self.connections.closed(host)
         life = host.member
 
@@ -411,35 +415,35 @@ class SimCluster:
         self.agenda.after(REBIRTH_US, begin)
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
-        """Let a fault strike before an effect; False if the host does not go on."""
+        """Run the fault hook before an effect; return False if the host crashed."""
         return self.strikes.before(host, effect)
 
     def at_step(self, host: SimHost, step: str) -> bool:
-        """Let a fault strike at a step that is no effect; False if the host does not go on."""
+        """Run the fault hook at a non-effect step; return False if the host crashed."""
         if step == "checkpoint":
             self.oracle.disk_changed(host)
         return self.strikes.at_step(host, step)
 
     def saved(self, host: SimHost, index: EntryIndex) -> None:
-        """Tell the oracle that a checkpoint is on a host's disk."""
+        """Report to the oracle that a host has written a checkpoint."""
         self.oracle.saved(host, index)
 
     def own_message(self, host: SimHost, effect: OwnSend) -> None:
-        """Show a message of a node to itself to the oracle."""
+        """Report a message that a node sent to itself to the oracle."""
         self.oracle.sent(host, effect.lineage, effect.message)
 
     def summed(self, host: SimHost, attempt: SimAttempt) -> None:
-        """Show a host's own sums to the oracle, and let a fault strike."""
+        """Report a host's partial sum to the oracle, then run the fault hook."""
         self.oracle.summed(host, attempt)
         self.strikes.at_step(host, "computed")
 
     def observe(self, host: SimHost, effect: effects.Effect, lineage: LineageId) -> None:
-        """Write the trace and show the effect to the oracle."""
+        """Pass a performed effect to the trace, the oracle and the fault hook."""
         self._trace.add(self.agenda.now_us, host.node_id, effect)
         self.oracle.saw(host, lineage, effect)
         self.strikes.after(host, effect)
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals -----------------------------------------------------------------------------
 
     def _host(self, number: int) -> SimHost:
         node_id = NodeId(f"{random.Random(self.seed * 1000 + number).getrandbits(128):032x}")  # noqa: S311
@@ -447,9 +451,9 @@ class SimCluster:
         return SimHost(node_id, f"host-{number}", address, self.agenda, self)
 
     def _next_life(self, host: SimHost) -> None:
-        """Start a host from its disk."""
+        """Start a new incarnation of a host from its disk."""
         durable = host.disk.durable
-        assert durable is not None, "it was started before"
+        assert durable is not None, "the host was started before"
         known = {} if host.boot is None else {m.node: m for m in host.boot.contacts}
         if durable.config is not None:
             known |= {m.node: m for m in durable.config.members}
@@ -465,7 +469,7 @@ class SimCluster:
 
     def _start(self, host: SimHost, boot: Boot) -> None:
         self.connections.refused(host)
-        host.disk.durable = boot.durable  # as init and join write it before the first start
+        host.disk.durable = boot.durable  # as `greedw init` and `greedw join` do
         host.start(boot, self.rng.getrandbits(32))
         life = host.member
         offset_us = self.rng.randrange(TICK_US)
@@ -479,5 +483,5 @@ class SimCluster:
 
 
 def member_names(cluster: SimCluster, number: int) -> tuple[str, ...]:
-    """Return the members' names as a host tells them, senior first."""
+    """Return the members' names as a host reports them, oldest member first."""
     return tuple(member.name for member in cluster.status(number).members)

@@ -1,7 +1,7 @@
-"""Control connections between simulated hosts: how they open, carry messages, and end.
+"""Control connections between simulated hosts: dialing, message delivery and disconnects.
 
-A process that is killed leaves an end of file behind what it had sent. A machine that loses power
-leaves nothing: its peers hear silence, until it is back and refuses what it does not know.
+When a process is killed, its peers receive the messages in flight and then an end of file. When a
+machine loses power, its peers receive nothing until it restarts and resets the stale connections.
 """
 
 import functools
@@ -25,13 +25,13 @@ RECENT_KEPT = 6
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Link:
-    """One connection: the lives at its two ends."""
+    """One connection, with the incarnation at each end."""
 
     lives: dict[NodeId, MemberId]
 
 
 class Connections:
-    """Which pairs of hosts are connected."""
+    """The control connections between all pairs of hosts."""
 
     def __init__(
         self,
@@ -48,21 +48,22 @@ class Connections:
         self._dialling: set[Direction] = set()
         self._recent: dict[Direction, deque[Action]] = {}
         self.repeats_percent = 0
-        """How often what was sent last on a connection comes again on the next one."""
+        """Probability, in percent, that a connection's last messages are delivered again on the
+        next connection."""
 
     def connects(self, one: NodeId, other: NodeId) -> bool:
-        """Tell whether a connection stands."""
+        """Return whether two hosts are connected."""
         return (one, other) in self._links
 
     def send(self, source: NodeId, target: NodeId, deliver: Action) -> None:
-        """Deliver in order on a connection that stands."""
+        """Send a message in order on an open connection."""
         if self.repeats_percent:
             kept = self._recent.setdefault((source, target), deque(maxlen=RECENT_KEPT))
             kept.append(deliver)
         self._network.send(source, target, CONTROL, deliver)
 
     def dial(self, host: SimHost, target: SimHost) -> None:
-        """Connect the two hosts after a moment, if the other is up and in reach."""
+        """Connect two hosts after the dial delay, if the target is running and reachable."""
         pair = (host.node_id, target.node_id)
         if pair in self._links or pair in self._dialling:
             return
@@ -84,21 +85,21 @@ class Connections:
         self._network.agenda.after(DIAL_TIMEOUT_US if silent else DIAL_US, connect)
 
     def reset(self, one: NodeId, other: NodeId) -> None:
-        """Break a connection in the middle of what is under way on it."""
+        """Reset a control connection; only some of the messages in flight are delivered."""
         self._end(one, other, "connection reset by peer", keep=self._rng.randrange(4))
 
     def reset_bulk(self, one: NodeId, other: NodeId) -> None:
-        """Break a bulk connection in the middle of what is under way on it."""
+        """Reset a bulk connection; only some of the items in flight are delivered."""
         for deliver in self._network.cut(one, other, BULK, keep=self._rng.randrange(3)):
             deliver()
         self._hosts[one].bulk_lost(other)
         self._hosts[other].bulk_lost(one)
 
     def given_up(self, host: SimHost, effect: effects.GiveUpOn) -> None:
-        """End what a host expects of a life that it has given up."""
+        """Abort a host's transfers with one incarnation of a peer, and disconnect if asked."""
         far = self._hosts[effect.peer.node]
         if far.member.id != effect.peer and far.is_up:
-            return  # another life has its place
+            return  # a later incarnation has replaced it
         self._transfers.given_up(host, far, effect.reason)
         self._network.cut(host.node_id, far.node_id, BULK)
         host.bulk_lost(far.node_id)
@@ -109,7 +110,7 @@ class Connections:
             self._end(host.node_id, far.node_id, "the other side hung up")
 
     def closed(self, host: SimHost) -> None:
-        """End the connections of a process that has ended, behind what it had sent."""
+        """Close an exited process's connections, after the messages in flight are delivered."""
         for one, other in sorted(self._links):
             if one == host.node_id:
                 close = functools.partial(self._close, one, other, self._links[one, other])
@@ -121,14 +122,14 @@ class Connections:
         self._transfers.forget(host)
 
     def vanished(self, host: SimHost) -> None:
-        """Let nothing more come from a machine without power, and nothing tell of it."""
+        """Drop the traffic in flight of a host that lost power, without notifying its peers."""
         for other in self._hosts:
             for channel in (CONTROL, BULK, CONTENT):
                 self._network.cut(host.node_id, other, channel)
         self._transfers.forget(host)
 
     def refused(self, host: SimHost) -> None:
-        """End what the peers of an earlier life still hold open: the new one does not know it."""
+        """Reset the connections that peers still hold to a host's previous incarnation."""
         for one, other in sorted(self._links):
             if one == host.node_id:
                 self._end(one, other, "connection reset by peer")
@@ -156,7 +157,7 @@ class Connections:
             self._end(one, other, "connection closed by peer")
 
     def _end(self, one: NodeId, other: NodeId, reason: str, *, keep: int = 0) -> None:
-        """End a connection; the first ``keep`` messages of each direction still come."""
+        """Close a connection; deliver only the first ``keep`` messages in each direction."""
         link = self._links.pop((one, other), None)
         if link is None:
             return

@@ -1,4 +1,4 @@
-"""How a simulated host loads jobs: on data that is there, or is fetched when a job wants it."""
+"""Job loading on a simulated host, including the download of missing job data."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
@@ -10,31 +10,32 @@ if TYPE_CHECKING:
     from greedw_p2p.testing.worker import SimWorker
 
 DATA_BYTES = 600_000_000
-"""Some seconds at the usual rate of links: longer than a job's beginning waits for data."""
+"""Size of a job's data. At the default bandwidth a download takes 6 s, which is longer than the
+start of a job waits for data."""
 
 
 class DataHost(Protocol):
-    """What a host's data needs of the host."""
+    """The host interface that job loading uses."""
 
     load_us: int
     refusal: str
     workers: "dict[JobId, SimWorker]"
 
     def later(self, delay_us: int, event: events.Event) -> None:
-        """Hand the node an event of this life's own making."""
+        """Deliver a local event to the node after a delay, within this incarnation."""
         ...
 
     def open_later(self, order: effects.LoadJob) -> None:
-        """Load a job on data that is here."""
+        """Start loading a job whose data is present."""
         ...
 
     def order_data(self, order: effects.FetchData) -> None:
-        """Have data brought."""
+        """Start downloading a job's data."""
         ...
 
 
 class SimData:
-    """Whether the data of jobs is on a host's disk, and which jobs wait for it."""
+    """Tracks whether the job data is on a host's disk, and which jobs are waiting for it."""
 
     def __init__(self, host: DataHost) -> None:
         self.is_here = True
@@ -42,9 +43,9 @@ class SimData:
         self._waiting: dict[JobId, effects.LoadJob] = {}
 
     def load(self, order: effects.LoadJob) -> None:
-        """Load a job; one that is known says so again, if it can compute.
+        """Load a job. An already loaded job reports that again, if its worker can compute.
 
-        Of one that waits for its data, the newest order holds.
+        For a job that is waiting for its data, the latest request replaces earlier ones.
         """
         job, host = order.spec.id, self._host
         if host.refusal:
@@ -54,15 +55,15 @@ class SimData:
             host.workers[job].tell(order)
             return
         if self.is_here:
-            self.drop(job)  # somebody has copied the data here while it was fetched
+            self.drop(job)  # the user copied the data during the download
             host.open_later(order)
             return
         if job not in self._waiting:
-            self._host.later(0, events.DataMissing(job, order.holder, "there is none"))
+            self._host.later(0, events.DataMissing(job, order.holder, "the data was not found"))
         self._waiting[job] = order
 
     def fetch(self, order: effects.FetchData) -> None:
-        """Have the data of a job brought, or refuse the job where nobody has it."""
+        """Start downloading a job's data, or refuse the job if no node has it."""
         if order.job not in self._waiting:
             return
         if order.holder is None:
@@ -73,7 +74,7 @@ class SimData:
         self._host.order_data(order)
 
     def fetched(self) -> None:
-        """Keep what came, and load the jobs that wait for it."""
+        """Complete the download, and load the jobs that were waiting for it."""
         self.is_here = True
         waiting, self._waiting = self._waiting, {}
         for job, order in waiting.items():
@@ -82,20 +83,20 @@ class SimData:
             self._host.later(0, events.DataSettled(job))
 
     def not_fetched(self, order: effects.FetchData, reason: str) -> None:
-        """Tell the node that a holder did not give it."""
-        assert order.holder is not None, "it was asked"
+        """Notify the node that the download from a holder failed."""
+        assert order.holder is not None, "the request names a holder"
         told = events.DataNotFetched(order.job, order.holder, reason, is_wrong=False)
         self._host.later(0, told)
 
     def drop(self, job: JobId) -> None:
-        """Wait for nothing more for a job."""
+        """Stop waiting for a job's data."""
         if self._waiting.pop(job, None) is not None:
             self._host.later(0, events.DataSettled(job))
 
     def forget(self) -> None:
-        """Begin a new life; what is on the disk stays."""
+        """Discard the waiting jobs for a new incarnation; the data stays on disk."""
         self._waiting.clear()
 
     def served(self, take: Callable[[], None]) -> Callable[[], None] | None:
-        """Return how another host takes the data, None if it is not here."""
+        """Return the completion callback ``take`` if this host has the data, else None."""
         return take if self.is_here else None

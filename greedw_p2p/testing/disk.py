@@ -1,14 +1,16 @@
-"""A simulated disk: what was written, what was synced, and what a loss of power leaves of it.
+"""A simulated disk that distinguishes written from synced data and can lose power.
 
-It knows the order that a file system promises, and no more:
+It gives only the ordering guarantees of a real file system:
 
-1. A file's bytes survive once the file was synced; before that they may be whole, cut, or missing.
-2. A name (of a new file, or after a rename) survives once the directory was synced; before that it
-   may survive or not, each name by itself.
-3. The end of the process alone loses nothing that was written.
+1. A file's content is durable once the file is synced. Before that, a power loss may leave it
+   complete, truncated or missing.
+2. A directory entry (of a new file, or after a rename) is durable once the directory is synced.
+   Before that, each entry survives a power loss or not, independently of the others.
+3. A process crash without a power loss loses no written data.
 
-Two things live here: the node's durable record, and checkpoints. A checkpoint is a directory of
-two files, and is whole when both are whole and the digest in the one is that of the other.
+The disk stores the node's durable record and its checkpoints. A checkpoint is a directory with a
+state file and a manifest. It is valid if both files are complete and the manifest has the state's
+digest.
 """
 
 import random
@@ -19,7 +21,7 @@ from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Durable
 
 Content = Durable | Checkpoint | StateDigest
-"""What a file holds. A state's bytes stand for themselves by their digest."""
+"""Content of a file. A state is represented by its digest."""
 
 DURABLE_NAME = "durable"
 STATE_FILE = "state"
@@ -27,12 +29,12 @@ MANIFEST_FILE = "manifest"
 
 
 class DiskFullError(Exception):
-    """Nothing more can be written."""
+    """A write failed because the disk is full."""
 
 
 @dataclass(slots=True)
 class _File:
-    """Content None is torn: some of its bytes are not there."""
+    """A file. Its content is None if a power loss tore the write."""
 
     content: Content | None
     synced: bool = False
@@ -40,18 +42,21 @@ class _File:
 
 @dataclass(slots=True)
 class _Name:
-    """A name in the one directory. ``before`` is what it stood for until then, synced."""
+    """An entry of the disk's only directory. ``before`` is its last synced target."""
 
     files: dict[str, _File]
     synced: bool = False
     before: dict[str, _File] | None = None
     number: int = 0
-    """Grows with each name that is given: which of two is the later one."""
+    """Sequence number of the rename that created the entry; a later rename has a higher one."""
 
 
 @dataclass(slots=True)
 class Disk:
-    """What survives the process. ``incarnation`` is synced before the process first speaks."""
+    """Storage that outlives the process.
+
+    ``incarnation`` is synced before the process sends its first message.
+    """
 
     incarnation: int = 0
     full: bool = False
@@ -59,13 +64,13 @@ class Disk:
     _removed: dict[str, _Name] = field(default_factory=dict[str, _Name])
     _number: int = 0
 
-    # -- what a program does --------------------------------------------------------------------
+    # -- writing -------------------------------------------------------------------------------
 
     def write(self, name: str, file: str, content: Content) -> None:
-        """Write a file of a new or present name; it is not synced.
+        """Write a file under a new or existing directory entry, without syncing it.
 
         Raises:
-            DiskFullError: the disk is full; what was there before stays.
+            DiskFullError: the disk is full; the previous content is unchanged.
         """
         if self.full:
             raise DiskFullError
@@ -73,11 +78,11 @@ class Disk:
         entry.files[file] = _File(content)
 
     def sync(self, name: str, file: str) -> None:
-        """Make a file's bytes survive."""
+        """Make a file's content durable."""
         self._names[name].files[file].synced = True
 
     def rename(self, name: str, to: str) -> None:
-        """Give what is under a name another one, in the place of what had that."""
+        """Rename a directory entry, replacing any entry with the target name."""
         entry = self._names.pop(name)
         old = self._names.get(to)
         before = None if old is None else (old.files if old.synced else old.before)
@@ -85,21 +90,21 @@ class Disk:
         self._names[to] = _Name(entry.files, synced=False, before=before, number=self._number)
 
     def remove(self, name: str) -> None:
-        """Remove a name; it may be back after a loss of power."""
+        """Remove a directory entry. It may reappear after a power loss."""
         entry = self._names.pop(name, None)
         if entry is not None and entry.synced:
             self._removed[name] = entry
 
     def sync_names(self) -> None:
-        """Make all names survive as they are now."""
+        """Make all directory entries durable in their current state."""
         self._removed.clear()
         for entry in self._names.values():
             entry.synced, entry.before = True, None
 
-    # -- what a disk suffers --------------------------------------------------------------------
+    # -- power loss ----------------------------------------------------------------------------
 
     def lose_power(self, rng: random.Random) -> None:
-        """Keep what was synced, and of all else what chance keeps."""
+        """Keep all synced data, and a random subset of the unsynced changes."""
         for name in sorted(self._removed):
             if name not in self._names and rng.random() < 0.5:
                 self._names[name] = self._removed[name]
@@ -128,24 +133,24 @@ class Disk:
         else:
             written.synced = True
 
-    # -- what a program finds -------------------------------------------------------------------
+    # -- reading -------------------------------------------------------------------------------
 
     @property
     def durable(self) -> Durable | None:
-        """The durable record, None before the first."""
+        """The durable record, or None if none was written yet."""
         found = self._names.get(DURABLE_NAME)
         if found is None:
             return None
         file = found.files.get(DURABLE_NAME)
         content = None if file is None else file.content
-        assert isinstance(content, Durable), "the durable record is torn: it was not synced"
+        assert isinstance(content, Durable), "the durable record is torn because it was not synced"
         return content
 
     @durable.setter
     def durable(self, durable: Durable) -> None:
-        """Replace the record as the shell does: write beside it, sync, rename, sync the name."""
+        """Replace the record atomically, as the daemon does: write, sync, rename, sync."""
         beside = f"{DURABLE_NAME}.new"
-        was_full, self.full = self.full, False  # the shell keeps a block in reserve for it
+        was_full, self.full = self.full, False  # the daemon reserves a block for this record
         self.write(beside, DURABLE_NAME, durable)
         self.full = was_full
         self.sync(beside, DURABLE_NAME)
@@ -154,7 +159,7 @@ class Disk:
         entry.synced, entry.before = True, None
 
     def checkpoints(self) -> list[tuple[str, Checkpoint]]:
-        """Return the checkpoints that verify, by their names, the last one written first."""
+        """Return the valid checkpoints with their names, most recently written first."""
         found: list[tuple[int, str, Checkpoint]] = []
         for name, entry in self._names.items():
             content = _whole(entry.files)
@@ -164,16 +169,16 @@ class Disk:
         return [(name, checkpoint) for _, name, checkpoint in found]
 
     def newest_checkpoint(self, lineage: LineageId) -> Checkpoint | None:
-        """Return the newest checkpoint of a lineage that verifies."""
+        """Return the newest valid checkpoint of a lineage."""
         mine = (checkpoint for _, checkpoint in self.checkpoints() if checkpoint.lineage == lineage)
         return max(mine, key=lambda checkpoint: checkpoint.index, default=None)
 
     def has_state(self, state: StateDigest) -> bool:
-        """Tell whether a whole checkpoint holds this state."""
+        """Return whether a valid checkpoint contains this state."""
         return any(c.state == state for _, c in self.checkpoints())
 
     def newest_for_sure(self) -> EntryIndex | None:
-        """Return the newest checkpoint that would be found after any loss of power now."""
+        """Return the index of the newest checkpoint that would survive any power loss now."""
         sure = [
             checkpoint.index
             for name, entry in self._names.items()
@@ -185,12 +190,12 @@ class Disk:
         return max(sure, default=None)
 
     def leftovers(self) -> list[str]:
-        """Return names of writes that never ended."""
+        """Return the names of temporary entries left by unfinished writes."""
         return sorted(name for name in self._names if name.endswith(".new"))
 
 
 def _whole(files: dict[str, _File]) -> Checkpoint | None:
-    """Return the checkpoint that two files make, if both are whole and belong together."""
+    """Return the checkpoint in ``files`` if state and manifest are complete and match."""
     manifest, state = files.get(MANIFEST_FILE), files.get(STATE_FILE)
     if manifest is None or state is None:
         return None

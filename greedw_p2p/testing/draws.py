@@ -1,4 +1,4 @@
-"""What a seed decides before its run begins: its hosts, and when which fault strikes."""
+"""The plan of a run: the hosts and the fault schedule, drawn from the seed in advance."""
 
 import random
 from dataclasses import dataclass, replace
@@ -17,7 +17,7 @@ from greedw_p2p.testing.steps import (
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """All that a seed decides before its run begins."""
+    """All random choices that are made before a run starts."""
 
     seed: int
     profile: RunProfile
@@ -31,7 +31,7 @@ class Planned:
     left_down: frozenset[int]
     bad_link: tuple[tuple[int, int], ...]
     far_us: dict[int, int]
-    """Hosts that are far from all others, and how far."""
+    """Extra one-way latency of each distant host, in microseconds."""
 
     tears: bool
     style: PlanStyle
@@ -39,7 +39,7 @@ class Planned:
     replay: str
 
     def only(self, numbers: frozenset[int]) -> "Planned":
-        """Return the plan with some of its faults alone, by their numbers."""
+        """Return the plan with only the faults at the given indices."""
         kept = tuple(fault for place, fault in enumerate(self.faults) if place in numbers)
         chosen = ",".join(str(number) for number in sorted(numbers))
         return replace(self, faults=kept, replay=f"{self.replay} --only {chosen or 'none'}")
@@ -48,12 +48,12 @@ class Planned:
 def plan_seed(
     seed: int, profile: RunProfile, *, nodes: int | None, kinds: frozenset[str]
 ) -> Planned:
-    """Plan a run; the same arguments give the same plan.
+    """Return the plan of a run. The same arguments always produce the same plan.
 
-    ``nodes`` is how many hosts form the cluster, if not as many as the profile says.
+    ``nodes`` overrides the profile's number of initial hosts.
     """
-    # A generator takes a text as its seed as it is; of an object it would take the hash.
-    rng = random.Random(f"{profile.name}/{seed}")  # noqa: S311 - seeded, not secret
+    # A string seed is deterministic, whereas other objects would be seeded by their hash.
+    rng = random.Random(f"{profile.name}/{seed}")  # noqa: S311 - not used for cryptography
     hosts = nodes or rng.randint(*profile.hosts)
     outsiders = rng.randint(0, profile.outsiders)
     total = hosts + outsiders
@@ -85,7 +85,7 @@ def plan_seed(
 
 
 def _replay(seed: int, profile: RunProfile, nodes: int | None, kinds: frozenset[str]) -> str:
-    """Return the command that repeats a run."""
+    """Return the command that replays a run."""
     command = f"greedw simulate --seeds {seed}:{seed + 1} --profile {profile.name}"
     if nodes is not None:
         command += f" --nodes {nodes}"
@@ -112,7 +112,7 @@ def _faults(
         if kind in kinds:
             faults.append(drawn)
         if kind in {"joins", "leaves", "evictions"} and rng.random() < 0.4:
-            # A storm: several within a few rounds.
+            # A burst of membership changes within a few rounds.
             for _ in range(rng.randint(1, 3)):
                 storm = _fault(rng, kind, total, drawn.at_us + rng.randrange(600 * MILLI))
                 if kind in kinds:
@@ -160,7 +160,7 @@ def _aim(rng: random.Random, profile: RunProfile, total: int) -> Aim:
     for_us = NEVER_US if rng.random() < 0.1 else round(10 ** rng.uniform(4.7, 6.6))
     if action == STRAND:
         for_us += RECOVER_AFTER_US
-    # Members change while the cluster forms, and seldom after.
+    # Membership changes are common while the cluster forms, and rare afterwards.
     until_us = 2 * FORMED_US if step == "change" else profile.horizon_us
     return Aim(
         step=step,
@@ -188,14 +188,14 @@ def _plots(rng: random.Random, profile: RunProfile, kinds: frozenset[str]) -> li
 
 
 def _left_down(rng: random.Random, profile: RunProfile, total: int) -> frozenset[int]:
-    """Return the hosts that stay down, if they are down when the faults stop."""
+    """Return the hosts that are not restarted if they are down when the faults end."""
     if rng.randrange(100) >= profile.left_down_percent:
         return frozenset()
     return frozenset(rng.sample(range(total), rng.randint(1, total)))
 
 
 def _lacking(rng: random.Random, profile: RunProfile, total: int) -> frozenset[int]:
-    """Return the hosts without the data of jobs."""
+    """Return the hosts that start without the job data."""
     if profile.data_percent == 100:
         return frozenset()
     return frozenset(n for n in range(total) if rng.randrange(100) >= profile.data_percent)

@@ -1,4 +1,4 @@
-"""Stealing at one simulated host: the real state machine, over a simulated worker's share."""
+"""Work stealing on a simulated host: the real state machine with a simulated share."""
 
 from collections.abc import Callable, Iterable
 from typing import Protocol
@@ -11,42 +11,43 @@ from greedw_p2p.wire.messages import FellBehind, StealingMessage, TakeUnits, Uni
 from greedw_p2p.work.events import OfferShare
 
 STEP_OF: dict[type, str] = {FellBehind: "behind", TakeUnits: "asked", UnitsCeded: "ceded"}
-"""Where faults can strike: before one of these messages leaves."""
+"""Protocol step for each message type. A targeted fault can fire just before such a message is
+sent."""
 
 
 class ExchangeHost(Protocol):
-    """What stealing needs of its host."""
+    """The host interface that work stealing uses."""
 
     @property
     def node_id(self) -> NodeId:
-        """Which node it is."""
+        """The host's node id."""
         ...
 
     @property
     def now_us(self) -> int:
-        """The time by its clock."""
+        """The current time on the host's clock."""
         ...
 
     @property
     def unit_us(self) -> int:
-        """How long a sample takes it now."""
+        """The host's current compute time per sample, in microseconds."""
         ...
 
     def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
-        """Do something after a delay, in this life, and not while the host is paused."""
+        """Run an action after a delay, within this incarnation; a pause defers it."""
         ...
 
     def tell(self, to: MemberId, message: StealingMessage) -> None:
-        """Send a message to another participant."""
+        """Send a work-stealing message to another participant."""
         ...
 
     def at_step(self, step: str) -> bool:
-        """Let a fault strike; False if the host does not go on."""
+        """Run the fault hook at a step; return False if the host crashed."""
         ...
 
 
 class SimExchange:
-    """What becomes of one share while units of it come and go."""
+    """Runs work stealing for one share, which may gain or lose units."""
 
     def __init__(
         self,
@@ -71,19 +72,19 @@ class SimExchange:
 
     @property
     def runs(self) -> tuple[UnitRun, ...]:
-        """The samples that the share consists of now."""
+        """The samples that currently make up the share."""
         return tuple(
             UnitRun(self._first + run.start, run.units) for run in self.share.runs if run.units
         )
 
     def told(self, sender: MemberId, message: StealingMessage) -> None:
-        """Handle a participant's message."""
+        """Handle a work-stealing message from another participant."""
         self._act(self._stealing.on_message(sender, message, self._host.now_us))
         if isinstance(message, UnitsCeded) and message.units:
             self._host.at_step("taken")
 
     def end(self) -> None:
-        """Leave the share as it is."""
+        """Stop work stealing, so that the share keeps its current units."""
         self._stealing.end()
 
     def _look_later(self) -> None:

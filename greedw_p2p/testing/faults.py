@@ -1,7 +1,7 @@
-"""Faults of a simulated cluster: what can go wrong, when it will, and how it is done.
+"""Fault kinds of a simulated cluster, and the injector that applies and repairs them.
 
-A run's faults are planned before it begins, as a list of values, so that a failing run can be
-repeated with some of them left out. Each kind can be switched off by its name.
+A run's faults are planned in advance as a list of values, so that a failing run can be replayed
+with a subset of them. Each kind can be disabled by name.
 """
 
 import functools
@@ -37,29 +37,33 @@ KINDS: Final = (
     "bit-flips",
     "aimed",
 )
-"""Every switch. ``torn-writes`` says what a loss of power leaves, ``aimed`` those of steps.py."""
+"""All fault kinds. ``torn-writes`` lets a power loss corrupt unsynced writes, and ``aimed`` enables
+targeted faults (``steps.py``) and fault scenarios."""
 
 LATE: Final = NetworkOptions(delay_us_min=1_000, delay_us_max=40_000, jitter_us_max=60_000)
 NEVER_US: Final = 1 << 50
 PAUSE_US_MAX: Final = 3_600_000_000
-"""Longer than any run. Where all stand still, time goes on with the end of a pause."""
+"""Maximum duration of a pause, longer than any run. If all hosts are paused, virtual time advances
+to the end of a pause."""
 DEAD_FOR_GOOD: Final = 5
-"""One of so many workers that fail is not started again."""
+"""Modulus of a worker fault's amount. Remainder 0 kills the worker permanently."""
 
 STANDS_STILL: Final = 4
-"""What is left of the amount where a worker only stands still for a moment."""
+"""Remainder of a worker fault's amount that only freezes the worker briefly."""
 
 STANDSTILL_US_MAX: Final = 1_500_000
-"""Others wait for a silent worker for two seconds at least, and for a job no longer than six."""
+"""Maximum duration of a worker freeze. Peers wait at least 2 s for an unresponsive worker, and a
+job may stall for at most 6 s."""
 
 WRONG: Final = (Wrong.RAISES, Wrong.CRASHES, Wrong.HANGS)
 BAD_SAMPLES: Final = (1, 8, 64)
-"""Samples in a row that raise wherever they are computed: in one round of an epoch, or in all."""
+"""Numbers of consecutive samples that raise on every host: enough to fail one round of an epoch, or
+all of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """One planned fault: ``host`` suffers it, with ``other`` or ``group`` where it takes more."""
+    """A fault at a fixed time. It affects ``host``, and for some kinds ``other`` or ``group``."""
 
     kind: str
     at_us: int
@@ -70,7 +74,7 @@ class PlannedFault:
     group: tuple[int, ...] = ()
 
     def __str__(self) -> str:
-        """Tell it to people."""
+        """Return a human-readable description."""
         who = f"host-{self.host}"
         if self.group:
             who = ", ".join(f"host-{number}" for number in self.group)
@@ -81,7 +85,7 @@ class PlannedFault:
 
 
 class Faults:
-    """Carries faults out, and undoes what lasts."""
+    """Injects faults into a cluster and repairs them when their duration ends."""
 
     def __init__(self, cluster: SimCluster, *, tears: bool) -> None:
         self._cluster = cluster
@@ -90,7 +94,7 @@ class Faults:
         self._usual = cluster.network.options
         self._units = [host.unit_us for host in cluster.hosts]
         self._bad: int | None = None
-        """The one host whose memory is bad."""
+        """The only host that suffers bit flips in this run."""
 
         self._ways: dict[str, Callable[[PlannedFault], None]] = {
             "resets": self._reset,
@@ -116,13 +120,13 @@ class Faults:
         }
 
     def plan(self, faults: tuple[PlannedFault, ...]) -> None:
-        """Put faults on the agenda."""
+        """Schedule faults at their planned times."""
         for fault in faults:
             act = functools.partial(self._strike, fault)
             self._cluster.agenda.at(fault.at_us, act)
 
     def heal(self, left_down: frozenset[int]) -> None:
-        """End all that lasts, and start every host again but those that stay down."""
+        """Repair all faults, and restart every stopped host that is not in ``left_down``."""
         cluster = self._cluster
         self._healed = True
         cluster.network.options = self._usual
@@ -139,28 +143,28 @@ class Faults:
             if not host.is_up and host.boot is not None and number not in left_down:
                 self.restart(number)
 
-    # -- used by aimed faults too -----------------------------------------------------------------
+    # -- primitives, also used by targeted faults and scenarios --------------------------------
 
     def crash(self, number: int, back_us: int) -> None:
-        """Kill a process, and start it again after a while."""
+        """Kill a host's process, and restart it after ``back_us`` microseconds."""
         if self._cluster.hosts[number].is_up:
             self._cluster.crash(number)
             self._back(number, back_us)
 
     def crash_later(self, numbers: tuple[int, ...], after_us: int) -> None:
-        """Kill some processes after a while, and start them again after another."""
+        """Kill processes after ``after_us``, and restart them after the same delay again."""
         for number in numbers:
             self._later(after_us, functools.partial(self.crash, number, after_us))
 
     def power_off(self, numbers: tuple[int, ...], back_us: int) -> None:
-        """Cut the power of some hosts; they come back one after the other."""
+        """Cut the power of some hosts, and restart them 50 ms apart after ``back_us``."""
         for place, number in enumerate(numbers):
             if self._cluster.hosts[number].boot is not None:
                 self._cluster.lose_power(number, torn=self._tears)
                 self._back(number, back_us + place * 50_000)
 
     def cut_off(self, inside: Iterable[int], for_us: int, *, breaks: bool) -> Callable[[], None]:
-        """Let nothing through between some hosts and all others; returns what ends that early."""
+        """Partition some hosts from all others; return a function that ends this early."""
         within = frozenset(inside)
         hosts = self.everyone()
         ways = [(a, b) for a in hosts for b in hosts if (a in within) != (b in within)]
@@ -169,9 +173,9 @@ class Faults:
     def block(
         self, ways: list[tuple[int, int]], for_us: int, *, breaks: bool
     ) -> Callable[[], None]:
-        """Let nothing through on these ways for a while; connections may break in the end.
+        """Block the given link directions for ``for_us``; return a function that ends this early.
 
-        Returns what ends that early.
+        If ``breaks`` is set, the connections are reset when the block ends.
         """
         for one, other in ways:
             self._cluster.block(one, other)
@@ -189,27 +193,27 @@ class Faults:
         return end
 
     def everyone(self) -> range:
-        """Return the numbers of all hosts."""
+        """Return the indices of all hosts."""
         return range(len(self._cluster.hosts))
 
     def pause(self, number: int, for_us: int) -> None:
-        """Stop a process for a while; what is to last for ever lasts until ``heal``."""
+        """Suspend a host's process. An indefinite pause lasts until ``heal``."""
         self._cluster.pause(number, min(for_us, PAUSE_US_MAX))
 
     def restart(self, number: int) -> None:
-        """Start a host that is down, if it was ever up."""
+        """Restart a host that is down, unless it has never been started."""
         host = self._cluster.hosts[number]
         if not host.is_up and host.boot is not None:
             self._cluster.restart(number)
 
-    # -- inside -----------------------------------------------------------------------------------
+    # -- internals -----------------------------------------------------------------------------
 
     def _strike(self, fault: PlannedFault) -> None:
         if not self._healed:
             self._ways[fault.kind](fault)
 
     def _later(self, after_us: int, action: Callable[[], None]) -> None:
-        """Do something later, unless all was healed by then."""
+        """Schedule an action, which is dropped if ``heal`` is called first."""
 
         def act() -> None:
             if not self._healed:
@@ -299,7 +303,7 @@ class Faults:
                 return
 
     def _program(self, fault: PlannedFault) -> None:
-        """Let the job's program fail at one host, or with some samples wherever they are."""
+        """Make the job's program fail on one host, or on certain samples on every host."""
         hosts = self._cluster.hosts
         way, number = fault.amount % (len(WRONG) + 1), fault.amount // 4
         if way < len(WRONG):
@@ -323,9 +327,10 @@ class Faults:
             self.restart(fault.host)
 
     def _flip_bit(self, fault: PlannedFault) -> None:
-        """Spoil the state of a host that the others can do without; in a run always the same one.
+        """Corrupt the state of a host that the quorum does not need, always the same in a run.
 
-        Where too few others have the right state, nobody can tell which it is.
+        If too few other hosts had the correct state, no node could determine which state is
+        correct.
         """
         number = fault.host if self._bad is None else self._bad
         host, liveness = self._cluster.hosts[number], self._cluster.oracle.liveness
@@ -338,7 +343,7 @@ class Faults:
             self._cluster.leave(fault.host)
 
     def _evict(self, fault: PlannedFault) -> None:
-        """Have a host evict one that is down, else one that is not, which must be refused."""
+        """Evict a host that is down. If none is, try a running host, which must be refused."""
         hosts = self._cluster.hosts
         if not hosts[fault.host].is_up:
             return

@@ -1,9 +1,10 @@
-"""Networks as fluids: what all-reduces over trees do to links of given rates, and what TCP sees.
+"""Fluid network model of tree all-reduces, with the TCP counters that nodes would read.
 
-Flows with data waiting share every limit on their way max-min fairly: what nodes send and receive,
-what a pair carries, and cuts that all pairs across share. An up edge is fed by the slowest child, a
-down edge by the result, and a leaf is at most a window ahead of what has come back; so most flows
-starve for most of the time, as real ones do. Time goes in small steps.
+Backlogged flows share every bandwidth limit on their path with max-min fairness. The limits are
+each node's uplink and downlink, the link of a pair, and cuts that all pairs across them share. A
+reduce edge is fed by the sender's slowest child, a broadcast edge by the result, and a leaf is at
+most one window ahead of the result that it has received. Most flows are therefore
+application-limited most of the time, as real ones are. Time advances in steps of ``STEP_US``.
 """
 
 from collections import Counter
@@ -18,18 +19,19 @@ from greedw_p2p.links.flows import Reading
 STEP_US: Final = 4_000
 
 Way: TypeAlias = tuple[int, int]
-"""Sender and receiver, by number."""
+"""Link direction: the indices of the sender and the receiver."""
 
 Edge: TypeAlias = tuple[bool, Way]
-"""What goes a way: sums, or else results."""
+"""Tree edge: whether it carries partial sums rather than results, and its direction."""
 
 
 @dataclass
 class FluidNetwork:
-    """Rates in bytes per microsecond, which is the same as MB/s.
+    """Bandwidth limits in bytes per microsecond, which equals MB/s.
 
-    ``pairs`` are ways with a rate of their own. All ways that leave the group of a cut share its
-    rate, and so do those that enter it. ``jitter`` multiplies all of them for the time being.
+    ``pairs`` holds the link directions with their own limit. All traffic that leaves the group of a
+    cut shares the cut's bandwidth, and so does all traffic that enters it. ``jitter`` is a current
+    factor on all limits.
     """
 
     up: list[float]
@@ -41,12 +43,12 @@ class FluidNetwork:
     jitter: float = 1.0
 
     def rate_of(self, way: Way) -> float:
-        """Return what one flow gets alone."""
+        """Return the bandwidth that a single flow gets without competition."""
         return min(rate for _, rate in self._limits(way))
 
     def share(self, demands: Mapping[Way, Sequence[float]]) -> dict[Way, list[float]]:
-        """Return the max-min fair rates of flows that want no more than their demands."""
-        # Most flows want nothing for most of the time.
+        """Return the max-min fair bandwidth of each flow, capped at its demand."""
+        # Most flows have no demand most of the time.
         flows = [
             (way, n, want)
             for way in sorted(demands)
@@ -91,7 +93,7 @@ class FluidNetwork:
 
 @dataclass
 class _Flow:
-    """One direction of a connection."""
+    """TCP counters of one direction of a connection."""
 
     sent: float = 0.0
     busy_us: float = 0.0
@@ -101,9 +103,9 @@ class _Flow:
 
 @dataclass
 class FluidTree:
-    """A stripe: its part of the bytes, and each node's parent by number; the root is its own.
+    """A stripe: its size, and the index of each node's parent. The root is its own parent.
 
-    The result comes down by ``down``, by the same tree if that is empty.
+    ``down`` is the broadcast tree. If it is empty, the reduce tree is used for both phases.
     """
 
     nbytes: float
@@ -112,21 +114,21 @@ class FluidTree:
 
     @cached_property
     def children(self) -> list[list[int]]:
-        """Who sends sums to each node."""
+        """The children of each node in the reduce tree."""
         return [
             [n for n, parent in enumerate(self.parents) if parent == node != n]
             for node in range(len(self.parents))
         ]
 
     def edges(self) -> list[Edge]:
-        """Return who sends what to whom."""
+        """Return the edges of the reduce tree and the broadcast tree."""
         ups = [(True, (n, parent)) for n, parent in enumerate(self.parents) if n != parent]
         downs = enumerate(self.down or self.parents)
         return ups + [(False, (parent, n)) for n, parent in downs if n != parent]
 
 
 class FluidConnections:
-    """Every connection there has ever been, with the counters that TCP keeps."""
+    """All connections that were ever opened, with their TCP counters."""
 
     def __init__(self, nodes: Sequence[NodeId]) -> None:
         self._nodes = nodes
@@ -140,7 +142,7 @@ class FluidConnections:
         return found
 
     def readings_of(self, node: int) -> list[Reading]:
-        """Return what a node reads of its connections."""
+        """Return the TCP counters that a node reads from its connections."""
         readings: list[Reading] = []
         for stripe, (_, receiver) in sorted(key for key in self._flows if key[1][0] == node):
             out = self._flows[stripe, (node, receiver)]
@@ -160,7 +162,7 @@ class FluidConnections:
 
 
 class FluidAllReduce:
-    """One all-reduce of stripes, from its start to the last byte of the result everywhere."""
+    """One striped all-reduce, which runs until every node has the complete result."""
 
     def __init__(
         self,
@@ -184,7 +186,7 @@ class FluidAllReduce:
 
     @property
     def is_done(self) -> bool:
-        """Whether everybody has the result."""
+        """Whether every node has the complete result."""
         return all(
             sent >= tree.nbytes - 1
             for tree, edges in zip(self._trees, self._sent, strict=True)
@@ -192,7 +194,7 @@ class FluidAllReduce:
         )
 
     def step(self) -> None:
-        """Let ``STEP_US`` go by."""
+        """Advance time by ``STEP_US``."""
         wants: dict[Way, list[float]] = {}
         who: dict[Way, list[tuple[int, bool, float, bool]]] = {}
         for stripe, tree in enumerate(self._trees):
@@ -214,7 +216,7 @@ class FluidAllReduce:
     def _count(
         self, stripe: int, way: Way, nbytes: float, backlog: float, *, is_blocked: bool
     ) -> None:
-        """Keep the counters of a connection, which sums and results may share."""
+        """Update the counters of a connection, which partial sums and results may share."""
         flow = self._connections.flow(stripe, way)
         flow.sent += nbytes
         flow.waiting = backlog - nbytes if backlog - nbytes > 1 else 0.0
@@ -229,7 +231,7 @@ class FluidAllReduce:
             flow.waiting = 1.0
 
     def _backlog(self, stripe: int, tree: FluidTree, edge: Edge) -> tuple[float, bool]:
-        """Return what could be sent now, and whether the receiver takes no more than that."""
+        """Return an edge's sendable bytes, and whether the receiver's window limits them."""
         is_sum, way = edge
         sender, receiver = way
         sent = self._sent[stripe]

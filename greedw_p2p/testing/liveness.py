@@ -1,4 +1,4 @@
-"""What the simulator may demand of a cluster when nothing goes wrong any more: that it goes on."""
+"""Liveness conditions: when a simulated cluster is required to make progress."""
 
 from collections.abc import Callable
 
@@ -10,7 +10,7 @@ from greedw_p2p.testing.successions import Successions
 
 
 class LivenessCheck:
-    """Looks at who is up, and at what the oracle's books say was chosen."""
+    """Evaluates liveness conditions from the running hosts and the oracle's history."""
 
     def __init__(
         self,
@@ -27,14 +27,14 @@ class LivenessCheck:
         self._are_apart = are_apart
 
     def running_job(self) -> JobId | None:
-        """Return the job that runs in the newest lineage, if any."""
+        """Return the job that is running in the newest lineage, if any."""
         job = running(self._newest())
         return None if job is None else job.spec.id
 
     def all_have_last_state(self) -> bool:
-        """Tell whether every member that could compute the newest job has the last state on disk.
+        """Return whether all members that could run the last job have its final checkpoint.
 
-        That is, if one that it hears has it there.
+        A member is exempt if no host that it can reach has that checkpoint.
         """
         chain, job = self._chains[self._successions.newest], self._newest().job
         state = chain.states[chain.chosen[chain.newest]]
@@ -48,16 +48,17 @@ class LivenessCheck:
         )
 
     def none_hangs(self) -> bool:
-        """Tell whether every worker that hung was ended for it."""
+        """Return whether every hanging worker has been killed."""
         return not any(worker.hangs for host in self._hosts for worker in host.workers.values())
 
     def able(self) -> frozenset[MemberId]:
-        """Return the members that are a quorum and could go on with the running job now, if any.
+        """Return a quorum of members that could continue the running job now, or an empty set.
 
-        They are up and hear all others that are, no worker of theirs is down, and one of them has
-        the job's state: the others can get it, if they lack it. They know the newest entry, or can
-        find out what it is: it may be the one that made them a quorum. For a worker that hangs
-        they wait until it has been silent for much longer than usual.
+        These members are running and unpaused, reach all other such members, and have the data and
+        no failed worker. At least one has the job's state, which the others can fetch. They know
+        the newest entry or can learn it, which matters because that entry may be what made them a
+        quorum. The set is empty while a hanging worker is undetected, because detection takes a
+        silence much longer than usual.
         """
         newest = self._newest()
         job = running(newest)
@@ -86,18 +87,19 @@ class LivenessCheck:
         return able if is_found else frozenset()
 
     def can_spare(self, host: SimHost) -> bool:
-        """Tell whether the running job could go on without a host."""
+        """Return whether the running job could continue without a host."""
         return self._newest().config.is_quorum(self.able() - {host.member.id})
 
     def is_member(self, host: SimHost) -> bool:
-        """Tell whether a host is a member of the newest config in its present life."""
+        """Return whether a host's current incarnation is a member of the newest config."""
         return host.is_up and host.member.id in self._newest().config
 
     def all_are_members(self) -> bool:
-        """Tell whether every host that is up is a member of the newest config.
+        """Return whether every running host is a member of the newest config.
 
-        One that has given the job up for good is admitted when that has ended; one that no member
-        hears who could lead, never, nor one that knows nobody any more.
+        Three kinds of hosts are exempt. A host that has abandoned the job is admitted only after
+        the job ends. A host that no possible leader can reach is never admitted, and neither is one
+        without a running contact.
         """
         job = running(self._newest())
         return all(
@@ -109,10 +111,10 @@ class LivenessCheck:
         )
 
     def _knows_anybody(self, host: SimHost) -> bool:
-        """Tell whether a host knows anybody who is up.
+        """Return whether any of a host's contacts is running.
 
-        A newcomer that leaves before it is admitted, and starts again, knows only whom its
-        invitation named. If these have left meanwhile, it takes another invitation.
+        A joining node that leaves before its admission and then restarts knows only the contacts in
+        its invitation. If they have all left, it needs a new invitation.
         """
         return any(
             other.node_id in host.acquaintances
@@ -129,17 +131,19 @@ class LivenessCheck:
         )
 
     def in_reach(self, host: SimHost) -> list[MemberId]:
-        """Return the lives that a host can hear and be heard by, with its own."""
+        """Return the incarnations that a host reaches in both directions, including itself."""
         others = (other for other in self._hosts if other.is_up)
         return [o.member.id for o in others if not self._are_apart(o.node_id, host.node_id)]
 
     def may_go_on(self, *, all_are_up: bool) -> bool:
-        """Tell whether the cluster must be able to go on, from those that are up.
+        """Return whether the running hosts are required to make progress.
 
-        Where all hosts are up and no pair is apart for ever, it must, unless its last members
-        have left, and with them the cluster. Otherwise those who are up must be able to learn what
-        was chosen last, and some member must be in reach of a quorum of the newest config that has
-        its memory, and of one of what a change would lead to that somebody has accepted.
+        If all hosts are running and no pair is permanently unreachable, progress is required unless
+        the last members have left, which ends the cluster. Otherwise the running hosts must be able
+        to learn the last chosen entry. Some member must also reach a quorum of the newest config
+        and of every config that a running node has accepted, counted by incarnation. Failing that,
+        recovery is required if all running hosts reach each other and include a quorum of each of
+        these configs, counted by node.
         """
         up = [host for host in self._hosts if host.is_up]
         apart = any(len(self.in_reach(host)) < len(up) for host in up)
@@ -152,14 +156,14 @@ class LivenessCheck:
         for middle in (host for host in up if host.member.id in configs[0]):
             if all(config.is_quorum(self.in_reach(middle)) for config in configs):
                 return True
-        # Else those who live on must give up their votes, so that the lineage is succeeded.
+        # Otherwise the surviving members must start new incarnations to enable recovery.
         here = {host.node_id for host in up}
         return not apart and all(
             config.is_quorum(m for m in config.ids if m.node in here) for config in configs
         )
 
     def _can_be_learnt(self, up: list[SimHost]) -> bool:
-        """Tell whether those who are up know the newest entry, or can find out what it is."""
+        """Return whether the running hosts know the newest entry or can learn it."""
         chain = self._chains[self._successions.newest]
         lives = {host.node_id: host.member.incarnation for host in up}
         reached = self._reached(up)
@@ -167,7 +171,7 @@ class LivenessCheck:
         return found and (reached is None or chain.can_be_decided(reached, lives))
 
     def _reached(self, up: list[SimHost]) -> EntryIndex | None:
-        """Return the newest entry of the newest lineage that any of them knows."""
+        """Return the highest index in the newest lineage that any of the hosts has committed."""
         known = [at for host in up if (at := self._committed.get(host.member.id)) is not None]
         newest = self._successions.newest
         return max((index for lineage, index in known if lineage == newest), default=None)
@@ -178,6 +182,6 @@ class LivenessCheck:
 
 
 def _has_given_up(host: SimHost, job: JobId) -> bool:
-    """Tell whether a job goes on without a host: a member says so, and who is none need not."""
+    """Return whether a host has abandoned a job. Only a member has to announce that."""
     worker = host.workers.get(job)
     return job in host.failed_jobs or (worker is not None and worker.memory.differences > 1)

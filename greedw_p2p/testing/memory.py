@@ -1,7 +1,8 @@
-"""The memory that a simulated job has at a host: regions with numbers, which can be overwritten.
+"""A simulated job's memory on one host: regions of integers that can be overwritten.
 
-It outlives the worker's process, as the real one does. What is being written holds nonsense, so
-whoever reads it too soon, or writes over what is still needed, gets sums that are wrong.
+Like the real shared memory, it outlives the worker process. A region holds garbage while it is
+being written, so reading it too early or overwriting a region that is still needed produces wrong
+sums.
 """
 
 from dataclasses import dataclass, field
@@ -13,20 +14,20 @@ from greedw_p2p.testing.share import SimShare
 
 
 class SimState(NamedTuple):
-    """One copy of the state; a bit that flipped is in a place that no sum depends on."""
+    """One copy of the state. A flipped bit changes its digest but does not affect any sum."""
 
     value: StateDigest
     is_spoiled: bool = False
 
     @classmethod
     def of(cls, digest: StateDigest) -> "SimState":
-        """Return the one whose bytes come to a digest."""
+        """Return the state copy that has the given digest."""
         value = told(digest, is_spoiled=False)
         return cls(value, is_spoiled=value != digest)
 
     @property
     def digest(self) -> StateDigest:
-        """What its bytes come to."""
+        """The digest of this copy's bytes."""
         return told(self.value, is_spoiled=self.is_spoiled)
 
 
@@ -34,31 +35,31 @@ HALF_WRITTEN: Final = SimState(StateDigest(b"half a state ..."))
 
 
 def nonsense() -> list[int]:
-    """Return a vector that is being written."""
+    """Return the content of a vector that is being written."""
     return [-1] * SIM_VALUES
 
 
 @dataclass(slots=True)
 class SimMemory:
-    """The regions of one job, by number, and the share that may change while it is computed."""
+    """One job's numbered regions, and its current share, which work stealing may change."""
 
     states: list[SimState]
     results: list[list[int]]
     sums: list[list[int]] = field(default_factory=lambda: [nonsense(), nonsense()])
     share: SimShare | None = None
     goes_wrong: bool = False
-    """The next state is to have a flipped bit."""
+    """Whether the next computed state gets a flipped bit."""
 
     differences: int = 0
-    """How often a state became another one than that of the others."""
+    """Number of times that this replica has diverged from the others."""
 
     @classmethod
     def of(cls, state: StateDigest, results: int) -> "SimMemory":
-        """Return one whose first copy holds a state."""
+        """Return a memory whose first state copy holds the given state."""
         regions = [nonsense() for _ in range(results)]
         return cls([SimState.of(state), HALF_WRITTEN], regions)
 
     def note_difference(self, current: int) -> None:
-        """Take note that the state after the copy ``current`` is not that of the others."""
+        """Record that the state computed from the copy ``current`` diverges from the others."""
         self.goes_wrong = False
         self.differences += not self.states[current].is_spoiled

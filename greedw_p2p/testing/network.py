@@ -1,8 +1,8 @@
-"""The simulated network: ordered connections with seeded delays, and a clock that only jumps.
+"""The simulated network and virtual clock: ordered connections with seeded delays.
 
-A connection is reliable and ordered, as TCP is. So nothing on it is lost or overtaken while it
-stands: what a blocked link holds back comes late, and a connection that breaks loses what was still
-under way, or the end of it.
+Connections are reliable and ordered, like TCP, so an open connection never loses or reorders
+messages. A blocked link delays messages until it is unblocked. A broken connection loses all
+messages in flight, or a suffix of them.
 """
 
 import heapq
@@ -19,9 +19,10 @@ Direction = tuple[NodeId, NodeId]
 
 @dataclass(frozen=True, slots=True)
 class NetworkOptions:
-    """Delays in microseconds. Each ordered pair draws a base delay once, each message a jitter.
+    """Latency in microseconds, and bandwidth.
 
-    ``bytes_per_us`` is the rate of bulk bytes between any two nodes, where no link has its own.
+    Each link direction draws its base delay once, and each message draws a jitter. ``bytes_per_us``
+    is the bandwidth for bulk data between any two nodes, unless their link is congested.
     """
 
     delay_us_min: int = 50
@@ -31,7 +32,7 @@ class NetworkOptions:
 
 
 class Agenda:
-    """Virtual time: actions in order of time, then of entry."""
+    """Discrete-event queue with a virtual clock. Simultaneous actions run in FIFO order."""
 
     def __init__(self) -> None:
         self.now_us = 0
@@ -39,16 +40,16 @@ class Agenda:
         self._sequence = 0
 
     def at(self, time_us: int, action: Action) -> None:
-        """Do something at a time, not before what is due then already."""
+        """Schedule an action at a time, after the actions already scheduled for that time."""
         self._sequence += 1
         heapq.heappush(self._heap, (max(time_us, self.now_us), self._sequence, action))
 
     def after(self, delay_us: int, action: Action) -> None:
-        """Do something after a delay."""
+        """Schedule an action after a delay."""
         self.at(self.now_us + delay_us, action)
 
     def step(self) -> bool:
-        """Do the next thing; False when nothing is left."""
+        """Advance the clock to the next action and run it; return False if there is none."""
         if not self._heap:
             return False
         self.now_us, _, action = heapq.heappop(self._heap)
@@ -58,38 +59,38 @@ class Agenda:
 
 @dataclass(slots=True)
 class _Channel:
-    """One direction of one connection: what is under way, oldest first."""
+    """One direction of a connection, with its messages in flight, oldest first."""
 
     under_way: deque[Action] = field(default_factory=deque[Action])
     held: deque[tuple[Action, int]] = field(default_factory=deque[tuple[Action, int]])
     generation: int = 0
     free_us: int = 0
-    """When the last that was sent arrives: nothing arrives before it."""
+    """Arrival time of the last message sent. No later message arrives before it."""
 
     sent_us: int = 0
-    """When the last bulk bytes have left."""
+    """Time at which the last bulk data has been transmitted."""
 
 
 @dataclass(slots=True)
 class SimNetwork:
-    """Delivers in order per channel; what is under way on a channel that is cut is lost."""
+    """Delivers messages in order per channel. Cutting a channel drops those in flight."""
 
     agenda: Agenda
     rng: random.Random
     options: NetworkOptions
     blocked: set[Direction] = field(default_factory=set[Direction])
-    """Directions in which nothing comes through for now."""
+    """Link directions that are currently blocked."""
 
     slowness: dict[Direction, int] = field(default_factory=dict[Direction, int])
-    """How many times longer everything takes in a direction, where not once."""
+    """Factor on the latency and transfer time of each congested link direction."""
 
     far_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
-    """How much longer everything takes to and from a node that is far from all others."""
+    """Extra one-way latency to and from each distant node, in microseconds."""
 
     _coming: dict[NodeId, dict[NodeId, int]] = field(
         default_factory=dict[NodeId, "dict[NodeId, int]"]
     )
-    """Until when bulk bytes come in at a node, by where from."""
+    """Time until which bulk data is arriving, by receiver and sender."""
 
     _base: dict[Direction, int] = field(default_factory=dict[Direction, int])
     _channels: dict[tuple[NodeId, NodeId, str], _Channel] = field(
@@ -99,7 +100,7 @@ class SimNetwork:
     def send(
         self, source: NodeId, target: NodeId, channel: str, deliver: Action, nbytes: int = 0
     ) -> None:
-        """Deliver after the pair's delay, behind all that went before on this channel."""
+        """Deliver a message after the link's delay, behind earlier ones on its channel."""
         line = self._channel(source, target, channel)
         if line.held or (source, target) in self.blocked:
             line.held.append((deliver, nbytes))
@@ -107,11 +108,11 @@ class SimNetwork:
         self._transmit(source, target, line, deliver, nbytes)
 
     def block(self, source: NodeId, target: NodeId) -> None:
-        """Let nothing through in one direction; what is sent waits."""
+        """Block one link direction; new messages are held until it is unblocked."""
         self.blocked.add((source, target))
 
     def unblock(self, source: NodeId, target: NodeId) -> None:
-        """Let everything through that waited, in its order."""
+        """Unblock a link direction, and transmit its held messages in order."""
         self.blocked.discard((source, target))
         for key in sorted(self._channels):
             line = self._channels[key]
@@ -122,7 +123,7 @@ class SimNetwork:
                 self._transmit(source, target, line, deliver, nbytes)
 
     def unclog(self, source: NodeId, target: NodeId) -> None:
-        """Let everything be as fast as ever in a direction, and what is still under way as well."""
+        """Restore a congested link direction to normal speed, also for messages in flight."""
         self.slowness.pop((source, target), None)
         for key in sorted(self._channels):
             line = self._channels[key]
@@ -135,20 +136,20 @@ class SimNetwork:
                 self._transmit(source, target, line, deliver, 0)
 
     def is_blocked(self, one: NodeId, other: NodeId) -> bool:
-        """Tell whether two nodes cannot open a connection."""
+        """Return whether either direction is blocked, so that the nodes cannot connect."""
         return (one, other) in self.blocked or (other, one) in self.blocked
 
     def coming_to(self, target: NodeId) -> set[NodeId]:
-        """Return the nodes whose bulk bytes are coming in right now."""
+        """Return the nodes from which ``target`` is currently receiving bulk data."""
         now_us = self.agenda.now_us
         coming = self._coming.get(target, {})
         return {source for source, until_us in coming.items() if until_us > now_us}
 
     def cut(self, one: NodeId, other: NodeId, channel: str, *, keep: int = 0) -> list[Action]:
-        """End a channel of two nodes, in both directions.
+        """Close a channel between two nodes, in both directions.
 
-        The first ``keep`` of each direction that were under way still come: they are returned, for
-        the caller to carry out. All else is lost.
+        The first ``keep`` messages in flight in each direction are returned for the caller to
+        deliver. All others are dropped.
         """
         coming: list[Action] = []
         for source, target in ((one, other), (other, one)):
@@ -172,7 +173,7 @@ class SimNetwork:
             self._base[pair] = self.rng.randint(options.delay_us_min, options.delay_us_max)
         factor = self.slowness.get(pair, 1)
         now_us = self.agenda.now_us
-        # Not randint, which takes several times as long, for each of millions of messages.
+        # Avoid randint, which is several times slower: this runs for millions of messages.
         jitter_us = int(self.rng.random() * (self.options.jitter_us_max + 1))
         far_us = self.far_us.get(source, 0) + self.far_us.get(target, 0) if self.far_us else 0
         delay = (self._base[pair] + jitter_us) * factor + far_us

@@ -1,8 +1,8 @@
-"""The oracle: checks the invariants after every effect, from messages and effects alone.
+"""The oracle, which checks the protocol's invariants after every effect.
 
-It keeps its own books, and never asks a node what it believes. What it looks at are the messages as
-they leave their senders (those of a node to itself too), the effects as they are carried out, the
-simulated memory, and the simulated disks.
+It keeps its own history and never queries a node's internal state. It observes messages as they are
+sent (including those of a node to itself), effects as they are performed, the simulated memory and
+the simulated disks.
 """
 
 from collections.abc import Callable
@@ -43,12 +43,12 @@ _BEFORE_A_COMMIT: Final = (
     effects.WriteCheckpoint,
     effects.UnloadJob,
 )
-"""What a node may do when it has taken a state over and not yet told of the commit: where the entry
-ends the job, its last state is written, and its worker ended."""
+"""Effects that are allowed between switching to a new state and reporting its commit. If the entry
+ends the job, the node writes the final checkpoint and unloads the worker."""
 
 
 class Oracle:
-    """Watches every message and every commit of a simulated cluster."""
+    """Checks every message and every commit of a simulated cluster."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class Oracle:
         self._flips: dict[MemberId, EntryId] = {}
         self._committed: dict[MemberId, tuple[LineageId, EntryIndex]] = {}
         self._faulty: set[tuple[JobId, int]] = set()
-        """Rounds whose gradients were not finite somewhere."""
+        """Rounds whose gradients were not finite on some host."""
 
         self._saved: set[NodeId] = set()
         self._durable: dict[NodeId, Durable] = {}
@@ -100,70 +100,75 @@ class Oracle:
             effects.Stopped: self._stops,
         }
 
-    # -- what the cluster shows -----------------------------------------------------------------
+    # -- observations from the cluster ---------------------------------------------------------
 
     def founded(self, lineage: LineageId, config: Config) -> None:
-        """Take note of a lineage that begins with one founder."""
+        """Record the genesis entry of a newly founded cluster."""
         entry = genesis(lineage, config)
         self._chain(lineage).begin(entry, self.id_of(entry), _NONE)
         self.successions.newest = lineage
 
     def sent(self, host: SimHost, lineage: LineageId, message: m.ControlMessage) -> None:
-        """Look at a message as it leaves its sender."""
+        """Check a message as it is sent."""
         check = self._on_message.get(type(message))
         if check is not None:
             check(host, self._chain(lineage), message)
 
     def saw(self, host: SimHost, lineage: LineageId, effect: effects.Effect) -> None:
-        """Look at an effect that was just carried out."""
+        """Check an effect that was just performed."""
         if self._flips and not isinstance(effect, effects.FlipState | effects.Committed):
             self._demand(
                 host.member.id not in self._flips or isinstance(effect, _BEFORE_A_COMMIT),
-                f"{host.name} works on a state that is not committed",
+                f"{host.name} uses a state that is not committed",
             )
         check = self._on_effect.get(type(effect))
         if check is not None:
             check(host, self._chain(lineage), effect)
 
     def summed(self, host: SimHost, attempt: SimAttempt) -> None:
-        """Check that a host's own sums are those of its samples on the committed state."""
+        """Check that a host's partial sum is the gradient of its samples on the base state."""
         order = attempt.order
         if order.kind is not EntryKind.ROUND:
             return
         if not host.is_finite_at(host.node_id, order.round_number):
             self._faulty.add((order.spec.id, order.round_number))
         if order.round_number in host.program.faulty_rounds:
-            return  # whatever the program has left there: it must never be applied
+            return  # the program raised, so the sum is arbitrary and must never be applied
         epoch = order.spec.epoch_of(order.round_number)
         parts = [gradient(attempt.base, epoch, run.start, run.units) for run in attempt.runs]
         expected = [sum(column) for column in zip(*parts, strict=True)] or [0] * len(attempt.own)
-        self._demand(attempt.own == expected, f"{host.name} reuses sums of another state")
+        self._demand(
+            attempt.own == expected, f"{host.name} has a partial sum of the wrong state or samples"
+        )
 
     def trained_alone(self, host: SimHost, effect: StretchEnded) -> None:
-        """Take note of a round that one host could not train alone, for its gradients."""
+        """Record the round at which a solo segment failed because of non-finite gradients."""
         if not effect.report.rounds:
             self._faulty.add((effect.order.spec.id, effect.order.round_number))
 
     def refused(self, host: SimHost, reason: str) -> None:
-        """Take note of a sum that was not what the round wants: honest nodes make none."""
-        raise ViolationError(f"{host.name} refuses a sum: {reason}\n{self._replay()}")
+        """Raise a violation for a rejected partial sum, which honest nodes never produce."""
+        raise ViolationError(f"{host.name} rejected a partial sum: {reason}\n{self._replay()}")
 
     def disk_changed(self, host: SimHost) -> None:
-        """Check that a host that has had a checkpoint still has one, whatever happens next."""
+        """Check that a host that has written a checkpoint always has a durable one."""
         if host.node_id in self._saved:
-            self._demand(host.disk.newest_for_sure() is not None, f"{host.name} has no checkpoint")
+            self._demand(
+                host.disk.newest_for_sure() is not None,
+                f"{host.name} has no durable checkpoint left",
+            )
 
     def saved(self, host: SimHost, index: EntryIndex) -> None:
-        """Check that a checkpoint that is said to be on a host's disk will be found there."""
+        """Check that a checkpoint that was reported as written is durable."""
         self._saved.add(host.node_id)
         found = host.disk.newest_for_sure()
         self._demand(
             found is not None and found >= index,
-            f"the checkpoint of {host.name} after entry {index} would not survive a loss of power",
+            f"the checkpoint of {host.name} after entry {index} would not survive a power loss",
         )
 
     def id_of(self, entry: Entry) -> EntryId:
-        """Return an entry's id; entries are shared between hosts, and each is hashed once."""
+        """Return an entry's id. Hosts share entry objects, so each is hashed only once."""
         hashed = self._ids.setdefault(entry.index, [])
         for known, known_id in hashed:
             if known is entry:
@@ -179,13 +184,13 @@ class Oracle:
         chain: Chain,
         message: m.Prepare | m.Promise | m.Nack | m.Broken | m.Ack,
     ) -> None:
-        """Check that a message of an entry is sent after the one before it was chosen."""
+        """Check that a message about an entry is sent only after the previous one is chosen."""
         self._after(host, chain, message.index, message.previous)
 
     def _after(self, host: SimHost, chain: Chain, index: EntryIndex, previous: EntryId) -> None:
         self._demand(
             chain.chosen.get(EntryIndex(index - 1)) == previous,
-            f"{host.name} goes on from entry {index - 1}, which was not chosen so",
+            f"{host.name} continues from a value of entry {index - 1} that was not chosen",
         )
 
     def _promise(self, host: SimHost, chain: Chain, promise: m.Promise) -> None:
@@ -193,19 +198,21 @@ class Oracle:
         me, at = host.member.id, f"the promise of {host.name} for entry {promise.index}"
         vote = chain.vote_of(me, promise.index)
         self._demand(
-            vote.promised is None or promise.ballot >= vote.promised, f"{at} breaks an earlier one"
+            vote.promised is None or promise.ballot >= vote.promised,
+            f"{at} violates an earlier promise",
         )
         told = None if promise.accepted is None else self.id_of(promise.accepted)
         self._demand(
             (promise.accepted_ballot, told) == (vote.ballot, vote.entry_id),
-            f"{at} does not tell what it has accepted",
+            f"{at} misreports the accepted value",
         )
         vote.promised = promise.ballot
         chain.promises.setdefault((promise.index, promise.ballot), set()).add(me)
         accepted = promise.accepted
         if accepted is not None and accepted.kind.trains:
             self._demand(
-                host.serve(accepted.result) is not None, f"{at} names bytes that are gone there"
+                host.serve(accepted.result) is not None,
+                f"{at} names a result that the node does not hold",
             )
 
     def _start(self, host: SimHost, chain: Chain, start: m.Start) -> None:
@@ -214,12 +221,13 @@ class Oracle:
         assert config is not None, "checked above"
         self._demand(
             all(member in config for member in start.participants),
-            f"{host.name} starts a round of entry {start.index} with somebody who is no member",
+            f"{host.name} starts a round of entry {start.index} with a participant that is not a "
+            "member",
         )
         known = chain.starts.setdefault((start.index, start.ballot), start)
         at = f"ballot {start.ballot.number} of {host.name} for entry {start.index}"
-        self._demand(known == start, f"two plans in {at}")
-        self._demand(start.ballot.owner == host.node_id, f"{at} is another node's")
+        self._demand(known == start, f"two different plans in {at}")
+        self._demand(start.ballot.owner == host.node_id, f"{at} belongs to another node")
 
     def _accept(self, host: SimHost, chain: Chain, accept: m.Accept) -> None:
         entry, ballot = accept.entry, accept.ballot
@@ -228,11 +236,13 @@ class Oracle:
         assert before is not None, "checked above"
         entry_id, key = self.id_of(entry), (entry.index, ballot)
         at = f"ballot {ballot.number} of {host.name} for entry {entry.index}"
-        self._demand(ballot.owner == host.node_id, f"{at} is another node's")
-        self._demand(chain.values.setdefault(key, entry_id) == entry_id, f"two values in {at}")
+        self._demand(ballot.owner == host.node_id, f"{at} belongs to another node")
+        self._demand(
+            chain.values.setdefault(key, entry_id) == entry_id, f"two different values in {at}"
+        )
         chain.entries[entry_id] = entry
         if ballot.number == 0:
-            self._demand(before.leader == host.node_id, f"{at} is the leader's alone")
+            self._demand(before.leader == host.node_id, f"{at} is reserved for the leader")
         else:
             self._demand(
                 before.config.is_quorum(chain.promises.get(key, ())),
@@ -243,16 +253,18 @@ class Oracle:
         self._instance(host, chain, ack)
         me, key = host.member.id, (ack.index, ack.ballot)
         at = f"the vote of {host.name} for entry {ack.index}"
-        self._demand(chain.values.get(key) == ack.entry_id, f"{at} is for what nobody proposed")
+        self._demand(
+            chain.values.get(key) == ack.entry_id, f"{at} is for a value that no node proposed"
+        )
         vote = chain.vote_of(me, ack.index)
         self._demand(
-            vote.promised is None or ack.ballot >= vote.promised, f"{at} breaks its promise"
+            vote.promised is None or ack.ballot >= vote.promised, f"{at} violates its promise"
         )
         vote.promised = vote.ballot = ack.ballot
         vote.entry_id = ack.entry_id
         entry, before = chain.entries[ack.entry_id], chain.entry_at(ack.index - 1)
         assert before is not None, "checked above"
-        self._demand(me in before.config, f"{at} is that of no member")
+        self._demand(me in before.config, f"{at} was cast by a non-member")
         if entry.kind.trains:
             self._check_memory(host, entry, at)
         self._check_disk(host, entry, before, ack.ballot, at)
@@ -262,24 +274,27 @@ class Oracle:
             self._choose(chain, entry, ack.entry_id, before)
 
     def _check_memory(self, host: SimHost, entry: Entry, at: str) -> None:
-        """Check that a voter holds the state that a round names, and its bytes."""
-        assert entry.job is not None, "a round is proposed for a job"
+        """Check that a voter holds a round's result and the state that it starts from."""
+        assert entry.job is not None, "a round belongs to a job"
         worker = host.workers.get(entry.job.spec.id)
         self._demand(
-            worker is not None and worker.digest == entry.state, f"{at} lacks the state before it"
+            worker is not None and worker.digest == entry.state,
+            f"{at} was cast without holding the previous state",
         )
-        self._demand(host.serve(entry.result) is not None, f"{at} lacks its bytes")
+        self._demand(
+            host.serve(entry.result) is not None, f"{at} was cast without holding the result"
+        )
 
     def _check_disk(
         self, host: SimHost, entry: Entry, before: Entry, ballot: Ballot, at: str
     ) -> None:
-        """Check that a voter has synced the config that votes, and a change of it."""
+        """Check that a voter has synced the voting config and any proposed config."""
         durable = host.disk.durable
         self._demand(
             durable is not None
             and durable.lineage == entry.lineage
             and durable.config == before.config,
-            f"{at} was cast before the config was on the disk",
+            f"{at} was cast before the config was on disk",
         )
         if entry.config != before.config:
             accepted = None if durable is None else durable.accepted
@@ -287,7 +302,7 @@ class Oracle:
                 accepted is not None
                 and (accepted.index, accepted.ballot, accepted.config)
                 == (entry.index, ballot, entry.config),
-                f"{at} was cast before the change was on the disk",
+                f"{at} was cast before the membership change was on disk",
             )
 
     def _choose(self, chain: Chain, entry: Entry, entry_id: EntryId, before: Entry) -> None:
@@ -298,7 +313,7 @@ class Oracle:
             return
         self._demand(
             not self.successions.has_successor(chain.lineage),
-            f"{at} was chosen after the lineage had its successor",
+            f"{at} was chosen after the lineage had a successor",
         )
         before_id = chain.chosen[before.index]
         check_entry(self._demand, before, before_id, entry)
@@ -310,14 +325,14 @@ class Oracle:
         self.entries += 1
         self.rounds += entry.kind.trains
 
-    # -- what leaves a node, and what it does -----------------------------------------------------
+    # -- other messages and effects ------------------------------------------------------------
 
     def _commit_sent(self, host: SimHost, chain: Chain, commit: m.Commit) -> None:
         self._is_chosen(host, chain, commit.entry, "announces")
 
     def _entries_sent(self, host: SimHost, chain: Chain, message: m.Entries) -> None:
         for entry in message.entries:
-            self._is_chosen(host, chain, entry, "hands out")
+            self._is_chosen(host, chain, entry, "serves")
 
     def _is_chosen(self, host: SimHost, chain: Chain, entry: Entry, does: str) -> None:
         self._demand(
@@ -328,28 +343,30 @@ class Oracle:
     def _heartbeat(self, host: SimHost, chain: Chain, heartbeat: m.Heartbeat) -> None:
         if not heartbeat.entry_id:
             return
-        # In words only where it is wrong: most messages are heartbeats.
+        # Most messages are heartbeats, so format the error text only on a violation.
         if chain.chosen.get(heartbeat.committed) != heartbeat.entry_id:
             raise self._violated(
-                f"{host.name} stands at entry {heartbeat.committed}, which was not chosen so"
+                f"{host.name} reports a value of entry {heartbeat.committed} that was not chosen"
             )
         is_right = heartbeat.state in (_NONE, chain.states.get(heartbeat.entry_id))
         if not is_right and not host.is_spoiled:
-            raise self._violated(f"{host.name} has another state after entry {heartbeat.committed}")
-        # A node that takes a later entry over, for want of those between, commits none by it.
+            raise self._violated(
+                f"{host.name} reports a wrong state after entry {heartbeat.committed}"
+            )
+        # A node that jumps to a later entry because it lacks those in between emits no commit.
         me, at = host.member.id, (chain.lineage, heartbeat.committed)
         last = self._committed.get(me)
         if last is None or last[0] != chain.lineage or last[1] < heartbeat.committed:
             self._committed[me] = at
 
     def _proposed(self, host: SimHost, _chain: Chain, message: m.Propose) -> None:
-        """Check that who gives a running job up has cause to, and count on it no more."""
+        """Check that a node abandons a job only with cause, and record that it did."""
         if message.kind is not m.RequestKind.FAIL_JOB or message.job in host.failed_jobs:
             return
         worker = host.workers.get(message.job)
         has_differed = worker is not None and worker.memory.differences > 1
         self._demand(
-            has_differed or bool(host.refusal), f"{host.name} gives {message.job} up for nothing"
+            has_differed or bool(host.refusal), f"{host.name} abandons {message.job} without cause"
         )
         host.failed_jobs.add(message.job)
 
@@ -360,17 +377,17 @@ class Oracle:
         self._is_committed(host, chain, effect.checkpoint, "a checkpoint")
 
     def _is_committed(self, host: SimHost, chain: Chain, found: Checkpoint, what: str) -> None:
-        """Check that a state that leaves a node's memory is the one after a chosen entry."""
+        """Check that a snapshot or checkpoint holds the state after a chosen entry."""
         if found.lineage != chain.lineage:
             chain = self._chain(found.lineage)
-        self._is_chosen(host, chain, found.entry, f"makes {what} of")
+        self._is_chosen(host, chain, found.entry, f"creates {what} of")
         entry_id = self.id_of(found.entry)
         job = found.entry.job
         self._demand(
             found.state == chain.states[entry_id]
             or (job is None and not found.state)
             or host.is_spoiled,
-            f"{host.name} makes {what} of another state than that after entry {found.index}",
+            f"{host.name} creates {what} with a wrong state after entry {found.index}",
         )
 
     def _commits(self, host: SimHost, chain: Chain, effect: effects.Committed) -> None:
@@ -379,7 +396,8 @@ class Oracle:
         self._is_chosen(host, chain, entry, "commits")
         flipped = self._flips.pop(me, None)
         self._demand(
-            flipped in (None, entry_id), f"{host.name} took over the state of another entry"
+            flipped in (None, entry_id),
+            f"{host.name} switched to the state of an entry other than the committed one",
         )
         last = self._committed.get(me)
         self._demand(
@@ -389,27 +407,30 @@ class Oracle:
         self._committed[me] = (chain.lineage, entry.index)
 
     def _flips_state(self, host: SimHost, chain: Chain, effect: effects.FlipState) -> None:
-        """Check that the copy that becomes current is the state after a chosen entry."""
+        """Check that the copy that becomes current holds the state after a chosen entry."""
         me, entry_id = host.member.id, effect.entry_id
-        self._demand(me not in self._flips, f"{host.name} took over two states for one entry")
+        self._demand(me not in self._flips, f"{host.name} switched states twice for one entry")
         self._flips[me] = entry_id
         state = chain.states.get(entry_id)
-        self._demand(state is not None, f"{host.name} took over a state without a quorum")
+        self._demand(
+            state is not None, f"{host.name} switched to the state of an entry that was not chosen"
+        )
         entry = chain.entries[entry_id]
-        assert entry.job is not None, "only a round has a second copy"
+        assert entry.job is not None, "only a round writes the second state copy"
         worker = host.workers.get(entry.job.spec.id)
         self._demand(
             worker is not None and worker.current == state,
-            f"{host.name} has another state after entry {entry.index} than the others",
+            f"{host.name} has a wrong state after entry {entry.index}",
         )
 
     def _begins(self, host: SimHost, chain: Chain, effect: effects.BeginAttempt) -> None:
-        """Check that a round is summed on the committed state."""
+        """Check that a round is computed on the committed state."""
         if not host.is_up:
-            return  # a fault struck as it began, for its share was there already
+            return  # its share was ready, and a fault crashed the host as the attempt started
         before = chain.entry_at(effect.index - 1)
         self._demand(
-            before is not None, f"{host.name} computes entry {effect.index} before the one before"
+            before is not None,
+            f"{host.name} computes entry {effect.index} before the previous entry was chosen",
         )
         assert before is not None, "checked above"
         worker = host.workers.get(effect.spec.id)
@@ -428,7 +449,7 @@ class Oracle:
                 and (before.config is None or durable.config is not None)
                 and (before.promised is None or durable.promised is not None)
                 and (before.succession is None or durable.succession is not None),
-                f"{host.name} forgets on its disk what it has promised or known",
+                f"{host.name} erases a promise, vote or config from its disk",
             )
         self.successions.persisted(host, durable)
         chain = self._chain(durable.lineage)
@@ -439,10 +460,10 @@ class Oracle:
             )
 
     def _stops(self, host: SimHost, chain: Chain, effect: effects.Stopped) -> None:
-        """Check that who leaves has been removed, and that a quorum of those who stay know it."""
+        """Check that a leaving node was removed, and that a quorum of the others knows it."""
         if effect.reborn:
             return
-        self._demand(not effect.failed, f"{host.name} gave up: {effect.reason}")
+        self._demand(not effect.failed, f"{host.name} stopped with an error: {effect.reason}")
         me = host.member.id
         last = self._committed.get(me)
         if last is None or last[0] != chain.lineage:
@@ -457,13 +478,13 @@ class Oracle:
             None,
         )
         config = chain.config_after(chain.newest)
-        assert config is not None, "a lineage has a first entry"
+        assert config is not None, "a lineage has a genesis entry"
         if removed is None:
             known = chain.config_after(last[1]) or ()
             self._demand(
-                # One that is admitted while it goes cannot know of it.
+                # A node that is admitted while it is leaving cannot know about it.
                 me not in config or me not in known or len(config.members) == 1,
-                f"{host.name} stops as a member",
+                f"{host.name} stops while it is still a member",
             )
         elif chain.newest == removed:
             knowing = [
@@ -472,12 +493,12 @@ class Oracle:
                 if lineage == chain.lineage and index >= removed
             ]
             self._demand(
-                # One that is cut off from them need not wait for ever: they find the entry anyway.
+                # A partitioned node need not wait forever: the others learn the entry anyway.
                 config.is_quorum(knowing) or not config.is_quorum(self.liveness.in_reach(host)),
-                f"{host.name} stops before a quorum of those who stay know that it is out",
+                f"{host.name} stops before a quorum of the remaining members knows of its removal",
             )
 
-    # -- inside -----------------------------------------------------------------------------------
+    # -- internals -----------------------------------------------------------------------------
 
     def _chain(self, lineage: LineageId) -> Chain:
         chain = self._chains.get(lineage)
@@ -485,7 +506,7 @@ class Oracle:
             chain = self._chains[lineage] = Chain(lineage)
         return chain
 
-    def _demand(self, holds: bool, fault: str) -> None:  # noqa: FBT001 - reads as a sentence
+    def _demand(self, holds: bool, fault: str) -> None:  # noqa: FBT001 - same signature as an assertion
         if not holds:
             raise self._violated(fault)
 

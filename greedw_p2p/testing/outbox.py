@@ -1,4 +1,4 @@
-"""An outbox whose messages of a node to itself can be seen: votes that never leave their voter."""
+"""An outbox that exposes a node's messages to itself, so that the oracle sees all votes."""
 
 from collections.abc import Callable
 
@@ -9,13 +9,13 @@ from greedw_p2p.wire.messages import ControlMessage
 
 
 class OwnSend(effects.Send, frozen=True):
-    """A message of a node to itself, in its place among the effects, so that it can be seen."""
+    """Effect that records a node's message to itself, in order with its other effects."""
 
     lineage: LineageId
 
 
 class ObservedOutbox(Outbox):
-    """An outbox that shows what a node sends to itself."""
+    """An outbox that emits an ``OwnSend`` effect for every message of a node to itself."""
 
     def __init__(self, me: MemberId, lineage: Callable[[], LineageId]) -> None:
         super().__init__(me)
@@ -23,7 +23,7 @@ class ObservedOutbox(Outbox):
         self._lineage = lineage
 
     def send(self, to: MemberId, message: ControlMessage) -> None:
-        """Send a message; one to itself is shown as well."""
+        """Send a message, and also emit it as an effect if the node is its receiver."""
         super().send(to, message)
         if to == self._owner:
             self.emit(OwnSend(to, message, self._lineage()))

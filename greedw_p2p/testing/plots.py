@@ -1,16 +1,19 @@
-"""Faults of several acts: each waits for a moment that chance hardly ever brings about.
+"""Fault scenarios: multi-stage faults that random injection would almost never produce.
 
-- ``overtaken``: who is about to propose a value is cut off with what it alone will accept. The
-  others choose another value. When one of them is about to tell of that, it crashes, and the first
-  one is back: of two accepted values, those who are left must find the later one.
-- ``outvoted``: a change of the members is chosen, and some learn of it, who are a quorum of the
-  members after it. The others are cut off and restart before they do: they are a quorum of the
-  members before it.
-- ``hoarded``: who is about to propose a change of the members is cut off with what it alone will
-  accept, and with so many others that they would be a quorum of the members after it, though not of
-  those before it. They restart.
-- ``bereaved``: some are gone for ever, some restart, and the few that live on are a quorum with the
-  restarted ones alone: they must give up their votes.
+Each stage is triggered by the cluster's state.
+
+- ``overtaken``: a proposer is partitioned just before it sends a value, so only it accepts that
+  value. The others choose a different value. The node that is about to announce this commit
+  crashes, and the first proposer returns. The remaining nodes must pick the later of two accepted
+  values.
+- ``outvoted``: a membership change is chosen, and a quorum of the new config learns of it. The
+  other nodes, which are a quorum of the old config, are partitioned and restart before they learn
+  of it.
+- ``hoarded``: a proposer is partitioned just before it sends a membership change, so only it
+  accepts that change. Its side of the partition is a quorum of the new config but not of the old
+  one. The nodes on that side restart.
+- ``bereaved``: some members fail permanently and others restart. The surviving member is a quorum
+  only together with the restarted ones, so it must start a new incarnation.
 """
 
 from collections.abc import Callable, Iterable
@@ -28,16 +31,16 @@ from greedw_p2p.wire.messages import Accept, Commit
 
 PLOTS: Final = ("overtaken", "outvoted", "hoarded", "bereaved")
 RELIEVED_US: Final = 8_000_000
-"""When who was overtaken is back at the latest."""
+"""Maximum duration of the proposer's partition in the ``overtaken`` scenario."""
 
 RESTART_US: Final = 300_000
 
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """One planned plot, which begins at the first moment that fits, from a time on.
+    """A planned scenario, which starts at the first opportunity after ``from_us``.
 
-    ``for_us`` is how long some are cut off, or how long those who restart are down.
+    ``for_us`` is the duration of the partition, or the downtime of the nodes that restart.
     """
 
     name: str
@@ -45,12 +48,14 @@ class Plot:
     for_us: int
 
     def __str__(self) -> str:
-        """Tell it to people."""
-        return f"{self.name}, from {self.from_us / 1e6:.3f} s on, for {self.for_us / 1e6:.3f} s"
+        """Return a human-readable description."""
+        return (
+            f"scenario {self.name} after {self.from_us / 1e6:.3f} s, for {self.for_us / 1e6:.3f} s"
+        )
 
 
 class Plotted(Strikes):
-    """Waits for the moments at which plots begin and go on."""
+    """Watches the hosts' effects, and triggers the stages of the planned scenarios."""
 
     def __init__(self, cluster: SimCluster, faults: Faults, plots: tuple[Plot, ...]) -> None:
         self._cluster = cluster
@@ -59,24 +64,24 @@ class Plotted(Strikes):
         self._numbers = {host.node_id: number for number, host in enumerate(cluster.hosts)}
         self._overtaken: dict[EntryIndex, tuple[Plot, SimHost, Callable[[], None]]] = {}
         self._before: dict[Config, Config] = {}
-        """Of each change of members that somebody has accepted: who they were before."""
+        """The previous config of each membership change that some node has accepted."""
 
         self._told: tuple[object, set[int]] = (None, set())
-        """The commit that is being told, and who was sent it so far, with the teller."""
+        """The commit that is being multicast, and its sender and receivers so far."""
 
         self.begun: list[str] = []
-        """The plots that have begun."""
+        """Names of the scenarios that have started."""
 
         self.for_good: frozenset[int] = frozenset()
-        """Hosts that must not come back."""
+        """Hosts that must never be restarted."""
 
     def heal(self) -> None:
-        """Wait for nothing any more."""
+        """Cancel all pending scenarios and stages."""
         self._waiting.clear()
         self._overtaken.clear()
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
-        """Begin a plot, or go on with it, before an effect; False if the host does not go on."""
+        """Start or advance a scenario before an effect; return False if the host crashed."""
         if isinstance(effect, effects.Persist) and effect.durable.accepted is not None:
             before, after = effect.durable.config, effect.durable.accepted.config
             if before is not None:
@@ -92,10 +97,10 @@ class Plotted(Strikes):
             self._at_commit(host, message, effect)
         return host.is_up
 
-    # -- inside ---------------------------------------------------------------------------------
+    # -- internals -----------------------------------------------------------------------------
 
     def _take(self, name: str) -> Plot | None:
-        """Return a plot of that name that is due, as begun."""
+        """Mark a pending scenario with this name as started and return it, if one is ready."""
         now_us = self._cluster.agenda.now_us
         for plot in self._waiting:
             if plot.name == name and plot.from_us <= now_us:
@@ -121,7 +126,7 @@ class Plotted(Strikes):
             self._overtaken[index] = (plot, host, mend)
 
     def _is_end(self, host: SimHost, message: Commit) -> bool:
-        """End an overtaking where another one is about to tell what was chosen."""
+        """Finish an ``overtaken`` scenario if another node is about to announce the commit."""
         overtaken = self._overtaken.get(message.entry.index)
         if overtaken is None or overtaken[1] is host:
             return False
@@ -131,7 +136,7 @@ class Plotted(Strikes):
         return True
 
     def _bereave(self, config: Config) -> None:
-        """Kill some for ever and restart others, so that those who live on are few."""
+        """Kill some members permanently, and restart all the others except one."""
         members = tuple(
             number
             for number, host in enumerate(self._cluster.hosts)
@@ -174,7 +179,7 @@ class Plotted(Strikes):
         return config.is_quorum(self._cluster.hosts[number].member.id for number in numbers)
 
     def _quorum_after_alone(self, host: SimHost, before: Config, after: Config) -> tuple[int, ...]:
-        """Return the fewest hosts, this one among them, that are a quorum of ``after`` alone."""
+        """Return a smallest group with ``host`` that is a quorum of ``after``, not ``before``."""
         me = self._numbers[host.node_id]
         others = tuple(number for number in self._up() if number != me)
         for size in range(len(others) + 1):
@@ -186,21 +191,21 @@ class Plotted(Strikes):
 
 
 class Both(Strikes):
-    """Faults of two kinds that wait for steps, in turn."""
+    """Runs two sets of fault hooks, one after the other."""
 
     def __init__(self, one: Strikes, other: Strikes) -> None:
         self._one = one
         self._other = other
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
-        """Strike before an effect is carried out; False if the host does not go on."""
+        """Inject faults before an effect is performed; return False if the host crashed."""
         return self._one.before(host, effect) and self._other.before(host, effect)
 
     def after(self, host: SimHost, effect: effects.Effect) -> None:
-        """Strike after an effect was carried out."""
+        """Inject faults after an effect was performed."""
         self._one.after(host, effect)
         self._other.after(host, effect)
 
     def at_step(self, host: SimHost, step: str) -> bool:
-        """Strike at a step that is no effect; False if the host does not go on."""
+        """Inject faults at a step that is not an effect; return False if the host crashed."""
         return self._one.at_step(host, step) and self._other.at_step(host, step)

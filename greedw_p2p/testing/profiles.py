@@ -1,7 +1,6 @@
-"""Profiles: kinds of runs, each with the faults that it is about.
+"""Simulation profiles: cluster sizes, networks and fault mixes for different kinds of runs.
 
-The mixed profile alone misses what the others find: each of them has shown faults of the protocol
-that no other one did.
+The ``mixed`` profile is not enough: each profile has exposed protocol bugs that no other did.
 """
 
 from dataclasses import dataclass, field
@@ -22,7 +21,8 @@ from greedw_p2p.work.job_work import REVIVALS_MAX
 MILLI: Final = 1_000
 SECOND: Final = 1_000_000
 FORMED_US: Final = 2 * SECOND
-"""When faults begin: some strike while the cluster is still forming."""
+"""Time that a cluster typically needs to form. Faults start at half of it, so some hit a cluster
+that is still forming."""
 
 FAST: Final = NetworkOptions(
     delay_us_min=20, delay_us_max=200, jitter_us_max=50, bytes_per_us=2_000
@@ -47,7 +47,10 @@ RECOVERY_STEPS: Final = ("rprep", "rprom", "racc", "racked", "rnew", "reborn", "
 
 @dataclass(frozen=True, slots=True)
 class RunProfile:
-    """A kind of runs. ``weights`` say how often each kind of fault is drawn, beside the others."""
+    """A kind of run. ``weights`` are the relative frequencies of the fault kinds.
+
+    Pairs of integers are inclusive ranges from which each run draws one value.
+    """
 
     name: str
     what: str
@@ -55,12 +58,13 @@ class RunProfile:
     weights: dict[str, int]
     outsiders: int = 0
     opening: tuple[str, ...] = ()
-    """Faults that strike first, once the cluster trains."""
+    """Fault kinds that are injected early in every run, around the start of training."""
 
     faults: tuple[int, int] = (3, 9)
     faults_from_us: int = FORMED_US // 2
     faults_until_us: int | None = None
-    """The horizon, if not said: what they lead to may take its time."""
+    """Latest start of a fault; by default the horizon. An earlier limit leaves time for the faults'
+    consequences."""
 
     aims: tuple[int, int] = (1, 4)
     aimed_at: tuple[str, ...] = (*USUAL_STEPS, *STEPS)
@@ -70,46 +74,48 @@ class RunProfile:
     network: NetworkOptions = field(default_factory=NetworkOptions)
     bad_link: bool = False
     far: bool = False
-    """Whether fewer than half of the first hosts are far from the others."""
+    """Whether a minority of the initial hosts is distant from the others."""
 
     data_percent: int = 100
-    """Of the hosts, how many have the data of jobs from the beginning."""
+    """Percentage of the hosts that start with the job data."""
 
     rounds: int = 3
-    """Rounds that must follow when the faults have stopped."""
+    """Number of rounds that must complete after the faults end."""
 
     paces_us: tuple[int, ...] = (30 * MILLI, 60 * MILLI, 120 * MILLI)
-    """How long a sample takes a host, drawn once for each run; some hosts are slower."""
+    """Choices for the compute time per sample, drawn once per run. Some hosts are two or three
+    times slower."""
 
     share: tuple[int, int] = (2, 5)
-    """Samples of a round for each host, drawn once for each run."""
+    """Range of the samples per host and round, drawn once per run."""
 
     styles: tuple[PlanStyle, ...] = (PlanStyle.AUTO,)
-    """Kinds of plans that jobs may ask for, drawn once for each run."""
+    """Plan styles that jobs may request, drawn once per run."""
 
     plots: tuple[int, int] = (0, 0)
-    """Faults of several acts."""
+    """Range of the number of fault scenarios."""
 
     train_rounds: int = 0
-    """Rounds before the faults stop, where the horizon alone does not say when."""
+    """Minimum number of rounds before the faults end, in addition to the time horizon."""
 
     trains_alone: bool = False
-    """Whether one node may train alone."""
+    """Whether single-node mode is allowed."""
 
     batches: int = 5
-    """Rounds from one evaluation to the next."""
+    """Number of rounds per epoch, and thus between evaluations."""
 
     revivals_max: int = ANY_NUMBER
-    """Workers that are started in the place of lost ones, for each job at a host."""
+    """Maximum number of worker restarts per job and host."""
 
     allowed_percent: int = 100
-    """Of its speed that each host gives. Who gives less than all begins no round early."""
+    """CPU limit of each host, in percent. A limit below 100 disables speculative rounds."""
 
     shares_lost: int = 0
-    """Shares that may be computed anew, after a fault, before the job counts as standing still."""
+    """Number of shares that may be recomputed after a fault before the job counts as stalled."""
 
     stall_us: int = 150 * SECOND
-    """How long a few recoveries in turn, and the catching up of all, may take after the faults."""
+    """Time limit after the faults end, for several consecutive recoveries and for all nodes to
+    catch up."""
 
 
 _MIXED: Final = {
@@ -174,7 +180,8 @@ _HURRY: Final = {
 }
 _WORKERS: Final = {"workers": 12, "slow-nodes": 2, "resets": 2, "pauses": 1, "crashes": 1}
 _PROGRAMS: Final = {"programs": 10, "resets": 1, "pauses": 1, "crashes": 1, "joins": 1}
-# No slow nodes: a sample takes seconds there, and eight times that if it begins in a slow moment.
+# No "slow-nodes": a sample already takes seconds, and eight times as long if it starts during a
+# slowdown.
 _LONG_ROUNDS: Final = {"crashes": 5, "pauses": 5, "joins": 3, "workers": 3, "partitions": 2}
 _BAD_MEMORY: Final = {"bit-flips": 6, "resets": 3, "partial-writes": 3, "delays": 1}
 _LINKS: Final = {"resets": 3, "partial-writes": 3, "crashes": 2, "pauses": 2, "joins": 1}
@@ -182,10 +189,10 @@ _LINKS: Final = {"resets": 3, "partial-writes": 3, "crashes": 2, "pauses": 2, "j
 _ALONE: Final = {**_MIXED, "slow-nodes": 8, "clogs": 6, "workers": 6}
 
 PROFILES: Final = (
-    RunProfile("mixed", "all faults, 3 to 7 nodes", (3, 7), _MIXED, outsiders=2, aims=(1, 6)),
+    RunProfile("mixed", "all faults, with 3 to 7 nodes", (3, 7), _MIXED, outsiders=2, aims=(1, 6)),
     RunProfile(
         "power",
-        "power loss of many nodes at once, with partitions",
+        "simultaneous power loss of many nodes, with partitions",
         (1, 6),
         _POWER,
         outsiders=1,
@@ -198,23 +205,34 @@ PROFILES: Final = (
         horizon_us=RECOVER_AFTER_US + 25 * SECOND,
         left_down_percent=10,
     ),
-    RunProfile("leave", "nodes leave, crash and join in storms", (3, 6), _LEAVE, outsiders=2),
-    RunProfile("one", "a cluster of one", (1, 1), _MIXED, outsiders=1, faults=(1, 4), aims=(0, 2)),
-    RunProfile("two", "a cluster of two", (2, 2), _MIXED, outsiders=1, faults=(1, 5)),
-    RunProfile("three", "a cluster of three", (3, 3), _MIXED, faults=(1, 6)),
+    RunProfile(
+        "leave", "bursts of leaving, crashing and joining nodes", (3, 6), _LEAVE, outsiders=2
+    ),
+    RunProfile(
+        "one", "a one-node cluster", (1, 1), _MIXED, outsiders=1, faults=(1, 4), aims=(0, 2)
+    ),
+    RunProfile("two", "a two-node cluster", (2, 2), _MIXED, outsiders=1, faults=(1, 5)),
+    RunProfile("three", "a three-node cluster", (3, 3), _MIXED, faults=(1, 6)),
     RunProfile(
         "bad-link",
-        "one link does not work, one way or both, for ever",
+        "one link that never works, in one or both directions",
         (3, 6),
         _LINKS,
         bad_link=True,
         rounds=8,
     ),
-    RunProfile("nine", "a cluster of nine", (9, 9), _MIXED, faults=(2, 6), horizon_us=6 * SECOND),
-    RunProfile("slow-links", "late and narrow links", (3, 5), _MIXED, network=SLOW, outsiders=1),
+    RunProfile("nine", "a nine-node cluster", (9, 9), _MIXED, faults=(2, 6), horizon_us=6 * SECOND),
+    RunProfile(
+        "slow-links",
+        "links with high latency and low bandwidth",
+        (3, 5),
+        _MIXED,
+        network=SLOW,
+        outsiders=1,
+    ),
     RunProfile(
         "stripes",
-        "plans of several stripes, with trees up and down that differ",
+        "plans with several stripes, and different reduce and broadcast trees",
         (2, 7),
         _MIXED,
         outsiders=1,
@@ -222,7 +240,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "stealing",
-        "nodes become slow in the middle of rounds, and others take their units",
+        "nodes slow down during rounds, and other nodes steal their work",
         (2, 6),
         _SLOWNESS,
         faults=(6, 14),
@@ -233,7 +251,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "plots",
-        "faults of several acts, while members come and go",
+        "multi-stage fault scenarios during membership changes",
         (3, 5),
         _CHANGES,
         outsiders=1,
@@ -245,7 +263,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "hurry",
-        "short rounds, which a node that was away can hardly follow as fast as they are made",
+        "rounds so short that a returning node can barely catch up",
         (2, 5),
         _HURRY,
         outsiders=1,
@@ -256,7 +274,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "bad-memory",
-        "bits flip in the state of one host",
+        "bit flips in one host's state",
         (3, 5),
         _BAD_MEMORY,
         faults=(4, 9),
@@ -266,7 +284,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "workers",
-        "workers die, stand still and come back, while rounds begin early",
+        "workers crash, hang and restart during speculative rounds",
         (2, 4),
         _WORKERS,
         faults=(10, 25),
@@ -274,7 +292,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "programs",
-        "programs raise, crash and hang, here or on some samples everywhere",
+        "a user's program raises, crashes or hangs, on one machine or on certain samples",
         (2, 5),
         _PROGRAMS,
         outsiders=1,
@@ -284,7 +302,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "alone",
-        "one node trains alone where that is sooner, and links and machines change",
+        "single-node mode, with changing links and machine speeds",
         (1, 5),
         _ALONE,
         outsiders=1,
@@ -297,7 +315,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "far",
-        "some nodes are far away, and rest while the others train",
+        "distant nodes are on standby while the others train",
         (3, 6),
         _MIXED,
         outsiders=1,
@@ -311,7 +329,7 @@ PROFILES: Final = (
     ),
     RunProfile(
         "data",
-        "members lack the data of jobs, and get it from those that have it",
+        "most hosts must download the job's data from other members",
         (2, 6),
         _LINKS,
         outsiders=1,
@@ -324,7 +342,7 @@ PROFILES: Final = (
 
 CHURN: Final = RunProfile(
     "churn",
-    "64 nodes of which some join, leave, crash and come back all the time, for 100 rounds",
+    "64 nodes that constantly join, leave, crash and return, for 100 rounds",
     (64, 64),
     {"crashes": 6, "leaves": 3, "joins": 3, "resets": 3, "pauses": 2, "slow-nodes": 1},
     outsiders=0,
@@ -336,12 +354,12 @@ CHURN: Final = RunProfile(
     train_rounds=100,
     network=FAST,
 )
-"""Not one of those that take turns: a run of it takes as long as hundreds of theirs."""
+"""Not part of the default cycle, because one run takes as long as hundreds of other runs."""
 
 
 LONG_ROUNDS: Final = RunProfile(
     "long-rounds",
-    "rounds take up to minutes, as with local steps, while nodes die, stand still, come and go",
+    "rounds of up to several minutes, as with local SGD, during failures and membership changes",
     (2, 4),
     _LONG_ROUNDS,
     outsiders=1,
@@ -352,20 +370,20 @@ LONG_ROUNDS: Final = RunProfile(
     paces_us=(SECOND, 2 * SECOND),
     share=(8, 16),
     shares_lost=1,
-    allowed_percent=99,  # as with local steps, whose sums come as a whole
+    allowed_percent=99,  # no speculative rounds, as with local SGD
     stall_us=1500 * SECOND,
 )
-"""Not one of those that take turns either: a run takes as long as ten of theirs."""
+"""Not part of the default cycle, because one run takes as long as ten other runs."""
 
 NAMED_ONLY: Final = (CHURN, LONG_ROUNDS)
-"""Profiles that run when they are asked for."""
+"""Profiles that run only when they are selected by name."""
 
 
 def profile_named(name: str) -> RunProfile | None:
-    """Return the profile of that name."""
+    """Return the profile with the given name, or None."""
     return next((profile for profile in (*PROFILES, *NAMED_ONLY) if profile.name == name), None)
 
 
 def profile_of(seed: int) -> RunProfile:
-    """Return the profile whose turn it is."""
+    """Return a seed's profile in the default cycle."""
     return PROFILES[seed % len(PROFILES)]

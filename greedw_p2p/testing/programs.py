@@ -1,8 +1,8 @@
-"""What is wrong with the program of a simulated job, at one host.
+"""Injected failures of a simulated job's program on one host.
 
-A simulated worker treats it as a real one does (``greedw_p2p.jobs.programs.program``): a round in
-which a sample raises has gradients that are not finite, and the last of a few in a row ends the
-process for good. One that crashes or hangs is started again, a few times.
+A simulated worker handles them as a real one does (``greedw_p2p.jobs.programs.program``). A round
+in which a sample raises has non-finite gradients, and ``PASSED_OVER_MAX`` such rounds in a row end
+the process permanently. A process that crashes or hangs is restarted a limited number of times.
 """
 
 from collections.abc import Callable
@@ -13,14 +13,14 @@ from greedw_p2p.jobs.spec import PASSED_OVER_MAX
 from greedw_p2p.reduction.parts import Tally, UnitRun
 
 ANY_NUMBER: Final = 1 << 30
-"""Of workers in the place of lost ones: most runs say themselves which ones are lost for good."""
+"""Effectively unlimited worker restarts. Most runs inject permanent worker failures explicitly."""
 
 RAISED: Final = "loss() in sim.py failed: ValueError: bad sample"
-"""The cause that a share reports in which a sample has raised."""
+"""Error that a share reports if one of its samples raised an exception."""
 
 
 class Wrong(StrEnum):
-    """What a program does in the place of computing."""
+    """A way in which a program fails instead of computing."""
 
     RAISES = "raises"
     CRASHES = "crashes"
@@ -28,53 +28,54 @@ class Wrong(StrEnum):
 
 
 class SimProgram:
-    """A host's program. It is in order unless a fault says otherwise."""
+    """The user's program on one host. It works correctly unless a fault is injected."""
 
     def __init__(self) -> None:
         self.wrong: Wrong | None = None
-        """What it does with any samples here."""
+        """The failure that every sample causes on this host, if any."""
 
         self.bad: range = range(0)
-        """Places in each epoch whose samples raise."""
+        """Positions in each epoch whose samples raise an exception."""
 
         self.faulty_rounds: set[int] = set()
-        """Those in whose newest share here a sample has raised."""
+        """Rounds in which a sample raised during this host's latest share of the round."""
 
         self.amend: Callable[[int | None, Tally], Tally] = lambda _round, tally: tally
-        """Changes the figures of a round's share, or of held-out samples if the round is None."""
+        """Hook that changes the metrics of a round's share, or of held-out samples if the round is
+        None."""
 
         self.fault = ""
-        """That of its newest share."""
+        """The error of the latest share, or an empty string."""
 
         self.revivals_max = ANY_NUMBER
-        """How often it may be started again."""
+        """Maximum number of worker restarts."""
 
     def does(self, run: UnitRun) -> Wrong | None:
-        """Return what goes wrong with some samples, None if nothing does."""
+        """Return the failure that a range of samples causes, or None."""
         if self.wrong is None and self.bad:
             meets = run.start < self.bad.stop and self.bad.start < run.start + run.units
             return Wrong.RAISES if meets else None
         return self.wrong
 
     def reported(self, round_number: int | None, tally: Tally) -> Tally:
-        """Return the figures that the worker reports for a share, and keep their fault."""
+        """Return the metrics that the worker reports for a share, and record their error."""
         tally = self.amend(round_number, tally)
         self.fault = tally.fault
         return tally
 
     def mend(self) -> None:
-        """Put it in order."""
+        """Clear the injected failures."""
         self.wrong, self.bad = None, range(0)
 
 
 class FaultsInRow:
-    """Counts the rounds in a row in which one process had a sample that raises."""
+    """Counts the consecutive rounds in which a sample raised in one worker process."""
 
     def __init__(self) -> None:
         self._newest, self._count = -1, 0
 
     def reach_limit(self, round_number: int) -> bool:
-        """Count a round; tell whether it is one too many."""
+        """Record a failed round, and return whether the limit has been reached."""
         if round_number != self._newest:
             self._count = self._count + 1 if round_number == self._newest + 1 else 1
         self._newest = round_number

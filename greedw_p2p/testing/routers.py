@@ -1,4 +1,4 @@
-"""Machines behind routers: each can dial the open ones, and no two of them can connect."""
+"""Hosts behind NAT routers: they can dial publicly reachable hosts, but not each other."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -14,19 +14,19 @@ from greedw_p2p.view import View
 
 
 def put_behind_routers(cluster: SimCluster, closed: Collection[int]) -> None:
-    """Let nothing pass between any two of these hosts."""
+    """Block all traffic between any two of the given hosts."""
     for one, other in permutations(closed, 2):
         cluster.block(one, other)
 
 
 def planned_behind_routers(planned: Planned, open_hosts: int) -> Planned:
-    """Return a planned run in which all hosts but the first ones are behind routers, for good."""
+    """Return a run plan with all hosts after the first ``open_hosts`` permanently behind NAT."""
     total = planned.hosts + planned.outsiders
     return replace(planned, bad_link=tuple(permutations(range(open_hosts, total), 2)))
 
 
 def view_behind_routers(view: View, closed: Collection[int]) -> View:
-    """Return a view in which these nodes cannot connect with each other, and its plan."""
+    """Return a replanned view in which the given nodes cannot connect to each other."""
     shut = {(node_id(one), node_id(other)) for one, other in permutations(closed, 2)}
     links = tuple(
         msgspec.structs.replace(cell, is_shut=(cell.writer, cell.peer) in shut)

@@ -1,8 +1,8 @@
-"""How a simulated host writes checkpoints: step by step, in virtual time, on a disk that may fail.
+"""Checkpoint writing on a simulated host, step by step in virtual time.
 
-The steps are those of the shell: both files into a directory beside, each synced, then the rename,
-then the sync of the names, and only after that are older ones removed. The process may end between
-any two of them, and so may the power.
+The steps are the daemon's: write and sync both files in a temporary directory, rename it, sync the
+parent directory, and only then remove older checkpoints. A crash or power loss can occur between
+any two steps.
 """
 
 from collections.abc import Callable, Iterator
@@ -13,21 +13,24 @@ from greedw_p2p.node import effects, events
 from greedw_p2p.testing.disk import MANIFEST_FILE, STATE_FILE, Disk, DiskFullError
 
 STEP_US = 400
-"""How long a step of a checkpoint takes: a write, a sync, a rename."""
+"""Duration of one step: a write, a sync or a rename."""
 
 FULL = "No space left on device"
 
 
 def name_of(checkpoint: Checkpoint) -> str:
-    """Return the directory of a checkpoint. Two of one index may differ by lineage and state."""
+    """Return a checkpoint's directory name, which includes its index, lineage and state.
+
+    Two checkpoints with the same index can differ in lineage and state.
+    """
     return f"{checkpoint.index:08d}-{checkpoint.lineage[:8]}-{checkpoint.state.hex()[:8]}"
 
 
 def steps_of(disk: Disk, checkpoint: Checkpoint, keep: int) -> Iterator[str]:
-    """Write a checkpoint; each step is done when the next one is asked for.
+    """Write a checkpoint, yielding the name of each step before performing it.
 
     Raises:
-        DiskFullError: nothing more can be written.
+        DiskFullError: the disk is full.
     """
     beside = f"{name_of(checkpoint)}.new"
     yield "state"
@@ -47,7 +50,10 @@ def steps_of(disk: Disk, checkpoint: Checkpoint, keep: int) -> Iterator[str]:
 
 
 def remove_old(disk: Disk, checkpoint: Checkpoint, keep: int) -> None:
-    """Keep the newest checkpoints of the job, whatever lineage they are of."""
+    """Remove temporary entries, and all but the job's ``keep`` newest checkpoints.
+
+    Checkpoints of all lineages count toward ``keep``.
+    """
     job = None if checkpoint.entry.job is None else checkpoint.entry.job.spec.id
     same = [
         name
@@ -61,7 +67,7 @@ def remove_old(disk: Disk, checkpoint: Checkpoint, keep: int) -> None:
 
 
 class Saver:
-    """Writes one checkpoint at a time; one that comes meanwhile waits, and replaces who waits."""
+    """Writes one checkpoint at a time. Of the requests that arrive meanwhile, the last waits."""
 
     def __init__(
         self,
@@ -80,11 +86,13 @@ class Saver:
         self._next: effects.WriteCheckpoint | None = None
 
     def write(self, order: effects.WriteCheckpoint) -> None:
-        """Begin to write."""
+        """Start writing a checkpoint, or queue it in place of an earlier waiting request."""
         if self._order is not None:
             if self._next is not None:
                 self._answer(
-                    events.CheckpointEnded(self._next.checkpoint.index, "a later one came")
+                    events.CheckpointEnded(
+                        self._next.checkpoint.index, "superseded by a newer checkpoint"
+                    )
                 )
             self._next = order
             return
@@ -93,7 +101,7 @@ class Saver:
         self._when_running(STEP_US, self._step)
 
     def forget(self) -> None:
-        """The process has ended; what is written stays as it is."""
+        """Abort after the process has exited, leaving partial writes on the disk."""
         self._steps = self._order = self._next = None
 
     def _step(self) -> None:
@@ -110,7 +118,7 @@ class Saver:
             self._when_running(STEP_US, self._step)
 
     def _end(self, error: str) -> None:
-        assert self._order is not None, "a checkpoint that ends was begun"
+        assert self._order is not None, "a checkpoint is being written"
         if error:
             self._disk.remove(f"{name_of(self._order.checkpoint)}.new")
         self._answer(events.CheckpointEnded(self._order.checkpoint.index, error))

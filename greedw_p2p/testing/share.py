@@ -1,4 +1,4 @@
-"""A simulated worker's share that is computed block by block, so that others can have of it."""
+"""A simulated worker's share, computed block by block so that other nodes can steal work."""
 
 from collections.abc import Callable
 
@@ -8,9 +8,9 @@ from greedw_p2p.reduction.parts import UnitRun
 
 
 class SimShare:
-    """Implements ``greedw_p2p.node.jobs.stealing.OpenShare`` in virtual time.
+    """Implementation of ``greedw_p2p.node.jobs.stealing.OpenShare`` in virtual time.
 
-    ``runs`` are the share's units as they are now, counted from the round's first.
+    ``runs`` are the share's current units, relative to the round's first unit.
     """
 
     def __init__(
@@ -22,15 +22,15 @@ class SimShare:
         first: int = 0,
         ticket: int = 0,
     ) -> None:
-        """Prepare for the next computation.
+        """Create the share for the next computation.
 
         Args:
-            division: how it is cut.
-            runs: its units.
-            now_us: tells the time.
-            go_on: wakes a worker that found nothing to do while the share was held.
+            division: the block sizes of the share.
+            runs: the planned units.
+            now_us: returns the current time.
+            go_on: wakes a worker that became idle while the share was held.
             first: position of the round's first unit.
-            ticket: tells which computation it is.
+            ticket: identifier of the computation.
         """
         self.ticket = ticket
         self.runs = runs
@@ -40,10 +40,10 @@ class SimShare:
         self._go_on = go_on
         self._first = first
         self._is_begun = False
-        """Whether the worker is at it: before that nobody can have any of it."""
+        """Whether the worker has started the share. No units can be stolen before that."""
 
         self._begun = 0
-        """Where the block begins that is computed."""
+        """First unit of the block that is being computed."""
 
         self._left = list(runs)
         self._is_held = False
@@ -53,18 +53,18 @@ class SimShare:
         self._unit_ns = 0
 
     def skip(self, units: int) -> None:
-        """Begin with so many units of the first run computed."""
+        """Mark the first ``units`` units of the first run as already computed."""
         if units:
             self._left[0] = _without(self._left[0], units)
             self._done = units
 
     def next_run(self) -> UnitRun | None:
-        """Begin the next block and return its samples; None if there is none, now or any more."""
+        """Start the next block and return its samples, or None if no block is available."""
         units = self.next()
         return UnitRun(self._first + self._begun, units) if units else None
 
     def next(self) -> int:
-        """Begin the next block and return its units; 0 if there is none, now or any more."""
+        """Start the next block and return its size, or 0 if the share is finished or held idle."""
         now_us = self._now_us()
         if not self._is_begun:
             self._is_begun, self._opened_us = True, now_us
@@ -86,7 +86,7 @@ class SimShare:
         return size
 
     def progress(self) -> ShareProgress | None:
-        """Tell how far the worker is."""
+        """Return the worker's progress, or None unless it is computing a non-final block."""
         if self.is_closed or not self._block:
             return None
         left = sum(run.units for run in self._left)
@@ -94,19 +94,19 @@ class SimShare:
         return ShareProgress(left, self._done, self._block, *began, self._unit_ns)
 
     def hold(self) -> bool:
-        """Have the worker begin no last block."""
+        """Keep the worker from closing the share; return False if it is already closed."""
         self._is_held = not self.is_closed
         return self._is_held
 
     def release(self) -> None:
-        """Let the worker end the share."""
+        """Allow the worker to close the share, and wake it if it is idle."""
         self._is_held = False
         if self._is_idle:
             self._is_idle = False
             self._go_on()
 
     def cede(self, units: int) -> UnitRun | None:
-        """Take at most so many units off the end."""
+        """Remove up to ``units`` units from the end of the share, and return them."""
         if self.is_closed or not self._is_begun or not self._left:
             return None
         left, grain = self._left[-1], self._division.grain
@@ -122,7 +122,7 @@ class SimShare:
         return UnitRun(first, stop - first)
 
     def add(self, run: UnitRun) -> bool:
-        """Add units to a share that is held."""
+        """Add units to the share; return False unless the share is held."""
         if not self._is_held:
             return False
         self._left.append(run)
@@ -131,5 +131,5 @@ class SimShare:
 
 
 def _without(run: UnitRun, units: int) -> UnitRun:
-    """Return a run without its first units."""
+    """Return a run without its first ``units`` units."""
     return UnitRun(run.start + units, run.units - units)

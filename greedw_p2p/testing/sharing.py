@@ -1,8 +1,9 @@
-"""Sharing of what all simulated nodes compute alike: views, plans, speeds that cannot be, audits.
+"""Memoization of what all simulated nodes compute identically, such as views and plans.
 
-All are pure functions of values that the nodes of one simulation share, since messages are handed
-over as they are. On real machines each node computes them for itself, at the same time; here one
-after the other would, for nothing. A run with and without it leaves the same trace.
+The memoized functions are pure, and the nodes of one simulation pass them the same objects, because
+messages are delivered without serialization. Real nodes compute the results in parallel, whereas
+simulated nodes would repeat the work one after another. A run has the same trace with and without
+memoization.
 """
 
 from collections import OrderedDict
@@ -33,19 +34,20 @@ ResultT = TypeVar("ResultT")
 def shared(
     function: Callable[P, ResultT], made_anew: tuple[type, ...] = (Traffic,)
 ) -> Callable[P, ResultT]:
-    """Return a function that computes once for the very same arguments, which never change.
+    """Memoize a function by the identity of its arguments, which must be immutable.
 
-    Those of the types ``made_anew`` are the same where they are equal: each node makes its own.
+    Arguments of the types in ``made_anew`` are compared by equality instead, because each node
+    creates its own instances.
     """
     known: OrderedDict[tuple[object, ...], tuple[Any, ResultT]] = OrderedDict()
 
     def call(*args: P.args, **kwargs: P.kwargs) -> ResultT:
-        assert not kwargs, "arguments are told apart by their places"
+        assert not kwargs, "the cache key supports only positional arguments"
         named = zip(args, map(id, args), strict=True)
         key = tuple(arg if isinstance(arg, made_anew) else number for arg, number in named)
         found = known.get(key)
         if found is None:
-            # The arguments are kept as well: as long as they live, nothing else has their ids.
+            # Keep the arguments alive, so that no other object can reuse their ids.
             found = known[key] = (args, function(*args, **kwargs))
             if len(known) > KEPT:
                 known.popitem(last=False)
@@ -56,7 +58,7 @@ def shared(
 
 @contextmanager
 def shared_plans() -> Generator[None]:
-    """Share views and plans between the nodes of simulations while it is entered."""
+    """Share computed views and plans among all simulated nodes within this context."""
     plan = shared(plan_attempt)
     with ExitStack() as stack:
         stack.enter_context(replaced(ledger, "next_view", shared(next_view))())
@@ -66,7 +68,7 @@ def shared_plans() -> Generator[None]:
         stack.enter_context(replaced(changes, "implausible", shared(implausible))())
         stack.enter_context(replaced(changes, "shares_of", shared(changes.shares_of))())
         stack.enter_context(replaced(division, "foreseen", shared(foreseen))())
-        # Of a status, which tests ask for hundreds of times in a second.
+        # Plans for status reports, which tests request hundreds of times per second.
         shown = shared(make_plan, (tuple, int, str, NoneType))
         stack.enter_context(replaced(report, "make_plan", shown)())
         yield

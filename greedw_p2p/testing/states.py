@@ -1,4 +1,4 @@
-"""The states at a simulated host: in its jobs' memory, in checkpoints, and brought here."""
+"""The model states on a simulated host: in job memory, in checkpoints, or fetched."""
 
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.testing.disk import Disk
@@ -6,44 +6,46 @@ from greedw_p2p.testing.worker import SimWorker
 
 
 class SimStates:
-    """Says which states a host has, and which of them others can fetch."""
+    """Tracks which states a host has, and which of them other hosts can fetch."""
 
     def __init__(self, name: str, workers: dict[JobId, SimWorker], disk: Disk) -> None:
         self._name = name
         self._workers = workers
         self._disk = disk
         self._loose: set[StateDigest] = set()
-        """Those in memory that belong to no worker: last states of jobs that have ended."""
+        """States in memory that belong to no worker, such as the final states of finished jobs."""
 
     def forget(self) -> None:
-        """The process has ended."""
+        """Discard the states in memory, because the process has exited."""
         self._loose.clear()
 
     def brought(self, state: StateDigest) -> None:
-        """Take the last state of a job that has no worker here."""
+        """Store the fetched final state of a job that has no worker on this host."""
         self._loose.add(state)
 
     def keep(self, state: StateDigest) -> None:
-        """Copy a state for others to fetch."""
+        """Copy a state so that other hosts can fetch it."""
         holding = [worker for worker in self._workers.values() if worker.digest == state]
         for worker in holding:
             worker.keep_state(state)
         if not holding and state:
-            assert self._disk.has_state(state), f"{self._name} keeps a state that it does not have"
+            assert self._disk.has_state(state), (
+                f"{self._name} is asked to keep a state that it does not have"
+            )
             self._loose.add(state)
 
     def read(self, state: StateDigest) -> bool:
-        """Copy a state for a checkpoint; False if it is not in memory."""
+        """Copy a state for a checkpoint; return False if it is not in memory."""
         holding = [worker for worker in self._workers.values() if worker.digest == state]
         for worker in holding:
             worker.read_state()
         return bool(holding) or state in self._loose
 
     def serves(self, job: JobId, state: StateDigest) -> bool:
-        """Tell whether others can fetch a state's bytes here."""
+        """Return whether other hosts can fetch a state from this host."""
         worker = self._workers.get(job)
         return state in self._loose or (worker is not None and worker.has_state(state))
 
     def has(self, job: JobId, state: StateDigest) -> bool:
-        """Tell whether a state's bytes are here, in memory or in a checkpoint."""
+        """Return whether this host has a state, in memory or in a checkpoint."""
         return self.serves(job, state) or self._disk.has_state(state)

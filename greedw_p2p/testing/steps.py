@@ -1,8 +1,8 @@
-"""Faults aimed at the named steps of the protocol.
+"""Targeted faults, which are injected at named steps of the protocol.
 
-Chance alone seldom strikes between two steps that follow each other at once. An aimed fault waits
-for a step, from a time on, and strikes just before it is done, just after, or in the middle of a
-multicast, when some receivers were sent the message and the others were not.
+A randomly timed fault rarely falls between two consecutive steps. A targeted fault waits for the
+first occurrence of its step after a given time. It is injected just before the step, just after it,
+or during a multicast, when only some of the receivers have been sent the message.
 """
 
 from collections import defaultdict
@@ -58,20 +58,22 @@ STEPS: Final = (
     "reborn",
 )
 STEALING_STEPS: Final = ("behind", "asked", "ceded", "taken")
-"""A node tells that it fell behind, another asks it for units, gets them, has them."""
+"""Work-stealing steps: a straggler sends its notice, a peer requests units, the straggler grants
+them, and the peer receives them."""
 
 ACTIONS: Final = ("crash", "isolate", "deafen", "pause", "crash another", "power")
 STRAND: Final = "strand"
-"""Cut off together with others, and then each of these restarts: a majority of what one of them has
-written, and nobody else has, may be in sight there, but no majority of what was chosen."""
+"""Action that partitions a group of hosts and then restarts each of them. The group may contain a
+majority of a config that only one of its hosts has written, but no majority of the chosen config.
+"""
 
 STRANDED_US: Final = 300_000
-"""How long those who are cut off together go on before they crash, and how long that takes."""
+"""Time from the partition to the crash of a stranded group, and from the crash to its restart."""
 
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """One planned fault that waits for a step; ``cut`` receivers of a multicast are spared."""
+    """A planned fault at a protocol step. In a multicast it follows ``cut`` receivers."""
 
     step: str
     from_us: int
@@ -83,7 +85,7 @@ class Aim:
     group: tuple[int, ...]
 
     def __str__(self) -> str:
-        """Tell it to people."""
+        """Return a human-readable description."""
         when = f"after {self.cut} receivers of" if self.cut else "after" if self.after else "at"
         whom = {
             "crash another": f" host-{self.other}",
@@ -91,12 +93,12 @@ class Aim:
             STRAND: f" with {', '.join(f'host-{number}' for number in self.group)}",
         }.get(self.action, "")
         lasting = "" if self.for_us >= NEVER_US else f" for {self.for_us / 1e6:.3f} s"
-        since = f"from {self.from_us / 1e6:.3f} s on"
-        return f"aimed {since}: {self.action}{whom}{lasting} {when} {self.step}"
+        since = f"after {self.from_us / 1e6:.3f} s"
+        return f"targeted fault {since}: {self.action}{whom}{lasting} {when} {self.step}"
 
 
 class AimedFaults(Strikes):
-    """Waits for the steps that faults are aimed at."""
+    """Watches the hosts' protocol steps, and injects the targeted faults."""
 
     def __init__(self, cluster: SimCluster, faults: Faults, aims: tuple[Aim, ...]) -> None:
         self._cluster = cluster
@@ -106,18 +108,18 @@ class AimedFaults(Strikes):
         for aim in aims:
             self._waiting[aim.step].append(aim)
         self._sent: tuple[m.ControlMessage | None, str, int] = (None, "", 0)
-        """Of the multicast under way: which message, from whom, how many receivers so far."""
+        """The current multicast: its message, its sender and the number of receivers so far."""
 
         self._admitted: set[object] = set()
         self.struck: list[Aim] = []
-        """The faults whose step has come."""
+        """The faults that have been injected."""
 
     def heal(self) -> None:
-        """Wait for nothing any more."""
+        """Cancel all pending faults."""
         self._waiting.clear()
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
-        """Strike before an effect is carried out; False if the host does not go on."""
+        """Inject faults before an effect is performed; return False if the host crashed."""
         if not self._waiting:
             return True
         if isinstance(effect, effects.Send):
@@ -133,7 +135,7 @@ class AimedFaults(Strikes):
         return named is None or self._at(host, named, 0, after=False)
 
     def after(self, host: SimHost, effect: effects.Effect) -> None:
-        """Strike after an effect was carried out."""
+        """Inject faults after an effect was performed."""
         if not self._waiting:
             return
         if isinstance(effect, effects.Send):
@@ -150,18 +152,18 @@ class AimedFaults(Strikes):
             self._look_for_admission(host, effect)
 
     def at_step(self, host: SimHost, step: str) -> bool:
-        """Strike at a step that is no effect; False if the host does not go on."""
+        """Inject faults at a step that is not an effect; return False if the host crashed."""
         return not self._waiting or self._at(host, step, 0, after=False)
 
     def _look_for_admission(self, host: SimHost, effect: effects.Committed) -> None:
-        """Strike when a life is seen as a member for the first time: by it, or by another one."""
+        """Trigger the ``admitted`` step on the first host that commits a member's admission."""
         for member in effect.entry.config.ids:
             if member not in self._admitted:
                 self._admitted.add(member)
                 self._at(host, "admitted", 0, after=False)
 
     def _receivers_before(self, host: SimHost, effect: effects.Send) -> int:
-        """Return how many have been sent this very message before."""
+        """Count a send, and return how many receivers were sent this message object before."""
         message, name, count = self._sent
         same = message is effect.message and name == host.name
         self._sent = (effect.message, host.name, count + 1 if same else 1)
@@ -204,5 +206,5 @@ class AimedFaults(Strikes):
 
 
 def _is_change(effect: effects.Effect) -> bool:
-    """Tell whether an effect writes a change of the members that is not chosen yet."""
+    """Return whether an effect persists a membership change that is not chosen yet."""
     return isinstance(effect, effects.Persist) and effect.durable.accepted is not None

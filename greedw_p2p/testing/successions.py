@@ -1,12 +1,15 @@
-"""What the oracle checks of recovery: at most one successor of a lineage, and none too early.
+"""The oracle's checks of recovery: a lineage has at most one successor, and none too early.
 
-A set of nodes qualifies to choose a successor when, of every config that may be the newest, the
-members that they prove dead are a quorum. That is the newest one that was chosen, which the oracle
-knows, be it known to any of them or not: who proposes has found it with those who promised, and
-only some of these need to vote. And it is every later one that they had accepted when they
-promised, by the simulated disks; not by what nodes report. What a member that lives accepts after
-its promise cannot be chosen any more: a quorum would have to hold one of the lives that are proven
-dead.
+A set of nodes qualifies to choose a successor if the members that they prove dead are a quorum of
+every config that may be the newest. These configs are:
+
+- The newest chosen config. The oracle uses it even if none of the voters knows it, because the
+  proposer learned it from the promises, and only some of the promising nodes need to vote.
+- Every later config that the nodes had accepted when they promised. The oracle reads these from the
+  simulated disks, not from the nodes' messages.
+
+A config that a running member accepts after its promise can never be chosen, because any quorum
+would include an incarnation that is proven dead.
 """
 
 from collections.abc import Callable
@@ -32,7 +35,7 @@ from greedw_p2p.wire import messages as m
 
 @dataclass(frozen=True, slots=True)
 class _Testimony:
-    """What a node's disk said when it promised, and in which life it was."""
+    """A node's incarnation and its accepted config on disk, at the time of its promise."""
 
     life: MemberId
     accepted: tuple[EntryIndex, Config] | None
@@ -40,7 +43,7 @@ class _Testimony:
 
 @dataclass(slots=True)
 class _Recovery:
-    """The choice of one lineage's successor."""
+    """The Paxos instance that chooses one lineage's successor."""
 
     values: dict[Ballot, Succession] = field(default_factory=dict[Ballot, Succession])
     promised: dict[NodeId, Ballot] = field(default_factory=dict[NodeId, Ballot])
@@ -54,7 +57,7 @@ class _Recovery:
 
 
 class Successions:
-    """Watches the votes on successors."""
+    """Checks the votes on successor lineages."""
 
     def __init__(
         self,
@@ -73,14 +76,15 @@ class Successions:
         self.count = 0
 
     def has_successor(self, lineage: LineageId) -> bool:
-        """Tell whether a lineage is over: one that an operator gave up may live on elsewhere."""
+        """Return whether a lineage has ended. After a forced recovery it may still continue."""
         recovery = self._recoveries.get(lineage)
         return recovery is not None and recovery.chosen is not None and not recovery.chosen.forced
 
     def can_be_found(self, lineage: LineageId, up: list[SimHost]) -> bool:
-        """Tell whether those who are up follow a lineage, or can find out that it was chosen.
+        """Return whether the running hosts follow a lineage, or can learn that it was chosen.
 
-        They can where they may qualify to choose again: then one of them remembers its vote.
+        They can learn it if they can qualify to choose a successor again, because then one of them
+        has its vote on disk.
         """
         disks = [(host, durable) for host in up if (durable := host.disk.durable) is not None]
         if any(durable.lineage == lineage for _, durable in disks):
@@ -96,12 +100,12 @@ class Successions:
         )
 
     def promise(self, host: SimHost, chain: Chain, promise: m.RecoveryPromise) -> None:
-        """Check that a promise was synced before it is given, and what it offers."""
+        """Check that a promise was synced before it was sent, and that its content is valid."""
         durable = host.disk.durable
         self._demand(
             durable is not None
             and durable.promised is not None
-            # A higher one may have been promised since; the disk has the newest.
+            # The disk has the latest promise, which may be for a higher ballot.
             and durable.promised >= promise.ballot,
             f"{host.name} promised a recovery ballot that is not on its disk",
         )
@@ -116,22 +120,26 @@ class Successions:
         recovery.testimonies.setdefault((promise.ballot, host.member.id), _testimony(host, durable))
         self._demand(
             promise.durable.succession == durable.succession,
-            f"{host.name} does not tell the successor that it has voted for",
+            f"{host.name} misreports the successor that it voted for",
         )
         base = promise.base
         if base is not None:
             self._check_base(host, base.entry, base.lineage)
 
     def accept(self, host: SimHost, chain: Chain, accept: m.RecoveryAccept) -> None:
-        """Check that a ballot has one value, which goes on from a chosen entry."""
+        """Check that a ballot has only one value, which continues from a chosen entry."""
         recovery = self._recovery(chain.lineage)
         value = accept.value
         known = recovery.values.setdefault(accept.ballot, value)
-        self._demand(known == value, f"two successors in one recovery ballot of {host.name}")
+        self._demand(
+            known == value, f"two different successors in one recovery ballot of {host.name}"
+        )
         first = value.genesis.entry
-        self._demand(value.old == chain.lineage, f"{host.name} recovers another lineage")
+        self._demand(
+            value.old == chain.lineage, f"{host.name} proposes a successor for the wrong lineage"
+        )
         if not first.previous:
-            self._demand(first.job is None, f"{host.name} recovers a job from nothing")
+            self._demand(first.job is None, f"{host.name} recovers a job without a previous entry")
             return
         origin = self._origin_of(first)
         self._demand(origin is not None, f"{host.name} recovers from an entry that was not chosen")
@@ -141,19 +149,19 @@ class Successions:
         self._demand(
             first.job == before.job
             and (state == origin.states[first.previous] or not (state or running(before))),
-            f"{host.name} recovers with another state than that after entry {before.index}",
+            f"{host.name} recovers with a wrong state after entry {before.index}",
         )
 
     def ack(self, host: SimHost, chain: Chain, ack: m.RecoveryAck) -> None:
-        """Count a vote on a successor; it is chosen when those who voted qualify."""
+        """Check and count a vote. The successor is chosen once its voters qualify."""
         recovery = self._recovery(chain.lineage)
         value = recovery.values.get(ack.ballot)
-        self._demand(value is not None, f"{host.name} votes for a successor that nobody proposed")
+        self._demand(value is not None, f"{host.name} votes for a successor that no node proposed")
         assert value is not None, "checked above"
         before = recovery.promised.get(host.node_id)
         self._demand(
             before is None or ack.ballot >= before,
-            f"{host.name} votes for a successor against its promise",
+            f"{host.name} votes for a successor in violation of its promise",
         )
         recovery.promised[host.node_id] = ack.ballot
         durable = host.disk.durable
@@ -170,11 +178,11 @@ class Successions:
             self._choose(chain, value)
 
     def announced(self, host: SimHost, chain: Chain, message: m.NewLineage) -> None:
-        """Check that a lineage is said to have ended only when it has."""
+        """Check that a node announces a new lineage only after it was chosen."""
         self._check_begun(host, message.new)
 
     def persisted(self, host: SimHost, durable: Durable) -> None:
-        """Check that a node goes over to a lineage only once that was chosen."""
+        """Check that a node switches to a lineage only after it was chosen."""
         value = None if durable.succession is None else durable.succession.value
         if value is not None and value.forced:
             self._forced.add(value.new)
@@ -185,7 +193,7 @@ class Successions:
         chain = self._chains.get(lineage)
         self._demand(
             chain is not None and bool(chain.chosen),
-            f"{host.name} goes over to lineage {short(lineage)}, which was not chosen",
+            f"{host.name} switches to lineage {short(lineage)}, which was not chosen",
         )
 
     def _choose(self, chain: Chain, value: Succession) -> None:
@@ -200,29 +208,30 @@ class Successions:
         recovery.chosen = value
         entry = value.genesis.entry
         successor = self._chains.setdefault(value.new, Chain(value.new))
-        self._demand(not successor.chosen, f"lineage {short(value.new)} has begun twice")
+        self._demand(not successor.chosen, f"lineage {short(value.new)} was started twice")
         origin = self._origin_of(entry)
-        # The state of a job that has ended is not handed on, but who has it goes on showing it.
+        # A finished job's state is not transferred, but nodes that hold it keep reporting it.
         state = NO_STATE if origin is None else origin.states[entry.previous]
         successor.begin(entry, self._id_of(entry), state)
         self.newest = value.new
         self.count += 1
 
     def _origin_of(self, first: Entry) -> Chain | None:
-        """Return the lineage whose state is gone on from: an older one if nobody has a newer."""
+        """Return the lineage that an entry continues; an older one if no newer state survived."""
         index = EntryIndex(first.index - 1)
         found = (c for c in self._chains.values() if c.chosen.get(index) == first.previous)
         return next(found, None)
 
     def _check_old_quorum(self, chain: Chain) -> None:
-        """Check that no quorum of the lineage's newest config lives with its memory."""
+        """Check that no quorum of the lineage's newest config is still running."""
         config = chain.config_after(chain.newest)
         if config is None:
             return
         living = [host.member.id for host in self._hosts if host.is_up]
         self._demand(
             not config.is_quorum(living),
-            f"lineage {short(chain.lineage)} got a successor while a quorum of it lives",
+            f"lineage {short(chain.lineage)} got a successor while a quorum of its members is "
+            "running",
         )
 
     def _check_base(self, host: SimHost, entry: Entry, lineage: LineageId) -> None:
@@ -244,15 +253,15 @@ def _testimony(host: SimHost, durable: Durable) -> _Testimony:
 
 
 def _needed(chain: Chain, found: list[_Testimony]) -> list[Config]:
-    """Return the configs that may be the newest, by what was chosen and what they accepted."""
+    """Return the configs that may be the newest: the last chosen and later accepted ones."""
     newest = chain.config_after(chain.newest)
-    assert newest is not None, "a lineage has a first entry"
+    assert newest is not None, "a lineage has a genesis entry"
     accepted = [testimony.accepted for testimony in found if testimony.accepted is not None]
     return [newest, *(config for index, config in accepted if index > chain.newest)]
 
 
 def _qualifies(chain: Chain, found: list[_Testimony]) -> bool:
-    """Tell whether voters may choose, by the rule of the agreement."""
+    """Return whether the voters prove a quorum of every possibly newest config dead."""
     lives = {testimony.life.node: testimony.life.incarnation for testimony in found}
     return all(
         config.is_quorum([m for m in config.ids if lives.get(m.node, 0) > m.incarnation])

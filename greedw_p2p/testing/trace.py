@@ -1,4 +1,4 @@
-"""The trace of a simulation: one digest of all that its hosts did, in order."""
+"""The trace of a simulation: one digest of all effects of all hosts, in order."""
 
 import hashlib
 from typing import Final
@@ -15,15 +15,15 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Trace:
-    """Takes in every effect with its time and host. Equal runs have equal digests."""
+    """Running hash of every effect with its time and host. Equal runs have equal digests."""
 
     def __init__(self) -> None:
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
         self._told: tuple[ControlMessage | None, bytes] = (None, b"")
-        """The newest message, and what the trace has of it: many are sent to one after another."""
+        """The latest message and its encoding, cached because multicasts send it repeatedly."""
 
     def add(self, now_us: int, node: NodeId, effect: effects.Effect) -> None:
-        """Take in an effect."""
+        """Add an effect to the digest."""
         if isinstance(effect, effects.Send):
             if self._told[0] is not effect.message:
                 self._told = effect.message, _message_in_short(effect.message)
@@ -34,12 +34,12 @@ class Trace:
         self._hash.update(b"%d %s %s %s" % (now_us, node.encode(), kind.encode(), told))
 
     def hexdigest(self) -> str:
-        """Return the digest of all so far."""
+        """Return the digest of all effects so far."""
         return self._hash.hexdigest()
 
 
-# Entries, views and plans go in by their digests, which each of them computes only once: there are
-# hundreds of kilobytes of them for every round of a large cluster.
+# Entries, views and plans are represented by their cached digests, because they amount to hundreds
+# of kilobytes per round in a large cluster.
 
 
 def _in_short(effect: effects.Effect) -> bytes:

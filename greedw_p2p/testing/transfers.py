@@ -1,4 +1,4 @@
-"""Bytes on their way between simulated hosts: results, states and data."""
+"""Transfers of results, states and job data between simulated hosts."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,14 +15,14 @@ CHANNEL = "content"
 
 @dataclass(frozen=True, slots=True)
 class _Transfer:
-    """One order under way; a later one of the same kind at the same host replaces it."""
+    """A transfer in progress. A later request of the same kind on that host replaces it."""
 
     order: Order
     holder: SimHost
 
 
 class Transfers:
-    """Carries results and states over the connections between hosts, at the links' rates."""
+    """Transfers content over the connections between hosts, at the links' bandwidth."""
 
     def __init__(self, network: SimNetwork, *, result_bytes: int, state_bytes: int) -> None:
         self._network = network
@@ -31,7 +31,7 @@ class Transfers:
         self._under_way: dict[tuple[NodeId, type[Order]], _Transfer] = {}
 
     def fetch(self, host: SimHost, holder: SimHost, order: effects.FetchResult) -> None:
-        """Bring a result's bytes over the control connection, if they are there."""
+        """Fetch a result from ``holder``, or fail if it does not have the result."""
 
         def serve() -> Callable[[], None] | None:
             values = holder.serve(order.digest)
@@ -40,7 +40,7 @@ class Transfers:
         self._begin(host, holder, order, serve, self._result_bytes)
 
     def install(self, host: SimHost, holder: SimHost, order: effects.InstallState) -> None:
-        """Bring a state's bytes."""
+        """Fetch a state from ``holder``, or fail if it does not serve the state."""
         began_us = self._network.agenda.now_us
 
         def serve() -> Callable[[], None] | None:
@@ -52,20 +52,20 @@ class Transfers:
         self._begin(host, holder, order, serve, self._state_bytes)
 
     def fetch_data(self, host: SimHost, holder: SimHost, order: effects.FetchData) -> None:
-        """Bring a job's data."""
+        """Fetch a job's data from ``holder``, or fail if it does not have the data."""
         self._begin(host, holder, order, lambda: holder.data.served(host.data.fetched), DATA_BYTES)
 
     def forget(self, host: SimHost) -> None:
-        """Drop what a host waited for: it has ended, or its order is void."""
+        """Cancel all transfers to a host, without notifying it."""
         for key in [key for key in self._under_way if key[0] == host.node_id]:
             del self._under_way[key]
 
     def replace(self, host: SimHost, kind: type[Order]) -> None:
-        """Drop an order of a host for a later one."""
+        """Cancel a host's transfer of one kind, because a later request replaces it."""
         self._under_way.pop((host.node_id, kind), None)
 
     def given_up(self, near: SimHost, far: SimHost, reason: str) -> None:
-        """Fail what was coming from ``far``."""
+        """Fail all transfers from ``far`` to ``near``."""
         for kind in (effects.FetchResult, effects.InstallState, effects.FetchData):
             transfer = self._under_way.get((near.node_id, kind))
             if transfer is not None and transfer.holder is far:
@@ -107,7 +107,7 @@ class Transfers:
 
 
 def fail(host: SimHost, order: Order, reason: str) -> None:
-    """Tell a host that what it ordered does not come."""
+    """Notify a host that a requested transfer failed."""
     if isinstance(order, effects.InstallState):
         host.not_installed(order, reason)
     elif isinstance(order, effects.FetchData):

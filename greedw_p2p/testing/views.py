@@ -1,4 +1,4 @@
-"""Views of made-up networks, by the rates of their nodes and links."""
+"""Builders of views for synthetic networks, from the bandwidths of their nodes and links."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -11,21 +11,21 @@ from greedw_p2p.plan.choice import decide
 from greedw_p2p.view import Traffic, View
 
 NBYTES: Final = 6_650_000
-"""A middling gradient."""
+"""Size of a medium gradient, in bytes."""
 
 
 def node_id(number: int) -> NodeId:
-    """Return the id of the node with a number; ids sort as numbers do."""
+    """Return the node id for an index. The ids sort in the order of the indices."""
     return NodeId(f"{number:032x}")
 
 
 def code_of_mbit(mbit: float) -> int:
-    """Return the code of a cost, by the rate in Mbit/s."""
+    """Return the link cost code for a bandwidth in Mbit/s."""
     return code_of_cost(round(MIB * 8000 / mbit))
 
 
 def own_word(number: int, up: float, down: float, source: Source = Source.TRAFFIC) -> LinkCell:
-    """Return what a node says of itself: rates of all that it sends and receives, in Mbit/s."""
+    """Return a node's report of its own total uplink and downlink bandwidth, in Mbit/s."""
     node = node_id(number)
     costs = code_of_mbit(down), code_of_mbit(up)
     return LinkCell(node, node, Incarnation(1), 1, CODE_UNKNOWN, *costs, source, source)
@@ -34,7 +34,10 @@ def own_word(number: int, up: float, down: float, source: Source = Source.TRAFFI
 def pair_cell(
     writer: int, peer: int, mbit: float, *, latency: int = 100, source: Source = Source.PROBE
 ) -> LinkCell:
-    """Return what a node measured of the link from a peer: Mbit/s, and microseconds one way."""
+    """Return a node's measurement of the link from a peer.
+
+    ``mbit`` is the bandwidth in Mbit/s, and ``latency`` the one-way latency in microseconds.
+    """
     ids = node_id(writer), node_id(peer)
     code = code_of_latency(latency)
     return LinkCell(*ids, Incarnation(1), 1, code, code_of_mbit(mbit), source=source)
@@ -47,10 +50,10 @@ def view_of(
     traffic: Traffic = Traffic(NBYTES),  # noqa: B008 - frozen
     words: bool = True,
 ) -> View:
-    """Return the view of nodes with these rates up and down, in Mbit/s, and its plan.
+    """Return a planned view of nodes with the given (uplink, downlink) bandwidths in Mbit/s.
 
-    ``pairs`` are rates of pairs (sender, receiver) that are slow by themselves; of all others both
-    ends are the limit. Without ``words`` no node has said what all its links carry together.
+    ``pairs`` gives the bandwidth of slow (sender, receiver) pairs. All other pairs are limited only
+    by their two ends. If ``words`` is false, no node has reported the total bandwidth of its links.
     """
     count = len(rates)
     slow = pairs or {}

@@ -1,4 +1,4 @@
-"""What a simulated host asks of the cluster around it."""
+"""The interface through which a simulated host uses its cluster."""
 
 from typing import TYPE_CHECKING, Protocol
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Wires(Protocol):
-    """What a host asks of the cluster around it."""
+    """Cluster services for a host: the network, the oracle and the fault hooks."""
 
     def send_control(self, host: "SimHost", effect: effects.Send) -> None:
         """Send a message on the control connection to a member."""
@@ -25,15 +25,15 @@ class Wires(Protocol):
         ...
 
     def tell(self, host: "SimHost", to: MemberId, message: StealingMessage) -> None:
-        """Send a message about a round's units on the control connection to a member."""
+        """Send a work-stealing message on the control connection to a member."""
         ...
 
     def trained_alone(self, host: "SimHost", effect: StretchEnded) -> None:
-        """Show what a host has trained alone to the oracle."""
+        """Report a host's finished solo segment to the oracle."""
         ...
 
     def refused(self, host: "SimHost", reason: str) -> None:
-        """Show a sum that a host has refused to the oracle."""
+        """Report to the oracle that a host rejected a partial sum."""
         ...
 
     def dial(self, host: "SimHost", effect: effects.Dial) -> None:
@@ -41,69 +41,69 @@ class Wires(Protocol):
         ...
 
     def give_up_on(self, host: "SimHost", effect: effects.GiveUpOn) -> None:
-        """End what is expected of a life of another host."""
+        """Abort a host's transfers with one incarnation of a peer."""
         ...
 
     def coming_to(self, host: "SimHost") -> set[NodeId]:
-        """Return the hosts whose bytes are coming in right now."""
+        """Return the hosts from which this host is currently receiving bulk data."""
         ...
 
     def fetch(self, host: "SimHost", effect: effects.FetchResult) -> None:
-        """Bring a result's bytes from the host that has them."""
+        """Fetch a result from its holder."""
         ...
 
     def fetch_data(self, host: "SimHost", effect: effects.FetchData) -> None:
-        """Bring a job's data from the host that is asked for it."""
+        """Fetch a job's data from its holder."""
         ...
 
     def install(self, host: "SimHost", effect: effects.InstallState) -> None:
-        """Bring a state's bytes from the host that has them."""
+        """Fetch a state from its holder."""
         ...
 
     def allowed_percent_of(self, node: NodeId) -> int:
-        """Return how much of its speed a host lets the work use."""
+        """Return a host's CPU limit, in percent."""
         ...
 
     def unit_us_of(self, node: NodeId) -> int:
-        """Return how long a host computes at a sample, for the report that rides up from it."""
+        """Return a host's compute time per sample in microseconds, for its round report."""
         ...
 
     def fault_at(self, node: NodeId) -> str:
-        """Return the fault of a host's newest share, for the report that rides up from it."""
+        """Return the program error of a host's latest share, for its round report."""
         ...
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
-        """Tell whether a round's gradients are finite where a host computes them."""
+        """Return whether a host computes finite gradients in a round."""
         ...
 
     def ended(self, host: "SimHost") -> None:
-        """Close the connections of a host that has stopped, after what was sent on them."""
+        """Close a stopped host's connections, after the messages in flight are delivered."""
         ...
 
     def reborn(self, host: "SimHost") -> None:
-        """Begin the next life of a host that gave up its votes."""
+        """Restart a host that stopped in order to start a new incarnation."""
         ...
 
     def at_step(self, host: "SimHost", step: str) -> bool:
-        """Let a fault strike at a step that is no effect; False if the host does not go on."""
+        """Run the fault hook at a non-effect step; return False if the host crashed."""
         ...
 
     def saved(self, host: "SimHost", index: EntryIndex) -> None:
-        """Tell that a checkpoint is on a host's disk."""
+        """Report to the oracle that a host has written a checkpoint."""
         ...
 
     def before(self, host: "SimHost", effect: effects.Effect) -> bool:
-        """Let a fault strike before an effect; False if the host does not go on."""
+        """Run the fault hook before an effect; return False if the host crashed."""
         ...
 
     def own_message(self, host: "SimHost", effect: "OwnSend") -> None:
-        """Show a message of a node to itself to the oracle."""
+        """Report a message that a node sent to itself to the oracle."""
         ...
 
     def summed(self, host: "SimHost", attempt: SimAttempt) -> None:
-        """Show a host's own sums to the oracle."""
+        """Report a host's partial sum to the oracle."""
         ...
 
     def observe(self, host: "SimHost", effect: effects.Effect, lineage: LineageId) -> None:
-        """Show an effect that was carried out to the oracle and the trace."""
+        """Pass a performed effect to the oracle and the trace."""
         ...

@@ -1,4 +1,4 @@
-"""A job at a simulated host: the real machine of its work, over a simulated process and memory."""
+"""A job on a simulated host: the real executor with a simulated worker process and memory."""
 
 from collections import deque
 from typing import Final, Protocol
@@ -18,39 +18,40 @@ from greedw_p2p.work.job_work import JobWork, WorkerState
 from greedw_p2p.work.requests import BeginEarly
 
 RESULTS_MIN: Final = 3
-"""Regions for results: the one that comes in, the accepted one, and the newest committed one."""
+"""Minimum number of result regions: for the incoming, the accepted and the newest committed result.
+"""
 
 STATES_KEPT: Final = 2
 COPY_US: Final = 200
 COPY_UNITS: Final = 5
-"""How long it takes to copy a state: at least that, and as long as so many samples, for a slow
-machine copies slowly as well."""
+"""Copying a state takes as long as computing this many samples, because a slow machine also copies
+slowly. It takes at least ``COPY_US``."""
 
 CROWDED_EVERY: Final = 8
-"""One of so many rounds is not begun early, for others want the host's cores."""
+"""One in this many speculative rounds is declined, to simulate contention for the host's cores."""
 
 
 class WorkerHost(ProcessHost, Protocol):
-    """What a job needs of its host."""
+    """The host interface that a job uses."""
 
     program: SimProgram
     failed_jobs: set[JobId]
 
     def later(self, delay_us: int, event: events.Event) -> None:
-        """Hand its node an event of its own making."""
+        """Deliver a local event to the host's node after a delay."""
         ...
 
     def fetch(self, order: effects.FetchResult) -> None:
-        """Have a result's bytes brought."""
+        """Start fetching a result."""
         ...
 
     def at_step(self, step: str) -> bool:
-        """Let a fault strike; False if the host does not go on."""
+        """Run the fault hook at a step; return False if the host crashed."""
         ...
 
 
 class SimWorker:
-    """One job's memory, its worker, and the machine that says what both are used for."""
+    """One job's memory and worker process, and the executor that controls both."""
 
     def __init__(
         self, host: WorkerHost, bulk: SimBulk, spec: JobSpec, state: StateDigest, results: int
@@ -59,7 +60,7 @@ class SimWorker:
         self.work: Final = JobWork(spec.id, host.node_id, host.program.revivals_max)
         self.memory: Final = SimMemory.of(state, max(results, RESULTS_MIN))
         self.kept: deque[StateDigest] = deque(maxlen=STATES_KEPT)
-        """Copies of states that others fetch."""
+        """States that were copied for other hosts to fetch."""
 
         self._host = host
         self._bulk = bulk
@@ -73,32 +74,32 @@ class SimWorker:
         self._installing: tuple[effects.InstallState, int] | None = None
         self._is_gone = False
 
-    # -- how it is ------------------------------------------------------------------------------
+    # -- status --------------------------------------------------------------------------------
 
     @property
     def lives(self) -> bool:
-        """Tell whether its process does what it is asked, or is the first one and still to come."""
+        """Whether the process is responsive, or the first process has yet to start."""
         process, is_silent = self._process, self.work.worker is WorkerState.SILENT
         return process is None or (process.lives and not process.is_stopped and not is_silent)
 
     @property
     def hangs(self) -> bool:
-        """Tell whether its process will never go on, and was not ended for that yet."""
+        """Whether the process hangs permanently and has not been killed yet."""
         return self._process is not None and self._process.lives and self._process.hangs
 
     @property
     def is_awaited(self) -> bool:
-        """Tell whether it hangs, and nobody has seen that yet."""
+        """Whether the process hangs and the executor has not detected that yet."""
         return self.hangs and self.work.worker is not WorkerState.SILENT
 
     @property
     def is_coming(self) -> bool:
-        """Tell whether the job is still to be loaded."""
+        """Whether the job is still loading."""
         return self._process is None
 
     @property
     def current(self) -> StateDigest:
-        """The committed state, also while it is still computed."""
+        """The committed state, even while the worker is still computing it."""
         state, due = self.memory.states[self.work.copy], self.work.due_region
         if due is None:
             return state.value
@@ -107,21 +108,21 @@ class SimWorker:
 
     @property
     def digest(self) -> StateDigest:
-        """What the bytes of the committed state come to."""
+        """The digest of the committed state's bytes, which reflects any corruption."""
         state = self.memory.states[self.work.copy]
         return SimState(self.current, state.is_spoiled).digest
 
     @property
     def is_spoiled(self) -> bool:
-        """Tell whether a bit of the committed state has flipped."""
+        """Whether the committed state has a flipped bit."""
         return self.memory.states[self.work.copy].is_spoiled
 
     def has_state(self, state: StateDigest) -> bool:
-        """Tell whether the bytes of a state can be had here."""
+        """Return whether this job can serve a state."""
         return state in (self.digest, *self.kept)
 
     def result(self, digest: bytes) -> Sums | None:
-        """Return a result that is still here; None if its bytes are others."""
+        """Return the result with a digest, or None if it is missing or was overwritten."""
         region = self.work.region_of(digest)
         values = None if region is None else self._values(region)
         return values if values is not None and digest_of(values) == digest else None
@@ -137,17 +138,17 @@ class SimWorker:
     def _is_lost_for_good(self) -> bool:
         return self._lost > self._host.program.revivals_max
 
-    # -- its life -------------------------------------------------------------------------------
+    # -- process lifecycle ---------------------------------------------------------------------
 
     def open(self) -> None:
-        """Let its first process have the job."""
+        """Start the first process, and report the job as loaded."""
         copy = self.work.copy
         self._begin_process(copy)
         self.tell(work.Opened(self.spec, len(self.memory.results), copy, begins_early=True))
         self.tell(work.Loaded(self._first_state))
 
     def lose(self, reason: str, back_us: int) -> None:
-        """End its process; another one is there after a while."""
+        """Kill the process; its replacement starts after ``back_us`` microseconds."""
         if self._process is not None and self._process.lives:
             self._process.lives = False
             self._back_us = back_us
@@ -155,23 +156,23 @@ class SimWorker:
             self.tell(work.WorkerGone(reason))
 
     def fail(self, reason: str) -> None:
-        """End its process for good."""
+        """Kill the process permanently."""
         if self._process is None:
             self.open()
-        assert self._process is not None, "it was opened"
+        assert self._process is not None, "the process was started above"
         self._process.lives = False
         self._killed_for = reason
         self.tell(work.WorkerGone(reason, for_good=True))
 
     def freeze(self, for_us: int) -> None:
-        """Stop its process for a while, and nothing else on the host."""
+        """Suspend only the worker process, for ``for_us`` microseconds."""
         process = self._process
         if process is not None and process.lives:
             process.stop()
             self._host.when_running(for_us, process.resume)
 
     def end(self) -> None:
-        """Forget it: the job is unloaded, or the host's own process has ended."""
+        """Shut down, because the job was unloaded or the host's process has exited."""
         self._is_gone = True
         if self._process is not None:
             self._process.lives = False
@@ -182,9 +183,9 @@ class SimWorker:
         )
 
     def _start_again(self) -> None:
-        """Load the job in another process, which begins with the copy that is committed now."""
-        assert not self._killed_for, "a program that has raised is started again"
-        assert not self._is_lost_for_good, "a program that crashes is started again for ever"
+        """Load the job in a new process, which starts from the currently committed copy."""
+        assert not self._killed_for, "a worker was restarted after it failed permanently"
+        assert not self._is_lost_for_good, "a crashing worker was restarted beyond the limit"
         copy = self.work.copy
 
         def back() -> None:
@@ -194,47 +195,47 @@ class SimWorker:
 
         self._host.when_running(self._back_us, back)
 
-    # -- what others do with its memory -----------------------------------------------------------
+    # -- memory access by the host -------------------------------------------------------------
 
     def keep_state(self, state: StateDigest) -> None:
-        """Copy the committed state, for others to fetch."""
+        """Copy the committed state so that other hosts can fetch it."""
         assert self.digest == state, "only the committed state can be kept"
         if state not in self.kept:
             self.kept.append(state)
             self.read_state()
 
     def read_state(self) -> None:
-        """Read the committed copy for a while."""
+        """Simulate a read of the committed copy, and check that it is not overwritten."""
         copy = self.work.copy
         state = self.memory.states[copy]
         self.tell(work.ReadBegan(copy))
 
         def done() -> None:
             is_same = self.memory.states[copy] == state
-            assert self._is_gone or is_same, "a state was written over while somebody read it"
+            assert self._is_gone or is_same, "a state was overwritten while it was being read"
             self.tell(work.ReadEnded(copy))
 
         self._host.when_running(self._copy_us, done)
 
     def install_instead(self) -> None:
-        """Forget a state that is on its way into the memory: another one is to come."""
+        """Cancel the pending installation of a state, because another state replaces it."""
         self._installing = None
 
     def installed(self, order: effects.InstallState, elapsed_us: int) -> None:
-        """Take a state that came."""
+        """Start installing a fetched state."""
         self._installing = order, elapsed_us
         self.tell(work.StateBrought(order.state))
 
     def fetched(self, order: effects.FetchResult, values: Sums) -> None:
-        """Take a result that came."""
+        """Store a fetched result in its region, unless its request was replaced."""
         if self._fetching is not None and self._fetching.order is order:
             self.memory.results[self._fetching.region][:] = values
             self.tell(events.ResultFetched(order.index, order.digest))
 
-    # -- what its machine says --------------------------------------------------------------------
+    # -- executor events and effects -----------------------------------------------------------
 
     def tell(self, event: work.Event) -> None:
-        """Have the machine handle an event, when all that followed from those before it is done."""
+        """Pass an event to the executor, after all effects of earlier events are performed."""
         self._events.append(event)
         if len(self._events) > 1:
             return
@@ -274,7 +275,7 @@ class SimWorker:
                 self.lose(reason, self._back_us)
             case events.WorkerFailed(reason=reason):
                 is_due = reason == self._killed_for or self._is_lost_for_good
-                assert is_due, f"a job is given up: {reason}"
+                assert is_due, f"a job was abandoned without cause: {reason}"
                 host.failed_jobs.add(self.spec.id)
                 host.later(0, effect)
             case events.JobLoaded(spec=spec):
@@ -291,7 +292,7 @@ class SimWorker:
             case BeginEarly(ticket=ticket) if not ticket % CROWDED_EVERY:
                 self.tell(work.Crowded(ticket))
             case _:
-                assert self._process is not None, "what is asked is asked of a process"
+                assert self._process is not None, "a worker request requires a process"
                 self._process.ask(effect)
 
     def _wake(self) -> None:
@@ -311,7 +312,7 @@ class SimWorker:
         self._host.when_running(self._copy_us, written)
 
     def _tell_installed(self) -> None:
-        assert self._installing is not None, "it was brought here"
+        assert self._installing is not None, "a state is being installed"
         (order, elapsed_us), self._installing = self._installing, None
         if self._host.at_step("installed"):
             told = events.StateInstalled(self.spec.id, order.state, elapsed_us)
@@ -319,8 +320,9 @@ class SimWorker:
 
 
 def timed_us(spec: JobSpec, unit_us: int) -> int:
-    """Return what a round was found to take when a job was loaded, where one may train it alone.
+    """Return the round time measured when a job is loaded, if single-node mode is allowed.
 
-    Other jobs begin without speeds, as those do that are too small to be timed.
+    Other jobs return 0 and start without a measured throughput, like real jobs that are too small
+    to time.
     """
     return FIXED_US + spec.batch * unit_us if spec.trains_alone else 0

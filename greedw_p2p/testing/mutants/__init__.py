@@ -1,8 +1,8 @@
-"""Mutants: planted faults of the protocol, to see that the simulator finds such faults.
+"""Mutants: deliberate protocol bugs that test whether the simulator detects such bugs.
 
-Each is a patch that is in force inside a context manager, never a branch in the code itself. A
-mutant is killed when a run that would be clean is not. One that no seed of the budget kills means
-that the oracle, or the faults, do not look where that fault would show.
+Each mutant is a monkey patch that is active inside a context manager, never a branch in production
+code. A mutant is killed when it makes an otherwise passing run fail. A mutant that survives all
+seeds of the budget reveals a gap in the oracle or in the injected faults.
 """
 
 from greedw_p2p.testing.mutants.keeping import KEEPING
@@ -25,10 +25,10 @@ MUTANTS: tuple[Mutant, ...] = (
     *SUCCEEDING,
     *KEEPING,
 )
-"""All of them: voters, proposers, rounds, stealing, a job's work, its program, recovery,
-disks."""
+"""All mutants: acceptors, proposers, rounds, work stealing, the executor, programs, recovery and
+durability."""
 
 
 def mutant_named(name: str) -> Mutant | None:
-    """Return the mutant of that name."""
+    """Return the mutant with the given name, or None."""
     return next((mutant for mutant in MUTANTS if mutant.name == name), None)

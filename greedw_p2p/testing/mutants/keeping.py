@@ -1,4 +1,4 @@
-"""Planted faults of what must survive the process: checkpoints, and the number of its life."""
+"""Mutants of durable storage: checkpoints and the incarnation number."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -11,7 +11,7 @@ from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.mutants.mutant import Mutant, replaced
 
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001 - a planted fault changes what is inside
+# ruff: noqa: SLF001 - mutants patch private members
 
 
 def _never_syncs(disk: Disk, checkpoint: Checkpoint, keep: int) -> Iterator[str]:
@@ -29,7 +29,7 @@ def _never_syncs(disk: Disk, checkpoint: Checkpoint, keep: int) -> Iterator[str]
 
 
 def _renames_first(disk: Disk, checkpoint: Checkpoint, keep: int) -> Iterator[str]:
-    """Give the checkpoint its name, then sync its files."""
+    """Rename the checkpoint before syncing its files."""
     name = saving.name_of(checkpoint)
     yield "state"
     disk.write(f"{name}.new", STATE_FILE, checkpoint.state)
@@ -47,7 +47,7 @@ def _renames_first(disk: Disk, checkpoint: Checkpoint, keep: int) -> Iterator[st
 
 
 def _removes_first(disk: Disk, checkpoint: Checkpoint, keep: int) -> Iterator[str]:
-    """Make room by removing all older ones before the new one is written."""
+    """Remove all older checkpoints before writing the new one."""
     for name, _ in disk.checkpoints():
         disk.remove(name)
     disk.sync_names()
@@ -59,7 +59,7 @@ _next_life: Final = SimCluster._next_life
 
 
 def _begins_no_new_life(self: SimCluster, host: SimHost) -> None:
-    """Start a process again under the number of the life before."""
+    """Restart a process with its previous incarnation number."""
     host.disk.incarnation -= 1
     _next_life(self, host)
 
@@ -67,13 +67,13 @@ def _begins_no_new_life(self: SimCluster, host: SimHost) -> None:
 KEEPING: Final = (
     Mutant(
         "checkpoint-not-synced",
-        "a checkpoint gets its name although its files were never synced",
+        "a checkpoint is renamed into place, but its files are never synced",
         replaced(saving, "steps_of", _never_syncs),
         profiles=("power", "mixed"),
     ),
     Mutant(
         "checkpoint-renamed-before-sync",
-        "a checkpoint gets its name, and the older ones are removed, before its files are synced",
+        "a checkpoint is renamed into place and older ones are removed before its files are synced",
         replaced(saving, "steps_of", _renames_first),
         profiles=("power", "mixed"),
     ),
@@ -85,7 +85,7 @@ KEEPING: Final = (
     ),
     Mutant(
         "restart-in-the-same-life",
-        "a restarted process votes as the member that it was",
+        "a restarted process keeps its incarnation number and votes as the same member",
         replaced(SimCluster, "_next_life", _begins_no_new_life),
         profiles=("mixed", "power"),
     ),

@@ -1,4 +1,4 @@
-"""What a mutant is, and how its patch is put in and taken out."""
+"""The ``Mutant`` type, and helpers that apply and revert monkey patches."""
 
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -6,17 +6,17 @@ from dataclasses import dataclass
 from typing import Final
 
 SEEDS_BUDGET: Final = 300
-"""How many runs may pass until one of them shows a mutant."""
+"""Maximum number of runs in which a mutant must be killed."""
 
 Patch = Callable[[], AbstractContextManager[None]]
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One planted fault.
+    """One deliberate bug.
 
-    ``what`` says what the code does wrong. ``apply`` puts the fault in while it is entered.
-    ``profiles`` are those whose runs have what it takes to show it, in turn.
+    ``what`` describes the wrong behavior. ``apply`` returns a context manager in which the bug is
+    active. Runs cycle through ``profiles``, whose faults can expose the bug.
     """
 
     name: str
@@ -26,7 +26,7 @@ class Mutant:
 
 
 def replaced(owner: object, name: str, by: object) -> Patch:
-    """Return a patch that puts ``by`` in the place of an attribute of a class or a module."""
+    """Return a patch that replaces an attribute of a class or module with ``by``."""
 
     @contextmanager
     def patch() -> Generator[None]:
@@ -41,7 +41,7 @@ def replaced(owner: object, name: str, by: object) -> Patch:
 
 
 def together(*patches: Patch) -> Patch:
-    """Return a patch that puts several in: one fault may need more than one place."""
+    """Return a patch that applies several patches, for a bug that spans several places."""
 
     @contextmanager
     def patch() -> Generator[None]:

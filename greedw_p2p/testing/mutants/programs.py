@@ -1,4 +1,4 @@
-"""Planted faults of what becomes of a job whose program is at fault, or whose replicas differ."""
+"""Mutants of the handling of failing user programs and diverged replicas."""
 
 import math
 from typing import Final
@@ -14,7 +14,7 @@ from greedw_p2p.testing.mutants.mutant import Mutant, replaced
 from greedw_p2p.work.job_work import JobWork
 
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001 - a planted fault changes what is inside
+# ruff: noqa: SLF001 - mutants patch private members
 
 
 def _starts_again_what_raised(self: JobWork, reason: str, *, for_good: bool) -> None:
@@ -33,7 +33,7 @@ _lose_worker: Final = JobWork._lose_worker
 
 def _ends_the_job_at_once(self: Replicas, theirs: StateDigest | None) -> None:
     _drop(self, theirs)
-    assert self._dropped is not None, "it has just dropped its state"
+    assert self._dropped is not None, "the replica has just discarded its state"
     job, times, _ = self._dropped
     if times == 1:
         self._end_job(job, "its state differed")
@@ -54,25 +54,25 @@ _propose_result: Final = Leading._propose_result
 PROGRAMS: Final = (
     Mutant(
         "faulty-round-applied",
-        "a round in which a sample has raised is applied like any other",
+        "a round is applied although one of its samples raised an exception",
         replaced(Leading, "_propose_result", _applies_anything),
         profiles=("programs",),
     ),
     Mutant(
         "raised-and-started-again",
-        "a worker whose program has raised too often is started again",
+        "a worker is restarted after its program has raised too many exceptions",
         replaced(JobWork, "_lose_worker", _starts_again_what_raised),
         profiles=("programs",),
     ),
     Mutant(
         "crashes-for-ever",
-        "a worker that crashes over its program is started again however often it does",
+        "a worker whose program crashes is restarted without limit",
         replaced(JobWork, "_lose_worker", _counts_no_revivals),
         profiles=("programs",),
     ),
     Mutant(
         "given-up-at-once",
-        "a node gives a job up when its state has differed once",
+        "a node abandons a job after its first replica mismatch",
         replaced(Replicas, "drop", _ends_the_job_at_once),
         profiles=("bad-memory",),
     ),

@@ -1,4 +1,4 @@
-"""Planted faults of proposers: their ballots, the values they find, the votes they count."""
+"""Mutants of the Paxos proposer: ballots, value selection and vote counting."""
 
 from typing import Final
 
@@ -10,7 +10,7 @@ from greedw_p2p.log.proposer import BallotPhase, Promised, Proposer
 from greedw_p2p.testing.mutants.mutant import Mutant, replaced
 
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001 - a planted fault changes what is inside
+# ruff: noqa: SLF001 - mutants patch private members
 
 _on_promise: Final = Proposer.on_promise
 _value_found: Final = Proposer._value_found
@@ -57,7 +57,7 @@ def _needs_no_promises(self: Proposer, promised: Ballot | None) -> Ballot:
 
 
 def _uses_its_ballot_again(self: Proposer, _promised: Ballot | None) -> Ballot:
-    """Start the ballot after the highest that others have shown, used or not."""
+    """Start the ballot after the highest one seen from others, even if it was used before."""
     number = 0 if self._floor is None else self._floor.number
     ballot = Ballot(max(number + 1, 1), self._me)
     self.ballot, self.phase, self.value, self.holder = ballot, BallotPhase.PREPARING, None, self._me
@@ -89,48 +89,48 @@ def _is_content_with_one(self: Proposer, sender: MemberId, ballot: Ballot) -> bo
 PROPOSING: Final = (
     Mutant(
         "one-promise-is-enough",
-        "a proposer goes on after the first promise",
+        "a proposer ends phase 1 after the first promise",
         replaced(Proposer, "on_promise", _takes_one_promise),
     ),
     Mutant(
         "found-value-ignored",
-        "a proposer goes on with its own plan although something was accepted",
+        "a proposer proposes its own value although a promise reports an accepted one",
         replaced(Proposer, "_value_found", _finds_nothing),
     ),
     Mutant(
         "lowest-value-taken",
-        "of several accepted values the one of the lowest ballot is proposed again",
+        "a proposer adopts the accepted value with the lowest ballot instead of the highest",
         replaced(Proposer, "_value_found", _finds_the_lowest),
         profiles=("plots",),
     ),
     Mutant(
         "found-value-changed",
-        "a proposer that completes an entry names itself as the next leader",
+        "a proposer that adopts an accepted entry changes it to name itself as the next leader",
         replaced(Proposer, "_value_found", _names_itself_leader),
     ),
     Mutant(
         "no-promises-needed",
-        "a ballot above 0 is carried out without promises",
+        "a ballot above 0 skips phase 1",
         replaced(Proposer, "start_higher", _needs_no_promises),
     ),
     Mutant(
         "ballot-used-twice",
-        "a proposer starts a ballot again that it has used",
+        "a proposer reuses one of its ballots",
         replaced(Proposer, "start_higher", _uses_its_ballot_again),
     ),
     Mutant(
         "quorum-of-next-config",
-        "an entry is chosen by a quorum of the members after it",
+        "an entry is chosen by a quorum of the config after it instead of the config before it",
         replaced(Proposer, "on_ack", _counts_the_next_config),
     ),
     Mutant(
         "quorum-of-participants",
-        "a round is chosen by most of those who computed in it",
+        "a round is chosen by a majority of its participants",
         replaced(Proposer, "on_ack", _counts_participants),
     ),
     Mutant(
         "one-vote-is-enough",
-        "an entry is chosen by the first acknowledgement",
+        "an entry is chosen by the first acknowledgment",
         replaced(Proposer, "on_ack", _is_content_with_one),
     ),
 )

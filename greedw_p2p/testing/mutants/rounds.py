@@ -1,4 +1,4 @@
-"""Planted faults of rounds: sums, states, and what is told of them."""
+"""Mutants of training rounds: partial sums, states, and the messages about them."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -25,7 +25,7 @@ from greedw_p2p.work.copies import Application, StateCopies
 from greedw_p2p.work.job_work import JobWork
 
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001 - a planted fault changes what is inside
+# ruff: noqa: SLF001 - mutants patch private members
 
 
 def _key_without_ballot(self: SimAttempt) -> tuple[EntryIndex, Ballot]:
@@ -51,7 +51,7 @@ _commit: Final = Voting._commit
 
 
 def _flips_what_was_computed(self: Voting, entry: OpenEntry, value: Entry) -> None:
-    """Take the state that was computed ahead, whatever entry it was computed for."""
+    """Commit the speculative state, regardless of the entry that it was computed for."""
     if entry.speculated and value.id() not in entry.speculated:
         entry.speculated = {value.id(): next(iter(entry.speculated.values()))}
     _commit(self, entry, value)
@@ -70,7 +70,7 @@ _serve: Final = CatchingUp._serve
 
 
 def _serves_what_is_computed_ahead(self: CatchingUp, ledger: Ledger) -> None:
-    """Serve a state that is computed from an accepted entry."""
+    """Serve a speculative state, computed from an accepted but uncommitted entry."""
     opened = self._voting.open
     ahead = () if opened is None else tuple(s for s in opened.speculated.values() if s)
     if not ahead or ledger.running_job is None:
@@ -91,7 +91,7 @@ _wake: Final = Voting._wake
 
 
 def _acknowledges_without_state(self: Voting) -> None:
-    """Vote for a round although the state before it is not here."""
+    """Acknowledge a round without holding the state that it starts from."""
     entry, context = self.open, self._context
     waits = None if entry is None or entry.waiting_commit is not None else entry.waiting_accept
     if entry is None or waits is None or context.state is not None:
@@ -124,7 +124,7 @@ _apply: Final = JobWork._apply
 
 
 def _applies_what_is_here(self: JobWork, order: ApplyResult) -> None:
-    """Apply the newest result, of another round, if the one that is named is not here."""
+    """Apply the newest result, from another round, if the requested one is missing."""
     results = self._sums.results
     if results.find(order.digest) is None:
         max(results._regions, key=lambda region: region.age).digest = order.digest
@@ -137,7 +137,7 @@ _spans_after: Final = allocation.spans_after
 def _returns_a_share_twice(
     lists: Sequence[Sequence[NodeId]], units: int, speeds: Sequence[Speed], *limits: int
 ) -> tuple[NodeUnits, ...]:
-    """Give what a lost node was to compute to two of the others."""
+    """Reassign a failed node's share to two other nodes."""
     spans = _spans_after(lists, units, speeds, *limits)
     planned = _spans_after(lists[:1], units, speeds, *limits)
     lost = next((span for span in planned if span.node not in lists[-1] and span.units), None)
@@ -151,23 +151,23 @@ def _returns_a_share_twice(
 ROUNDS: Final = (
     Mutant(
         "sums-not-keyed-by-ballot",
-        "sums of an earlier attempt are taken for those of the present one",
+        "partial sums of an earlier attempt are used in the current attempt",
         replaced(SimAttempt, "key", property(_key_without_ballot)),
     ),
     Mutant(
         "child-added-twice",
-        "the sum of a child is added twice",
+        "a child's partial sum is added twice",
         replaced(SimAttempt, "combine", _adds_a_child_twice),
     ),
     Mutant(
         "first-stripe-suffices",
-        "a result counts as whole when the first of its stripes is",
+        "a result counts as complete as soon as its first stripe is complete",
         replaced(SimAttempt, "open_stripes", property(_open_but_for_the_first)),
         profiles=("stripes",),
     ),
     Mutant(
         "any-state-taken-over",
-        "a commit makes current whatever state was computed ahead",
+        "a commit adopts the speculative state even if it was computed for another entry",
         together(
             replaced(Voting, "_commit", _flips_what_was_computed),
             replaced(StateCopies, "flip", _flips_to_anything),
@@ -176,7 +176,7 @@ ROUNDS: Final = (
     ),
     Mutant(
         "uncommitted-state-served",
-        "a newcomer is given a state that is computed from an accepted entry",
+        "a joining node receives a state computed from an accepted but uncommitted entry",
         together(
             replaced(CatchingUp, "_serve", _serves_what_is_computed_ahead),
             replaced(SimWorker, "keep_state", _keeps_anything),
@@ -184,18 +184,18 @@ ROUNDS: Final = (
     ),
     Mutant(
         "ack-without-state",
-        "a round is acknowledged by who does not have the state before it",
+        "a node acknowledges a round without holding the state that it starts from",
         replaced(Voting, "_wake", _acknowledges_without_state),
     ),
     Mutant(
         "state-not-compared",
-        "a node votes for a round that names another state than it has",
+        "a node votes for a round that starts from a state other than its own",
         replaced(Voting, "_contradicts", _contradicts_nothing),
         profiles=("bad-memory",),
     ),
     Mutant(
         "result-not-compared",
-        "a node applies the newest result that it has, whatever its digest",
+        "a node applies its newest result without comparing the digest",
         together(
             replaced(OpenEntry, "holds", _holds_anything),
             replaced(JobWork, "_apply", _applies_what_is_here),
@@ -203,7 +203,7 @@ ROUNDS: Final = (
     ),
     Mutant(
         "share-returned-twice",
-        "what a lost node was to compute is given to two of the others",
+        "a failed node's share is reassigned to two other nodes",
         replaced(planner, "spans_after", _returns_a_share_twice),
     ),
 )

@@ -1,4 +1,4 @@
-"""Planted faults of stealing: units that two nodes compute, and units that none does."""
+"""Mutants of work stealing, in which units are computed twice or not at all."""
 
 from typing import Final
 
@@ -42,19 +42,19 @@ def _goes_on_without_an_answer(self: Stealing, now_us: int) -> list[Action]:
 STEALING: Final = (
     Mutant(
         "ceded-units-kept",
-        "a node that cedes units computes them nevertheless",
+        "a node still computes the units that it has transferred to another node",
         replaced(SimShare, "cede", _cedes_and_keeps),
         profiles=("stealing",),
     ),
     Mutant(
         "ceded-units-not-taken",
-        "a node that gets units of another does not compute them",
+        "a node does not compute the units that it has received from another node",
         replaced(Stealing, "_take", _takes_nothing),
         profiles=("stealing",),
     ),
     Mutant(
         "lost-answer-ignored",
-        "a node that is not told which units it got goes on as if there were none",
+        "a node whose steal request is not answered continues as if it had received no units",
         replaced(Stealing, "look", _goes_on_without_an_answer),
         profiles=("stealing",),
     ),

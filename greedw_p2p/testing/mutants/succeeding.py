@@ -1,4 +1,4 @@
-"""Planted faults of recovery: who may choose a successor, and who remembers that it has voted."""
+"""Mutants of recovery: the conditions for choosing a successor, and durable votes."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -25,7 +25,7 @@ def _knows_no_accepted(records: Iterable[Durable]) -> tuple[Config, ...]:
 
 
 def _takes_the_newest_written(records: Iterable[Durable]) -> tuple[Config, ...]:
-    """Take the newest config on any disk, chosen or not, for the one that counts."""
+    """Treat the newest config on any disk as the only relevant one, even if not chosen."""
     known = tuple(records)
     found = [(r.index, r.config) for r in known if r.config is not None]
     changes = [(r.accepted.index, r.accepted.config) for r in known if r.accepted is not None]
@@ -55,9 +55,9 @@ def _finds_no_vote(self: SuccessionBallot) -> Succession:
 
 
 def _declares(self: Choosing, run: object) -> None:
-    """Take the value for chosen before anybody has accepted it."""
+    """Treat the successor as chosen before any node has accepted it."""
     started = self._run
-    assert started is run, "the ballot in progress"
+    assert started is run, "the argument is the ballot in progress"
     assert started is not None, "a ballot is in progress"
     value = started.campaign.choose()
     self._run = None
@@ -69,7 +69,7 @@ def _never(_self: Rebirth) -> None:
 
 
 def _everywhere(name: str, by: object) -> Patch:
-    """Patch a function of the succession wherever it is known by its name."""
+    """Patch a function of ``succession`` in every module that imports it by name."""
     places = (succession, choosing, recovery, rebirth, outlook)
     return together(*(replaced(place, name, by) for place in places if name in vars(place)))
 
@@ -81,55 +81,55 @@ def _asks_no_proof(configs: tuple[Config, ...], _lives: Lives) -> bool:
 SUCCEEDING: Final = (
     Mutant(
         "accepted-configs-not-needed",
-        "recovery looks at committed configs alone, not at those that may have been chosen since",
+        "recovery considers only committed configs, not accepted ones that may have been chosen",
         _everywhere("needed_configs", _knows_no_accepted),
         profiles=("plots",),
     ),
     Mutant(
         "newest-written-config-counts",
-        "recovery takes the newest config on any disk for the newest chosen one",
+        "recovery treats the newest config on any disk as the newest chosen config",
         _everywhere("needed_configs", _takes_the_newest_written),
         profiles=("plots",),
     ),
     Mutant(
         "silence-taken-for-death",
-        "who does not answer a recovery counts as proven dead",
+        "a member that does not respond during recovery counts as proven dead",
         _everywhere("dead_members", _takes_silence_for_death),
         profiles=("power", "mixed"),
     ),
     Mutant(
         "presence-taken-for-death",
-        "who answers a recovery counts as proven dead, in whatever life",
+        "a member that responds during recovery counts as proven dead, whatever its incarnation",
         _everywhere("dead_members", _takes_presence_for_death),
         profiles=("power", "mixed"),
     ),
     Mutant(
         "recovery-votes-volatile",
-        "votes on a successor are told before they are on the disk",
+        "votes on a successor are sent without being written to disk",
         replaced(Context, "write", _keeps_votes_in_memory),
         profiles=("power",),
     ),
     Mutant(
         "recovery-vote-ignored",
-        "a recovery goes on with its own successor although another was accepted",
+        "a recovery proposer proposes its own successor although another one was accepted",
         replaced(SuccessionBallot, "choose", _finds_no_vote),
         profiles=("power",),
     ),
     Mutant(
         "successor-declared",
-        "a successor is followed before anybody has accepted it",
+        "a successor is adopted before any node has accepted it",
         replaced(Choosing, "_choose", _declares),
         profiles=("power",),
     ),
     Mutant(
         "successor-by-any-answer",
-        "a successor is chosen among whoever answers",
+        "any responding nodes may choose a successor, without proof that a quorum is dead",
         _everywhere("qualifies", _asks_no_proof),
         profiles=("power", "mixed"),
     ),
     Mutant(
         "no-rebirth",
-        "a living member never gives up votes that can decide nothing any more",
+        "a running member never starts a new incarnation, even if recovery requires it",
         replaced(Rebirth, "end", _never),
         profiles=("plots",),
     ),

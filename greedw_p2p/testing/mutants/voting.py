@@ -1,4 +1,4 @@
-"""Planted faults of voters: what they promise, accept, tell, and take for chosen."""
+"""Mutants of the Paxos acceptor: promises, acknowledgments, quorums and commits."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -16,7 +16,7 @@ from greedw_p2p.testing.mutants.mutant import Mutant, replaced
 from greedw_p2p.wire.messages import Accept, CatchUp, Entries, Prepare, Promise
 
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001 - a planted fault changes what is inside
+# ruff: noqa: SLF001 - mutants patch private members
 
 
 def _refuses_nothing(_self: Acceptor, _ballot: Ballot) -> bool:
@@ -27,7 +27,7 @@ _on_prepare: Final = Voting.on_prepare
 
 
 def _tells_nothing_accepted(self: Voting, sender: MemberId, message: Prepare) -> None:
-    """Answer as one that has accepted nothing."""
+    """Send a promise that omits the accepted entry."""
     entry = self._opened()
     if not self._may_own(sender, message.ballot) or not entry.acceptor.promise(message.ballot):
         _on_prepare(self, sender, message)
@@ -37,7 +37,7 @@ def _tells_nothing_accepted(self: Voting, sender: MemberId, message: Prepare) ->
 
 
 def _promises_and_forgets(self: Voting, sender: MemberId, message: Prepare) -> None:
-    """Keep no promise to anybody else."""
+    """Send a promise to another node without recording it."""
     acceptor = self._opened().acceptor
     before = acceptor.promised
     _on_prepare(self, sender, message)
@@ -65,7 +65,7 @@ _after: Final = OpenEntry.after
 
 
 def _keeps_the_acceptor(ledger: Ledger, member: MemberId) -> OpenEntry:
-    """Carry promises and what was accepted over to the next entry."""
+    """Carry the acceptor state over to the next entry's Paxos instance."""
     opened = _after(ledger, member)
     kept = vars(ledger).setdefault("acceptor_of_the_lineage", opened.acceptor)
     opened.acceptor = kept
@@ -101,54 +101,54 @@ def _stops_at_the_commit(self: Departure) -> bool:
 VOTING: Final = (
     Mutant(
         "commit-on-accept",
-        "a voter commits what it has accepted",
+        "an acceptor commits an entry as soon as it accepts it",
         replaced(Voting, "_accept", _commits_what_it_accepts),
     ),
     Mutant(
         "half-without-tie-break",
-        "half of the members are a quorum, whoever they are",
+        "any half of the members is a quorum, even without the oldest member",
         replaced(Config, "is_quorum", _half_is_enough),
         profiles=("two", "mixed", "leave"),
     ),
     Mutant(
         "acceptor-kept",
-        "an acceptor carries its promises and what it accepted over to the next entry",
+        "an acceptor carries its promise and accepted value over to the next entry",
         replaced(OpenEntry, "after", staticmethod(_keeps_the_acceptor)),
     ),
     Mutant(
         "accepted-not-told",
-        "a promise leaves out what was accepted",
+        "a promise omits the accepted entry",
         replaced(Voting, "on_prepare", _tells_nothing_accepted),
     ),
     Mutant(
         "promise-forgotten",
-        "an acceptor promises, and remembers nothing of it",
+        "an acceptor sends a promise but does not record it",
         replaced(Voting, "on_prepare", _promises_and_forgets),
     ),
     Mutant(
         "lower-ballot-not-refused",
-        "an acceptor takes part in ballots below the one that it has promised",
+        "an acceptor takes part in ballots below its promise",
         replaced(Acceptor, "refuses", _refuses_nothing),
     ),
     Mutant(
         "accepted-served-as-committed",
-        "who asks for entries is sent the accepted one as well",
+        "a catch-up reply includes an accepted but uncommitted entry",
         replaced(Gate, "serve", _serves_what_it_accepted),
     ),
     Mutant(
         "config-not-persisted",
-        "a change of members is acknowledged before it is on the disk",
+        "a membership change is acknowledged before it is written to disk",
         replaced(Voting, "_persist_before_ack", _does_not_persist),
         profiles=("power",),
     ),
     Mutant(
         "ack-without-bytes",
-        "a result is acknowledged before its bytes are here",
+        "a round is acknowledged before its result has been received",
         replaced(OpenEntry, "holds", _has_all_bytes),
     ),
     Mutant(
         "leaver-exits-at-commit",
-        "a member that leaves stops as soon as it knows that it is removed",
+        "a leaving member stops as soon as it learns that its removal is committed",
         replaced(Departure, "_may_stop", _stops_at_the_commit),
         profiles=("leave",),
     ),

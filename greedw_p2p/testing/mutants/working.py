@@ -1,4 +1,4 @@
-"""Planted faults of a job's work: regions written too soon, shares and states taken for others."""
+"""Mutants of the job executor: regions overwritten too early, and wrong shares or states."""
 
 from typing import Final
 
@@ -17,14 +17,14 @@ from greedw_p2p.work.shares import Runs, Share, ShareKey, missing
 from greedw_p2p.work.sums import JobSums
 
 # pyright: reportPrivateUsage=false
-# ruff: noqa: SLF001 - a planted fault changes what is inside
+# ruff: noqa: SLF001 - mutants patch private members
 
 WORKER_DIES_ONCE_IN: Final = 8
-"""Results that are applied."""
+"""A worker crashes after about one in this many applied results."""
 
 
 def _dies_when_applied(self: SimWorker, effect: events.Effect) -> None:
-    """Lose a worker now and then at the worst moment: a state is whole, and not committed yet."""
+    """Occasionally crash a worker when its next state is computed but not yet committed."""
     _perform(self, effect)
     if isinstance(effect, StateApplied):
         chance = effect.state[0] ^ int(self._host.node_id[:2], 16)
@@ -34,11 +34,11 @@ def _dies_when_applied(self: SimWorker, effect: events.Effect) -> None:
 
 _perform: Final = SimWorker._perform
 frail_workers: Final = replaced(SimWorker, "_perform", _dies_when_applied)
-"""A circumstance, and no fault: with it alone all runs are clean."""
+"""Patch that crashes workers often. It is not a bug: with this patch alone, all runs pass."""
 
 
 def _fetches_into_the_running(self: JobSums, order: FetchResult) -> None:
-    """Fetch into the region that the running attempt writes, if there is one."""
+    """Fetch a result into the region that the running attempt writes, if there is one."""
     running = self._running
     if running is None or running.region is None or running.digest is not None:
         _fetch(self, order)
@@ -93,7 +93,7 @@ _flip: Final = StateCopies.flip
 
 
 def _takes_over_with_a_worker_alone(self: StateCopies, use: Application) -> None:
-    """Leave it to the next worker to compute a state once more that is whole."""
+    """Discard a computed state if the worker is down, so the next worker recomputes it."""
     if self._line.is_there:
         _take_over(self, use)
     else:
@@ -131,7 +131,7 @@ WORKING: Final = (
     ),
     Mutant(
         "sums-of-another-round",
-        "own sums serve the next round, if that asks for as many samples",
+        "a node reuses its partial sum in the next round if the number of samples is the same",
         together(
             replaced(JobSums, "_key_of", _key_of_any),
             replaced(sums, "missing", _misses_none_of_as_many),
@@ -139,57 +139,57 @@ WORKING: Final = (
     ),
     Mutant(
         "added-to-when-final",
-        "buckets of a share go up although samples are still added to them",
+        "buckets of a share are sent while samples are still being added to them",
         replaced(Share, "is_final", property(_always)),
     ),
     Mutant(
         "early-over-the-share",
-        "a round that begins early writes over the sums of the one before",
+        "a speculative round overwrites the partial sum of the previous round",
         replaced(JobSums, "_next_own", property(_same_vector)),
     ),
     Mutant(
         "early-over-the-next-state",
-        "a round begins early on the copy that holds the state after an accepted entry",
+        "a speculative round uses the copy that holds the state after an accepted entry",
         together(frail_workers, replaced(StateCopies, "is_free", property(_always))),
     ),
     Mutant(
         "stretch-writes-a-free-region",
-        "a stretch that nobody wants any more may still be written to what is free by then",
+        "the region of a canceled solo segment is freed while the worker may still write to it",
         replaced(LoneTraining, "lets_go", _lets_all_go),
         profiles=("alone",),
     ),
     Mutant(
         "stretch-taken-for-a-gradient",
-        "the state that one node has trained to is applied as if it were a gradient",
+        "the state after a solo segment is applied as if it were a gradient",
         replaced(JobWork, "_apply", _applies_a_gradient),
         profiles=("alone",),
     ),
     Mutant(
         "half-a-share-kept",
-        "what a lost worker was computing counts as if it were still computed",
+        "the unfinished share of a crashed worker is treated as still being computed",
         together(frail_workers, replaced(JobSums, "lose_share", _keeps_half_a_share)),
     ),
     Mutant(
         "ceded-units-told",
-        "a share is told as it was planned, whatever others took of it",
+        "a share is reported as planned, including the units that other nodes have stolen",
         replaced(JobSums, "close_share", _keeps_what_was_planned),
         profiles=("stealing",),
     ),
     Mutant(
         "commit-needs-a-worker",
-        "a commit that comes while the worker is away is lost",
+        "a commit that arrives while the worker is down is lost",
         together(frail_workers, replaced(StateCopies, "flip", _commits_with_a_worker_alone)),
     ),
     Mutant(
         "state-computed-once-more",
-        "a state that is whole is committed only when the next worker has computed it again",
+        "a computed state is committed only after the next worker has recomputed it",
         together(
             frail_workers, replaced(StateCopies, "_take_over", _takes_over_with_a_worker_alone)
         ),
     ),
     Mutant(
         "read-copy-written",
-        "a copy of the state is written although somebody reads it",
+        "a copy of the state is overwritten while it is being read",
         replaced(StateCopies, "read", _heeds_no_reader),
     ),
 )
