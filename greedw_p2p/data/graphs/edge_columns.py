@@ -63,7 +63,7 @@ _TITLE_ROWS: Final = 10
 """Number of leading rows searched for the header, which may follow a title."""
 
 _TIMES_FROM: Final = 10**8
-"""Values from which a column not named as a weight is taken for Unix timestamps."""
+"""A column with no weight header holds Unix timestamps if all values are at least this large."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,7 +108,7 @@ class _Reading:
         if len(ends) < announced:
             raise DataSetError(
                 f"{path_text(self.file)} is truncated: its header declares {announced:,} edges, "
-                f"but it ends at line {self.lines:,} after {len(ends):,}",
+                f"but it holds only {len(ends):,} and ends at line {self.lines:,}",
                 hint="fetch the file again, or correct the edge count in its header",
             )
         if not len(ends):
