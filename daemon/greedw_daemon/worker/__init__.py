@@ -1,5 +1,5 @@
-"""The worker: the process that computes, its shared memory, and how the daemon talks to it.
+"""The worker process, its shared memory, and its protocol with the daemon.
 
-- ``hosting``: The daemon's side of a worker.
-- ``programs``: What only workers of users' programs need: reading ahead, and enough memory.
+- ``hosting``: the daemon's side of a worker.
+- ``programs``: support for users' programs: data prefetching and memory checks.
 """

@@ -1,20 +1,21 @@
-"""What a computation costs before its first sample: timed when a job is loaded, and learnt after.
+"""Calibration of a computation's fixed cost: timed at job load, and refined during rounds.
 
-Shares that follow time per sample alone never settle where much of a round's time is fixed: the
-node with few samples looks slow per sample and gets fewer still. So a worker times computations of
-a few sizes, in several passes, and fits a line through them. The result is a ratio, which a slower
-clock or a busy host changes less than either of its parts. Workers of one host load their jobs at
-the same moment, and that disturbs the line in two ways. Some computations are delayed: then the
-least times of all passes tell the truth. Or the host is faster for a moment, and the least times
-are not of the same one: then each pass by itself does. The smaller word is taken, for a host that
-seems to have a large fixed cost computes its shares in blocks too large to be shared with others.
+Shares that follow only the time per sample never converge if much of a round's time is fixed: a
+node with few samples appears slow per sample, and gets even fewer. A worker therefore times several
+batch sizes in several passes, and fits a line. The result is the ratio of fixed time to time per
+sample, which a slower clock or a busy host changes less than either term.
 
-On a host that was busy with something else all the time it is wrong, and then shares never settle
-either: they swing. But each swing shows the times of shares of very different sizes, and so what is
-right.
+Workers on one host load their jobs simultaneously, which distorts the fit in two ways. If some
+computations are delayed, the minimum times across passes are accurate. If the host is briefly
+faster, those minima come from different speeds, and the fits of single passes are accurate. The
+smaller estimate is used, because a host with an overestimated fixed cost computes its shares in
+blocks that are too large for work stealing.
 
-A node also has to apply the result of each round before it can begin the next one. That takes the
-same time whatever its share is, and so a slow machine must get fewer samples for it.
+If the host was busy throughout, the estimate is wrong and shares oscillate. The oscillation yields
+timings for very different share sizes, which correct the estimate.
+
+A node must also apply each round's result before it starts the next round. That time does not
+depend on its share, so a slow machine must get fewer samples to compensate.
 """
 
 import math
@@ -31,31 +32,32 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.content import state_digest
 
 SAMPLES_MAX: Final = 128
-"""Largest computation that is timed: a share of a round, not a whole large one."""
+"""Largest number of samples that is timed: a typical share rather than a whole large batch."""
 
 PASSES_MAX: Final = 9
 BUDGET_NS: Final = 250_000_000
-"""No further computation is timed when this is used up, but the two smallest always are."""
+"""Time budget for the timing. The two smallest sizes are always timed."""
 
 SPREAD_TIMES: Final = 2
-"""Shares say what is fixed if the largest has this many times the samples of the smallest."""
+"""Minimum ratio of the largest to the smallest share for refitting the fixed cost."""
 
 SHARES_KEPT: Final = 8
-"""The newest shares that count: a host may be faster or slower by and by."""
+"""Number of recent shares in the fit. It is small because a host's speed may drift."""
 
 
 STEP_PASSES: Final = 9
 APPLY_PASSES: Final = 5
 APPLY_BUDGET_NS: Final = 100_000_000
-"""A result is not applied once more when this is used up."""
+"""Time budget for timing the application of a result."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShareCost:
-    """What a share took, what of it none of its samples would have cost, and what comes before.
+    """Timing of one share.
 
-    That is ``apply_us``, for the result of the round before. Of ``compute_us`` the worker waited
-    ``waited_us`` for a core, and no other figure has any of it.
+    ``fixed_us`` is the part that does not depend on the samples, and ``apply_us`` is the time to
+    apply the previous round's result. ``waited_us`` is the run-queue wait. Only ``compute_us``
+    includes that wait.
     """
 
     compute_us: int
@@ -65,33 +67,33 @@ class ShareCost:
 
 
 class FixedCost:
-    """What a job's rounds cost on this host whatever its share is, in samples."""
+    """The share-independent cost of a job's rounds on this host, in equivalent samples."""
 
     def __init__(self, units: float = 0.0, apply_units: float = 0.0) -> None:
-        """Begin with what was timed when the job was loaded, 0 where nothing was.
+        """Start from the timing at job load. A value is 0 if it was not timed.
 
         Args:
-            units: what a computation costs before its first sample.
-            apply_units: what it costs to apply a result.
+            units: fixed cost of one computation.
+            apply_units: cost of applying a result.
         """
         self.units = units
         self._shares: list[tuple[int, int]] = []
         self._applied = [apply_units] if apply_units else []
 
     def us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
-        """Return how much of the time of a share of ``count`` samples none of them would have cost.
+        """Return the fixed part of the time that a share of ``count`` samples took.
 
-        What slows a computation down slows all of it: the ratio holds, not the time.
+        A slowdown affects the whole computation, so the ratio stays constant, not the time.
         """
         fixed_units = self.units * computations
         return int(compute_us * fixed_units / (fixed_units + max(count, 1)))
 
     def learn(self, count: int, compute_us: int) -> None:
-        """Learn from the time of a share that was computed in one go."""
+        """Update the fixed cost from a share that was computed in one piece."""
         if not count or not compute_us:
             return
         if not all(_may_go_together(share, (count, compute_us)) for share in self._shares):
-            # The host has become faster or slower, and that in the middle of this share.
+            # The host's speed changed in the middle of this share.
             self._shares.clear()
             return
         self._shares = [*self._shares, (count, compute_us)][-SHARES_KEPT:]
@@ -101,32 +103,32 @@ class FixedCost:
             self.units = min(_intercept_in_slopes(points), float(SAMPLES_MAX))
 
     def learn_applying(self, apply_us: int, sample_us: float) -> None:
-        """Learn from how long a result took to be applied before a share of such samples."""
+        """Record the time to apply a result, relative to the next share's time per sample."""
         if apply_us and sample_us:
             self._applied = [*self._applied, apply_us / sample_us][-SHARES_KEPT:]
 
     def applying_us(self, sample_us: float) -> int:
-        """Return how long it takes to apply a result where a sample takes so long.
+        """Return the time to apply a result, given the current time per sample.
 
-        That is the median of the newest: one that was delayed says nothing of the next.
+        The estimate is the median of recent values, so that a single delay has no effect.
         """
         return int(median(self._applied) * sample_us) if self._applied else 0
 
 
 def _may_go_together(one: tuple[int, int], other: tuple[int, int]) -> bool:
-    """Tell whether two shares can have been computed at the same speed, whatever is fixed.
+    """Return whether two shares are consistent with one speed, for any fixed cost.
 
-    Then the larger one took longer, and less time per sample; a half is left to chance.
+    The larger share must take longer in total and less time per sample, within a factor of 1.5.
     """
     (few, few_us), (many, many_us) = sorted((one, other))
     return 2 * few_us < 3 * many_us and 2 * many_us * few < 3 * few_us * many
 
 
 def fill_for_timing(job: Job, spec: JobSpec, state: StateBytes) -> None:
-    """Make of a state of zeros one that costs what those of a training do.
+    """Replace an all-zero state with one that is as expensive as a real training state.
 
-    Kernels for images pass over zeros. A program may not even get finite numbers of them. Other
-    jobs take about as long with any state, and their first one may need a file of another machine.
+    Image kernels skip zeros, and a program may produce non-finite values from them. Other jobs take
+    about as long with any state, and their initial state may need a file from another machine.
     """
     if spec.kind in {MNIST_2NN, MNIST_CNN, PROGRAM}:
         job.initial_state(state)
@@ -139,11 +141,11 @@ def timed_job(
     now_ns: Callable[[], int],
     waited_ns: Callable[[], int] = lambda: 0,
 ) -> JobCost:
-    """Time a job that is loaded and compiled, with a state that ``fill_for_timing`` has made.
+    """Time a loaded and compiled job on a state prepared by ``fill_for_timing``.
 
-    ``now_ns`` is the time by which computations are compared, without what ``waited_ns`` says that
-    this thread has waited for a core. A program that fails on its samples has no cost: it is still
-    to show that it works here.
+    ``now_ns`` is the clock. ``waited_ns`` returns this thread's total run-queue wait, which is
+    subtracted. A program with a non-finite loss gets no cost, because it has not yet shown that it
+    works on this machine.
     """
     if only_measures(spec.kind):
         return JobCost()
@@ -151,7 +153,7 @@ def timed_job(
     losses: list[float] = []
 
     def timed(work: Callable[[], object]) -> int:
-        # In this order no wait is counted that is not in the time that passed.
+        # This order ensures that the measured wait lies within the elapsed time.
         began, before = now_ns(), waited_ns()
         work()
         waited = waited_ns() - before
@@ -178,15 +180,15 @@ def timed_job(
 
 
 def timed_cost(time_of: Callable[[int], int], samples: int, grain: int = 1) -> JobCost:
-    """Time computations of several sizes, and return what they cost.
+    """Time computations of several sizes, and return the fitted cost.
 
     Args:
-        time_of: computes so many samples, once warm, and returns the nanoseconds it took.
-        samples: the most samples that can be asked for; too few of them tell nothing.
-        grain: shares consist of so many samples each time, and so does what is timed.
+        time_of: computes the given number of samples, warmed up, and returns the nanoseconds.
+        samples: maximum number of samples. If it is too small, the cost is unknown.
+        grain: micro-batch size. Shares are multiples of it, and so are the timed sizes.
     """
     largest = min(samples, SAMPLES_MAX)
-    # A single sample is left out: as a product of a vector it may take another path than a batch.
+    # Skip size 1: a matrix-vector product may take a different code path than a batch.
     parts = {largest // divisor // grain * grain for divisor in (8, 4, 2, 1)}
     sizes = sorted(size for size in parts if size > 1)
     if len(sizes) < 2:
@@ -196,7 +198,7 @@ def timed_cost(time_of: Callable[[int], int], samples: int, grain: int = 1) -> J
     fixed_units = min(
         _intercept_in_slopes(least),
         median(map(_intercept_in_slopes, passes)),
-        # More than the largest that was timed would be the noise's word alone.
+        # An estimate above the largest timed size would rest on noise alone.
         float(least[-1][0]),
     )
     timed = sum(fixed_units + size for size, _ in least)
@@ -205,17 +207,17 @@ def timed_cost(time_of: Callable[[int], int], samples: int, grain: int = 1) -> J
 
 
 def timed_step(time_of: Callable[[int], int], samples: int) -> float:
-    """Return what a sample costs where so many make a step: nothing comes before the first step."""
+    """Return the nanoseconds per sample in a step of this size, assuming no fixed cost."""
     return _least(lambda: time_of(samples), STEP_PASSES, BUDGET_NS) / samples
 
 
 def timed_applying(time_of: Callable[[], int]) -> int:
-    """Return the least nanoseconds that it takes to apply a result; ``time_of`` does it once."""
+    """Return the minimum nanoseconds to apply a result. ``time_of`` applies one."""
     return _least(time_of, APPLY_PASSES, APPLY_BUDGET_NS)
 
 
 def _least(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
-    """Return the least time of several passes; there is no further one when so much is used up."""
+    """Return the minimum time of several passes, stopping early when the budget is spent."""
     least = spent = time_of()
     for _ in range(passes - 1):
         if spent >= budget_ns:
@@ -229,9 +231,9 @@ def _least(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
 def _timed_passes(
     time_of: Callable[[int], int], sizes: Sequence[int]
 ) -> list[list[tuple[int, int]]]:
-    """Return passes of (size, nanoseconds) over the sizes that can be timed often, at least two.
+    """Return passes of (size, nanoseconds) over at least two sizes that can be timed often.
 
-    A large one that was timed but once or twice would tell more of the host than of the job.
+    A large size that is timed only once or twice reflects the host's load more than the job.
     """
     first: list[tuple[int, int]] = []
     spent = 0
@@ -251,7 +253,7 @@ def _timed_passes(
 
 
 def _intercept_in_slopes(points: Sequence[tuple[int, int]]) -> float:
-    """Return where the line of least squares meets zero time, in units before zero samples."""
+    """Return the least-squares line's intercept divided by its slope: the fixed cost in units."""
     mean_x = sum(x for x, _ in points) / len(points)
     mean_y = sum(y for _, y in points) / len(points)
     slope = sum((x - mean_x) * (y - mean_y) for x, y in points)

@@ -1,4 +1,4 @@
-"""How a worker computes its shares of rounds: piece by piece, and what it reports of them."""
+"""Computation of a worker's share of a round, piece by piece, and the resulting report."""
 
 import math
 import time
@@ -28,20 +28,20 @@ class ShareWork:
         report: Callable[[Report], None],
         is_given_up: Callable[[], bool],
     ) -> None:
-        """Take a job, the descriptor of its memory, and how to speak with the daemon."""
+        """Initialize with a job, its memory's descriptor, and the callbacks to the daemon."""
         self.opened: Final = opened
         self._descriptor = descriptor
         self._report = report
         self._pauses = Pauses(report, is_given_up)
         self._walks = False
-        """Whether the job has begun a share, if it is one that walks."""
+        """Whether ``begin_share`` of a local SGD job has been called in this process."""
 
         self._fault = WorkerFault.from_environment()
 
     def compute(
         self, request: Compute, state: StateBytes, early: EarlyRound | None, applied_ns: int
     ) -> None:
-        """Compute a share, unless it is given up meanwhile: nobody looks at its figures then."""
+        """Compute a share. If it is aborted, send a placeholder report that the daemon ignores."""
         try:
             self._compute(request, state, early, applied_ns)
         except GivenUpError:
@@ -50,15 +50,16 @@ class ShareWork:
     def _compute(
         self, request: Compute, state: StateBytes, early: EarlyRound | None, applied_ns: int
     ) -> None:
-        """Compute a share, piece by piece; what ``own`` holds already is added to.
+        """Compute a share piece by piece, adding to the partial sum that ``own`` already holds.
 
-        Each bucket is added as soon as it is final, so that the last piece's leave one by one.
+        Each bucket is added as soon as it is final, so the last piece's buckets are sent one by
+        one.
 
         Args:
             request: the share.
-            state: what it is computed on.
-            early: the round that was begun with its first samples, if one was.
-            applied_ns: how long the result of the round before took to be applied.
+            state: the state to compute on.
+            early: the speculative round that computed the share's first samples, if any.
+            applied_ns: time that applying the previous round's result took.
         """
         opened = self.opened
         ranges, partials, told, worked_ns = request.ranges, list[Tally](), 0, 0
@@ -66,7 +67,7 @@ class ShareWork:
             self._pauses.rest()
         else:
             ranges, told, worked_ns = early.rest_of(request), early.told, early.worked_ns
-            assert early.partial is not None, "it has ended"
+            assert early.partial is not None, "the speculative round has finished"
             partials.append(_marked(early.partial, is_finite=early.is_finite))
         self._begin_share(request)
         began = opened.waits.begin() - worked_ns
@@ -84,7 +85,7 @@ class ShareWork:
             adds = request.extends or bool(partials)
             partials.append(self._compute_piece(request, state, piece, adds=adds))
             is_whole = piece.is_last
-        if not is_whole:  # nothing was left to add: others have taken it, or it was done early
+        if not is_whole:  # the rest was stolen, or was computed speculatively
             untold = opened.memory.layout.gradient.sequence[told:]
             finite = [self.finish(request, bucket) for bucket in untold]
             partials[-1] = _marked(partials[-1], is_finite=all(finite))
@@ -93,7 +94,7 @@ class ShareWork:
         self._pauses.end(time.perf_counter_ns() - began + applied_ns)
 
     def finish(self, request: Compute, bucket: int) -> bool:
-        """Report a bucket as final; then, while it is on its way, tell whether it is finite."""
+        """Report a bucket as final, then check during its transfer whether it is finite."""
         memory = self.opened.memory
         if self.opened.spec.divides or bucket == memory.layout.gradient.sequence[-1]:
             self._report(BucketReady(request.index, request.ballot, bucket))
@@ -103,7 +104,7 @@ class ShareWork:
         return self.opened.is_finite(memory.sums[request.own][where])
 
     def _begin_share(self, request: Compute) -> None:
-        """Tell a job that walks of a share that begins anew, or is the first of this process."""
+        """Start a share. Notify a local SGD job unless this extends a share of this process."""
         self._pauses.begin(request.allowed_percent)
         begin = self.opened.begin_share
         if begin is not None and not (request.extends and self._walks):
@@ -143,10 +144,10 @@ def computed(
     began_ns: int,
     applied_ns: int,
 ) -> Computed:
-    """Return the report on a share that was begun at ``began_ns`` and has these parts."""
+    """Return the report for a share that started at ``began_ns``, summing its partial metrics."""
     waited_us = opened.waits.since_ns() // 1000
     compute_us = (time.perf_counter_ns() - began_ns) // 1000
-    # From left to right: floats are added in a fixed order.
+    # Sum from left to right, so that floats are added in a fixed order.
     total = reduce(Tally.plus, partials, Tally(0, 0.0, 0)).sendable()
     times_us = compute_us, applied_ns // 1000, waited_us
     sums = total.samples, total.loss_sum, total.correct
@@ -155,8 +156,8 @@ def computed(
 
 
 def _marked(partial: Tally, *, is_finite: bool) -> Tally:
-    """Return the figures with a loss that is no number where a gradient is not finite.
+    """Return the metrics, with a NaN loss if a gradient is not finite.
 
-    Who decides about the round looks at the loss.
+    The decision to skip a round depends only on the loss.
     """
     return partial if is_finite else msgspec.structs.replace(partial, loss_sum=math.nan)

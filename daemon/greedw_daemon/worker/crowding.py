@@ -1,7 +1,7 @@
-"""Whether a process gets the processor time that it wants.
+"""Measurement of run-queue wait: the time that a runnable thread waits for a core.
 
-What a thread waits for a core says nothing of how fast it computes: of a short computation it may
-be nothing, or four times as long as that takes.
+Run-queue wait says nothing about compute speed. For a short computation it may be zero, or four
+times the computation's duration.
 """
 
 import os
@@ -12,23 +12,23 @@ from pathlib import Path
 from typing import Final
 
 CROWDED_PERCENT: Final = 25
-"""A process that waits for a core for more than this part of the time that its work takes shares
-them with others who want them as well."""
+"""A process competes for its cores if its run-queue wait exceeds this percentage of its working
+time."""
 
 
 class CoreWaits:
-    """How long the thread that makes this has been ready to run while others had the cores.
+    """Run-queue wait of the thread that creates this object.
 
-    Where it computes with others, it is the mean of what all have waited in the middle of their
-    work: whoever does leaves more to the rest.
+    With a thread pool, the value is the mean wait of all threads during their work, because the
+    other threads take over the work of a waiting one.
     """
 
     def __init__(self, others_ns: Sequence[int] = (0,), *, is_counted: bool = True) -> None:
-        """Begin to count, unless ``is_counted`` is false: then nothing is ever waited.
+        """Start counting. If ``is_counted`` is false, the wait is always 0.
 
-        That is for a lab. There a computation lasts as long as it would on a slower machine, and
-        what it waits for a core is a part of that. ``others_ns`` has what each thread has waited so
-        far, with 0 for this one.
+        A lab disables counting: it extends each computation to a slower machine's duration, which
+        already includes the run-queue wait. ``others_ns`` holds each pool thread's total wait, with
+        0 for this thread.
         """
         self._others_ns = others_ns
         self._times = -1
@@ -38,36 +38,36 @@ class CoreWaits:
                 self._times = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
 
     def begin(self) -> int:
-        """Return the time, by ``time.perf_counter_ns``, when some work begins."""
-        # The thread may lose its core between two looks. So the clock comes first here and last at
-        # the end: then no wait is counted that is not in the time that passed.
+        """Mark the start of some work, and return the time from ``time.perf_counter_ns``."""
+        # The thread may be preempted between the two reads. Reading the clock first at the start
+        # and last at the end ensures that the measured wait lies within the elapsed time.
         began_ns = time.perf_counter_ns()
         self._before_ns = self.total_ns()
         return began_ns
 
     def worked_ns(self, began_ns: int) -> int:
-        """Return how long the work that began then has taken, without what it waited."""
+        """Return the time since ``began_ns``, excluding the run-queue wait."""
         waited_ns = self.since_ns()
         return time.perf_counter_ns() - began_ns - waited_ns
 
     def since_ns(self) -> int:
-        """Return how long the thread has waited since that work began."""
+        """Return the run-queue wait since the last ``begin``."""
         return self.total_ns() - self._before_ns
 
     def total_ns(self) -> int:
-        """Return it for the thread's whole life, and 0 where the kernel does not count."""
+        """Return the thread's total run-queue wait, or 0 if the kernel does not report it."""
         if self._times < 0:
             return 0
-        # Read again and again without opening it anew: a microsecond, for a round of two thousand.
+        # Reusing the open file takes 1 µs per read, compared with 2 ms for a round.
         _, waited_ns, _ = os.pread(self._times, 100, 0).split()
         return (int(waited_ns) + sum(self._others_ns)) // len(self._others_ns)
 
 
 class Crowding:
-    """The main thread of a process, from one look to the next.
+    """Detects CPU contention of a process's main thread between two checks.
 
-    ``slowdown`` tells how many times longer than its processor time its work takes by design, as in
-    a lab: what it waits for a core is little then, for all that it waits anyway.
+    ``slowdown`` returns the intended ratio of wall time to CPU time, as in a lab. A process that is
+    slowed on purpose tolerates proportionally more run-queue wait.
     """
 
     def __init__(self, pid: int, slowdown: Callable[[], float] = lambda: 1.0) -> None:
@@ -77,7 +77,7 @@ class Crowding:
         self._waited_ns = 0
 
     def is_crowded(self) -> bool:
-        """Tell how it was since the last call. Where the kernel does not count, nobody waits."""
+        """Return whether there was contention since the last call; False if unknown."""
         try:
             ran_ns, waited_ns, _ = map(int, self._times.read_text(encoding="ascii").split())
         except (OSError, ValueError):

@@ -1,15 +1,15 @@
-"""A round that a worker begins before anybody asks for it.
+"""Speculative rounds: a worker starts the next round before the daemon requests it.
 
-When its share of a round is computed, a worker would wait until the sum of all shares is back, and
-until the nodes have agreed on it. Instead it applies the result bucket by bucket as it comes in,
-and computes the next round's first samples on what is there. Rules:
+After computing its share, a worker would be idle until the all-reduce has finished and the entry is
+chosen. Instead it applies the result bucket by bucket as it arrives, and computes the next round's
+first samples on those buckets. Rules:
 
-1. Nothing depends on it being right. The requests that come later are served from it if they ask
-   for just what was done: to apply the same result, to commit that, and to compute a share that
-   begins with the same samples. Any other request calls it off, and is carried out as ever.
-2. Nothing of it leaves the worker before that: no bucket is reported, and no state.
-3. It writes only what nobody reads: the copy of the state that is not committed, and the vector of
-   sums that does not hold the share of the round before, which may be needed again.
+1. Correctness does not depend on the speculation. Its work is used only if the later requests match
+   it exactly: apply the same result, commit it, and compute a share that starts with the same
+   samples. Any other request cancels the speculation and is executed normally.
+2. No bucket and no state of the speculative round leaves the worker before those requests.
+3. It writes only memory that has no reader: the uncommitted copy of the state, and the gradient
+   buffer that does not hold the previous round's share, which may be needed again.
 """
 
 import time
@@ -31,12 +31,12 @@ from greedw_p2p.reduction.parts import Tally, UnitRun
 
 
 class CalledOffError(Exception):
-    """The daemon asks for something else than the round that was begun."""
+    """The daemon's request does not match the speculative round."""
 
 
 @dataclass(frozen=True, slots=True)
 class EarlyMemory:
-    """What a round that begins early reads, ``state`` and ``result``, and what it writes."""
+    """Buffers of a speculative round. It reads ``state`` and ``result``, and writes the others."""
 
     state: StateBytes
     result: Gradient
@@ -45,7 +45,7 @@ class EarlyMemory:
 
 
 class EarlyRound:
-    """One such round: what was asked for, and what there is of it."""
+    """One speculative round: its request and its progress."""
 
     def __init__(
         self,
@@ -57,39 +57,39 @@ class EarlyRound:
         serve: Callable[[Request], None],
         finish: Callable[[Compute, int], bool],
     ) -> None:
-        """Prepare it.
+        """Prepare the round.
 
         Args:
-            request: what to begin.
+            request: the round to start.
             job: the job.
-            memory: where its numbers are.
-            inbox: where to look for what is asked meanwhile.
-            serve: carries out a request that does not disturb the round.
-            finish: reports a bucket of a share as final, and tells whether it is finite.
+            memory: the round's buffers.
+            inbox: queue of the requests that arrive during the round.
+            serve: executes a request that is compatible with the round.
+            finish: reports a share's bucket as final, and returns whether it is finite.
         """
         self.partial: Tally | None = None
-        """The figures of the samples, once they are computed."""
+        """Metrics of the samples, once they are computed."""
 
         self.is_finite = True
-        """Whether the buckets that were reported are."""
+        """Whether all reported buckets are finite."""
 
         self.is_committed = False
-        """Whether the state that it computes on is the job's now."""
+        """Whether the state that this round computes on has been committed."""
 
         self.wanted: Compute | None = None
-        """The request that it turned out to be the beginning of, if that came meanwhile."""
+        """The request that confirmed the speculation, if it arrived during the round."""
 
         self.told = 0
-        """Buckets of the share that were reported: there are none unless it is whole."""
+        """Number of reported buckets. It stays 0 unless this round covers the whole share."""
 
         self.worked_ns = 0
-        """How long the samples took, without waiting for the result and applying it."""
+        """Compute time of the samples, excluding the wait for the result and its application."""
 
         self.applied_ns = 0
-        """How long it took to apply the result."""
+        """Time spent applying the result."""
 
         self.spells: list[tuple[int, int]] = []
-        """When something was done, before it was wanted: (start, length) in microseconds."""
+        """Intervals of work before the confirmation, as (start, length) in microseconds."""
 
         self._request: Final = request
         self._job: Final = job
@@ -102,28 +102,28 @@ class EarlyRound:
         self._aside_ns = 0
         self._awake_since_us: int | None = None
 
-    # -- what it serves --------------------------------------------------------------------------
+    # -- matching of requests --------------------------------------------------------------------
 
     def has_applied(self, request: Apply) -> bool:
-        """Tell whether the new state is the one that is asked for."""
+        """Return whether the speculative state is the one that the request would produce."""
         is_same = request.early == self._request.ticket
         return is_same and not self._missing and not self.is_committed
 
     def begins(self, request: Compute) -> bool:
-        """Tell whether a share begins with the samples of this round, on the same state."""
+        """Return whether a share starts with this round's samples, on the same state."""
         return self.is_committed and self._request.is_begun_of(request)
 
     def rest_of(self, request: Compute) -> tuple[UnitRun, ...]:
-        """Return what is left of a share that begins with these samples."""
+        """Return the remaining units of a share that starts with this round's samples."""
         return self._request.rest_of(request)
 
-    # -- its course ------------------------------------------------------------------------------
+    # -- execution -------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Compute the samples as the result comes in.
+        """Compute the samples while the result arrives.
 
         Raises:
-            CalledOffError: something else was asked; that is the next request again.
+            CalledOffError: a request did not match. It is back at the head of the queue.
         """
         mine = self._request
         began_ns = time.perf_counter_ns()
@@ -146,7 +146,7 @@ class EarlyRound:
         self.partial = partial
 
     def _needs(self, bucket: int) -> None:
-        """Wait for a bucket of the new state, and look whether anything else is asked."""
+        """Wait until a bucket of the new state is ready, handling requests in the meantime."""
         while bucket in self._missing:
             began_ns = time.perf_counter_ns()
             self._rest()
@@ -154,12 +154,12 @@ class EarlyRound:
             self._wake()
             self._aside_ns += time.perf_counter_ns() - began_ns
             if request is None:
-                raise CalledOffError  # the daemon has gone
+                raise CalledOffError  # the daemon has closed the socket
             self._attend(request)
         self._look()
 
     def _ready(self, bucket: int) -> None:
-        """Keep a bucket of the sum, or report it if the whole share is wanted by now."""
+        """Record a final gradient bucket, and report it if this round is the confirmed share."""
         self._final.append(bucket)
         self._look()
         if self.wanted is not None and not self.rest_of(self.wanted):
@@ -168,7 +168,7 @@ class EarlyRound:
             self.told = len(self._final)
 
     def _look(self) -> None:
-        """Attend to what is asked already. What comes after the share itself waits for it."""
+        """Handle queued requests without blocking. Those after the confirmation stay queued."""
         while self.wanted is None and (request := self._inbox.look()) is not None:
             self._attend(request)
 
@@ -194,7 +194,7 @@ class EarlyRound:
         self._aside_ns += time.perf_counter_ns() - began_ns
 
     def _apply(self, bucket: int) -> None:
-        """Write a bucket of the new state."""
+        """Apply one bucket of the result to produce that bucket of the new state."""
         began_ns = time.perf_counter_ns()
         memory = self._memory
         self._job.apply_bucket(
@@ -205,14 +205,14 @@ class EarlyRound:
         self._aside_ns += elapsed_ns
         self.applied_ns += elapsed_ns
 
-    # -- when it worked, for people --------------------------------------------------------------
+    # -- work intervals, for diagnostics ---------------------------------------------------------
 
     def _wake(self) -> None:
         if self.wanted is None:
             self._awake_since_us = _now_us()
 
     def _rest(self) -> None:
-        """End a spell of work, if there is one."""
+        """End the current work interval, if any."""
         if self._awake_since_us is not None:
             self.spells.append((self._awake_since_us, _now_us() - self._awake_since_us))
             self._awake_since_us = None

@@ -1,4 +1,4 @@
-"""What a program's worker gets of this machine: its owner's affair, so no job's spec has it."""
+"""Worker resources for a program. The machine's owner sets them, so they are not in the spec."""
 
 import sys
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ AUTO: Final = "auto"
 
 @dataclass(frozen=True, slots=True)
 class Equipment:
-    """The settings of these names."""
+    """Values of the settings ``loaders``, ``device`` and ``python``."""
 
     loaders: int = 0
     device: str = AUTO
@@ -19,10 +19,10 @@ class Equipment:
 
     @property
     def interpreter(self) -> str:
-        """What runs the worker."""
+        """The Python interpreter that runs the worker."""
         return self.python or sys.executable
 
 
 def threads_of(wanted: int) -> int:
-    """Return how many threads a worker computes with, where 0 leaves that to greedw."""
+    """Return a worker's number of compute threads. A request of 0 selects the default."""
     return wanted or usual_threads()

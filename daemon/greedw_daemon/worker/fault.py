@@ -1,4 +1,4 @@
-"""Workers that fail on purpose: a seam for tests."""
+"""Fault injection into workers, for tests."""
 
 import ctypes
 import os
@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from typing import Final, Self
 
 FAULT_VARIABLE: Final = "GREEDW_TEST_WORKER_FAULT"
-"""An environment variable that makes a worker fail.
+"""Environment variable that injects a fault into a worker.
 
-``raise:ROUND`` raises an exception in that round, ``exit:ROUND`` ends the process without a word,
-``hang:SECONDS`` makes its first round hold the interpreter for that long, as C code may. All
-strike when the round's first bucket has been reported, so that the attempt is half done.
+``raise:ROUND`` raises an exception in that round. ``exit:ROUND`` exits the process without a
+report. ``hang:SECONDS`` holds the GIL for that long in the first round, as C code may. Each fault
+is injected after the round's first bucket has been reported, so that the attempt is half done.
 """
 
 FAULT_EXIT_CODE: Final = 7
@@ -19,7 +19,7 @@ FAULT_EXIT_CODE: Final = 7
 
 @dataclass(slots=True)
 class WorkerFault:
-    """What FAULT_VARIABLE asks for; ``kind`` is empty where nothing is."""
+    """The fault that ``FAULT_VARIABLE`` requests. ``kind`` is empty if there is none."""
 
     kind: str
     figure: float
@@ -27,19 +27,19 @@ class WorkerFault:
 
     @classmethod
     def from_environment(cls) -> Self:
-        """Read the variable."""
+        """Parse ``FAULT_VARIABLE``."""
         kind, _, figure = os.environ.get(FAULT_VARIABLE, "").partition(":")
         return cls(kind, float(figure) if kind else 0.0)
 
     def strike(self, round_number: int) -> None:
-        """Fail, if it is this round's turn."""
+        """Inject the fault if it applies to this round."""
         if self.kind == "raise" and round_number == self.figure:
             raise RuntimeError(f"{FAULT_VARIABLE} asked for an exception in round {round_number}")
         if self.kind == "exit" and round_number == self.figure:
-            sys.stderr.write(f"{FAULT_VARIABLE} asked for the end in round {round_number}\n")
+            sys.stderr.write(f"{FAULT_VARIABLE} asked for an exit in round {round_number}\n")
             sys.stderr.flush()
             os._exit(FAULT_EXIT_CODE)
         if self.kind == "hang" and not self.hung:
             self.hung = True
-            # PyDLL keeps the interpreter's lock during the call, as badly behaved C code does.
+            # PyDLL holds the GIL during the call, as badly behaved C code does.
             ctypes.PyDLL(None).usleep(int(self.figure * 1_000_000))

@@ -1,7 +1,7 @@
-"""How much memory a job takes on each machine, and whether there is room for one to train alone.
+"""Memory footprint of a job, and whether the members have room for single-node mode.
 
-Results are whole states then, which about doubles what a large model takes. That is decided once,
-where the job is started: every member sizes its memory by the spec.
+In single-node mode each result is a whole state, which roughly doubles a large model's footprint.
+The submitting node decides this once, and every member sizes its memory from the spec.
 """
 
 from collections.abc import Mapping
@@ -15,23 +15,23 @@ from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.limits import MIB
 
 SPARE_PERCENT: Final = 50
-"""So much more must be free than states and vectors take: for samples and what the model makes of
-them, which nobody knows beforehand, and for copies that go to the disk or to a peer."""
+"""Free memory required beyond the states and vectors. It covers samples and activations, whose size
+is unknown in advance, and copies for the disk or a peer."""
 
 _OWN_VECTORS: Final = 3
-"""Beside what is shared with the daemon: parameters, their gradients, what both began with."""
+"""Vectors outside the shared memory: parameters, their gradients, and their initial values."""
 
 _UNPACKED_VECTORS: Final = 2
-"""Sums and results as floats, where they travel in 8 bits."""
+"""Float copies of the partial sum and the result, with int8 quantization."""
 
 _LONE_STATES: Final = 2
-"""Who trains alone does so in memory of its own: from one state into another."""
+"""Private states of the solo trainer, which steps from one into the other."""
 
 
 def footprint_bytes(spec: JobSpec) -> int:
-    """Return what a job's states and vectors take, shared with the daemon or not."""
+    """Return the size of a job's states and vectors, in shared and private memory."""
     vectors = _OWN_VECTORS + _UNPACKED_VECTORS * (spec.reduction == Reduction.INT8)
-    if spec.local is not None:  # a mean, and two states
+    if spec.local is not None:  # a mean and two states
         vectors += 1 + 2 * (1 + len(spec.local.optimizer.slots))
     layout = layout_of(spec)
     lone_bytes = _LONE_STATES * layout.state_bytes * may_train_alone(spec)
@@ -39,7 +39,10 @@ def footprint_bytes(spec: JobSpec) -> int:
 
 
 def with_room(spec: JobSpec, free_mib: Mapping[str, int]) -> tuple[JobSpec, str]:
-    """Return the spec for members with so much memory, by name; and a warning, or nothing."""
+    """Return the spec adapted to the members' free memory, and a warning or an empty string.
+
+    ``free_mib`` is keyed by member name.
+    """
     tight, roomy = (msgspec.structs.replace(spec, has_room=has) for has in (False, True))
     if may_train_alone(tight) == may_train_alone(roomy):
         return tight, ""
@@ -48,8 +51,9 @@ def with_room(spec: JobSpec, free_mib: Mapping[str, int]) -> tuple[JobSpec, str]
     if not short:
         return roomy, ""
     if len(free_mib) == 1:
-        return tight, ""  # it shares its rounds with nobody
+        return tight, ""  # a single member trains on its own anyway
     return tight, (
-        f"all rounds are shared, even if one machine alone is faster: for that, each member needs"
-        f" {needed_mib:,} MiB of free memory, and {', '.join(short)}. --without leaves a member out"
+        "single-node mode is disabled, even if it would be faster: each member needs "
+        f"{needed_mib:,} MiB of free memory for it, and {', '.join(short)}. --without excludes a "
+        "member"
     )

@@ -1,6 +1,6 @@
-"""What this process may use of the machine, where a container or a service has limits.
+"""CPU and memory limits of this process, as set by a container or a service.
 
-Of control groups, those of the second version are asked, and of the first for processors only.
+The limits come from cgroup v2. For the CPU quota, cgroup v1 is supported too.
 """
 
 import os
@@ -14,10 +14,10 @@ _OWN: Final = Path("/proc/self/cgroup")
 _TOPOLOGY: Final = Path("/sys/devices/system/cpu")
 
 USUAL_THREADS_MAX: Final = 16
-"""Beyond it a round's computation becomes hardly shorter: its phases are some milliseconds."""
+"""More threads barely shorten a round, because its phases take only a few milliseconds."""
 
 CORES_TO_SPARE_ONE: Final = 4
-"""From so many on, one is left to the daemon, and to whoever else uses the machine."""
+"""With at least this many cores, one is left for the daemon and other users of the machine."""
 
 
 def processors(groups: Path = _GROUPS, own: Path = _OWN) -> int:
@@ -29,11 +29,11 @@ def processors(groups: Path = _GROUPS, own: Path = _OWN) -> int:
 
 
 def usual_threads(groups: Path = _GROUPS, own: Path = _OWN, topology: Path = _TOPOLOGY) -> int:
-    """Return how many threads a job computes with unless its machine's owner says otherwise.
+    """Return the default number of compute threads, which the machine's owner may override.
 
-    That is one for each core that this process may use: a second one on a core finds the units for
-    fused operations taken. With more than a quota allows, all would be stopped for a part of each
-    tenth of a second.
+    The default is one thread per usable physical core, because a second thread on a core finds the
+    FMA units busy. With more threads than the CPU quota allows, all would be throttled for a part
+    of every 100 ms.
     """
     cores = {_core_of(processor, topology) for processor in os.sched_getaffinity(0)}
     threads = min(len(cores), processors(groups, own))
@@ -41,7 +41,7 @@ def usual_threads(groups: Path = _GROUPS, own: Path = _OWN, topology: Path = _TO
 
 
 def _core_of(processor: int, topology: Path) -> str:
-    """Return what the processors of one core have in common; by itself where nobody knows."""
+    """Return a key for a processor's physical core; its own number if that is unknown."""
     try:
         place = topology / f"cpu{processor}" / "topology" / "thread_siblings_list"
         return place.read_text(encoding="ascii").strip()
@@ -50,19 +50,19 @@ def _core_of(processor: int, topology: Path) -> str:
 
 
 def _quota(group: Path) -> int | None:
-    """Return how many processors a group may keep busy, at least 1; None without a limit."""
-    with suppress(OSError, ValueError):  # "max" is none
+    """Return a cgroup's CPU quota in processors, at least 1; None if it is unlimited."""
+    with suppress(OSError, ValueError):  # "max" means unlimited
         quota, period = map(int, (group / "cpu.max").read_text(encoding="ascii").split())
         return max(quota // period, 1)
     with suppress(OSError, ValueError):
         told = (group / f"cpu.cfs_{name}_us" for name in ("quota", "period"))
         quota, period = (int(file.read_text(encoding="ascii")) for file in told)
-        return max(quota // period, 1) if quota > 0 else None  # -1 is none
+        return max(quota // period, 1) if quota > 0 else None  # -1 means unlimited
     return None
 
 
 def free_bytes(groups: Path = _GROUPS, own: Path = _OWN) -> int | None:
-    """Return how much more memory this process's groups may take; None without a limit."""
+    """Return the memory that is left within this process's cgroup limits; None if unlimited."""
     left: list[int] = []
     for group in _groups(groups, own):
         with suppress(OSError, ValueError):
@@ -73,13 +73,13 @@ def free_bytes(groups: Path = _GROUPS, own: Path = _OWN) -> int | None:
 
 
 def _cached_bytes(group: Path) -> int:
-    """Return how much of what a group uses are files that the kernel can read again."""
+    """Return the part of a cgroup's memory usage that is reclaimable page cache."""
     lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
     return next((int(line.split()[1]) for line in lines if line.startswith("inactive_file ")), 0)
 
 
 def _groups(groups: Path, own: Path) -> Iterator[Path]:
-    """Yield the group of this process, and those that it is in."""
+    """Yield this process's cgroups and their ancestors."""
     with suppress(OSError):
         for line in own.read_text(encoding="utf-8").splitlines():
             number, controllers, name = line.split(":", 2)

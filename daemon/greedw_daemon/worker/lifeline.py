@@ -1,4 +1,4 @@
-"""How a process ends together with the one that started it, whatever either is doing."""
+"""Termination of a child process when its parent dies, whatever either is doing."""
 
 import ctypes
 import os
@@ -9,9 +9,9 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def die_with(parent: int) -> None:
-    """Have the kernel kill this process when the parent's thread that started it ends."""
+    """Make the kernel kill this process when the parent thread that started it exits."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:
-        os._exit(0)  # it died before the kernel knew whom to tell
+        os._exit(0)  # the parent died before the signal was registered

@@ -1,6 +1,6 @@
-"""How a worker opens a job: its data and memory, its compiled code, and what it costs here.
+"""Job loading in a worker: data, shared memory, compilation and cost calibration.
 
-A lab's worker gets a slower job from here. Nothing else in a worker knows that it is in a lab.
+In a lab, this module wraps the job to slow it down. No other worker code knows about labs.
 """
 
 import time
@@ -48,11 +48,11 @@ BeginShare: TypeAlias = Callable[[int, Callable[[], None]], None]
 
 @dataclass(frozen=True, slots=True)
 class OpenedJob:
-    """A job that can compute, and what belongs to it.
+    """A job that is ready to compute, with its memory and kernels.
 
-    ``add`` writes the sum of a vector and others, ``is_finite`` tells whether one has numbers only,
-    and ``waits`` counts how long the threads that compute wait for a core. ``begin_share`` is that
-    of a ``WalkingJob``.
+    ``add`` writes the sum of a vector and others. ``is_finite`` returns whether all values of a
+    vector are finite. ``waits`` measures the run-queue wait of the compute threads. ``begin_share``
+    is set only for a ``WalkingJob``.
     """
 
     spec: JobSpec
@@ -65,8 +65,8 @@ class OpenedJob:
 
 
 def preload(kind: str) -> None:
-    """Load or compile the kernels that a kind of job usually needs, on greedw's own data."""
-    from greedw_p2p.kernels import finite, summation  # noqa: PLC0415 - they bring numba
+    """Load or compile the kernels that a job kind usually needs, using the built-in data."""
+    from greedw_p2p.kernels import finite, summation  # noqa: PLC0415 - imports numba
 
     summation.warm()
     finite.warm()
@@ -91,10 +91,10 @@ def preload(kind: str) -> None:
 
 
 def open_data(request: ProbeData) -> DataSetFacts:
-    """Read a job's data, or examine its program.
+    """Read a job's data, or analyze its program.
 
     Raises:
-        DataSetError: it cannot be used.
+        DataSetError: the data or the program cannot be used.
     """
     PROGRAM_HOST.room_for = room_for
     return registry.open_data(request.kind, request.data_dir, request.use)
@@ -103,9 +103,9 @@ def open_data(request: ProbeData) -> DataSetFacts:
 def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> int:
     """Return the nanoseconds that a local step takes on this machine.
 
-    Arguments and errors are those of ``open_job``, which finds the data loaded after it.
+    Arguments and errors are as for ``open_job``, which reuses the loaded data.
     """
-    from greedw_p2p.jobs.around.local import keep_for_opening  # noqa: PLC0415 - it brings numba
+    from greedw_p2p.jobs.around.local import keep_for_opening  # noqa: PLC0415 - imports numba
     from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
 
     if spec.kind == kinds.PROGRAM:
@@ -133,17 +133,17 @@ def time_step(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> 
 def open_job(
     request: OpenJob, descriptor: int, threads: int, report: Callable[[Report], None]
 ) -> tuple[OpenedJob, JobOpened]:
-    """Open a job whose memory is empty; return it, and what the daemon is told of it.
+    """Open a job in empty memory. Return the job and the report for the daemon.
 
     Args:
-        request: which job.
-        descriptor: that of its memory.
-        threads: how many it computes with.
-        report: tells the daemon how far this is.
+        request: the job to open.
+        descriptor: descriptor of the job's shared memory.
+        threads: number of compute threads.
+        report: sends progress reports to the daemon.
 
     Raises:
-        DataSetError: the data cannot be read, or is not the set that the spec names; or a program
-            lacks something here, or does not fit into the memory.
+        DataSetError: the data is unreadable or does not match the spec; or a program lacks a
+            requirement on this machine, or does not fit into memory.
     """
     spec = request.spec
     is_program, notes = spec.kind == kinds.PROGRAM, list[str]()
@@ -154,7 +154,7 @@ def open_job(
         notes.append(check_installed(Path(spec.data_dir).parent))
         PROGRAM_HOST.warn = notes.append
     if request.initialise and spec.local is None:
-        from greedw_p2p.jobs.around.local import forget_kept  # noqa: PLC0415 - it brings numba
+        from greedw_p2p.jobs.around.local import forget_kept  # noqa: PLC0415 - imports numba
 
         forget_kept()
     job = _load(spec, threads, report)
@@ -167,7 +167,7 @@ def open_job(
     fill_for_timing(job, spec, memory.states[0])
     cost = _timed(job, memory, spec)
     if is_program and not is_finite(memory.sums[0]):
-        cost = JobCost()  # as where its loss is not
+        cost = JobCost()  # same as for a non-finite loss
     digest = NO_STATE
     if request.initialise:
         job.initial_state(memory.states[0])
@@ -182,9 +182,9 @@ def open_job(
 def reopen_job(
     request: ReopenJob, descriptor: int, threads: int, report: Callable[[Report], None]
 ) -> tuple[OpenedJob, JobOpened]:
-    """Go on where another worker has died: nothing in its memory is written here.
+    """Open a job in a dead worker's memory, without writing to that memory.
 
-    Arguments, result and errors are those of ``open_job``.
+    Arguments, result and errors are as for ``open_job``.
     """
     spec = request.spec
     job = _load(spec, threads, report)
@@ -197,11 +197,11 @@ def reopen_job(
 
 
 def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Job:
-    """Read the job's data, and have it compute with so many threads."""
+    """Read the job's data, and set the number of compute threads."""
     if place_of_process() is not None:
-        threads = 1  # the processor time of one thread says how long a slower machine would take
-    # The environment has capped the libraries that are known, numba among them; this also caps a
-    # BLAS that does not look there. Each thread of ours may call it.
+        threads = 1  # a lab derives the slower machine's time from one thread's CPU time
+    # The environment limits the known libraries, including numba. This call also limits a BLAS that
+    # ignores those variables. Each of greedw's threads may call that BLAS.
     threadpoolctl.threadpool_limits(threads if spec.kind == kinds.PROGRAM else 1)
     if HERE.team.threads != threads:
         HERE.team = Team(threads, lambda: CoreWaits().total_ns)
@@ -210,7 +210,7 @@ def _load(spec: JobSpec, threads: int, report: Callable[[Report], None]) -> Job:
 
 
 def _compile(job: Job, kind: str, report: Callable[[Report], None]) -> tuple[AddSums, IsFinite]:
-    # Not at the top: it brings numba, which a worker that only looks at data can do without.
+    # Imported late, because a worker that only probes data does not need numba.
     from greedw_p2p.kernels import finite, lines, summation  # noqa: PLC0415
 
     report(StageReached(Stage.COMPILING))
@@ -221,15 +221,15 @@ def _compile(job: Job, kind: str, report: Callable[[Report], None]) -> tuple[Add
         return lines.sum_line_parts, lines.is_finite
     is_integer = job.layout.gradient.kind is ElementKind.INT64
     add = summation.sum_integer_parts if is_integer else summation.sum_parts
-    # Whole numbers are all finite; a job that makes them from floats looks at those.
+    # Integers are always finite. A job that converts floats to integers checks the floats itself.
     is_whole = is_integer or kinds.only_measures(kind)
     return add, (lambda _: True) if is_whole else finite.is_finite
 
 
 def _timed(job: Job, memory: SharedMemory, spec: JobSpec) -> JobCost:
-    """Time a job; in a lab by the processor's time, since nodes share the cores.
+    """Time a job. A lab uses CPU time, because its nodes share the cores.
 
-    There it is also done by one node at a time: all load a job at the same moment.
+    Lab nodes also take turns, because they all load a job simultaneously.
     """
     place = place_of_process()
     if place is None:
@@ -239,7 +239,7 @@ def _timed(job: Job, memory: SharedMemory, spec: JobSpec) -> JobCost:
 
 
 def _on_its_machine(job: Job, spec: JobSpec, cost: JobCost | None) -> tuple[Job, CoreWaits]:
-    """Return the job as it is on the machine that this process stands for, and the waits there."""
+    """Return the job and its run-queue wait counter, adapted to a lab's emulated machine."""
     place = place_of_process()
     if place is None:
         return job, _waits()
@@ -247,12 +247,12 @@ def _on_its_machine(job: Job, spec: JobSpec, cost: JobCost | None) -> tuple[Job,
 
 
 def _waits() -> CoreWaits:
-    """Count from now on how long this thread and the others of its team wait for a core."""
+    """Start measuring the run-queue wait of this thread and its thread pool."""
     return CoreWaits(HERE.team.waited_ns)
 
 
 def _round_us(cost: JobCost, spec: JobSpec) -> int:
-    """Return how long a round takes this machine by itself, 0 where nothing was timed."""
+    """Return the time of a whole round on this machine, or 0 if the job was not timed."""
     if not cost.sample_ns:
         return 0
     place = place_of_process()

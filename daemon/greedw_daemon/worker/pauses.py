@@ -1,7 +1,7 @@
-"""When a worker pauses: it shows that it lives, and rests as the host's owner wants.
+"""A worker's pause points: keepalive reports, abort checks and duty-cycle sleep.
 
-It does so before a share, and between the steps of one that goes a way (``WalkingJob``): that may
-take minutes.
+A worker pauses before each share, and between the steps of a local SGD share (``WalkingJob``),
+which may take minutes.
 """
 
 import time
@@ -11,20 +11,20 @@ from typing import Final
 from greedw_daemon.worker.messages import Report, Stage, StageReached
 
 WHOLE_SPEED = 100
-"""Percent."""
+"""CPU limit, in percent, that means no throttling."""
 
 
 class GivenUpError(Exception):
-    """Nobody wants the share any more that is computed."""
+    """The daemon has aborted the share that is being computed."""
 
 
 class Pauses:
-    """The pauses of one worker."""
+    """Enforces one worker's CPU throttle, and sends its keepalive reports."""
 
     def __init__(self, report: Callable[[Report], None], is_given_up: Callable[[], bool]) -> None:
-        """Take what tells the daemon, and what tells whether it has given the share up."""
+        """Initialize with callbacks that report to the daemon and check for an abort."""
         self.rested_ns = 0
-        """How long it has rested within the share that is computed."""
+        """Time slept during the current share."""
 
         self._rests = Rests()
         self._report = report
@@ -33,22 +33,22 @@ class Pauses:
         self._worked_since_ns = self._spoke_ns = self._counted_ns = 0
 
     def rest(self) -> None:
-        """Do nothing for as long as the host's owner wants, with a sign of life now and then."""
+        """Sleep as long as the duty cycle requires, sending periodic keepalive reports."""
         while rest_us := self._rests.due_us(time.perf_counter_ns() // 1000):
             time.sleep(min(rest_us, SIGN_OF_LIFE_US) / 1e6)
             self._speak(Stage.READY)
 
     def begin(self, allowed_percent: int) -> None:
-        """Begin a share, on a host that allows so much of its speed."""
+        """Start a share under a CPU limit of ``allowed_percent``."""
         self._allowed_percent = allowed_percent
         self._worked_since_ns = self._spoke_ns = time.perf_counter_ns()
         self._counted_ns = self.rested_ns = 0
 
     def step_done(self) -> None:
-        """Pause between two steps of the share.
+        """Check for an abort, send a keepalive, and sleep as needed between two steps.
 
         Raises:
-            GivenUpError: there is no need to go on.
+            GivenUpError: the share was aborted.
         """
         if self._is_given_up():
             raise GivenUpError
@@ -64,7 +64,7 @@ class Pauses:
             self.rested_ns += self._worked_since_ns - now_ns
 
     def end(self, worked_ns: int) -> None:
-        """End a share that took so much work, with the time for the result before it."""
+        """End a share. ``worked_ns`` includes the time to apply the previous result."""
         now_us, rest_us = time.perf_counter_ns() // 1000, (worked_ns - self._counted_ns) // 1000
         self._rests.computed(now_us, rest_us, self._allowed_percent)
 
@@ -73,24 +73,24 @@ class Pauses:
         self._report(StageReached(stage))
 
 
-# A host that allows half of its speed gets half as much to compute as it could, and waits for the
-# others in the rest of each round. Where there are no others, or all are as polite, nobody would
-# wait for anybody: then it rests before it computes again.
+# A host with a CPU limit of 50 % gets half the share that it could compute, and waits for the
+# others for the rest of each round. If it is the only node, or all nodes are throttled equally, no
+# node waits. The worker then sleeps before its next computation.
 PAUSED_PERCENT: Final = 5
-"""Where all hosts pause, the work goes on so slowly: only rounds tell the others that one of them
-has time again."""
+"""Duty cycle if all hosts are paused. Rounds must continue, because only rounds inform the others
+that a host is available again."""
 
 TOLERATED_US: Final = 250_000
-"""So much time too busy is made up for later: rounds are not equally long, and none is to wait for
-a host that only rests a moment."""
+"""Sleep debt that may be repaid later. Rounds vary in length, and none should wait for a brief
+sleep of one host."""
 
 REST_US_MAX: Final = 10_000_000
 SIGN_OF_LIFE_US: Final = 1_000_000
-"""A worker that is silent for longer is taken for one that stands still."""
+"""Keepalive interval. A worker that is silent for longer counts as stalled."""
 
 
 class Rests:
-    """Counts how long a host must do nothing for what it has computed."""
+    """Tracks the sleep time that a throttled host owes for its computations."""
 
     def __init__(self) -> None:
         self._owed_us = 0
@@ -98,9 +98,9 @@ class Rests:
         self._is_due = False
 
     def computed(self, now_us: int, compute_us: int, percent: int) -> None:
-        """Count a computation that has ended now, of a host that allows so much of its speed.
+        """Record a computation that has just ended, under a CPU limit of ``percent``.
 
-        ``compute_us`` is with the time for applying the result of the round before.
+        ``compute_us`` includes the time to apply the previous round's result.
         """
         self._idle_until(now_us - compute_us)
         allowed = max(percent, PAUSED_PERCENT)
@@ -108,7 +108,7 @@ class Rests:
         self._owed_us, self._counted_us = min(owed_us, REST_US_MAX), now_us
 
     def due_us(self, now_us: int) -> int:
-        """Return how long to wait before the next computation begins."""
+        """Return the time to sleep before the next computation."""
         self._idle_until(now_us)
         self._is_due = self._owed_us > (0 if self._is_due else TOLERATED_US)
         return self._owed_us if self._is_due else 0

@@ -1,8 +1,8 @@
-"""The pieces in which a worker computes a share.
+"""Division of a share into the pieces that a worker computes one at a time.
 
-A share that may change is on the board. The worker takes the next block when it has done the one
-before, without asking anybody; the daemon takes samples off the end meanwhile, or adds some, as
-nodes steal from each other.
+A stealable share is stored on the share board in shared memory. The worker takes the next block
+from the board after each block, without a request. Meanwhile the daemon removes samples from the
+end or adds some, as nodes steal work from each other.
 """
 
 import fcntl
@@ -24,26 +24,26 @@ from greedw_daemon.worker.shared_memory import (
 from greedw_p2p.reduction.parts import UnitRun
 
 HELD_SLEEP_S: Final = 0.000_5
-"""How often a worker that has nothing left looks whether its share may end."""
+"""Polling interval of a worker that has no units left while its share is held open."""
 
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Samples that are computed at once; ``is_last`` if nothing is added to the sum after them."""
+    """Samples that are computed in one call. ``is_last`` marks the share's final piece."""
 
     samples: UnitRun
     is_last: bool
 
 
 def whole_pieces(ranges: Sequence[UnitRun]) -> Iterator[Piece]:
-    """Yield the ranges of a share that is not cut; an empty one if there are none."""
+    """Yield the ranges of a share that is not stealable, or one empty piece if it has none."""
     last = len(ranges) - 1
     for number, samples in enumerate(ranges or (UnitRun(0, 0),)):
         yield Piece(samples, is_last=number >= last)
 
 
 class WorkerShare:
-    """The worker's end of the board."""
+    """The worker's access to a stealable share on the share board."""
 
     def __init__(
         self,
@@ -55,22 +55,22 @@ class WorkerShare:
         done: int = 0,
         worked_ns: int = 0,
     ) -> None:
-        """Write a share on the board, in the place of the one before.
+        """Write a share to the board, replacing the previous one.
 
         Args:
-            board: the job's.
-            descriptor: that of its memory.
-            cut: how the share is cut.
-            ranges: what is left of it.
-            done: samples of it that were computed before.
-            worked_ns: how long they took. By that a node that has become slow is known at once.
+            board: the job's share board.
+            descriptor: descriptor of the job's shared memory.
+            cut: the share's block sizes and ticket.
+            ranges: the share's remaining units.
+            done: number of the share's samples that are already computed.
+            worked_ns: compute time of those samples, which reveals a straggler immediately.
         """
         assert 0 < len(ranges) < RUNS_MAX
         self._board = board
         self._descriptor = descriptor
         self._cut = cut
         self.waited_ns = 0
-        """How long the worker had nothing to do, because more might come."""
+        """Time that the worker was idle while the share was held open for stolen units."""
 
         with self._locked():
             board[:] = 0
@@ -83,7 +83,7 @@ class WorkerShare:
                 board[at], board[at + 1] = samples.start, samples.units
 
     def pieces(self) -> Generator[Piece]:
-        """Yield what is to be computed next, until the share has ended."""
+        """Yield the next piece to compute, until the share is closed."""
         while not self._board[Word.IS_CLOSED]:
             with self._locked():
                 piece = self._next()
@@ -95,7 +95,7 @@ class WorkerShare:
                 self.waited_ns += time.monotonic_ns() - began
 
     def _next(self) -> Piece | None:
-        """Begin the next block. None: there is none, now or (``IS_CLOSED``) any more."""
+        """Start the next block. Return None if there is none; ``IS_CLOSED`` makes that final."""
         board, cut = self._board, self._cut
         self._finish_block()
         left, is_held = units_left(board), bool(board[Word.IS_HELD])

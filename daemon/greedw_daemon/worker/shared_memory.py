@@ -1,15 +1,21 @@
-"""The memory that the daemon and the worker of one job share.
+"""The memory that the daemon shares with the worker of one job.
 
-It is anonymous (a memfd that the worker inherits), so nothing is left behind however either ends.
-Its regions are two vectors of ``sums`` (one has the sum of this node's gradients, the other what is
-to be added to it, or the beginning of the next round's), several ``results`` (what everybody
-applies, of the newest rounds), two copies of the job's state, and the ``board`` (which samples are
-being computed), each at the start of a page. Behind them stands the legend of the job's data
-(``greedw_p2p.jobs.legend``), of which checkpoints are made. The first worker,
-which may block, sizes it once it knows the job: it reserves every page, so that a lack of memory is
-an error there and then and no bus error later, and seals the size, so that neither side can pull a
-page from under the other. What the host has is asked first: reserving more does not fail, it makes
-the kernel kill processes until there is room.
+The memory is an anonymous memfd that the worker inherits, so no exit or crash leaks it. It has
+these page-aligned regions:
+
+- two ``sums``: one holds this node's gradient sum, and the other an addend or the start of the next
+  round's sum;
+- several ``results``: the reduced results of the newest rounds, which every node applies;
+- two copies of the job's state;
+- the share ``board``, which tracks the samples that are being computed.
+
+They are followed by the labels and vocabulary of the job's data (``greedw_p2p.jobs.legend``), which
+checkpoints include.
+
+The first worker sizes the memory once it knows the job, because a worker may block. It reserves
+every page, so that a lack of memory is an immediate error rather than a later SIGBUS. It then seals
+the size, so that neither process can truncate pages that the other has mapped. It checks the
+available memory first, because an excessive reservation does not fail: it triggers the OOM killer.
 """
 
 import errno
@@ -37,15 +43,15 @@ REGION_ALIGNMENT: Final = mmap.PAGESIZE
 """Bytes; regions never share a page or a cache line, and kernels may rely on 64-byte alignment."""
 
 RESULTS_MIN: Final = 3
-"""The one that is coming in, the one that was accepted, and the newest that was committed."""
+"""The incoming result, the accepted result, and the newest committed result."""
 
 STATE_RESULTS_MIN: Final = 4
-"""Where results may be states that one node trains alone: one more, for its worker may still write
-one that nobody wants any more."""
+"""Minimum if results may be the states of solo segments. It is one higher, because the worker may
+still be writing an abandoned state."""
 
 RESULTS_MAX: Final = ENTRIES_KEPT
 RESULTS_BYTES: Final = 256 * MIB
-"""More than ``RESULTS_MIN`` results are kept, for peers that catch up, while they fit into this."""
+"""Memory budget for keeping more than ``RESULTS_MIN`` results, for peers that catch up."""
 
 _SEALS: Final = system_calls.F_SEAL_SHRINK | system_calls.F_SEAL_GROW | system_calls.F_SEAL_SEAL
 
@@ -54,7 +60,7 @@ assert REGION_ALIGNMENT % 64 == 0
 
 @dataclass(frozen=True, slots=True)
 class Regions:
-    """Where each region starts, in bytes, and how long the whole is."""
+    """Byte offset of each region, and the total size."""
 
     sums: tuple[int, int]
     results: tuple[int, ...]
@@ -77,20 +83,20 @@ class Regions:
 
 
 def results_of(layout: JobLayout) -> int:
-    """Return how many results are kept."""
+    """Return the number of result regions."""
     least = STATE_RESULTS_MIN if layout.holds_states else RESULTS_MIN
     return min(RESULTS_MAX, max(least, RESULTS_BYTES // max(layout.result_bytes, 1)))
 
 
 def create_memory() -> int:
-    """Return the descriptor of a new, empty memory; it is closed on exec unless passed on."""
+    """Return the descriptor of a new, empty memfd. It is closed on exec unless passed on."""
     flags = system_calls.MFD_CLOEXEC | system_calls.MFD_ALLOW_SEALING
     return system_calls.memfd_create("greedw-job", flags)
 
 
 def memory_with(state: StateBytes) -> int | None:
-    """Return the descriptor of a new memory with a copy of a state; None where room is scarce."""
-    if 2 * state.size > available_bytes():  # its checkpoint needs another one soon
+    """Return the descriptor of a new memfd with a copy of a state; None if memory is low."""
+    if 2 * state.size > available_bytes():  # its checkpoint will need another copy
         return None
     with ExitStack() as undo, suppress(OSError):
         descriptor = create_memory()
@@ -104,9 +110,9 @@ def memory_with(state: StateBytes) -> int | None:
 
 
 class SharedMemory:
-    """One process's view of a job's memory.
+    """One process's mapping of a job's shared memory.
 
-    The arrays keep the mapping alive, whatever becomes of this object or of the other process.
+    The arrays keep the mapping alive, independently of this object and of the other process.
     """
 
     def __init__(self, descriptor: int, layout: JobLayout) -> None:
@@ -130,16 +136,16 @@ class SharedMemory:
         first, second = map(state, regions.states)
         state_starts = regions.results if layout.holds_states else ()
         self.state_results: tuple[StateBytes, ...] = tuple(map(state, state_starts))
-        """The same regions as ``results``, for those that are states."""
+        """The ``results`` regions viewed as states, if results may be states."""
 
         self.states: tuple[StateBytes, StateBytes] = (first, second)
         self.board: Board = np.ndarray(BOARD_WORDS, np.int64, mapping, regions.board)
 
     def touch(self) -> None:
-        """Read a byte of every page, so that the kernel maps it now; that can take seconds.
+        """Prefault the memory by reading a byte of every page. This can take seconds.
 
-        Left to the first use of each page, it made the first rounds, one for each region of
-        results, take three times as long on fast links.
+        With page faults on first use, the first rounds, one per result region, took three times as
+        long on fast links.
         """
         vectors = [vector.view(np.uint8) for vector in (*self.sums, *self.results)]
         for region in (*vectors, *self.state_results, *self.states):
@@ -147,10 +153,10 @@ class SharedMemory:
 
     @classmethod
     def allocate(cls, descriptor: int, layout: JobLayout, legend: str = "") -> Self:
-        """Size an empty memory for this layout, reserve and seal it, and map it.
+        """Size empty memory for this layout, then reserve, seal and map it.
 
         Raises:
-            JobError: if the host has not that much memory to give.
+            JobError: if the host does not have enough memory.
         """
         behind, kept = Regions.of(layout).total, legend.encode()
         total = behind + len(kept)
@@ -170,7 +176,7 @@ class SharedMemory:
 
 
 def legend_behind(descriptor: int, layout: JobLayout) -> str:
-    """Return the legend that stands behind the regions of an allocated memory."""
+    """Return the labels and vocabulary that follow the regions of allocated memory."""
     behind = Regions.of(layout).total
     return os.pread(descriptor, os.fstat(descriptor).st_size - behind, behind).decode()
 
@@ -178,7 +184,7 @@ def legend_behind(descriptor: int, layout: JobLayout) -> str:
 def available_bytes() -> int:
     """Return how much can be allocated without swapping, as the kernel estimates it."""
     allowed = free_bytes()
-    # A kernel before 3.14 does not say; then only the reservation tells.
+    # Kernels before 3.14 do not report MemAvailable. Only the reservation can fail then.
     available = sys.maxsize if allowed is None else allowed
     for line in Path("/proc/meminfo").read_text().splitlines():
         name, _, figure = line.partition(":")
@@ -188,7 +194,7 @@ def available_bytes() -> int:
 
 
 def _page_starts(sizes: tuple[int, ...]) -> Iterator[int]:
-    """Yield where regions of these sizes start, each on pages of its own, and the end of all."""
+    """Yield the page-aligned start of each region, and then the total size."""
     start = 0
     for size in sizes:
         yield start
@@ -196,26 +202,28 @@ def _page_starts(sizes: tuple[int, ...]) -> Iterator[int]:
     yield start
 
 
-# ``pieces`` has the worker's end, ``greedw_daemon.jobs.open_share`` the daemon's. Whoever reads or
-# writes more than one number locks the memory's file: POSIX locks keep processes apart, and the
-# kernel frees them when one dies.
+# The share board holds the remaining units of a stealable share and the worker's progress.
+# ``pieces`` is the worker's side, and ``greedw_daemon.jobs.open_share`` is the daemon's. A process
+# locks the memory's file to access more than one word. POSIX locks exclude other processes, and the
+# kernel releases them when a process dies.
 RUNS_MAX: Final = 64
-"""Runs of units of one share: its own, and those that were added."""
+"""Maximum number of unit runs in one share, including stolen runs."""
 
 
 class Word(IntEnum):
-    """The places of the board's numbers; the runs follow, two for each: start and units."""
+    """Word indices of the share board's header. Each run follows as two words: start, units."""
 
     TICKET = 0
     IS_CLOSED = auto()
     IS_HELD = auto()
     RUNS = auto()
     RUN = auto()
-    """The run that the worker is in."""
+    """Index of the run that the worker is computing."""
 
     DONE = auto()
     BLOCK = auto()
-    """Units that are being computed, those before them, and when both were begun."""
+    """Units in the current block. ``DONE`` counts the units before it. ``OPENED_US`` and
+    ``BEGAN_US`` are the start times of the share and of the block."""
 
     OPENED_US = auto()
     BEGAN_US = auto()
@@ -232,5 +240,5 @@ assert len(Word) <= FIRST_RUN
 
 
 def units_left(board: Board) -> int:
-    """Return how many units of the share on the board are not begun."""
+    """Return the number of unstarted units of the share on the board."""
     return int(board[FIRST_RUN + 1 : FIRST_RUN + 2 * int(board[Word.RUNS]) : 2].sum())

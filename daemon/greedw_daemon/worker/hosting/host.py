@@ -1,13 +1,13 @@
-"""The daemon's side of a worker: its process, and the conversation with it.
+"""The daemon's side of a worker: process supervision, requests and reports.
 
-Theory of operation. The event loop watches three descriptors: the socket, the pipe with what the
-worker writes to stderr, and its pidfd, which becomes readable when the process has ended. Plain
-callbacks serve them, so a packet costs one system call and no task switch, and there is no task
-that a loop in shutdown could cancel under us. When the process has ended, all that it ever said
-lies in socket and pipe: they are read empty, the process is reaped, and its end is told, once.
+The event loop watches three descriptors: the socket, the pipe of the worker's stderr, and its
+pidfd, which becomes readable when the process exits. Plain callbacks serve them, so a packet costs
+one system call and no task switch, and there is no task that the loop could cancel during shutdown.
+After the exit, all remaining output is in the socket and the pipe. Both are drained, the process is
+reaped, and its exit is reported once.
 
-asyncio's own subprocesses are not used: they report the end of a process and the ends of its pipes
-in no order, need a thread per process on Python 3.11, and cannot be reaped once the loop is closed.
+asyncio's subprocesses are not used. They report the exit and the closing of the pipes in arbitrary
+order, need a thread per process on Python 3.11, and cannot be reaped once the loop is closed.
 """
 
 import asyncio
@@ -58,25 +58,26 @@ from greedw_p2p.work.requests import Report
 
 
 class WorkerListener(Protocol):
-    """Whoever is told what a worker reports. All calls come from the event loop."""
+    """Receiver of a worker's reports. All calls come from the event loop."""
 
     def heard(self, report: Report) -> None:
-        """The worker has reported something."""
+        """Handle a report from the worker."""
         ...
 
     def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
-        """The worker has come to the job's last state by itself."""
+        """Handle the job's final state, which the worker reached in single-node mode."""
         ...
 
     def said(self, text: str) -> None:
-        """The worker has printed a line that the log has, too."""
+        """Handle a line that the worker printed. The line has already been logged."""
         ...
 
     def ended(self, reason: str, *, has_raised: bool) -> None:
-        """The worker is gone: it has died, or was ended. Called at most once, as the last.
+        """Handle the worker's exit, after a crash or a kill. Called at most once, and last.
 
-        ``has_raised``: the job's code did, and in another worker it would as well. Not called after
-        ``stop``, nor if a request was being awaited: that raises the WorkerError instead.
+        ``has_raised`` means that the job's code raised an exception, which another worker would
+        raise too. This method is not called after ``stop``, or if a reply was awaited: the waiting
+        call raises the WorkerError instead.
         """
         ...
 
@@ -84,21 +85,21 @@ class WorkerListener(Protocol):
 log = get_logger()
 
 START_TIMEOUT_S: Final = 60.0
-"""For the interpreter and its imports: 0.3 s on a desktop, seconds on a board with an SD card."""
+"""Timeout for the interpreter and its imports: 0.3 s on a desktop, seconds from an SD card."""
 
 HANG_UP_GRACE_S: Final = 1.0
-"""A worker that has not ended this long after its socket was closed gets SIGKILL. Not SIGTERM: it
-has nothing to clean up, and ignores what a service manager sends to all processes of a service."""
+"""Time between closing a worker's socket and sending SIGKILL. SIGTERM is not used: a worker has
+nothing to clean up, and ignores the signals that a service manager sends to the whole service."""
 
 REAP_TIMEOUT_S: Final = 10.0
-"""Only a process stuck inside the kernel outlives SIGKILL for long; then it is left to init."""
+"""Only a process that is stuck in the kernel survives SIGKILL this long. It is left to init."""
 
 LAST_BYTES_MAX: Final = 4 * KIB
 LAST_LINES_MAX: Final = 20
-"""How much of a worker's stderr is kept to explain its end."""
+"""Amount of a worker's stderr that is kept to explain its exit."""
 
 _PACKETS_PER_WAKE: Final = 64
-"""Packets served before the loop gets its turn again."""
+"""Maximum number of packets handled before control returns to the event loop."""
 
 _DESCRIPTOR_SPACE: Final = socket.CMSG_SPACE(4)
 _CLOSE_ON_EXEC: Final = int(socket.MSG_CMSG_CLOEXEC)
@@ -108,15 +109,15 @@ ReplyT = TypeVar("ReplyT", Started, DataProbed, StepTimed, JobOpened)
 
 
 class Worker:
-    """One process that computes a job: rules.
+    """Handle of the process that computes one job.
 
-    - It carries requests out in order. What it reports goes to the listener, but for the answers
-      that somebody awaits.
-    - Its end is told exactly once: to whoever awaits an answer, else to the listener, after the
-      last report. Requests to a worker that has ended are dropped.
-    - No wait is without bound, and no descriptor or zombie is left behind.
-    - Must be started in the thread that lives as long as the daemon: the kernel kills the worker
-      when that thread ends.
+    - The process executes requests in order. Awaited replies go to their callers, and all other
+      reports go to the listener.
+    - Its exit is reported exactly once: to the callers that await a reply, or else to the listener
+      after the last report. Requests to a worker that has ended are dropped.
+    - Every wait is bounded, and no descriptor or zombie is left behind.
+    - It must be started from a thread that lives as long as the daemon, because the kernel kills
+      the worker when that thread exits.
     """
 
     def __init__(
@@ -127,17 +128,17 @@ class Worker:
         threads: int,
         equipment: Equipment | None,
     ) -> None:
-        """Start the process; ``start`` also waits for it.
+        """Spawn the process. ``start`` also waits until it is ready.
 
         Raises:
             OSError: if the host has no descriptors, processes or memory left.
         """
         self.memory: Final = memory
         self.has_raised = False
-        """Whether it ended because the job's code raised: another one would raise as well."""
+        """Whether the job's code raised an exception, which another worker would raise too."""
 
         self.note = ""
-        """What the job's user should know of this machine, to be read after its name."""
+        """Notice about this machine for the job's user, worded to follow the machine's name."""
 
         self._job = job
         self._listener = listener
@@ -149,11 +150,12 @@ class Worker:
         self._failure: WorkerError | None = None
         self._last = bytearray()
         self._given: memoryview | None = None
-        """The memory that came with the newest packet."""
+        """Shared memory attached to the newest packet."""
 
         self._output = WorkerOutput(job, said=listener.said)
         self._overdue: asyncio.TimerHandle | None = None
-        # ``opened`` undoes what was done so far if a later step fails; ``given`` is for the child.
+        # ``opened`` undoes the earlier steps if a later one fails. ``given`` closes the child's
+        # ends.
         with ExitStack() as opened, ExitStack() as given:
             self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             opened.callback(self._channel.close)
@@ -184,18 +186,18 @@ class Worker:
         threads: int = 1,
         equipment: Equipment | None = None,
     ) -> Self:
-        """Start the worker of a job, of which no more than the id need be known.
+        """Start a job's worker and wait until it is ready. Only the job's id is needed.
 
         Args:
-            job: its id.
-            listener: whoever is told what the worker reports.
-            memory: new, or that of a worker that has died.
-            threads: how many it computes with; 0 is ``auto``.
-            equipment: what it gets of this machine if it is to run a program.
+            job: the job's id.
+            listener: receiver of the worker's reports.
+            memory: new memory, or that of a worker that has died.
+            threads: number of compute threads; 0 means ``auto``.
+            equipment: the worker's resources, if it runs a program.
 
         Raises:
-            WorkerError: if the process does not come up, or would run another version.
-            DataSetError: if programs are to run in an environment that has not this greedw.
+            WorkerError: if the process does not start, or would run another version.
+            DataSetError: if the environment configured for programs lacks this greedw version.
         """
         given = equipment or Equipment()
         try:
@@ -213,7 +215,7 @@ class Worker:
         except TimeoutError as error:
             await worker.stop()
             raise WorkerError(
-                f"worker of job {job} did not come up within {START_TIMEOUT_S:.0f} s"
+                f"worker of job {job} did not start within {START_TIMEOUT_S:.0f} s"
             ) from error
         except asyncio.CancelledError:
             worker.kill()
@@ -222,7 +224,7 @@ class Worker:
             if given.python is None:
                 raise
             last = error.detail.strip().rpartition("\n")[2] or str(error)
-            raise unfit(given.python, f"does not run greedw: {last}") from error
+            raise unfit(given.python, f"cannot run greedw: {last}") from error
         if given.python is not None:
             log.info("worker started", job=job, python=started.python, greedw=started.build)
             if started.build != installation.running:
@@ -231,16 +233,16 @@ class Worker:
                 raise unfit(given.python, what)
         return worker
 
-    # -- what is asked of it -------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------
 
     async def probe_data(
         self, kind: str, data_dir: str, use: DataUse | None = None
     ) -> DataSetFacts:
-        """Return which data set a folder holds, and what a model of its texts is made for.
+        """Return the properties of the data set in a directory, including its text settings.
 
         Raises:
-            DataSetError: if it cannot be read; the worker goes on.
-            WorkerError: if the worker fails or is stopped meanwhile.
+            DataSetError: if the data cannot be read; the worker keeps running.
+            WorkerError: if the worker fails or is stopped in the meantime.
         """
         probed = await self._answer_to(ProbeData(kind, data_dir, use), DataProbed)
         return DataSetFacts(
@@ -254,12 +256,12 @@ class Worker:
         )
 
     async def time_step(self, spec: JobSpec) -> int:
-        """Return the nanoseconds that a local step of a job takes here; its data stay loaded.
+        """Return the nanoseconds per local step of a job. The job's data stays loaded.
 
         Raises:
-            DataSetError: if the data is missing, malformed, or not what the spec names; the worker
-                goes on.
-            WorkerError: if the worker fails or is stopped meanwhile.
+            DataSetError: if the data is missing, malformed, or does not match the spec; the worker
+                keeps running.
+            WorkerError: if the worker fails or is stopped in the meantime.
         """
         return (await self._answer_to(TimeStep(spec), StepTimed)).step_ns
 
@@ -274,9 +276,9 @@ class Worker:
             The digest of the initial state, or None without ``initialise``.
 
         Raises:
-            DataSetError: if the data is missing, malformed, or not what the spec names; the worker
-                goes on.
-            WorkerError: if the worker fails or is stopped meanwhile.
+            DataSetError: if the data is missing, malformed, or does not match the spec; the worker
+                keeps running.
+            WorkerError: if the worker fails or is stopped in the meantime.
         """
         opened = await self._answer_to(OpenJob(spec, initialise), JobOpened)
         self.memory.map(_layout_of(opened, spec))
@@ -287,34 +289,34 @@ class Worker:
         return opened.state if initialise else None
 
     async def resume(self, spec: JobSpec, copy: int) -> None:
-        """Load the job's data and compile its code, and go on in the memory of a dead worker.
+        """Load the job's data, compile its code, and continue in a dead worker's memory.
 
-        ``copy`` is the committed one of the state.
+        ``copy`` is the index of the committed copy of the state.
 
         Raises:
-            DataSetError: if the data is not there any more; the worker goes on.
-            WorkerError: if the worker fails or is stopped meanwhile.
+            DataSetError: if the data has disappeared; the worker keeps running.
+            WorkerError: if the worker fails or is stopped in the meantime.
         """
         opened = await self._answer_to(ReopenJob(spec, copy), JobOpened)
         self.memory.map(_layout_of(opened, spec))
 
     def ask(self, request: Request) -> None:
-        """Send a request, and wait for nothing."""
+        """Send a request without waiting for a reply."""
         if self.has_ended:
             return
         try:
             self._channel.send(encode(request))
         except BlockingIOError:
-            # Hundreds of requests wait: it has been stuck for as long as that many attempts took.
-            self.end("it takes no more requests")
+            # Hundreds of requests are queued, so the worker has been stuck for that many attempts.
+            self.end("it stopped reading requests")
         except ConnectionError:
-            pass  # its end will be told
+            pass  # the exit is reported when the process is reaped
 
     def is_crowded(self) -> bool:
-        """Tell whether others have wanted the core that it runs on, since this was last asked."""
+        """Return whether the worker has competed for its core since the last call."""
         return self._crowding.is_crowded()
 
-    # -- its end -------------------------------------------------------------------------------
+    # -- termination ---------------------------------------------------------------------------
 
     @property
     def pid(self) -> int:
@@ -323,25 +325,25 @@ class Worker:
 
     @property
     def has_ended(self) -> bool:
-        """Tell whether it takes no requests any more."""
+        """Whether the worker has stopped accepting requests."""
         return self._is_stopping or self._is_reaped
 
     def end(self, reason: str) -> None:
-        """Kill a worker that does not do what it should; told when it has ended."""
+        """Kill a misbehaving worker. The reason is reported once the process has exited."""
         if self._failure is None:
             self._failure = self._error(f"was killed: {reason}", "")
         self._process.kill()
 
     async def stop(self) -> None:
-        """End the process and wait until it is reaped, 11 s at most; may be called again.
+        """Stop the process and wait up to 11 s until it is reaped. Idempotent.
 
-        Whoever awaits an answer gets a WorkerError. The closed socket ends the process at once,
-        SIGKILL if that does not. If the waiting is cancelled, it is killed.
+        Callers that await a reply get a WorkerError. Closing the socket normally ends the process
+        immediately; otherwise it gets SIGKILL. Canceling the wait also kills the process.
         """
         self._give_up()
         if self._is_reaped:
             return
-        with suppress(OSError):  # not connected any more
+        with suppress(OSError):  # already disconnected
             self._channel.shutdown(socket.SHUT_WR)
         try:
             if await self._ends_within(HANG_UP_GRACE_S):
@@ -355,7 +357,7 @@ class Worker:
         self._report_survivor()
 
     def kill(self) -> None:
-        """Kill and reap the process without the help of the loop: the last resort, at exit."""
+        """Kill and reap the process without the event loop, as a last resort at exit."""
         self._give_up()
         self._process.kill()
         try:
@@ -376,12 +378,12 @@ class Worker:
         self._is_stopping = True
         self._fail_awaited(WorkerError(f"worker of job {self._job} was stopped"))
 
-    # -- what it says --------------------------------------------------------------------------
+    # -- reports and output --------------------------------------------------------------------
 
     async def _answer_to(self, request: Request | None, kind: type[ReplyT]) -> ReplyT:
-        """Send a request and return its answer; answers come in the order of requests.
+        """Send a request and return its reply. Replies arrive in the order of the requests.
 
-        A process that starts owes an answer without being asked.
+        A starting process sends its first reply without a request.
         """
         if self.has_ended:
             raise WorkerError(f"worker of job {self._job} has ended")
@@ -399,14 +401,14 @@ class Worker:
             if packet is None:
                 return
             if not packet:
-                # It is ending, or has lost its socket and must: it could never be reached again.
+                # The worker is exiting, or has lost its socket and is unreachable, so it must exit.
                 self._loop.remove_reader(self._channel.fileno())
                 self._overdue = self._loop.call_later(HANG_UP_GRACE_S, self._process.kill)
                 return
             self._take(packet)
 
     def _receive(self) -> bytes | None:
-        """Return the next packet, None if there is none yet, empty at the end."""
+        """Return the next packet: None if there is none yet, and empty bytes at end of stream."""
         if self._is_reaped:
             return None
         try:
@@ -431,7 +433,7 @@ class Worker:
         match report:
             case Started() | DataProbed() | StepTimed() | JobOpened():
                 answer = self._awaited.popleft()
-                if not answer.done():  # its waiter may have been cancelled
+                if not answer.done():  # the caller may have been canceled
                     answer.set_result(report)
             case DataRefused(message=message, hint=hint):
                 answer = self._awaited.popleft()
@@ -439,7 +441,7 @@ class Worker:
                     answer.set_exception(DataSetError(message, hint=hint))
             case TrainedToEnd():
                 state, self._given = self._given, None
-                if state is not None:  # else the host had no descriptor or memory left for it
+                if state is not None:  # otherwise the host lacked a descriptor or memory for it
                     self._listener.trained_to_end(report, state)
             case Failed(message=message, detail=detail):
                 self.has_raised = True
@@ -448,10 +450,10 @@ class Worker:
                 self._listener.heard(report)
 
     def _read_stderr(self) -> bool:
-        """Log what the process writes and keep the end, so that its pipe never fills.
+        """Log the worker's stderr and keep its tail. Reading keeps the pipe from filling.
 
         Returns:
-            Whether there may be more.
+            Whether more data may be available.
         """
         try:
             data = os.read(self._stderr, 64 * KIB)
@@ -466,7 +468,7 @@ class Worker:
         return True
 
     def _reap(self) -> None:
-        """Take leave of a process that has ended; the only place that does."""
+        """Drain and release an exited process, and report its exit. No other method does this."""
         if self._is_reaped or self._process.poll() is None:
             return
         for descriptor in (self._channel.fileno(), self._stderr, self._pidfd):
@@ -500,7 +502,7 @@ class Worker:
             self._loop.remove_reader(descriptor)
 
     def _fail_awaited(self, error: GreedwError) -> bool:
-        """Raise an error where answers are awaited; tell whether any was."""
+        """Fail all awaited replies with an error, and return whether there were any."""
         waiting = [answer for answer in self._awaited if not answer.done()]
         self._awaited.clear()
         for answer in waiting:
@@ -508,13 +510,13 @@ class Worker:
         return bool(waiting)
 
     def _error(self, what: str, detail: str) -> WorkerError:
-        """Return an error whose message and detail fit into one text that travels."""
+        """Return an error whose message and detail together fit into one protocol text field."""
         message = f"worker of job {self._job} {what}"[: TEXT_CHARS_MAX // 2]
         return WorkerError(message, detail=clipped(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
 
 
 def _mapped(given: bytes) -> memoryview | None:
-    """Return the memory whose descriptor has come, and close that."""
+    """Map the memory of a received descriptor, and close the descriptor."""
     if not given:
         return None
     descriptor = int.from_bytes(given[:4], sys.byteorder)

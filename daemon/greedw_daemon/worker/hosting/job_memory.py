@@ -1,7 +1,7 @@
-"""What a job holds in memory on this node, whichever process computes it at the moment.
+"""The daemon's handle of a job's shared memory, which outlives worker processes.
 
-A worker that dies loses nothing of it: the next one goes on with the same memory. Which region is
-used for what is decided in ``greedw_p2p.work``.
+If a worker dies, its replacement continues with the same memory. ``greedw_p2p.work`` decides how
+the regions are used.
 """
 
 import os
@@ -16,10 +16,10 @@ from greedw_p2p.jobs.legend import Guess, guess_in
 
 
 class JobMemory:
-    """The memory of one job, and what is known of the job beside it."""
+    """One job's shared memory, and the properties that its worker reported."""
 
     def __init__(self) -> None:
-        """Make an empty one.
+        """Create empty shared memory.
 
         Raises:
             WorkerError: if the host has no descriptors or memory left.
@@ -27,36 +27,36 @@ class JobMemory:
         try:
             self.descriptor: Final = create_memory()
         except OSError as error:
-            raise WorkerError(f"the memory of a job cannot be made: {error.strerror}") from error
+            raise WorkerError(f"cannot create the job's shared memory: {error.strerror}") from error
         self.fixed_cost = FixedCost()
 
         self.begins_early = False
-        """Whether the job can begin a round on a part of the result before it."""
+        """Whether the job can start a round speculatively on a part of the previous result."""
 
         self.round_us = 0
-        """How long a whole round takes this machine, as timed when the job was loaded."""
+        """Time of a whole round on this machine, measured when the job was loaded."""
 
         self.legend = ""
-        """What the job's data stand for, as it is kept; empty where that is nothing."""
+        """Labels and vocabulary of the job's data as JSON; empty if there are none."""
 
         self.guess: Guess | None = None
-        """What guessing reaches on the held-out samples, where that is known."""
+        """Majority-class baseline on the held-out samples, if known."""
 
         self._shared: SharedMemory | None = None
         self._is_closed = False
 
     @property
     def is_mapped(self) -> bool:
-        """Tell whether the job's layout is known, and its memory there."""
+        """Whether the job's layout is known and its memory is mapped."""
         return self._shared is not None
 
     def map(self, layout: JobLayout) -> None:
-        """Map what a worker has allocated for this layout."""
+        """Map the memory that a worker has allocated for this layout."""
         if self._shared is None:
             self._shared = SharedMemory(self.descriptor, layout)
             self.legend = legend_behind(self.descriptor, layout)
             self.guess = guess_in(self.legend) if self.legend else None
-            # Beside the event loop, and nobody waits for it, not even the end of the process.
+            # Prefault in a background thread. Nothing waits for it, not even process exit.
             threading.Thread(target=self._shared.touch, name="touch memory", daemon=True).start()
         assert self._shared.layout == layout, "a job's layout never changes"
 
@@ -67,7 +67,7 @@ class JobMemory:
 
     @property
     def sums(self) -> tuple[Gradient, Gradient]:
-        """Sums of this node's gradients, written by the worker: of a round, and of the next."""
+        """This node's gradient sums for the current and the next round; the worker writes them."""
         return self._mapped().sums
 
     @property
@@ -76,12 +76,12 @@ class JobMemory:
         return self._mapped().results
 
     def state_result(self, region: int) -> memoryview:
-        """Return a region for results that holds a state."""
+        """Return a result region as a state buffer."""
         return self._mapped().state_results[region].data
 
     @property
     def board(self) -> Board:
-        """Which samples are being computed."""
+        """The share board, which tracks the samples that are being computed."""
         return self._mapped().board
 
     def state(self, copy: int) -> memoryview:
@@ -89,7 +89,7 @@ class JobMemory:
         return self._mapped().states[copy].data
 
     def close(self) -> None:
-        """Forget the memory; it goes when nobody uses it any more. May be called again."""
+        """Release the memory, which is freed with its last user. Idempotent."""
         self._shared = None
         if not self._is_closed:
             self._is_closed = True

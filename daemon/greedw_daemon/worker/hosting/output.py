@@ -1,4 +1,4 @@
-"""What a worker prints, line by line in the daemon's log; one that prints without end is cut."""
+"""Rate-limited, line-by-line logging of a worker's output."""
 
 import time
 from collections.abc import Callable
@@ -8,7 +8,7 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.ids import JobId
 
 LINES_MAX: Final = 100
-"""In a row; then as many as come in ``_AGAIN_S`` are counted and left out."""
+"""Maximum number of lines per ``_AGAIN_S``. Further lines are only counted."""
 
 LINE_BYTES_MAX: Final = 1000
 _AGAIN_S: Final = 10.0
@@ -17,7 +17,7 @@ log = get_logger()
 
 
 class WorkerOutput:
-    """The lines of one worker."""
+    """Splits one worker's output into lines and logs them."""
 
     def __init__(
         self,
@@ -26,7 +26,7 @@ class WorkerOutput:
         *,
         said: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """``said`` is told each line that is logged."""
+        """Initialize the log. ``said`` is called with each logged line."""
         self._job = job
         self._said = said
         self._clock = clock
@@ -35,14 +35,14 @@ class WorkerOutput:
         self._since_s = clock()
 
     def take(self, data: bytes) -> None:
-        """Log the lines that are whole by now; of a very long one, the beginning."""
+        """Log the complete lines, each truncated to ``LINE_BYTES_MAX``."""
         *whole, begun = (self._begun + data).split(b"\n")
         self._begun = begun[:LINE_BYTES_MAX]
         for line in whole:
             self._log(line)
 
     def end(self) -> None:
-        """Log what has no end."""
+        """Log an unterminated last line, and the number of dropped lines."""
         if self._begun:
             self._log(self._begun)
             self._begun = b""
@@ -63,7 +63,7 @@ class WorkerOutput:
             self._said(text)
 
     def _count(self) -> None:
-        """Tell how many lines were left out."""
+        """Log the number of dropped lines."""
         if self._left_out:
             log.info("worker said more", job=self._job, lines=self._left_out)
             self._said(f"({self._left_out:,} more lines)")

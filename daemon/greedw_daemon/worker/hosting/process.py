@@ -1,4 +1,4 @@
-"""How a worker's process is started, and how it has ended, in words."""
+"""Spawning of a worker process, and the description of its exit."""
 
 import json
 import os
@@ -23,23 +23,23 @@ _THREAD_CAPS: Final = (
     "MKL_NUM_THREADS",
     "NUMBA_NUM_THREADS",
 )
-"""Read when the libraries load, before the worker could set anything."""
+"""Thread limits. The libraries read them on import, before the worker could set them."""
 
 _MODULE: Final = "greedw_daemon.worker.main"
 _PATIENT: Final = {"OMP_WAIT_POLICY": "PASSIVE"}
-"""Threads of OpenMP that wait for each other give up their cores, unless the user has said how they
-wait. By default they spin: beside other work, a small network then took PyTorch four times as long
-and four times the processor time, and here there is often other work."""
+"""Makes waiting OpenMP threads yield their cores, unless the user has set a policy. By default they
+spin. On a busy machine, which is common for greedw, spinning made a small PyTorch network take four
+times the wall time and four times the CPU time."""
 
 _PYTHON: Final = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1"}
 
 _SERVICE_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
-"""The daemon's conversation with systemd is no business of its workers."""
+"""Variables of the daemon's systemd protocol, which workers must not inherit."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessEnd:
-    """How a process ended: its return code as ``subprocess`` has it, and its last lines."""
+    """A process's exit: its ``subprocess`` return code and its last lines of output."""
 
     return_code: int
     last_lines: str
@@ -54,20 +54,21 @@ class ProcessEnd:
             return f"died: signal {number}"
         said = f"died: signal {number} ({name}: {str(signal.strsignal(number)).lower()})"
         if number == signal.SIGKILL:
-            return f"{said}; the kernel does that when memory runs out (see journalctl -k)"
+            return f"{said}; the kernel sends it when memory runs out (see journalctl -k)"
         return said
 
 
 def worker_environment(
     threads: int, equipment: Equipment | None = None, daemon: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
-    """Return the environment of a worker whose BLAS and numba use ``threads`` at most.
+    """Return the environment of a worker whose BLAS and numba use at most ``threads``.
 
-    Sets of texts have the same order in all workers: a user's program may number words by one. What
-    it prints is written at once: workers end without ceremony.
+    The hash seed is fixed, so that sets of strings have the same order in all workers: a program
+    may number its words by iterating over one. Output is unbuffered, because workers exit without
+    flushing.
     """
     ours = {name: v for name, v in daemon.items() if name not in _SERVICE_VARIABLES}
-    if equipment is not None and equipment.python is not None:  # as if it were activated
+    if equipment is not None and equipment.python is not None:  # as in an activated environment
         ours["PATH"] = f"{Path(equipment.python).parent}:{ours.get('PATH', os.defpath)}"
     if threads > 1:
         ours = _PATIENT | ours
@@ -77,19 +78,19 @@ def worker_environment(
 def spawn(
     channel: int, memory: int, stderr: int, threads: int, program: Equipment | None
 ) -> subprocess.Popen[bytes]:
-    """Start a fresh interpreter that has two descriptors from us and nothing else.
+    """Start a new interpreter that inherits only the channel, the memory and stderr.
 
-    The threads are those of the libraries that a ``program`` uses. Where there is none, greedw's
-    own kernels have them: libraries that each of these calls have one.
+    For a ``program``, ``threads`` applies to the libraries that it uses. Otherwise greedw's kernels
+    use the threads, and the libraries that they call are single-threaded.
 
-    In its own session, because Ctrl-C in a terminal reaches a whole process group, and the daemon
-    must be the one that decides. ``-P``: a file in the daemon's directory that is called like a
-    module of ours must not be imported.
+    The worker runs in its own session, because Ctrl-C in a terminal signals the whole process
+    group, and only the daemon may decide to stop it. ``-P`` keeps a file in the daemon's working
+    directory from shadowing a greedw module.
     """
     equipment = program or Equipment()
     numbers = channel, memory, os.getpid(), threads, equipment.loaders
     texts = equipment.device, equipment.python or ""
-    return subprocess.Popen(  # noqa: S603 - our own module, by an interpreter of the owner's choice
+    return subprocess.Popen(  # noqa: S603 - greedw's own module, with the configured interpreter
         [equipment.interpreter, "-P", "-m", _MODULE, *map(str, numbers), *texts],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
@@ -104,23 +105,23 @@ _SETTING: Final = "python"
 
 
 def unfit(python: str, what: str) -> DataSetError:
-    """Return why an interpreter can run no program here, with the line that helps."""
+    """Return the error for an interpreter that cannot run programs, with an install hint."""
     return DataSetError(
-        f"{python}, where programs are to run ({_SETTING}), {what}",
+        f"{python}, the interpreter for programs ({_SETTING}), {what}",
         hint=f"install the daemon's greedw there: {install_command([_source()], python)}",
     )
 
 
 def _source() -> str:
-    """Return what pip is told to get the greedw that runs here."""
+    """Return the pip requirement that installs the running greedw."""
     folder = Path(greedw_p2p.__file__).parent.parent
-    if (folder / "pyproject.toml").is_file():  # it runs where its source is
+    if (folder / "pyproject.toml").is_file():  # running from a source tree
         return str(folder)
     try:
         found = distribution(DISTRIBUTION)
-    except PackageNotFoundError:  # it is being replaced just now
+    except PackageNotFoundError:  # an installation is replacing it
         return DISTRIBUTION
-    # Where pip found it, unless that was an index: direct_url.json of PEP 610.
+    # direct_url.json (PEP 610) records where pip found the package, unless that was an index.
     url = urlsplit(str(json.loads(found.read_text("direct_url.json") or "{}").get("url", "")))
     source = Path(unquote(url.path))
     if url.scheme == "file" and source.exists():

@@ -1,1 +1,1 @@
-"""What only workers of users' programs need: reading ahead, and enough memory."""
+"""Worker support for users' programs: data prefetching and memory checks."""

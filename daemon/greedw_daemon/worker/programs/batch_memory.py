@@ -1,8 +1,9 @@
-"""A batch on its way from one copy of a process to another: in memory that both can map.
+"""Transfer of a batch from a loader process to the worker through shared memory.
 
-What comes is made by the same program in a copy of this very process, over a socket without a name:
-it may be any object, as it may without a way to go. Large arrays are written once and then used
-where they are. They live as long as whoever has them, a tensor of the program's included.
+A batch comes from the same program in a fork of this process, over an anonymous socket. Unpickling
+it is therefore safe, and it may be any object, as without loaders. Large arrays are written once
+and used in place. They stay mapped as long as any object refers to them, including the program's
+tensors.
 """
 
 import copyreg
@@ -19,21 +20,21 @@ from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.programs.program import Batch
 
 _ALIGNMENT: Final = 64
-"""Of arrays, as PyTorch and numpy have it: kernels may take another path elsewhere."""
+"""Array alignment in bytes, as in PyTorch and numpy. Kernels may take another path without it."""
 
 _COUNT: Final = struct.Struct("<Q")
 _FLAGS: Final = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
 
 
 def written(batch: Batch) -> int:
-    """Return the descriptor of new memory that holds a batch.
+    """Write a batch to new shared memory, and return the descriptor.
 
     Raises:
-        Exception: whatever an object says that cannot be sent.
+        Exception: any error from an object that cannot be pickled.
     """
     buffers: list[Any] = []
     stream = io.BytesIO()
-    pickler: Any = ForkingPickler(stream, 5, True, buffers.append)  # noqa: FBT003 - by place only
+    pickler: Any = ForkingPickler(stream, 5, True, buffers.append)  # noqa: FBT003 - positional only
     pickler.dispatch_table = copyreg.dispatch_table | _tensors_as_arrays()
     pickler.dump(batch)
     parts = [stream.getbuffer(), *(buffer.raw() for buffer in buffers)]
@@ -53,7 +54,7 @@ def written(batch: Batch) -> int:
 
 
 def read(descriptor: int) -> Batch:
-    """Return the batch in some memory, and close the descriptor."""
+    """Return the batch in the given shared memory, and close the descriptor."""
     try:
         memory = memoryview(mmap.mmap(descriptor, os.fstat(descriptor).st_size, _FLAGS))
     finally:
@@ -67,7 +68,7 @@ def read(descriptor: int) -> Batch:
 
 
 def _places(sizes: list[int]) -> tuple[list[int], int]:
-    """Return where parts of these sizes start, and where the last one ends."""
+    """Return the start offsets of parts with these sizes, and the total size."""
     starts: list[int] = []
     end = _COUNT.size * (1 + len(sizes))
     for size in sizes:
@@ -77,7 +78,7 @@ def _places(sizes: list[int]) -> tuple[list[int], int]:
 
 
 def _tensors_as_arrays() -> dict[Any, Callable[[Any], Any]]:
-    """Return how tensors are sent: PyTorch's own way copies them several times."""
+    """Return the pickle reducer for tensors. PyTorch's own reducer copies them several times."""
     torch: Any = sys.modules.get("torch")
     return {} if torch is None else {torch.Tensor: _reduced}
 
@@ -88,7 +89,7 @@ def _reduced(tensor: Any) -> Any:  # noqa: ANN401 - a tensor, and what __reduce_
         try:
             return _tensor, (tensor.numpy(),)
         except (RuntimeError, TypeError):
-            pass  # numpy has no such numbers
+            pass  # numpy does not support this dtype
     return tensor.__reduce_ex__(5)
 
 

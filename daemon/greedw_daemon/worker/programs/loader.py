@@ -1,4 +1,4 @@
-"""A loader: a copy of the worker that reads micro-batches of a program's samples for it."""
+"""A loader: a fork of the worker that reads a program's micro-batches for it."""
 
 import fcntl
 import gc
@@ -28,32 +28,33 @@ _WANTED: Final = struct.Struct("<qqq")
 _SAID_BYTES: Final = 1000
 
 _OOM_SCORE: Final = "700"
-"""More than the worker's, which can do without loaders."""
+"""Higher than the worker's OOM score, because the worker can continue without loaders."""
 
 
 class LoaderError(Exception):
-    """A loader has not read what it was asked for, and says why."""
+    """A loader failed to read a requested micro-batch."""
 
 
 class Loader:
-    """The worker's side of one: it answers in the order in which it is asked."""
+    """The worker's handle of one loader process, which replies in request order."""
 
     def __init__(self, read: Read) -> None:
-        """Start it.
+        """Fork the loader process.
 
         Raises:
-            OSError: the host has no process, no descriptor or no memory left.
+            OSError: the host has no processes, descriptors or memory left.
         """
         self.asked: Final[deque[MicroBatch]] = deque()
-        """What it has in hand, read or not."""
+        """Requested micro-batches that the worker has not received yet, whether read or not."""
 
         self._since_s = 0.0
-        """When it began what it is at, at the latest."""
+        """Latest possible start time of the loader's current micro-batch."""
 
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent = os.getpid()
         with theirs, warnings.catch_warnings():
-            # Of threads, which a copy does not have: those of a worker hold no locks that it needs.
+            # Python warns about forking with threads. A worker's threads hold no locks that the
+            # child needs.
             warnings.simplefilter("ignore", DeprecationWarning)
             try:
                 self._pid = os.fork()
@@ -64,18 +65,18 @@ class Loader:
                 _be_loader(theirs, read, parent)
 
     def ask(self, part: MicroBatch) -> None:
-        """Have a micro-batch read, after all that were asked for before."""
+        """Queue a request for a micro-batch."""
         if not self.asked:
             self._since_s = time.monotonic()
         self.asked.append(part)
-        with suppress(ConnectionError):  # that it has ended is found when it is to answer
+        with suppress(ConnectionError):  # the exit is detected when a reply is expected
             self._channel.send(_WANTED.pack(*part))
 
     def take(self, part: MicroBatch, timeout_s: float) -> Batch:
-        """Return a micro-batch that it was asked for.
+        """Return a requested micro-batch, discarding the earlier replies.
 
         Raises:
-            LoaderError: it has failed to read it, has ended, or takes longer than that for one.
+            LoaderError: the loader failed to read it, exited, or took over ``timeout_s`` for one.
         """
         try:
             while (answer := self._answer(timeout_s))[0] != part:
@@ -85,10 +86,10 @@ class Loader:
         return answer[1].batch()
 
     def drops_all_but(self, wanted: Collection[MicroBatch], timeout_s: float) -> bool:
-        """Forget what was read in vain; tell whether nothing of that is left to be read.
+        """Discard replies that are not wanted. Return whether only wanted requests remain.
 
         Raises:
-            LoaderError: it has ended, or takes longer than that for one.
+            LoaderError: the loader exited, or took over ``timeout_s`` for a micro-batch.
         """
         while self.asked and self.asked[0] not in wanted:
             try:
@@ -100,7 +101,7 @@ class Loader:
         return all(part in wanted for part in self.asked)
 
     def end(self) -> None:
-        """Kill it. Its entry in the kernel's table may stay as long as the worker does."""
+        """Kill the loader. It may remain a zombie until the worker exits."""
         self._channel.close()
         with suppress(ProcessLookupError):
             os.kill(self._pid, signal.SIGKILL)
@@ -108,24 +109,24 @@ class Loader:
             os.waitpid(self._pid, os.WNOHANG)
 
     def _answer(self, timeout_s: float) -> "tuple[MicroBatch, _Answer]":
-        """Return the next answer; raises BlockingIOError or TimeoutError if there is none yet."""
+        """Return the next reply. Raise BlockingIOError or TimeoutError if there is none yet."""
         self._channel.settimeout(timeout_s)
         try:
             said, descriptors, _, _ = socket.recv_fds(self._channel, _SAID_BYTES, 1)
         except ConnectionError:
             said, descriptors = b"", []
         if not said:
-            raise LoaderError("its process has ended")
+            raise LoaderError("its process has exited")
         self._since_s = time.monotonic()
         return self.asked.popleft(), _Answer(said.decode(errors="replace"), descriptors)
 
 
 def _late(timeout_s: float) -> LoaderError:
-    return LoaderError(f"it has taken more than {timeout_s:.0f} s for a micro-batch")
+    return LoaderError(f"it took more than {timeout_s:.0f} s for a micro-batch")
 
 
 class _Answer(NamedTuple):
-    """A descriptor of memory with a batch, or else what went wrong."""
+    """A loader's reply: the descriptor of a batch's shared memory, or an error message."""
 
     said: str
     descriptors: list[int]
@@ -140,15 +141,15 @@ class _Answer(NamedTuple):
             os.close(descriptor)
 
 
-# -- the copy ------------------------------------------------------------------------------------
+# -- the loader process --------------------------------------------------------------------------
 
 
 def _be_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
-    """Answer until the worker ends, or ends this process."""
+    """Serve requests until the worker exits or kills this process."""
     try:
         die_with(parent)
-        gc.freeze()  # or a collection would write to all that is still shared with the worker
-        with suppress(OSError):  # a sandbox may keep /proc from us
+        gc.freeze()  # a collection would copy all pages that are shared with the worker
+        with suppress(OSError):  # a sandbox may hide /proc
             Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
         _have_own_offsets()
         threadpoolctl.threadpool_limits(1)
@@ -159,7 +160,7 @@ def _be_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
             _read_one(channel, read, MicroBatch(*_WANTED.unpack(wanted)))
     except ConnectionError:
         pass
-    except BaseException:  # noqa: BLE001 - nothing of the worker's own work may go on here
+    except BaseException:  # noqa: BLE001 - the fork must not return to the worker's code
         traceback.print_exc()
     finally:
         os._exit(0)
@@ -168,7 +169,7 @@ def _be_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
 def _read_one(channel: socket.socket, read: Read, part: MicroBatch) -> None:
     try:
         descriptor = batch_memory.written(read(part))
-    except Exception as error:  # noqa: BLE001 - whatever it is, the worker tries for itself
+    except Exception as error:  # noqa: BLE001 - the worker retries after any error
         said = f"{type(error).__name__}: {error}".encode(errors="replace")[:_SAID_BYTES]
         channel.send(said)
         return
@@ -179,13 +180,13 @@ def _read_one(channel: socket.socket, read: Read, part: MicroBatch) -> None:
 
 
 def _have_own_offsets() -> None:
-    """Open again what is open: copies of a descriptor share the place where the next read begins.
+    """Reopen all regular files, because inherited descriptors share their file offset.
 
-    Else two processes that read samples from one file would get each other's bytes.
+    Otherwise two processes that read samples from one file would get each other's bytes.
     """
     for name in os.listdir("/proc/self/fd"):
         number = int(name)
-        with suppress(OSError):  # that of the listing itself is gone
+        with suppress(OSError):  # the listing's own descriptor is already closed
             if not stat.S_ISREG(os.fstat(number).st_mode):
                 continue
             flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)

@@ -1,14 +1,14 @@
-"""Reading a program's samples ahead, in other processes, while the worker computes.
+"""Prefetching of a program's samples in loader processes while the worker computes.
 
 Rules:
 
-1. Nothing depends on a loader. What none has read, or not without an error, the worker reads
-   itself, as without loaders: so an error is the program's own, raised in the worker, and a loader
-   that dies or hangs costs time and nothing else. It is not replaced.
-2. Loaders are started one by one, while computing still waits for samples. So a program whose
-   samples are quickly read has none.
-3. Each has at most ``_DEPTH`` micro-batches in hand, read or not. That bounds their memory.
-4. A loader is asked for nothing new before it is done with what is not wanted any more.
+1. Correctness does not depend on loaders. The worker itself reads any micro-batch that no loader
+   has read successfully. An error is thus the program's own and is raised in the worker, and a
+   loader that dies or hangs costs only time. Such a loader is not replaced.
+2. Loaders are started one at a time, as long as the computation waits for samples. A program whose
+   samples load quickly has none.
+3. Each loader has at most ``_DEPTH`` pending micro-batches, read or not, which bounds memory.
+4. A loader gets no new request until it has finished its obsolete ones.
 """
 
 import sys
@@ -22,28 +22,28 @@ from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.reading import MicroBatch, Read
 
 _DEPTH: Final = 2
-"""One that is being read, and one that is ready when the worker asks."""
+"""Pending micro-batches per loader: one being read, and one ready for the worker."""
 
 _LATE_S: Final = 10.0
 _LATE_TIMES: Final = 5
-"""A loader that takes longer than this, and than so many times what the worker itself needed for a
-micro-batch, is taken for one that hangs."""
+"""A loader counts as hung if a micro-batch takes longer than ``_LATE_S``, and longer than this
+multiple of the worker's own slowest read."""
 
 _LOOK_AFTER: Final = 4
-"""Micro-batches from one look at whether another loader would pay to the next, and two more for
-each that there is: they may all be done at the same moment."""
+"""Micro-batches between two checks of whether another loader is worthwhile. Each loader adds two,
+because all loaders may finish simultaneously."""
 
 _WORTH: Final = 0.05
 _WORTH_NS: Final = 1_000_000
-"""Another loader pays if samples are waited for during more than this part of the time, and longer
-than it takes to hand a micro-batch over. The longest wait is left out: it may be chance."""
+"""Another loader is worthwhile if the wait for samples exceeds this fraction of the time, and also
+the time to transfer a micro-batch. The longest wait is excluded as a possible outlier."""
 
 
 class Loaders:
     """Implements :class:`greedw_p2p.programs.reading.Reader`."""
 
     def __init__(self, read: Read, most: int) -> None:
-        """``read`` makes a micro-batch in whatever process calls it; ``most`` loaders may do so."""
+        """Initialize a pool of up to ``most`` loaders. ``read`` must work in any process."""
         self._read = read
         self._most = most
         self._loaders: list[Loader] = []
@@ -52,7 +52,7 @@ class Loaders:
         self._worked_ns = 0
 
     def batches(self, wanted: Sequence[MicroBatch], after: Iterable[MicroBatch]) -> Iterator[Batch]:
-        """Yield what is wanted, in order, and have loaders read what comes next."""
+        """Yield the wanted micro-batches in order, while loaders prefetch the following ones."""
         coming = [*wanted, *islice(after, _DEPTH * self._most)]
         for place, part in enumerate(wanted):
             began_ns = time.perf_counter_ns()
@@ -60,11 +60,11 @@ class Loaders:
             batch = self._batch(part)
             ready_ns = time.perf_counter_ns()
             yield batch
-            del batch  # its memory is not needed any more, and the next one comes
+            del batch  # free its memory before the next one arrives
             self._note(ready_ns - began_ns, time.perf_counter_ns() - ready_ns)
 
     def close(self) -> None:
-        """End all loaders; no others are started."""
+        """Kill all loaders, and start no more."""
         self._most = 0
         for loader in self._loaders:
             loader.end()
@@ -77,7 +77,7 @@ class Loaders:
         try:
             return holder.take(part, self._late_s)
         except LoaderError as error:
-            batch = self._own(part)  # or this raises: then it is not the loader's fault
+            batch = self._own(part)  # if this raises too, the loader is not at fault
             self._lose(holder, str(error))
             return batch
 
@@ -92,7 +92,7 @@ class Loaders:
         return batch
 
     def _ask(self, coming: Sequence[MicroBatch]) -> None:
-        """Have those after the first of these read, by the loaders that have time."""
+        """Request all but the first of the micro-batches from loaders with spare capacity."""
         free: list[Loader] = []
         for loader in tuple(self._loaders):
             try:
@@ -109,7 +109,7 @@ class Loaders:
             least.ask(part)
 
     def _note(self, waited_ns: int, worked_ns: int) -> None:
-        """Start another loader if that pays."""
+        """Record a micro-batch's timing, and start another loader if that is worthwhile."""
         self._waits_ns.append(waited_ns)
         self._worked_ns += worked_ns
         count = len(self._waits_ns)
@@ -124,16 +124,16 @@ class Loaders:
                 self._loaders.append(Loader(self._read))
             except OSError as error:
                 self._most = len(self._loaders)
-                _tell(f"no loader can be started: {error.strerror}")
+                _tell(f"cannot start a loader: {error.strerror}")
 
     def _lose(self, loader: Loader, why: str) -> None:
         loader.end()
         self._loaders.remove(loader)
         self._most -= 1
-        _tell(f"a loader is given up, and the worker reads samples itself: {why}")
+        _tell(f"stopped a loader, and the worker reads its samples instead: {why}")
 
 
 def _tell(what: str) -> None:
-    """Say something where the program's own output goes."""
+    """Print a message to the program's output."""
     sys.stderr.write(f"{what}\n")
     sys.stderr.flush()

@@ -1,8 +1,8 @@
-"""Whether a program fits into this machine's memory, before it is tried in full.
+"""Checks that a program fits into this machine's memory, before it runs at full size.
 
-The kernel does not refuse memory, it kills who takes too much. The vectors that a job needs follow
-from the model's size. What a micro-batch takes in the model only shows when one is computed: so a
-few of its samples are, and from them follows what all will take.
+The kernel does not refuse allocations; it kills a process that uses too much. The size of a job's
+vectors follows from the model's size. The activation memory of a micro-batch is known only by
+computing one, so it is extrapolated from a few samples.
 """
 
 import ctypes
@@ -19,27 +19,29 @@ from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.programs.faults import ProgramError
 
 _TRIED: Final = 2
-"""Samples: as few as normalisation takes."""
+"""Number of samples in the trial: the minimum for batch normalization."""
 
 
 def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> None:
-    """Refuse a job whose model is too large, before that is made.
+    """Refuse a job whose model is too large, before the model is built.
 
     Raises:
-        ProgramError: it is; it says how much is needed, and free.
+        ProgramError: the model is too large. The message has the needed and the free memory.
     """
     needed = footprint_bytes(spec)
     if needed > (available := free()):
-        raise _too_large(spec, needed, available, "train with --optimizer sgd, which keeps nothing")
+        raise _too_large(
+            spec, needed, available, "train with --optimizer sgd, which keeps no optimizer state"
+        )
 
 
 def check_micro_batch(
     job: Job, memory: SharedMemory, spec: JobSpec, free: Callable[[], int] = available_bytes
 ) -> None:
-    """Refuse a job whose micro-batches are too large, on the evidence of a few samples.
+    """Refuse a job whose micro-batches are too large, extrapolating from a few samples.
 
     Raises:
-        ProgramError: they are; it says how much is needed, and free.
+        ProgramError: they are too large. The message has the needed and the free memory.
     """
     together = spec.grain if spec.local is None else spec.local.together
     whole = min(together, spec.batch, spec.samples)
@@ -53,7 +55,7 @@ def check_micro_batch(
         )
 
     taken = taken_by(few)
-    # That much at most, as a part of it is the same for any number of samples.
+    # Linear scaling is an upper bound, because some memory does not depend on the sample count.
     if taken * whole <= (available := free()) * few:
         return
     needed = 2 * taken
@@ -61,14 +63,14 @@ def check_micro_batch(
         more = taken_by(2 * few)
         needed = more + (more - taken) * (whole - 2 * few) // few
     if needed > available:
-        hint = f"a micro-batch may be smaller: --micro-batch {few}"
+        hint = f"use a smaller micro-batch: --micro-batch {few}"
         if spec.program and spec.program.findings and not spec.program.findings.is_splittable:
             hint = "its loss needs whole batches, so choose a smaller --batch"
         raise _too_large(spec, needed, available, hint)
 
 
 def room_for(work: Callable[[], object]) -> float:
-    """Do some work, and return how many times the memory that it took is free."""
+    """Run ``work``, and return the ratio of the free memory to the memory that it used."""
     return available_bytes() / max(_taken_by(work), 1)
 
 
@@ -81,11 +83,11 @@ def _too_large(spec: JobSpec, needed: int, available: int, hint: str) -> Program
 
 
 def _taken_by(work: Callable[[], object]) -> int:
-    """Return by how many bytes some work makes this process grow; 0 where the kernel is silent."""
-    with suppress(AttributeError):  # of glibc: what was freed before would hide what is taken now
+    """Return the peak memory growth during ``work``, or 0 if the kernel does not report it."""
+    with suppress(AttributeError):  # glibc only; reuse of freed memory would hide the growth
         ctypes.CDLL(None).malloc_trim(0)
     with suppress(OSError):
-        Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # forget the highest size
+        Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # reset the peak RSS
     before = _highest_bytes()
     work()
     return _highest_bytes() - before
