@@ -34,7 +34,7 @@ slow:
 # The parts that every node computes for itself and must come out alike; run it under several
 # PYTHONHASHSEED.
 determinism:
-	$(PYTHON) -m pytest -q tests/links tests/log tests/membership tests/node tests/plan
+	$(PYTHON) -m pytest -q tests/explain tests/links tests/log tests/membership tests/node tests/plan
 
 # More than .ci/run has time for, before a release and after any change of the protocol: about an
 # hour of CPU time. The mutants are planted bugs, and each must be found.

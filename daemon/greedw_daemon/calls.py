@@ -16,8 +16,8 @@ from greedw_daemon.network.examination import PeerLink
 from greedw_daemon.network.tracing import ROUNDS_MAX
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.telling.explain import explain, rates_between
-from greedw_p2p.node.telling.forecast import forecast
+from greedw_p2p.explain.explanation import explain, rates_between
+from greedw_p2p.explain.forecast import forecast
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime

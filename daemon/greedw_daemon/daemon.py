@@ -7,6 +7,7 @@ until ``leave``.
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from importlib.metadata import version
@@ -14,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from greedw_daemon.burdens import Burdens
 from greedw_daemon.calls import Call, NodeCalls
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
 from greedw_daemon.cluster.state_dir import AGREEMENT, HISTORY, StateDir
@@ -50,6 +50,7 @@ from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
+from greedw_p2p.explain.forecast import Burdens
 from greedw_p2p.ids import short
 from greedw_p2p.node.effects import Severity, Stopped
 from greedw_p2p.node.status import Concern
@@ -133,7 +134,7 @@ class Daemon:
                 "checking the control socket": self._check_directory,
                 "checking for a new address": self._follow_address,
                 "checking for a newer greedw": self._follow_others,
-                "checking for bottleneck members": self._burdens.look_now_and_then,
+                "checking for bottleneck members": self._sample_bottleneck,
             },
         )
         self._tasks = TaskSet()
@@ -155,7 +156,7 @@ class Daemon:
             "events": partial(answer_events, self._feed),
             "settings": partial(answer_settings, told),
             "consent": self._consent.answer,
-            "burden": self._burdens.answer,
+            "burden": self._bottleneck,
             "shutdown": self._shutdown,
             **self._reception.by_name(),
             **NodeCalls(self._prepared).by_name(),
@@ -362,6 +363,9 @@ class Daemon:
         log.error("state directory lost", reason=reason)
         self._ending.fail(reason)
 
+    def _sample_bottleneck(self) -> None:
+        self._burdens.look_now_and_then(time.monotonic())
+
     def _follow_others(self) -> None:
         if self._runtime is not None and not self._ending.is_asked:
             self._runtime.follow_others()
@@ -429,6 +433,10 @@ class Daemon:
     async def _audit(self, arguments: dict[str, Any]) -> dict[str, Any]:
         job, runtime = str(arguments.get("job") or ""), self._runtime
         return {"audit": await runtime.audit(job) if runtime else self._book.audit(job, (), short)}
+
+    async def _bottleneck(self, _arguments: dict[str, Any]) -> dict[str, Any]:
+        # Plan in a thread so that heartbeats are not delayed.
+        return {"burden": msgspec.to_builtins(await asyncio.to_thread(self._burdens.find))}
 
     async def _topology(self, arguments: dict[str, Any]) -> dict[str, Any]:
         topology: dict[str, Any] = (await self._status(arguments))["topology"]

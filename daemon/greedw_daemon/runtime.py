@@ -46,6 +46,7 @@ from greedw_daemon.upgrading.command import ClusterUpgrade
 from greedw_daemon.upgrading.upgrader import Upgrader
 from greedw_daemon.worker.equipment import Equipment
 from greedw_p2p.config import Address, Member
+from greedw_p2p.explain.snapshot import Survey
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId, StateDigest, short
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.log.checkpoint import Checkpoint
@@ -53,7 +54,6 @@ from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node import effects as fx
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
-from greedw_p2p.node.telling.survey import Survey
 from greedw_p2p.wire.messages import (
     ContentMessage,
     ControlMessage,

@@ -10,6 +10,7 @@ import random
 import msgspec
 
 from greedw_p2p.config import Config, Member
+from greedw_p2p.explain.snapshot import Survey
 from greedw_p2p.ids import JobId, LineageId, MemberId, NodeId
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -45,7 +46,7 @@ from greedw_p2p.node.status import JobStatus, NodeStatus
 from greedw_p2p.node.telling.changes import Changes
 from greedw_p2p.node.telling.concerns import Concerns
 from greedw_p2p.node.telling.report import report_jobs, report_status, standstill
-from greedw_p2p.node.telling.survey import Survey, take_survey
+from greedw_p2p.node.telling.topology import take_survey
 from greedw_p2p.wire import messages as m
 
 WorkerEvent = (

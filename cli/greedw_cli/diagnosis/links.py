@@ -24,8 +24,8 @@ from greedw_daemon.network.reach import LISTEN_HINT, ONLY_HERE
 from greedw_daemon.network.speaking import SpeakerKind, find_speaker
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError, Exit, PeerError
+from greedw_p2p.explain.responses import RateStatus
 from greedw_p2p.node.status import MemberStatus, NodeStatus
-from greedw_p2p.node.telling.explanation import RateStatus
 
 AHEAD_MS_MAX: Final = 2_000
 """A larger clock offset means that the clocks are not synchronized by a time server."""

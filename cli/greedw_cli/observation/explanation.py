@@ -14,8 +14,7 @@ from greedw_cli.observation.plan_text import (
     times_bound,
     what_limits,
 )
-from greedw_p2p.jobs.spec import PlanStyle
-from greedw_p2p.node.telling.explanation import (
+from greedw_p2p.explain.responses import (
     AlternativeStatus,
     ExplanationStatus,
     HopStatus,
@@ -23,6 +22,7 @@ from greedw_p2p.node.telling.explanation import (
     PlanStatus,
     RateStatus,
 )
+from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.plan.choice import GAIN_PERCENT
 from greedw_p2p.plan.trees.shape import in_words
 

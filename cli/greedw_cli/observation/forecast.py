@@ -11,7 +11,7 @@ from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, connect, convert
 from greedw_cli.observation.plan_text import draw_plan, limit_in_words
 from greedw_cli.observation.topology import PLANS_S
-from greedw_p2p.node.telling.explanation import ForecastStatus
+from greedw_p2p.explain.responses import ForecastStatus
 from greedw_p2p.plan.choice import GAIN_PERCENT
 from greedw_p2p.plan.trees.shape import in_words
 

@@ -5,8 +5,8 @@ from typing import Final
 
 from greedw_cli import figures
 from greedw_cli.observation.tree_text import children_of, draw
-from greedw_p2p.node.telling.explanation import LimitStatus, PlanStatus
-from greedw_p2p.plan.strain import BoundBy, NetworkPart
+from greedw_p2p.explain.link_load import BoundBy, NetworkPart
+from greedw_p2p.explain.responses import LimitStatus, PlanStatus
 from greedw_p2p.plan.trees.shape import Form
 
 _NAMED_MAX: Final = 4

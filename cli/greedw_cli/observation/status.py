@@ -23,6 +23,7 @@ from greedw_cli.page_place import whole_or_hidden
 from greedw_cli.seen import TAKES_PART, JobSeen, NodeSeen, newest_job, unwell
 from greedw_daemon.network.reach import LISTEN_HINT, ONLY_HERE
 from greedw_p2p.errors import Exit
+from greedw_p2p.explain.responses import BurdenStatus
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.node.status import (
@@ -33,7 +34,6 @@ from greedw_p2p.node.status import (
     NodeStatus,
     TopologyStatus,
 )
-from greedw_p2p.node.telling.explanation import BurdenStatus
 
 HEALTHY: Final = "healthy"
 ENDED_BADLY: Final = frozenset({"failed", "paused"})

@@ -12,8 +12,8 @@ from greedw_cli.console import explain, make_console, print_json, print_line
 from greedw_cli.daemon import QUICK_S, AsJson, StateDir, connect, convert
 from greedw_cli.observation.explanation import print_explanation
 from greedw_cli.observation.plan_text import beside_the_first, draw_trees
+from greedw_p2p.explain.responses import ExplanationStatus
 from greedw_p2p.node.status import EdgeStatus, JobStatus, NodeStatus, TopologyStatus
-from greedw_p2p.node.telling.explanation import ExplanationStatus
 from greedw_p2p.plan.choice import IDLE_BYTES
 
 PLANS_S: Final = 60.0

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from greedw_p2p.node.telling.explanation import ExplanationStatus
+from greedw_p2p.explain.responses import ExplanationStatus
 
 LABELS_MAX: Final = 10
 """Maximum number of links for which bandwidth labels are drawn. More would be unreadable."""

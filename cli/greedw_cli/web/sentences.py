@@ -7,9 +7,9 @@ from greedw_cli import figures
 from greedw_cli.jobs.job_words import loss_text, score_text, skipped_text, words_of
 from greedw_cli.observation.status import HEALTHY, describe, verdict_of
 from greedw_cli.seen import JobSeen, NodeSeen, newest_job, unwell
+from greedw_p2p.explain.responses import BurdenStatus
 from greedw_p2p.jobs.kinds import PROGRAM, ranks_nodes
 from greedw_p2p.jobs.spec import Reduction
-from greedw_p2p.node.telling.explanation import BurdenStatus
 
 ENDED: Final = frozenset({"finished", "stopped", "failed", "paused", "interrupted"})
 

@@ -25,8 +25,8 @@ from greedw_daemon.checkpoints.store import DIRECTORY
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.curves import JobCurves
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
+from greedw_p2p.explain.responses import BurdenStatus, ExplanationStatus
 from greedw_p2p.log.audit_report import AuditReport
-from greedw_p2p.node.telling.explanation import BurdenStatus, ExplanationStatus
 
 _LOSSES: Final = frozenset({"frozen", "job waits", "member removed", "peer left", "peer lost"})
 _GAINS: Final = frozenset(

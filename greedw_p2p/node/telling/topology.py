@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.explain.snapshot import Survey
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.scale import latency_us, mbit_of
@@ -10,10 +12,41 @@ from greedw_p2p.node.context import Context
 from greedw_p2p.node.status import EdgeStatus, TopologyStatus
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.plan import Plan
+from greedw_p2p.plan.shares.told_speeds import told_speeds
 from greedw_p2p.plan.trees.shape import form_of
 from greedw_p2p.view import Tree
 
 Cells = Mapping[LinkKey, LinkCell]
+
+
+def take_survey(context: Context) -> Survey:
+    """Return what a node knows now.
+
+    Raises:
+        DaemonError: it is no member, so that it has no plan.
+    """
+    ledger = context.ledger
+    if ledger is None or not context.is_member:
+        raise DaemonError(
+            "there is no plan here yet: this node has not been admitted to a cluster",
+            hint="greedw status says what it waits for",
+        )
+    view, job = ledger.view, ledger.running_job
+    return Survey(
+        view,
+        ledger.leader,
+        {node: context.name_of(node) for node in view.members},
+        {
+            (cell.writer, cell.peer): context.ages.age_us(cell, context.now_us)
+            for cell in view.links
+        },
+        0 if job is None else min(job.spec.batch, job.spec.samples),
+        tuple(n for n in view.members if n in view.resting or context.leaves_out(n)),
+        sample_ns={
+            n: s.unit_ns for n, s in told_speeds(context.measurements.reports.values()).items()
+        },
+        local_units=0 if job is None else job.spec.local_units,
+    )
 
 
 def topology_status(context: Context, plan: Plan | None, shared: Plan | None) -> TopologyStatus:

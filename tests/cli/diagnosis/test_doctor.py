@@ -29,7 +29,7 @@ from greedw_cli.diagnosis.needs import socket_finding, time_finding, worker_find
 from greedw_daemon.network import speaking
 from greedw_daemon.network.examination import PeerExamination, PeerLink
 from greedw_p2p.errors import Exit
-from greedw_p2p.node.telling.explanation import RateStatus
+from greedw_p2p.explain.responses import RateStatus
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import RefusalCode, Refused
 

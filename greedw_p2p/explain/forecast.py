@@ -1,25 +1,25 @@
 """The plan that would follow if nodes left, came, or had other links; nothing is touched."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.ids import NodeId
-from greedw_p2p.limits import MIB
-from greedw_p2p.node.telling.explanation import ForecastStatus
-from greedw_p2p.node.telling.survey import (
+from greedw_p2p.explain.responses import BurdenStatus, ForecastStatus, PlanStatus
+from greedw_p2p.explain.snapshot import (
     Survey,
     check_that_a_tree_joins_all,
     in_force,
     plan_status,
 )
+from greedw_p2p.explain.what_if import Newcomer, closed_members, foreseen
+from greedw_p2p.ids import NodeId
+from greedw_p2p.limits import MIB
 from greedw_p2p.plan.choice import predict
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.mode import estimate_modes
-from greedw_p2p.plan.what_if import Newcomer, closed_members, foreseen
-from greedw_p2p.view import Stripe, View
+from greedw_p2p.view import View
 
 MBIT_MIN: Final = 0.001
 MBIT_MAX: Final = 1_000_000.0
@@ -37,6 +37,17 @@ HINT: Final = (
 
 _OPTIONS: Final = {"drop": "--without", "rate": "--rate", "add": "--add"}
 """What the command calls the changes."""
+
+GAIN_PERCENT: Final = 5
+"""Rounds without it must be at least so much faster, however much of the summing goes on while
+others still compute."""
+
+LIMITING_MAX: Final = 2
+"""A site of more nodes is nobody's fault."""
+
+MOMENTS: Final = 3
+EVERY_S: Final = 10.0
+"""A bottleneck is reported only if it appears in ``MOMENTS`` snapshots taken ``EVERY_S`` apart."""
 
 
 @dataclass(slots=True)
@@ -58,28 +69,24 @@ def forecast(survey: Survey, changes: Sequence[str]) -> ForecastStatus:
     wanted = _read(survey, changes)
     survey = survey if changes else in_force(survey)
     view = survey.view
-    after = view
-    if changes:
-        after = foreseen(view, wanted.dropped, wanted.rates, wanted.added)
+    after = foreseen(view, wanted.dropped, wanted.rates, wanted.added) if changes else view
     names = {new.node: f"new-{number}" for number, new in enumerate(wanted.added, 1)}
     survey = replace(survey, names={**survey.names, **names})
     check_that_a_tree_joins_all(survey, after)
     same_members = after.members == view.members
-    is_kept = after.stripes == view.stripes and same_members
-    stripes = survey.stripes if is_kept else after.stripes
     kept_ns = predict(survey.stripes, network_of(after), view.traffic) if same_members else None
     closed, ways = closed_members(view), estimate_modes(after, survey.local_units)
     alone_ns = {} if ways is None else ways.solo_ns
-    old, new = _pairs(survey, survey.stripes, view), _pairs(survey, stripes, after)
+    old, new = _pairs(survey, view), _pairs(survey, after)
     return ForecastStatus(
         entry=view.entry,
         changes=tuple(changes),
         nbytes=survey.nbytes,
         is_idle=survey.is_idle,
-        before=plan_status(survey, survey.stripes, view),
+        before=plan_status(survey, view),
         kept_ms=None if kept_ns is None else kept_ns / 1e6,
-        after=plan_status(survey, stripes, after),
-        is_kept=is_kept,
+        after=plan_status(survey, after),
+        is_kept=survey.keeps_plan(after),
         added=tuple(pair for pair in new if pair not in old),
         removed=tuple(pair for pair in old if pair not in new),
         dialling_only=tuple(survey.names[node] for node in closed) if wanted.added else (),
@@ -152,12 +159,12 @@ def _wrong(message: str) -> DaemonError:
     return DaemonError(message, hint=HINT, exit_code=Exit.WRONG_USAGE)
 
 
-def _pairs(survey: Survey, stripes: Sequence[Stripe], view: View) -> list[tuple[str, str]]:
+def _pairs(survey: Survey, view: View) -> list[tuple[str, str]]:
     """Return the pairs of nodes that any of the trees connects, by name, sorted."""
     names = [survey.names[node] for node in view.members]
     pairs = {
         (min(names[node], names[parent]), max(names[node], names[parent]))
-        for stripe in stripes
+        for stripe in survey.stripes_in(view)
         for tree in (stripe.up, stripe.down)
         for node, parent in enumerate(tree.parents)
         if node != parent
@@ -171,3 +178,89 @@ def _number(text: str) -> float:
         return float(text)
     except ValueError:
         return math.nan
+
+
+# -- bottleneck member --------------------------------------------------------------------------
+
+
+class Burdens:
+    """Recent snapshots, used to distinguish a persistent bottleneck from a briefly busy member."""
+
+    def __init__(self, survey: Callable[[], Survey]) -> None:
+        """``survey`` takes a snapshot, or raises ``DaemonError`` if the node is not a member."""
+        self._survey = survey
+        self._due_s = -math.inf
+        self._lately: tuple[Survey, ...] = ()
+
+    def look_now_and_then(self, now_s: float) -> None:
+        """Take a snapshot if the previous one is at least ``EVERY_S`` old."""
+        if now_s < self._due_s:
+            return
+        self._due_s = now_s + EVERY_S
+        try:
+            self._lately = (*self._lately, self._survey())[-MOMENTS:]
+        except DaemonError:  # not a member
+            self._lately = ()
+
+    def find(self) -> BurdenStatus | None:
+        """Return the member that is the bottleneck in every snapshot, with the latest estimates.
+
+        This computes several plans per snapshot. It is safe to call from another thread.
+        """
+        lately = self._lately
+        newest = find_burden(lately[-1]) if len(lately) == MOMENTS else None
+        if newest is None:
+            return None
+        before = (find_burden(survey) for survey in lately[:-1])
+        is_steady = all(found is not None and found.node == newest.node for found in before)
+        return newest if is_steady else None
+
+
+def find_burden(survey: Survey) -> BurdenStatus | None:
+    """Return the member without which rounds would be fastest, if that were clearly faster.
+
+    Where sums take longest, rounds are faster with fewer members, whoever they are: who is named
+    must matter twice as much as another one. Takes as long as a few plans.
+    """
+    if survey.left_out:  # they slow nobody down
+        view = foreseen(survey.view, survey.left_out, {})
+        survey = replace(survey, view=view, left_out=())
+    if len(survey.view.members) < 2 or not survey.units or not survey.view.speeds:
+        return None
+    now = plan_status(survey, survey.view)
+    tried = {
+        node: plan_status(survey, foreseen(survey.view, [node], {})) for node in _tried(survey, now)
+    }
+    # Without some nobody could meet: see ``plan_status``.
+    without = {node: then for node, then in tried.items() if math.isfinite(then.round_ms)}
+    ranked = sorted(without, key=lambda node: (without[node].round_ms, node))
+    worst, then = ranked[0], without[ranked[0]]
+    usual_ms = max(now.round_ms - without[ranked[-1]].round_ms, 0.0)
+    is_clear = (
+        now.round_ms - then.round_ms >= 2 * usual_ms
+        and _gains(now.round_ms, then.round_ms)
+        and _gains(_overlapped(now), _overlapped(then))
+    )
+    return BurdenStatus(survey.names[worst], now.round_ms, then.round_ms) if is_clear else None
+
+
+def _tried(survey: Survey, now: PlanStatus) -> list[NodeId]:
+    """Return whom rounds wait for, and one to compare with.
+
+    That is the slowest to compute, who limits the sums, and the fastest of the others.
+    """
+    by_pace = sorted(survey.view.speeds, key=lambda speed: (speed.unit_ns, speed.node))
+    limiting = () if now.limit is None else now.limit.nodes
+    named = [survey.find(name) for name in limiting] if len(limiting) <= LIMITING_MAX else []
+    suspects = [by_pace[-1].node, *named]
+    others = [speed.node for speed in by_pace if speed.node not in suspects]
+    return [*dict.fromkeys(suspects), *others[:1]]
+
+
+def _overlapped(plan: PlanStatus) -> float:
+    """Return what a round takes at least: as if all was summed while others still compute."""
+    return max(plan.compute_ms, plan.predicted_ms)
+
+
+def _gains(now_ms: float, then_ms: float) -> bool:
+    return now_ms - then_ms >= now_ms * GAIN_PERCENT / 100

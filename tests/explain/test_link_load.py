@@ -2,10 +2,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.explain.link_load import (
+    BoundBy,
+    NetworkPart,
+    bound_by,
+    hops_of,
+    is_deep,
+    strains_of,
+)
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.prediction import loads_of
-from greedw_p2p.plan.strain import BoundBy, NetworkPart, bound_by, hops_of, is_deep, strains_of
 from greedw_p2p.plan.trees.baselines import BASELINES
 from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Stripe, Tree

@@ -7,15 +7,14 @@ import msgspec
 import pytest
 
 from greedw_p2p.errors import DaemonError
+from greedw_p2p.explain.explanation import explain
+from greedw_p2p.explain.forecast import find_burden, forecast
+from greedw_p2p.explain.link_load import BoundBy, NetworkPart
+from greedw_p2p.explain.snapshot import Survey
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.cell import Source
 from greedw_p2p.links.table import LinkKey
-from greedw_p2p.node.telling.burden import find_burden
-from greedw_p2p.node.telling.explain import explain
-from greedw_p2p.node.telling.forecast import forecast
-from greedw_p2p.node.telling.survey import Survey
 from greedw_p2p.plan.choice import IDLE_BYTES
-from greedw_p2p.plan.strain import BoundBy, NetworkPart
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.routers import view_behind_routers
 from greedw_p2p.testing.views import NBYTES, node_id, own_word, view_of

@@ -1,13 +1,11 @@
 """Only who slows the others all the time is named."""
 
-import asyncio
-
 import msgspec
 import pytest
 
-from greedw_daemon.burdens import EVERY_S, MOMENTS, Burdens
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.telling.survey import Survey
+from greedw_p2p.explain.forecast import EVERY_S, MOMENTS, Burdens
+from greedw_p2p.explain.snapshot import Survey
 from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Speed
 
@@ -41,7 +39,7 @@ def survey(burden: int | None) -> Survey:
 def test_burden_is_who_was_one_at_each_of_the_newest_moments(
     seen: list[int | str | None], named: str | None
 ) -> None:
-    told, now = iter(seen), [0.0]
+    told, now_s = iter(seen), 0.0
 
     def look() -> Survey:
         burden = next(told)
@@ -49,10 +47,10 @@ def test_burden_is_who_was_one_at_each_of_the_newest_moments(
             raise DaemonError(burden)
         return survey(burden)
 
-    lately = Burdens(look, clock_s=lambda: now[0])
+    lately = Burdens(look)
     for _ in seen:
-        lately.look_now_and_then()
-        lately.look_now_and_then()  # too early: nothing is looked at
-        now[0] += EVERY_S
-    found = asyncio.run(lately.answer({}))["burden"]
-    assert (found and found["node"]) == named
+        lately.look_now_and_then(now_s)
+        lately.look_now_and_then(now_s)  # too early: nothing is looked at
+        now_s += EVERY_S
+    found = lately.find()
+    assert (found and found.node) == named

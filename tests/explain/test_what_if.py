@@ -2,12 +2,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.explain.what_if import alternatives, foreseen, places
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.choice import decide, predict
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.costs.rooted import degrees
-from greedw_p2p.plan.what_if import alternatives, foreseen, places
 from greedw_p2p.testing.views import NBYTES, node_id, view_of
 from greedw_p2p.view import Traffic, Tree, View
 

@@ -3,27 +3,27 @@
 import msgspec
 
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.ids import NodeId
-from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
-from greedw_p2p.links.scale import cost_ns_per_mib, latency_us, mbit_of_ns
-from greedw_p2p.node.telling.explanation import (
+from greedw_p2p.explain.link_load import Hop, NetworkPart, Strain, hops_of, strains_of
+from greedw_p2p.explain.responses import (
     AlternativeStatus,
     ExplanationStatus,
     HopStatus,
     LoadStatus,
     RateStatus,
 )
-from greedw_p2p.node.telling.survey import (
+from greedw_p2p.explain.snapshot import (
     Survey,
     check_that_a_tree_joins_all,
     in_force,
     limit_status,
     plan_status,
 )
+from greedw_p2p.explain.what_if import alternatives, places
+from greedw_p2p.ids import NodeId
+from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
+from greedw_p2p.links.scale import cost_ns_per_mib, latency_us, mbit_of_ns
 from greedw_p2p.plan.choice import predict
-from greedw_p2p.plan.strain import Hop, NetworkPart, Strain, hops_of, strains_of
 from greedw_p2p.plan.trees.shape import form_of, in_words
-from greedw_p2p.plan.what_if import alternatives, places
 from greedw_p2p.view import Stripe
 
 _SOURCES = {Source.PROBE: "probe", Source.TRAFFIC: "traffic", Source.AT_LEAST: "at least"}
@@ -59,7 +59,7 @@ def explain(survey: Survey, who: str | None) -> ExplanationStatus:
         nbytes=survey.nbytes,
         is_idle=survey.is_idle,
         style=view.traffic.style,
-        plan=plan_status(survey, survey.stripes, view),
+        plan=plan_status(survey, view),
         hops=figures.hops(only),
         loads=figures.loads(only),
         places=() if only is None else _places(survey, only),

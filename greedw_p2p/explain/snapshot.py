@@ -6,19 +6,17 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.explain.link_load import NetworkPart, Strain, bound_by, is_deep, strains_of
+from greedw_p2p.explain.responses import LimitStatus, PlanStatus, StripeStatus
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.scale import mbit_of_ns
 from greedw_p2p.links.table import LinkKey
-from greedw_p2p.node.context import Context
-from greedw_p2p.node.telling.explanation import LimitStatus, PlanStatus, StripeStatus
 from greedw_p2p.plan.active_set import view_in_force
 from greedw_p2p.plan.choice import IDLE_BYTES, led_by, predict
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.plan.shares.allocation import compute_ns
-from greedw_p2p.plan.shares.told_speeds import told_speeds
-from greedw_p2p.plan.strain import NetworkPart, Strain, bound_by, is_deep, strains_of
 from greedw_p2p.plan.trees.shape import form_of
 from greedw_p2p.view import Stripe, View
 
@@ -68,6 +66,14 @@ class Survey:
             return view.stripes
         return led_by(view.stripes, view.members.index(self.leader))
 
+    def keeps_plan(self, view: View) -> bool:
+        """Return whether ``view`` has the same members and stripes as the snapshot."""
+        return view.members == self.view.members and view.stripes == self.view.stripes
+
+    def stripes_in(self, view: View) -> tuple[Stripe, ...]:
+        """Return the stripes that would be in effect if ``view`` replaced the snapshot's view."""
+        return self.stripes if self.keeps_plan(view) else view.stripes
+
     def name(self, rank: int) -> str:
         """Return a member's name by rank."""
         return self.names[self.view.members[rank]]
@@ -89,36 +95,6 @@ class Survey:
         return found[0]
 
 
-def take_survey(context: Context) -> Survey:
-    """Return what a node knows now.
-
-    Raises:
-        DaemonError: it is no member, so that it has no plan.
-    """
-    ledger = context.ledger
-    if ledger is None or not context.is_member:
-        raise DaemonError(
-            "there is no plan here yet: this node has not been admitted to a cluster",
-            hint="greedw status says what it waits for",
-        )
-    view, job = ledger.view, ledger.running_job
-    return Survey(
-        view,
-        ledger.leader,
-        {node: context.name_of(node) for node in view.members},
-        {
-            (cell.writer, cell.peer): context.ages.age_us(cell, context.now_us)
-            for cell in view.links
-        },
-        0 if job is None else min(job.spec.batch, job.spec.samples),
-        tuple(n for n in view.members if n in view.resting or context.leaves_out(n)),
-        sample_ns={
-            n: s.unit_ns for n, s in told_speeds(context.measurements.reports.values()).items()
-        },
-        local_units=0 if job is None else job.spec.local_units,
-    )
-
-
 def in_force(survey: Survey) -> Survey:
     """Return a survey of those alone who train together, where some members rest."""
     return replace(survey, view=view_in_force(survey.view)) if survey.view.resting else survey
@@ -135,25 +111,25 @@ def check_that_a_tree_joins_all(survey: Survey, view: View) -> None:
         return
     names = [[survey.names[view.members[node]] for node in group] for group in groups]
     raise DaemonError(
-        f"no tree joins {in_groups(names)}: none of them can connect with another",
+        f"no tree joins {_in_groups(names)}: none of them can connect with another",
         hint="let the others dial one of them (greedw doctor on it says how), or add a machine "
         "that all can dial",
     )
 
 
-def in_groups(groups: Sequence[Sequence[str]]) -> str:
+def _in_groups(groups: Sequence[Sequence[str]]) -> str:
     """Return in words who hangs together: "hub + pi-1, pi-2, pi-3"."""
     named = [" + ".join(group) for group in groups[:GROUPS_NAMED]]
     more = [f"{len(groups) - GROUPS_NAMED} more"] if len(groups) > GROUPS_NAMED else []
     return ", ".join([*named, *more])
 
 
-def plan_status(survey: Survey, stripes: tuple[Stripe, ...], view: View) -> PlanStatus:
+def plan_status(survey: Survey, view: View) -> PlanStatus:
     """Describe stripes among the members of a view, which may be another one than the survey's.
 
     Where no tree joins the members, it would take for ever.
     """
-    network = network_of(view)
+    network, stripes = network_of(view), survey.stripes_in(view)
     names = [survey.names[node] for node in view.members]
     total = sum(stripe.weight for stripe in stripes)
     predicted_ns = predict(stripes, network, view.traffic)

@@ -1,0 +1,1 @@
+"""Read-only plan analysis for ``greedw plan``, ``topology --explain`` and ``status``."""
