@@ -1,4 +1,4 @@
-"""A simulated host: a real node, its disk, its worker's memory, and its end of the data plane."""
+"""A simulated host: a real node with a simulated disk, workers and data plane."""
 
 import random
 from collections import deque
@@ -39,9 +39,10 @@ APPLY_US = 300
 
 
 class SimHost:
-    """One host: ``load_us`` is how long it loads a job, ``unit_us`` how long a sample takes it.
+    """One simulated machine.
 
-    ``apply_us`` is how long it applies a result.
+    ``load_us`` is its time to load a job, ``unit_us`` its time per sample, and ``apply_us`` its
+    time to apply a result.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class SimHost:
         self.apply_us = APPLY_US
         self.results_kept = RESULTS_KEPT
         self.infinite_rounds: frozenset[int] = frozenset()
-        """Training rounds whose gradients are not finite where this host computes them."""
+        """Training rounds whose gradients are not finite when this host computes them."""
 
         self.program = SimProgram()
         self.disk = Disk()
@@ -68,7 +69,7 @@ class SimHost:
         self.workers: dict[JobId, SimWorker] = {}
         self.states = SimStates(name, self.workers, self.disk)
         self.failed_jobs: set[JobId] = set()
-        """What the life before handed over in memory, for a full disk did not take it."""
+        """Jobs that this host has abandoned, or has cause to abandon, in this incarnation."""
 
         self.has_no_power = False
         self.refusal = ""
@@ -97,17 +98,17 @@ class SimHost:
 
     @property
     def is_up(self) -> bool:
-        """Tell whether the process runs."""
+        """Whether the daemon process is running."""
         return self.node is not None
 
     @property
     def is_paused(self) -> bool:
-        """Tell whether the process stands still."""
+        """Whether the daemon process is paused."""
         return self._agenda.now_us < self.paused_until_us
 
     @property
     def member(self) -> Member:
-        """This life, as others see it."""
+        """The member identity of the current incarnation."""
         known = self._member
         if known.incarnation != self.disk.incarnation or known.name != self.name:
             life = Incarnation(self.disk.incarnation)
@@ -116,13 +117,13 @@ class SimHost:
 
     @property
     def now_us(self) -> int:
-        """The time by this host's clock."""
+        """The current time on this host's clock."""
         return self._agenda.now_us + self.clock_ahead_us
 
-    # -- its life -------------------------------------------------------------------------------
+    # -- process lifecycle ------------------------------------------------------------------------
 
     def start(self, boot: Boot, seed: int) -> None:
-        """Start the process as a new life; its state is what ``boot`` says."""
+        """Start the process as a new incarnation, with the state given by ``boot``."""
         self.stopped = None
         self.has_no_power = False
         self.boot = boot
@@ -138,27 +139,27 @@ class SimHost:
         self._forget()
 
     def crash(self) -> None:
-        """End the process at once; only the disk survives."""
+        """Kill the process immediately; only the disk survives."""
         self.node = None
         self._life += 1
         self._forget()
 
     def pause(self, until_us: int) -> None:
-        """Stop the process; what comes meanwhile waits, and its clock goes on."""
+        """Pause the process. Incoming events are queued, and its clock keeps running."""
         self.paused_until_us = max(self.paused_until_us, until_us)
 
     def wake(self) -> None:
-        """Let a stopped process go on."""
+        """Resume a paused process."""
         self.paused_until_us = self._agenda.now_us
         self._resume()
 
     def jump(self, by_us: int) -> None:
-        """Let its clock jump, as after a suspend of the machine."""
+        """Make the host's clock jump, as after a system suspend."""
         self.clock_ahead_us += by_us
         self._lag_us += max(0, by_us)
 
     def tick(self) -> None:
-        """Let a heartbeat interval pass; in a pause all of them make one late tick."""
+        """Advance by one heartbeat interval. Ticks during a pause merge into one late tick."""
         if self.is_paused:
             self._lag_us += TICK_US
             return
@@ -172,7 +173,7 @@ class SimHost:
         self.deliver(events.Ticked(lag_us, progress, heard, self.allowed_percent))
 
     def deliver(self, event: events.Event) -> None:
-        """Hand the node an event, now or when it is no longer paused."""
+        """Deliver an event to the node, or queue it while the host is paused."""
         if self.node is None:
             return
         if self._waiting or self._rest or self.is_paused:
@@ -185,12 +186,12 @@ class SimHost:
         self._handle(event)
 
     def later(self, delay_us: int, event: events.Event) -> None:
-        """Deliver an event of this life's own making."""
+        """Deliver a local event after a delay, unless the process ends first."""
         life = self._life
         self._agenda.after(delay_us, lambda: self.deliver(event) if life == self._life else None)
 
     def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
-        """Do something after a delay, in this life, and not while the host is paused."""
+        """Run an action after a delay and any pause, unless the process ends first."""
         life = self._life
 
         def act() -> None:
@@ -211,7 +212,7 @@ class SimHost:
         )
 
     def _resume(self) -> None:
-        """Go on where a pause has struck, then handle in order what came meanwhile."""
+        """Finish the effects that a pause interrupted, then run queued actions and events."""
         if self._rest and not self.is_paused:
             rest, self._rest = self._rest, deque()
             self._carry_out(rest)
@@ -231,7 +232,7 @@ class SimHost:
         self._carry_out(deque(self.node.handle(event, self.now_us)))
 
     def _carry_out(self, due: deque[effects.Effect]) -> None:
-        """Carry effects out in order; a pause in the middle leaves the rest for later."""
+        """Execute effects in order. A pause defers the remaining effects."""
         life = self._life
         while due:
             effect = due.popleft()
@@ -242,7 +243,7 @@ class SimHost:
                 self._rest.extend(due)
                 self._resume_later()
                 return
-            assert self.node is not None, "this life goes on"
+            assert self.node is not None, "the process is still running"
             lineage = self.node.lineage
             self._perform(effect)
             self._wires.observe(self, effect, lineage)
@@ -263,20 +264,20 @@ class SimHost:
         self._heard.clear()
         self._lag_us = 0
 
-    # -- its worker -----------------------------------------------------------------------------
+    # -- workers ----------------------------------------------------------------------------------
 
     def load_here(self, spec: JobSpec, state: StateDigest) -> None:
-        """Load a job before it is submitted here, where its user has the data."""
+        """Load a job on the submitting host, which has the data, before it is submitted."""
         self.data.is_here = True
         self._begin_worker(spec, state).open()
 
     def kill_worker(self, job: JobId, reason: str) -> None:
-        """End a job's worker for good; what it was computing never comes. Its memory stays."""
+        """Kill a job's worker permanently. Its computation is lost, but its memory remains."""
         self.failed_jobs.add(job)
         self.workers[job].fail(reason)
 
     def lose_worker(self, job: JobId, reason: str, *, back_us: int) -> None:
-        """End a job's worker; the shell starts another one over the same memory."""
+        """Crash a job's worker; the daemon starts a replacement on the same memory."""
         self.workers[job].lose(reason, back_us)
 
     def _begin_worker(self, spec: JobSpec, state: StateDigest) -> SimWorker:
@@ -288,50 +289,50 @@ class SimHost:
         worker = self.workers.pop(job, None)
         if worker is not None:
             self._worked_before += worker.work.progress
-            if worker.memory.differences > 1:  # the job may have ended before it could say so
+            if worker.memory.differences > 1:  # the job may end before the host reports this
                 self.failed_jobs.add(job)
             worker.end()
 
     @property
     def has_live_workers(self) -> bool:
-        """Tell whether no worker here is down; there may be none."""
+        """Whether all of this host's workers are alive; true if there are none."""
         return all(worker.lives for worker in self.workers.values())
 
     @property
     def is_spoiled(self) -> bool:
-        """Tell whether a state here is not the others', for a bit of it has flipped."""
+        """Whether a bit flip has made one of this host's states diverge from the replicas."""
         return any(worker.is_spoiled for worker in self.workers.values())
 
     def spoil(self, job: JobId) -> None:
-        """Let a bit flip in the next state that is computed here."""
+        """Inject a bit flip into the next state that this host computes."""
         self.workers[job].memory.goes_wrong = True
 
     def serve(self, digest: bytes) -> Sums | None:
-        """Return a result that this host still has."""
+        """Return the result with this digest, or None if this host does not have it."""
         found = (worker.result(digest) for worker in self.workers.values())
         return next((values for values in found if values is not None), None)
 
     def fetch(self, order: effects.FetchResult) -> None:
-        """Have a result's bytes brought."""
+        """Start fetching a result's bytes."""
         self._wires.fetch(self, order)
 
     def order_data(self, order: effects.FetchData) -> None:
-        """Have the data of a job brought."""
+        """Start fetching a job's data."""
         self._wires.fetch_data(self, order)
 
     def fetched(self, effect: effects.FetchResult, values: Sums) -> None:
-        """Take a result that was fetched."""
+        """Pass a fetched result to the workers."""
         for worker in tuple(self.workers.values()):
             worker.fetched(effect, values)
 
     def fetch_failed(self, effect: effects.FetchResult, reason: str) -> None:
-        """Take note that a result did not come."""
+        """Notify the workers that fetching a result failed."""
         told = events.ResultNotFetched(effect.index, effect.digest, effect.holder, reason)
         for worker in tuple(self.workers.values()):
             worker.tell(told)
 
     def installed(self, effect: effects.InstallState, elapsed_us: int) -> None:
-        """Take a state that came."""
+        """Handle a fetched state."""
         job, worker = effect.spec.id, self.workers.get(effect.spec.id)
         if effect.is_last:
             self.states.brought(effect.state)
@@ -340,39 +341,39 @@ class SimHost:
             worker.installed(effect, elapsed_us)
 
     def not_installed(self, effect: effects.InstallState, reason: str) -> None:
-        """Tell the node that a state did not come."""
+        """Notify the node that fetching a state failed."""
         job, state, holder = effect.spec.id, effect.state, effect.holder
         self.later(0, events.StateNotInstalled(job, state, holder, reason))
 
     # -- the data plane -------------------------------------------------------------------------
 
     def tell(self, to: MemberId, message: StealingMessage) -> None:
-        """Send a message about a round's units to another participant."""
+        """Send a work-stealing message to another participant."""
         self._wires.tell(self, to, message)
 
     def told(self, sender: MemberId, message: StealingMessage) -> None:
-        """Take such a message, not before a pause ends."""
+        """Receive a work-stealing message, deferring it while the host is paused."""
         self._heard.add(sender.node)
         self.when_running(0, lambda: self._bulk.told(sender, message))
 
     def at_step(self, step: str) -> bool:
-        """Let a fault strike at a step; False if the host does not go on."""
+        """Run the fault hook for a step; return False if the host crashed."""
         return self._wires.at_step(self, step)
 
     def refused(self, reason: str) -> None:
-        """Show the oracle that what came together is not the round."""
+        """Report to the oracle that the reduced sums were rejected as not matching the round."""
         self._wires.refused(self, reason)
 
     def at_result(self) -> bool:
-        """Let a fault strike when a result is whole; False if the host does not go on."""
+        """Run the fault hook for a complete result; return False if the host crashed."""
         return self._wires.at_step(self, "result")
 
     def summed(self, attempt: SimAttempt) -> None:
-        """Show this host's own sums to the oracle, and let a fault strike."""
+        """Report this host's partial sum to the oracle, and run the fault hook."""
         self._wires.summed(self, attempt)
 
     def trained_alone(self, effect: work.StretchEnded) -> None:
-        """Show what this host has trained alone to the oracle."""
+        """Report a solo segment that this host trained to the oracle."""
         self._wires.trained_alone(self, effect)
 
     def send_bulk(self, to: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
@@ -380,28 +381,28 @@ class SimHost:
         self._wires.send_bulk(self, to, attempt, item)
 
     def allowed_percent_of(self, node: NodeId) -> int:
-        """Return how much of its speed a host lets the work use."""
+        """Return a host's CPU throttle limit, in percent of its full speed."""
         return self._wires.allowed_percent_of(node)
 
     def unit_us_of(self, node: NodeId) -> int:
-        """Return how long a sample takes another host."""
+        """Return another host's time per sample."""
         return self._wires.unit_us_of(node)
 
     def fault_at(self, node: NodeId) -> str:
-        """Return the fault of a host's newest share, for the report that rides up from it."""
+        """Return the fault of a host's newest share, for the report it sends up the tree."""
         return self._wires.fault_at(node)
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
-        """Tell whether a round's gradients are finite where a host computes them."""
+        """Return whether a round's gradients are finite on the given host."""
         return self._wires.is_finite_at(node, round_number)
 
     def bulk_arrived(self, sender: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
-        """Take what a tree neighbour sent."""
+        """Receive an item from a tree neighbor."""
         self._heard.add(sender)
         self._bulk.arrived(sender, attempt, item)
 
     def bulk_lost(self, peer: NodeId) -> None:
-        """Break the running attempt if it uses the edge to ``peer``."""
+        """Fail the running attempt if it uses the edge to ``peer``."""
         self._bulk.lost(peer)
 
     def _saved(self, event: events.CheckpointEnded) -> None:
@@ -471,7 +472,7 @@ class SimHost:
             self.later(0, events.CheckpointEnded(checkpoint.index, "it is not in memory"))
 
     def open_later(self, order: effects.LoadJob) -> None:
-        """Load a job on data that is here."""
+        """Load a job whose data is present; the worker is ready after ``load_us``."""
         spec = order.spec
         worker = self._begin_worker(spec, order.state)
 
@@ -483,7 +484,7 @@ class SimHost:
         self.when_running(self.load_us, loaded)
 
     def _fetch(self, order: effects.FetchResult) -> None:
-        """Fetch a result for the job that runs."""
+        """Fetch a result for the running job."""
         job = self._acting if self._acting in self.workers else max(self.workers, default=None)
         worker = None if job is None else self.workers[job]
         if worker is None:

@@ -1,8 +1,9 @@
-"""A simulated worker process: it carries requests out in order, and each takes virtual time.
+"""A simulated worker process that executes requests in order, in virtual time.
 
-It does what ``greedw_daemon.worker`` does, with numbers in place of tensors: it begins a round
-early on a result that is coming in, serves requests that go on with just that, and drops it for any
-other. It may become slow, stand still, raise or die between any two units.
+It mirrors ``greedw_daemon.worker``, with integers in place of tensors. It starts a speculative
+round on a result that is still arriving, serves the requests that match that round, and discards
+the round on any other request. It can slow down, stall, raise an exception or die between any two
+work units.
 """
 
 import math
@@ -51,81 +52,81 @@ from greedw_p2p.work.requests import (
 )
 
 FIXED_US = 500
-"""What a computation costs before its first sample."""
+"""Fixed cost of a computation, before its first sample."""
 
 BUCKET_US = 50
-"""From the first bucket of a gradient to the last one."""
+"""Time from the first bucket of a gradient to the last."""
 
 SIGN_OF_LIFE_US: Final = 1_000_000
-"""A process that takes longer for a step says so after each, as with local steps."""
+"""Steps that take at least this long are each followed by a progress report, as with local SGD."""
 
 START_US: Final = 20_000
-"""Until there is another process in the place of one that has crashed."""
+"""Time to start a replacement for a crashed process."""
 
 STEPS: Final = 64
-"""In so many steps a large share is computed; between two of them its host may become slower."""
+"""Number of steps in which a large share is computed. The host may slow down between steps."""
 
 Course = Iterator[int | None]
-"""What a process does: each item is a time that it takes, or None until somebody wakes it."""
+"""Coroutine of a process. It yields a duration in microseconds, or None to sleep until woken."""
 
 
 class ProcessHost(Protocol):
-    """What a process needs of the host that it runs on."""
+    """The host interface that a simulated process uses."""
 
     apply_us: int
 
     @property
     def node_id(self) -> NodeId:
-        """Which node it is."""
+        """The host's node id."""
         ...
 
     @property
     def unit_us(self) -> int:
-        """How long a sample takes now."""
+        """The host's current time per sample."""
         ...
 
     def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
-        """Do something after a delay, in this life, and not while the host is paused."""
+        """Run an action after a delay and any pause, unless the daemon ends first."""
         ...
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
-        """Tell whether a round's gradients are finite where a host computes them."""
+        """Return whether a round's gradients are finite on the given host."""
         ...
 
     def lose_worker(self, job: JobId, reason: str, *, back_us: int) -> None:
-        """End a job's worker; another one is started."""
+        """Crash a job's worker; a replacement is started."""
         ...
 
     def kill_worker(self, job: JobId, reason: str) -> None:
-        """End a job's worker for good."""
+        """Kill a job's worker permanently."""
         ...
 
 
 @dataclass(slots=True)
 class _EarlyRound:
-    """A round that was begun before it was asked for."""
+    """A speculative round, started before it was requested."""
 
     request: BeginEarly
     seen: dict[int, list[int]] = field(default_factory=dict[int, list[int]])
-    """The buckets of the result that were applied."""
+    """Values of the result buckets applied so far, by bucket index."""
 
     is_committed: bool = False
     wanted: Compute | None = None
     took_us: int = FIXED_US
 
     def has_applied(self, request: Apply) -> bool:
-        """Tell whether the new state is the one that is asked for."""
+        """Return whether this round has already computed the requested state."""
         is_whole = len(self.seen) == BUCKETS
         return request.early == self.request.ticket and is_whole and not self.is_committed
 
     def begins(self, request: Compute) -> bool:
-        """Tell whether a share begins with the samples of this round, on the same state."""
+        """Return whether a share starts with this round's samples, on the same state."""
         return self.is_committed and self.request.is_begun_of(request)
 
 
 @dataclass(slots=True)
 class _LoneTraining:
-    """What this host trains alone: the rounds [first, next) since it last told."""
+    """State of solo training. The rounds [first, next) have not been reported yet."""
 
     state: StateDigest
     first: int
@@ -135,7 +136,7 @@ class _LoneTraining:
     evaluations: list[Evaluation] = field(default_factory=list[Evaluation])
 
     def train(self, spec: JobSpec, round_us: int) -> None:
-        """Train one round more."""
+        """Train one more round."""
         start, end = spec.batch_range(self.next)
         values = gradient(self.state, spec.epoch_of(self.next), start, end - start)
         self.state = next_state(self.state, values)
@@ -147,7 +148,7 @@ class _LoneTraining:
 
 
 class SimProcess:
-    """One process with one job; ``current`` is the copy of the state that it begins with."""
+    """The worker process of one job. ``current`` is the index of its initial state copy."""
 
     def __init__(
         self,
@@ -161,7 +162,7 @@ class SimProcess:
         self.lives = True
         self.is_stopped = False
         self.hangs = False
-        """Whether it will never go on."""
+        """Whether the process hangs permanently."""
 
         self._host = host
         self._spec = spec
@@ -171,7 +172,7 @@ class SimProcess:
         self._program = program or SimProgram()
         self._faults = FaultsInRow()
         self._is_faulty = False
-        """Whether a sample of the share that is computed has raised."""
+        """Whether a sample of the current share raised an exception."""
 
         self._has_computed = False
         self._applied: EntryId | None = None
@@ -182,22 +183,22 @@ class SimProcess:
         self._course = self._serve()
 
     def ask(self, request: Request) -> None:
-        """Take a request; it is carried out when all before it are."""
+        """Queue a request, to be executed after all earlier ones."""
         self._inbox.append(request)
         self.wake()
 
     def wake(self) -> None:
-        """Have it look again at what it waits for."""
+        """Wake the process so that it rechecks the condition it is waiting for."""
         if self._is_asleep:
             self._is_asleep = False
             self._host.when_running(0, self._go_on)
 
     def stop(self) -> None:
-        """Let it do nothing until it may ``go_on``."""
+        """Suspend the process until ``resume`` is called."""
         self.is_stopped = True
 
     def resume(self) -> None:
-        """Let it go on where it was stopped."""
+        """Resume a suspended process."""
         self.is_stopped = False
         self.wake()
 
@@ -211,7 +212,7 @@ class SimProcess:
             else:
                 self._host.when_running(takes_us, self._go_on)
 
-    # -- what it does ---------------------------------------------------------------------------
+    # -- request handling -------------------------------------------------------------------------
 
     def _serve(self) -> Course:
         while True:
@@ -249,7 +250,7 @@ class SimProcess:
             case TrainAlone():
                 yield from self._train_alone(request)
             case BucketArrived() | CallOff() | HandOver():
-                pass  # what was begun has ended
+                pass  # the computation that the request refers to has already ended
 
     def _apply(self, request: Apply) -> Course:
         self._applied = None
@@ -273,7 +274,7 @@ class SimProcess:
         self._report(Applied(request.entry_id, state.digest))
 
     def _write_state(self, result: list[int]) -> None:
-        """Write the state after a result into the other copy."""
+        """Apply a result and write the new state into the spare copy."""
         memory = self._memory
         state = memory.states[self._current]
         after = next_state(state.value, tuple(result))
@@ -281,7 +282,7 @@ class SimProcess:
         memory.states[1 - self._current] = SimState(after, is_spoiled)
 
     def _copy_state(self, result: list[int]) -> None:
-        """Write the state that a result is into the other copy."""
+        """Write a result that is itself a state into the spare copy."""
         memory = self._memory
         is_spoiled = memory.states[self._current].is_spoiled or memory.goes_wrong
         memory.states[1 - self._current] = SimState(state_of(result), is_spoiled)
@@ -292,7 +293,7 @@ class SimProcess:
         if self._early is not None:
             self._early.is_committed = True
 
-    # -- a share --------------------------------------------------------------------------------
+    # -- shares -----------------------------------------------------------------------------------
 
     def _compute(self, request: Compute) -> Course:
         early = self._early if self._early is not None and self._early.begins(request) else None
@@ -306,7 +307,7 @@ class SimProcess:
                 self._memory.sums[request.own][:] = nonsense()
         share = self._memory.share
         if share is not None and (request.cut is None or request.cut.ticket != share.ticket):
-            share = None  # of what was given up before it was begun nobody can have any
+            share = None  # abandoned before it started, so no peer can steal from it
         if share is not None:
             share.skip(units)
         runs = deque(request.ranges if early is None else early.request.rest_of(request))
@@ -317,7 +318,7 @@ class SimProcess:
             is_whole = not runs if share is None else share.is_closed
             if run is None:
                 if not is_whole:
-                    yield None  # others may give it some more
+                    yield None  # peers may still grant more units
                 continue
             wrong = self._program.does(run)
             if wrong is not None:
@@ -338,7 +339,7 @@ class SimProcess:
         yield from self._finish(request, units, took_us)
 
     def _add(self, request: Compute, run: UnitRun, *, adds: bool) -> None:
-        """Write the gradient of some samples, or add it to what is there."""
+        """Write the gradient of a run of samples, or add it to the partial sum."""
         own, other = self._memory.sums[request.own], self._memory.sums[1 - request.own]
         values = self._gradient(self._current, request.round_number, run)
         if adds:
@@ -352,7 +353,7 @@ class SimProcess:
         return gradient(state, self._spec.epoch_of(round_number), run.start, run.units)
 
     def _finish(self, request: Compute, units: int, took_us: int) -> Course:
-        """Report each bucket, and then what the share came to."""
+        """Report each bucket, then the share's metrics."""
         where = request.index, request.ballot
         known = self._program.faulty_rounds
         if self._is_faulty:
@@ -373,7 +374,7 @@ class SimProcess:
         self._report(_computed(*where, tally, took_us))
 
     def _go_wrong(self, wrong: Wrong, round_number: int | None = None) -> Course:
-        """Do what the program does with samples, which are held out if they belong to no round."""
+        """Simulate a program failure. ``round_number`` is None for held-out samples."""
         job, host = self._spec.id, self._host
         match wrong:
             case Wrong.CRASHES:
@@ -383,17 +384,17 @@ class SimProcess:
                 self.is_stopped = self.hangs = True
                 yield None
             case Wrong.HANGS:
-                pass  # others wait long for the first samples: nobody knows how long they take
+                pass  # the first computation has a long timeout, as its duration is unknown
             case Wrong.RAISES:
                 self._is_faulty = True
                 if round_number is None or self._faults.reach_limit(round_number):
                     host.kill_worker(job, "worker failed: a sample cannot be read")
                     yield None
 
-    # -- rounds that it trains alone --------------------------------------------------------------
+    # -- solo training ----------------------------------------------------------------------------
 
     def _train_alone(self, request: TrainAlone) -> Course:
-        """Train rounds until it is time, anything else is asked, or one is not finite."""
+        """Train until the segment is complete, a request arrives or a round is not finite."""
         self._early = None
         memory, spec = self._memory, self._spec
         lone, follows, least_us = self._lone, request.follows, request.least_us
@@ -427,7 +428,7 @@ class SimProcess:
         yield from self._deliver(request, lone)
 
     def _deliver(self, request: TrainAlone, lone: "_LoneTraining") -> Course:
-        """Hand the state over, and go on from it."""
+        """Deliver the segment's state, and start the next segment from it."""
         rounds, units = lone.next - lone.first, self._spec.samples_between(lone.first, lone.next)
         result, took_us = NO_CONTENT, lone.took_us
         tally = Tally(units, units * 0.5 if rounds else math.nan, units // 2)
@@ -442,10 +443,10 @@ class SimProcess:
         self._has_computed = True
         self._report(TrainedAlone(rounds, tally, result, took_us, 0, evaluations))
 
-    # -- a round that begins early ----------------------------------------------------------------
+    # -- speculative rounds -----------------------------------------------------------------------
 
     def _begin_early(self, request: BeginEarly) -> Course:
-        assert self._applied is None, "the copy that a round is begun on is still of use"
+        assert self._applied is None, "the spare copy still holds an applied state"
         early = self._early = _EarlyRound(request)
         self._memory.states[1 - self._current] = HALF_WRITTEN
         self._memory.sums[request.own][:] = nonsense()
@@ -474,14 +475,17 @@ class SimProcess:
             yield from self._compute(early.wanted)
 
     def _take_bucket(self, early: _EarlyRound, bucket: int) -> None:
-        """Apply a bucket of the result, as it is in memory now."""
+        """Apply a bucket of the result, with the values that are currently in memory."""
         where = slice(bucket * BUCKET_VALUES, (bucket + 1) * BUCKET_VALUES)
         early.seen[bucket] = self._memory.results[early.request.result][where]
         if len(early.seen) == BUCKETS:
             self._write_state([value for number in range(BUCKETS) for value in early.seen[number]])
 
     def _attend(self, early: _EarlyRound) -> bool:
-        """Take the next request; False if it calls the round off, and is still to be done."""
+        """Handle the next request during a speculative round.
+
+        Return False if the request cancels the round; it is then put back in the queue.
+        """
         request = self._inbox.popleft()
         match request:
             case BucketArrived(ticket, bucket):
@@ -506,7 +510,7 @@ def _computed(index: EntryIndex, ballot: Ballot, tally: Tally, took_us: int) -> 
 
 
 def _steps(units: int) -> Iterator[int]:
-    """Yield how many samples each step of a computation takes."""
+    """Yield the number of samples in each step of a computation."""
     size = max(1, units // STEPS)
     for done in range(0, units, size):
         yield min(size, units - done)

@@ -1,8 +1,9 @@
-"""One run: a cluster forms and trains while faults strike, then all is mended and it must go on.
+"""One simulation run: a cluster trains under injected faults, which are then repaired.
 
-Safety is the oracle's, after every effect. While faults strike, the job may not stand still for
-long where a quorum could go on with it. When they have stopped, within a bound, some more rounds
-are committed, and every host that is up is a member again in its present life.
+The oracle checks safety after every effect. This module checks liveness. While faults are injected,
+the job must not stall for long if a quorum could continue it. After the repair, within a time
+bound, more rounds must be committed and every running host must be a member in its current
+incarnation.
 """
 
 import functools
@@ -31,29 +32,29 @@ EPOCHS: Final = 100_000
 
 @dataclass(frozen=True, slots=True)
 class RunOutcome:
-    """How a run went. ``fault`` is empty for a clean one, else the first thing that was wrong."""
+    """Outcome of a run. ``fault`` describes the first failure, or is empty if it passed."""
 
     seed: int
     profile: str
     fault: str
     stalled: bool
     demanded: bool
-    """Whether the cluster had to go on in the end: enough of it was up."""
+    """Whether progress was required after the repair, because enough hosts were running."""
 
     rounds: int
     entries: int
     recoveries: int
     struck: tuple[str, ...]
-    """Steps at which an aimed fault has struck, and plots that have begun."""
+    """Steps at which a targeted fault was injected, and the fault scenarios that started."""
 
     virtual_us: int
     trace: str
     waited_us: int = 0
-    """For how long the job stood still at most, although a quorum could have gone on with it."""
+    """Longest stall of the job while a quorum could have continued it."""
 
 
 class Run:
-    """One planned run."""
+    """Executes one run plan."""
 
     def __init__(self, planned: Planned) -> None:
         self._planned = planned
@@ -83,7 +84,7 @@ class Run:
         self._waits = Waits(cluster, round_us * (1 + profile.shares_lost))
 
     def go(self) -> RunOutcome:
-        """Run it to its end."""
+        """Run the simulation to its end and return the outcome."""
         fault, stalled = "", False
         try:
             self._train()
@@ -97,7 +98,7 @@ class Run:
             stalled, fault = True, self._standstill(str(standstill))
         except ViolationError as violation:
             fault = str(violation)
-        except Exception as error:  # noqa: BLE001 - whatever a node raises is what a run is to find
+        except Exception as error:  # noqa: BLE001 - any exception in a node is a finding
             where = traceback.extract_tb(error.__traceback__)[-1]
             fault = (
                 f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})\n"
@@ -123,7 +124,7 @@ class Run:
         return f"{what}\n{self.cluster.describe()}\nreplay: {self._planned.replay}"
 
     def _train(self) -> None:
-        """Form the cluster, start a job, and let the planned faults strike."""
+        """Form the cluster, start a job and inject the planned faults."""
         cluster, planned = self.cluster, self._planned
         cluster.found()
         for number, at_us in enumerate(planned.joins_us, start=1):
@@ -139,12 +140,12 @@ class Run:
             self._let_pass()
 
     def _let_pass(self) -> None:
-        """Let a moment pass, and see that the job does not wait for nothing."""
+        """Advance virtual time by one poll interval, and check that the job is not stalled."""
         self.cluster.run_for(LOOK_EVERY_US)
         self._waits.look()
 
     def _join(self, number: int) -> None:
-        """Let a host join, as soon as there is one that could tell it an address."""
+        """Join a host to the cluster as soon as a running host can serve as its contact."""
         cluster = self.cluster
         if cluster.hosts[number].boot is not None:
             return
@@ -155,7 +156,7 @@ class Run:
             cluster.agenda.at(later_us, functools.partial(self._join, number))
 
     def _goes_on(self) -> bool:
-        """Mend everything, and tell whether the cluster goes on in time."""
+        """Repair all faults, and return whether the cluster makes progress in time."""
         cluster, planned = self.cluster, self._planned
         self._aimed.heal()
         self._plotted.heal()
@@ -168,7 +169,7 @@ class Run:
         while cluster.agenda.now_us < deadline_us:
             self._let_pass()
             if any(host.stopped is not None and host.stopped.reborn for host in cluster.hosts):
-                continue  # it is down for a moment only
+                continue  # the host is about to restart as a new incarnation
             self._demanded = cluster.oracle.liveness.may_go_on(all_are_up=not left_down)
             if not self._demanded:
                 return True
@@ -184,7 +185,7 @@ class Run:
         return False
 
     def _ends_whole(self) -> bool:
-        """Stop the job, and tell whether all members have its last state in time."""
+        """Stop the job, and return whether all members obtain its final state in time."""
         cluster, liveness = self.cluster, self.cluster.oracle.liveness
         deadline_us = cluster.agenda.now_us + self._planned.profile.stall_us
         while cluster.agenda.now_us < deadline_us:
@@ -198,7 +199,7 @@ class Run:
         return False
 
     def _whom_to_ask(self) -> int | None:
-        """Return some member that is up, now and then."""
+        """Pick a running member to send a request to, at most once per ``ASK_AGAIN_US``."""
         cluster = self.cluster
         if cluster.agenda.now_us < self._asked_us:
             return None
@@ -208,7 +209,7 @@ class Run:
         return members[cluster.agenda.now_us // TICK_US % len(members)] if members else None
 
     def _ask_for_a_job(self) -> None:
-        """Submit a job where none runs, at some host that is up, now and then."""
+        """If no job is running, submit one on a running member, at a limited rate."""
         cluster, planned = self.cluster, self._planned
         if cluster.oracle.liveness.running_job() is not None:
             return
@@ -227,10 +228,10 @@ class Run:
 
 
 def run(planned: Planned) -> RunOutcome:
-    """Run a planned run.
+    """Execute a run plan.
 
-    Python's search for cycles is off meanwhile: it takes a third of the time, and the few cycles of
-    a run can wait for its end.
+    Python's cyclic garbage collector is disabled during the run. It would take a third of the time,
+    and a run creates few cycles.
     """
     searches = gc.isenabled()
     gc.disable()
@@ -244,7 +245,10 @@ def run(planned: Planned) -> RunOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """How a mutant fared: ``seeds`` runs until one was not clean, None if all ``runs`` were."""
+    """Result of testing a mutant.
+
+    ``seeds`` is the number of runs up to the first failure, or None if all ``runs`` passed.
+    """
 
     mutant: str
     seeds: int | None
@@ -253,12 +257,12 @@ class Kill:
 
 
 def hunt(mutant: Mutant, *, first: int = 0, budget: int = SEEDS_BUDGET) -> Kill:
-    """Run with a mutant from a seed on until a run is not clean, or the budget is used up."""
+    """Run seeds from ``first`` with a mutant until a run fails or the budget is used up."""
     kinds, runs = frozenset(KINDS), list[RunOutcome]()
     with mutant.apply():
         for seed in range(first, first + budget):
             profile = profile_named(mutant.profiles[seed % len(mutant.profiles)])
-            assert profile is not None, f"{mutant.name} asks for a profile that is not there"
+            assert profile is not None, f"{mutant.name} names an unknown profile"
             outcome = run(plan_seed(seed, profile, nodes=None, kinds=kinds))
             runs.append(outcome)
             if outcome.fault:
@@ -268,32 +272,32 @@ def hunt(mutant: Mutant, *, first: int = 0, budget: int = SEEDS_BUDGET) -> Kill:
 
 
 STANDSTILL_US: Final = 6_000_000
-"""How long a job may wait, beside the time for a round, while a quorum could go on with it."""
+"""Longest permitted stall, in addition to a round's duration, while a quorum could continue."""
 
 
 class StandstillError(Exception):
-    """A job waits for nothing."""
+    """The job stalled although a quorum could have continued it."""
 
 
 class Waits:
-    """Watches the time between entries."""
+    """Detects stalls by monitoring the time between committed entries."""
 
     def __init__(self, cluster: SimCluster, round_us: int) -> None:
         self._cluster = cluster
         self._round_us = round_us
-        """What a round takes at most, when nothing is wrong."""
+        """Upper bound on the duration of a round without faults."""
 
         self._entries: int = 0
         self._since_us = 0
         self._able: frozenset[MemberId] = frozenset()
         self.worst_us = 0
-        """The longest wait so far."""
+        """The longest stall so far."""
 
     def look(self) -> None:
-        """See whether the job has gone on, and whether it could.
+        """Check whether the job has made progress, and whether it could have.
 
         Raises:
-            StandstillError: it could for long, and has not.
+            StandstillError: the job stalled for longer than ``STANDSTILL_US`` without cause.
         """
         cluster = self._cluster
         now_us, entries = cluster.agenda.now_us, cluster.oracle.entries
@@ -305,5 +309,5 @@ class Waits:
         if self.worst_us > STANDSTILL_US:
             seconds = STANDSTILL_US // 1_000_000
             raise StandstillError(
-                f"the job stood still for {seconds} s though a quorum could go on"
+                f"the job made no progress for {seconds} s although a quorum could continue"
             )

@@ -1,14 +1,16 @@
-"""The result of a job that this machine has trained to its end, before the others have it.
+"""Provisional results: final states of solo training that no quorum has yet.
 
-The log says that a job is finished when a quorum has its last state. That may
-take seconds or minutes longer than the training did, and a user of one machine would not wait for
-them. So the result is written to this disk at once, and the job is shown as finished here. Rules:
+The log marks a job as finished once a quorum has its final state. That can happen seconds or
+minutes after training ends, and a user who trained on a single machine would not have to wait for
+it. The solo trainer therefore writes the result to its own disk immediately and reports the job as
+finished. Rules:
 
-1. The log knows nothing of it, and goes on as ever: if this machine is lost, the others train the
-   rest again. No cluster goes on from such a checkpoint, and the agreed last one takes its place.
-2. A job is shown as finished when checkpoint and metrics are on the disk. It stays so, in later
-   lives too, and says it if the others never get there. One that ends otherwise before it is shown
-   leaves no such checkpoint.
+1. Provisional results do not affect the log. If this machine is lost, the other members train the
+   uncommitted rounds again. A cluster never recovers from a provisional checkpoint, and the
+   committed final checkpoint replaces it.
+2. A job is reported as finished once its checkpoint and metrics are on disk. It remains finished in
+   later incarnations, and its status warns if the other members never receive the result. If the
+   job fails or is stopped before it is reported as finished, no provisional checkpoint remains.
 """
 
 import asyncio
@@ -44,13 +46,16 @@ LOOK_S: Final = 0.05
 
 _NOT_YET: Final = "the result is here; the other machines do not have it yet"
 _ONLY_HERE: Final = "only this machine has the result"
-_OTHER_BITS: Final = "the others trained its end again, to other bits; theirs are not here yet"
+_OTHER_BITS: Final = (
+    "the other machines retrained the last rounds with a different result, which this machine "
+    "does not have yet"
+)
 
 log = get_logger()
 
 
 class EarlyResults:
-    """Keeps them, and shows their jobs as finished."""
+    """Saves provisional results and reports their jobs as finished."""
 
     def __init__(
         self,
@@ -60,7 +65,7 @@ class EarlyResults:
         metrics: MetricsLog,
         feed: EventFeed,
     ) -> None:
-        """Take over those that earlier lives have left on the disk."""
+        """Load the provisional results that earlier incarnations left on disk."""
         self._node = node
         self._store = store
         self._book = book
@@ -68,7 +73,7 @@ class EarlyResults:
         self._feed = feed
         self._shown: dict[JobId, tuple[JobState, StateDigest]] = {}
         self._newest: JobId | None = None
-        """The job of the newest checkpoint of any kind."""
+        """Job of the newest checkpoint, whether provisional or committed."""
 
         for stored in reversed(list(store.listed(on_damaged=lambda _path, _error: None))):
             job = stored.checkpoint.entry.job
@@ -77,26 +82,28 @@ class EarlyResults:
                 self._shown[job.spec.id] = job, stored.checkpoint.state
                 metrics.whole.add(job.spec.id)
         self._taken = set(self._shown)
-        """Of a job whose last rounds are trained here more than once, the first result counts."""
+        """Jobs with an accepted result. If this node trains a job's last rounds more than once,
+        only the first result counts."""
 
         self._on_disk = set(self._shown)
-        """Jobs with an early result. It stays on the disk until the agreed one is written."""
+        """Jobs with a provisional checkpoint, which stays on disk until the committed one is
+        written."""
 
         self._tasks = TaskSet()
 
     def trained(self, report: TrainedToEnd, state: memoryview, legend: str) -> None:
-        """Take the last state of a job from its worker, unless no other member is waited for."""
+        """Save a job's final state from its worker, unless this node alone is a quorum."""
         ledger, me, job = self._node.ledger, self._node.me, report.job.spec.id
         if ledger is not None and not ledger.config.is_quorum((me,)) and job not in self._taken:
             self._taken.add(job)
-            self._tasks.start(self._keep(report, state, legend), "keep an early result")
+            self._tasks.start(self._keep(report, state, legend), "save a provisional result")
 
     def is_on_disk(self, job: JobId) -> bool:
-        """Return whether an early result of a job was written."""
+        """Return whether a provisional checkpoint was written for a job."""
         return job in self._on_disk
 
     def checkpointed(self, checkpoint: Checkpoint) -> None:
-        """Take note of an agreed state that is written; warn if it replaces another result."""
+        """Record a committed checkpoint; warn if it replaces a different provisional result."""
         job = checkpoint.entry.job
         if job is None:
             return
@@ -108,13 +115,20 @@ class EarlyResults:
                 self._feed.note(Severity.WARNING, "result replaced", job=job.spec.id)
 
     def described(self, jobs: list[dict[str, Any]], name: str) -> list[dict[str, Any]]:
-        """Return the jobs of the status of this node, called ``name``, as they stand here."""
+        """Overlay the provisional results on the job list of this node's status.
+
+        ``name`` is the name of this node.
+        """
         if self._newest in self._shown:  # version 0.2 could finish a job outside the log
             jobs = sorted(jobs, key=lambda j: (j["state"] in BUSY_STATES, j["id"] == self._newest))
         return [self._described(j, name) if j["id"] in self._shown else j for j in jobs]
 
     async def handed_over(self) -> None:
-        """Wait a while for the log to end the job that is shown as finished, if there is one."""
+        """Wait until the log ends the provisionally finished job, if there is one.
+
+        The wait also ends after ``HANDING_OVER_S`` seconds, or when the cluster cannot make
+        progress.
+        """
 
         def is_over() -> bool:
             is_busy = any(self._state_of(job) in BUSY_STATES for job in self._shown)
@@ -123,22 +137,22 @@ class EarlyResults:
         await _wait(is_over, monotonic_us() + HANDING_OVER_S * 1_000_000)
 
     async def check_agreed(self, job: JobId) -> None:
-        """Wait for the log to finish a job that is shown as finished.
+        """Wait for the log to commit the end of a provisionally finished job.
 
         Raises:
-            DaemonError: it has not.
+            DaemonError: the log did not mark the job as finished.
         """
         if job in self._shown and self._state_of(job) in BUSY_STATES:
             await self.handed_over()
         if job in self._shown and self._state_of(job) != FINISHED:
             raise DaemonError(
-                f"job {job} is finished on this machine alone: the members have not counted its"
-                " last rounds",
-                hint=f"greedw jobs {job} says why",
+                f"job {job} is finished only on this machine: the members have not committed its "
+                "last rounds",
+                hint=f"greedw jobs {job} shows the reason",
             )
 
     async def close(self) -> None:
-        """Keep nothing more."""
+        """Cancel the tasks that are saving results."""
         await self._tasks.close()
 
     def _described(self, job: dict[str, Any], name: str) -> dict[str, Any]:
@@ -147,7 +161,10 @@ class EarlyResults:
             differs = any(digest != state.hex() for digest in job["digests"].values())
             return job | {"reason": _OTHER_BITS} if differs else job
         is_busy = job["state"] in BUSY_STATES
-        reason = f"{_ONLY_HERE}: for the others it is {job['state']} after round {job['round']:,}"
+        reason = (
+            f"{_ONLY_HERE}: on the other machines the job is {job['state']} after round "
+            f"{job['round']:,}"
+        )
         if is_busy:
             reason = f"{_NOT_YET}: {job['reason']}" if job["reason"] else _NOT_YET
         status = job_status(finished.spec, FINISHED, finished, {name: state.hex()}, reason)
@@ -161,7 +178,7 @@ class EarlyResults:
         if ledger is None or self._state_of(spec.id) not in BUSY_STATES:
             return
         if (agreed := ledger.running_job) is not None and agreed.spec.id == spec.id:
-            # The worker knows only its last stretch; skipped rounds are in the log.
+            # The worker knows only its last segment; skipped rounds are recorded in the log.
             job = replace(report.job, skipped_rounds=agreed.skipped_rounds, skips=agreed.skips)
             report = replace(report, job=job)
         entry = replace(ledger.entry, lineage=NO_LINEAGE, job=report.job)
@@ -176,7 +193,8 @@ class EarlyResults:
                 await asyncio.to_thread(self._store.drop_early, spec.id)
                 return
         except CheckpointError as error:
-            # The job ends as the log says, and its last checkpoint tells people of the disk.
+            # The job still ends through the log, and its final checkpoint reports the disk error to
+            # the user.
             log.info("early result not kept", job=spec.id, reason=str(error))
             return
         if self._state_of(spec.id) in BUSY_STATES:
@@ -185,16 +203,17 @@ class EarlyResults:
     def _show(self, job: JobState, state: StateDigest) -> None:
         self._shown[job.spec.id], self._newest = (job, state), job.spec.id
         self._on_disk.add(job.spec.id)
-        # Else a crash would leave no word of it. What the log says takes the place of this.
-        reason = f"{_ONLY_HERE}: the daemon ended before the others had it"
+        # Record the job in the history so that it survives a crash. The committed outcome replaces
+        # this record.
+        reason = f"{_ONLY_HERE}: the daemon exited before the other machines received it"
         self._book.note([JobRecord(replace(job, reason=reason), None)])
         self._feed.note(Severity.INFO, "job trained", job=job.spec.id, round=job.next_round)
 
     def _state_of(self, job: JobId) -> str:
-        """Return how a job stands by the log; empty where it is not known."""
+        """Return a job's state according to the log, or an empty string if it is unknown."""
         return next((j.state for j in self._node.jobs(monotonic_us()) if j.id == job), "")
 
 
 async def _wait(is_so: Callable[[], bool], until_us: int) -> None:
-    while not is_so() and monotonic_us() < until_us:  # noqa: ASYNC110 - any event may make it so
+    while not is_so() and monotonic_us() < until_us:  # noqa: ASYNC110 - any event can change it
         await asyncio.sleep(LOOK_S)

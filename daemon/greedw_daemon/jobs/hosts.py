@@ -1,4 +1,4 @@
-"""The jobs on this node: one is running, one may be about to, and those before are ending."""
+"""This node's job table: the running job, one that may be starting, and any ending."""
 
 import asyncio
 import contextlib
@@ -50,19 +50,19 @@ from greedw_p2p.wire.messages import JobExpected, StealingMessage
 from greedw_p2p.work.events import TimePassed
 
 HOSTED_MAX: Final = 4
-"""Workers at a time."""
+"""Maximum number of workers at a time."""
 
 LINES_TOLD: Final = 20
-"""Of what a program printed before it was refused."""
+"""Number of trailing output lines shown when a program is refused."""
 
 LOOK_AGAIN_S: Final = 2.0
-"""How often a program that may not run here is looked at again while its job runs."""
+"""Interval at which a refused program is checked again while its job runs."""
 
 log = get_logger()
 
 
 class JobHosts:
-    """Keeps the jobs that have a worker here, by id."""
+    """Table of the jobs that have a worker on this node, by job id."""
 
     def __init__(self, around: JobSurroundings) -> None:
         self._around = around
@@ -70,26 +70,29 @@ class JobHosts:
         self._kinds: dict[JobId, str] = {}
         self._loading: dict[JobId, asyncio.Task[None]] = {}
         self._preparing: dict[JobId, tuple[asyncio.Timeout, asyncio.Event]] = {}
-        """Jobs that a user's command prepares: what ends that, and what says that it has ended."""
+        """Jobs that a user's command is preparing, each with a timeout that cancels the preparation
+        and an event that is set when the preparation has ended."""
 
         self._ending: set[JobId] = set()
         self._lacking: dict[JobId, asyncio.Task[None]] = {}
-        """Running jobs that were refused for want of consent or of the program, which may come."""
+        """Recheck tasks of running jobs that were refused because the program or the permission to
+        run it was missing. Either may still arrive."""
 
         self._awaited: dict[JobId, LoadJob] = {}
-        """Jobs that are asked for again while their worker is on its way out."""
+        """Load requests for jobs whose previous worker is still shutting down."""
 
         self._last: tuple[JobId, asyncio.Task[None]] | None = None
-        """The last state of a job that has ended, on its way here."""
+        """Id of an ended job, and the task that fetches its final state."""
 
         self.about: tuple[str, ...] = ()
-        """What was found in the data of the newest job that a user submitted here, in lines."""
+        """Lines that describe the data of the newest job submitted on this node."""
 
         self._legend_before: tuple[JobId, str] | None = None
-        """That of the job that was ended last: its last state may still be on its way here."""
+        """Labels and vocabulary of the job that was unloaded last, whose final state may still be
+        in transit to this node."""
 
         self.guesses: Final[dict[JobId, Guess]] = {}
-        """What guessing reaches in jobs that have ended, as far as known."""
+        """Majority-class baselines of ended jobs, where known."""
 
         self._progress_before = 0
         self._acting: JobId | None = None
@@ -98,7 +101,7 @@ class JobHosts:
         self._expected = ExpectedJob()
         self._tasks = TaskSet()
 
-    # -- beginning and end ------------------------------------------------------------------------
+    # -- job lifecycle ----------------------------------------------------------------------------
 
     async def found(
         self,
@@ -106,13 +109,16 @@ class JobHosts:
         choose: Callable[[JobOrder, JobSpec, int], Awaitable[JobOrder]] | None = None,
         fit: Callable[[JobSpec], JobSpec] = lambda spec: spec,
     ) -> tuple[JobSpec, StateDigest]:
-        """Prepare a job that a user submits here: worker, data, code, initial state.
+        """Prepare a job submitted on this node: its worker, data, code and initial state.
 
-        ``choose`` tells how many local steps a round gets, or that it gets none, where one takes
-        so many nanoseconds; the spec has a single one. ``fit`` suits it to the members' memory.
+        Args:
+            order: the user's job request.
+            choose: selects the number of local steps per round, or none. It receives the request, a
+                spec with one local step per round, and the duration of a step in nanoseconds.
+            fit: adapts the spec to the members' memory.
 
         Raises:
-            DaemonError: it cannot be done; nothing of it is left then.
+            DaemonError: preparation failed; the job has been discarded.
         """
         job, data_dir = new_job_id(order.name), order.data_dir
         without = order.without if isinstance(order, JobOrder) else ()
@@ -131,10 +137,10 @@ class JobHosts:
     async def found_all_reduce(
         self, order: AllReduceOrder, units: int
     ) -> tuple[JobSpec, StateDigest]:
-        """Prepare an all-reduce that a user submits here: worker, code, memory.
+        """Prepare an all-reduce submitted on this node: its worker, code and memory.
 
         Raises:
-            DaemonError: it cannot be done; nothing of it is left then.
+            DaemonError: preparation failed; the job has been discarded.
         """
         spec = order.spec(new_job_id(ALLREDUCE), units)
         async with self._hosting(spec.id, spec.kind) as hosted:
@@ -142,13 +148,13 @@ class JobHosts:
             return spec, await hosted.initialise(spec)
 
     async def resume(self, spec: JobSpec, digest: StateDigest, state: bytearray) -> JobSpec:
-        """Prepare a job that goes on from a checkpoint's state: worker, data, code.
+        """Prepare a job that resumes from a checkpoint: its worker, data and code.
 
         Returns:
-            The spec, made for the rounds that are left: those of texts may touch more words.
+            The spec, adjusted for the remaining rounds, which in a text job may touch more words.
 
         Raises:
-            DaemonError: it cannot be done; nothing of it is left then.
+            DaemonError: preparation failed; the job has been discarded.
         """
         async with self._hosting(spec.id, spec.kind, spec.without) as hosted:
             text = spec.text
@@ -169,7 +175,7 @@ class JobHosts:
             return spec
 
     async def stop_preparing(self, job: JobId) -> bool:
-        """End a job that only this process knows of yet; tell whether it is one."""
+        """Cancel a job that is still being prepared; return False if there is no such job."""
         if job not in self._preparing:
             return False
         limit, ended = self._preparing[job]
@@ -179,18 +185,18 @@ class JobHosts:
         return True
 
     def round_us(self, job: JobId) -> int:
-        """Return how long a whole round of a job takes this machine, 0 where that is not known."""
+        """Return the time this machine needs for a whole round of a job, or 0 if unknown."""
         memory = self._memory_of(job)
         return 0 if memory is None else memory.round_us
 
     def free_mib(self) -> int:
-        """Return how much memory another job could have here: those before it will be gone."""
+        """Return the memory available to a new job, including what current jobs will free."""
         memories = (hosted.memory for hosted in self._jobs.values())
         held = sum(Regions.of(m.layout).total for m in memories if m is not None and m.is_mapped)
         return (available_bytes() + held) // MIB
 
     def expect(self, message: JobExpected) -> None:
-        """Start a worker for a job that another node is about to submit, or end it."""
+        """Prestart a worker for a job that another node is about to submit, or cancel it."""
         if not message.kind:
             self._expected.forget(message.job)
         elif self._jobs.keys() <= self._ending:
@@ -202,11 +208,11 @@ class JobHosts:
             self._jobs[order.job].tell(order)
 
     def load(self, order: LoadJob) -> None:
-        """Prepare a job of another node; a job that is ready says so again."""
+        """Load a job submitted on another node. A loaded job reports its readiness again."""
         job = order.spec.id
         self._look_no_more(job)
         if job in self._ending:
-            self._awaited[job] = order  # the node would wait long until it asks again
+            self._awaited[job] = order  # the node would not repeat the request for a long time
             return
         known = self._jobs.get(job)
         if known is not None:
@@ -219,7 +225,7 @@ class JobHosts:
         self._loading[job] = self._tasks.start(self._load(hosted, order), f"load {job}")
 
     def unload(self, job: JobId) -> None:
-        """End a job's worker, in the background, and bring its last state no more."""
+        """Stop a job's worker in the background, and cancel any fetch of its final state."""
         self._awaited.pop(job, None)
         if self._last is not None and self._last[0] == job:
             self._last[1].cancel()
@@ -229,7 +235,7 @@ class JobHosts:
             self._tasks.start(self.discard(job), f"unload {job}")
 
     async def discard(self, job: JobId) -> None:
-        """End a job's worker and wait until it is gone."""
+        """Stop a job's worker and wait until it has exited."""
         self._ending.add(job)
         loading = self._loading.pop(job, None)
         if loading is not None:
@@ -253,7 +259,7 @@ class JobHosts:
             self.load(awaited)
 
     async def close(self) -> None:
-        """End all workers."""
+        """Stop all workers."""
         await self._tasks.close()
         await self._expected.close()
         await asyncio.gather(*(hosted.stop() for hosted in self._jobs.values()))
@@ -261,7 +267,7 @@ class JobHosts:
         await self._copies.close()
 
     def tick(self, elapsed_us: int) -> None:
-        """Let time pass: workers that hang are replaced, copies that nobody wants are dropped."""
+        """Advance the timers that replace hung workers and expire unused state copies."""
         for hosted in self._jobs.values():
             hosted.tell(TimePassed(elapsed_us))
         self._copies.expire()
@@ -270,7 +276,7 @@ class JobHosts:
 
     @property
     def progress(self) -> int:
-        """Grows while the workers here do what they should; it never shrinks."""
+        """Monotonic counter that increases while this node's workers make progress."""
         return self._progress_before + sum(hosted.progress for hosted in self._jobs.values())
 
     # -- attempts ----------------------------------------------------------------------------------
@@ -282,12 +288,12 @@ class JobHosts:
             hosted.begin(order)
 
     def received(self, sender: MemberId, message: StealingMessage) -> None:
-        """Handle what another participant says of a running round's units."""
+        """Handle a work-stealing message from another participant of the running round."""
         for hosted in self._jobs.values():
             hosted.received(sender, message)
 
     def fetch_result(self, order: FetchResult) -> None:
-        """Fetch a result's bytes for the job that runs."""
+        """Fetch the bytes of a result for the running job."""
         here = [hosted for hosted in self._jobs.values() if hosted.is_here]
         hosted = next((hosted for hosted in here if hosted.id == self._acting), None)
         if hosted is None and here:
@@ -299,7 +305,7 @@ class JobHosts:
         self._around.post(ResultNotFetched(*where, "no job is loaded here"))
 
     def apply(self, order: ApplyResult) -> None:
-        """Compute the state after an entry."""
+        """Apply an entry's result to compute the next state."""
         hosted = self._acting_job(order.spec.id)
         if hosted is not None:
             hosted.tell(order)
@@ -310,18 +316,20 @@ class JobHosts:
             hosted.tell(FlipState(entry_id))
 
     def note_result(self, finished: AttemptFinished) -> None:
-        """Remember that an attempt's result is whole."""
+        """Record that an attempt's result is complete."""
         for hosted in self._jobs.values():
             hosted.finished(finished)
 
     # -- states and content ------------------------------------------------------------------------
 
     def install(self, order: InstallState) -> None:
-        """Bring a state into the committed copy of its job; one without a job is kept."""
+        """Install a state as its job's committed copy, or cache an ended job's final state."""
         if order.is_last:
             if self._last is not None:
                 self._last[1].cancel()
-            bringing = self._tasks.start(self._bring_last(order), f"bring {order.spec.id}")
+            bringing = self._tasks.start(
+                self._bring_last(order), f"fetch the final state of {order.spec.id}"
+            )
             self._last = order.spec.id, bringing
             return
         hosted = self._jobs.get(order.spec.id)
@@ -333,7 +341,7 @@ class JobHosts:
         hosted.install(order)
 
     def keep_state(self, digest: StateDigest) -> None:
-        """Keep a copy of a committed state for peers, as long as they fetch it."""
+        """Cache a copy of a committed state for as long as peers keep fetching it."""
         if not digest:
             return
         hosted = self._holder_of(digest)
@@ -343,7 +351,7 @@ class JobHosts:
             hosted.keep_state()
 
     def copy_state(self, digest: StateDigest) -> "asyncio.Future[memoryview] | None":
-        """Return a copy of a committed state, when it is made; None if it is not in memory."""
+        """Return a future for a copy of a committed state, or None if it is not in memory."""
         hosted = self._holder_of(digest)
         if hosted is not None:
             return hosted.copy_state()
@@ -351,11 +359,11 @@ class JobHosts:
         if kept is None:
             return None
         whole: asyncio.Future[memoryview] = asyncio.get_running_loop().create_future()
-        whole.set_result(kept)  # nobody writes it: the job has ended
+        whole.set_result(kept)  # the job has ended, so the state cannot change
         return whole
 
     def content(self, digest: bytes) -> memoryview | None:
-        """Return bytes that this node has, by their digest, as they are for now."""
+        """Return a view of the content with a digest, or None. The bytes may change later."""
         kept = self._copies.find(digest)
         if kept is not None:
             return kept
@@ -363,38 +371,38 @@ class JobHosts:
         return next((content for content in found if content is not None), None)
 
     def legend_of(self, job: JobId) -> str:
-        """Return what the data of a job stand for, empty where it is not in memory."""
+        """Return a job's encoded labels and vocabulary; empty if they are not in memory."""
         memory, before = self._memory_of(job), self._legend_before
         if memory is not None and memory.legend:
             return memory.legend
         return before[1] if before is not None and before[0] == job else ""
 
-    # -- for people --------------------------------------------------------------------------------
+    # -- status -----------------------------------------------------------------------------------
 
     def guess_of(self, job: JobId) -> Guess | None:
-        """Return what guessing reaches in a job, where that is known."""
+        """Return a job's majority-class baseline, or None if it is unknown."""
         memory = self._memory_of(job)
         return self.guesses.get(job) if memory is None or memory.guess is None else memory.guess
 
     def printed(self, job: JobId, after: int) -> dict[str, Any]:
-        """Return what a job's program has printed here since, and whether that may be all."""
+        """Return a program's output on this node after a line number, and whether it ended."""
         return self._printed.after(job, after) | {"ended": job not in self._jobs}
 
     def preparing(self, listed: set[str]) -> list[dict[str, Any]]:
-        """Describe the jobs that only this process knows of yet."""
+        """Return status entries for the jobs that are being prepared and not in ``listed``."""
         return [
             _preparing(hosted, self._kinds[hosted.id])
             for hosted in self._jobs.values()
             if hosted.id not in listed and hosted.id in self._kinds
         ]
 
-    # -- inside ------------------------------------------------------------------------------------
+    # -- internals --------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
     async def _hosting(
         self, job: JobId, kind: str, without: Collection[str] = ()
     ) -> AsyncGenerator[HostedJob]:
-        """Host a job while a user's command prepares it; discard it if that fails."""
+        """Register a job while a user's command prepares it; discard the job on failure."""
         if len(self._jobs) >= HOSTED_MAX:
             raise DaemonError(
                 "too many jobs are starting or ending on this node",
@@ -413,7 +421,7 @@ class JobHosts:
                 finally:
                     del self._preparing[job]
                 if limit.when() is not None:
-                    raise TimeoutError  # noqa: TRY301 - it was stopped in the last moment
+                    raise TimeoutError  # noqa: TRY301 - stopped just as preparation ended
         except BaseException as error:
             await self.discard(job)
             if isinstance(error, TimeoutError) and limit.when() is not None:
@@ -430,7 +438,10 @@ class JobHosts:
             ended.set()
 
     def _printed_before(self, job: JobId) -> str:
-        """Return what a program printed that could not be started: nobody follows its job."""
+        """Return the last output of a program that failed to start, for the error message.
+
+        No client follows the job's output yet, so the user would not see it otherwise.
+        """
         lines = self._printed.after(job, 0)["lines"][-LINES_TOLD:]
         return "\n".join(["\nIt had printed:", *lines]) if lines else ""
 
@@ -449,11 +460,13 @@ class JobHosts:
         self._jobs.pop(hosted.id, None)
         if hosted.lacks_program:
             work = self._look_again(order)
-            self._lacking[hosted.id] = self._tasks.start(work, f"look again at {hosted.id}")
-        self._around.post(JobRefused(hosted.id, refusal))  # which unloads it, unless it runs
+            self._lacking[hosted.id] = self._tasks.start(work, f"recheck {hosted.id}")
+        self._around.post(
+            JobRefused(hosted.id, refusal)
+        )  # the node unloads it unless it is running
 
     async def _bring_last(self, order: InstallState) -> None:
-        """Bring the last state of a job that has no worker here any more, and tell."""
+        """Fetch the final state of a job that has no local worker, and report the outcome."""
         where = order.spec.id, order.state, order.holder
         try:
             size = layout_of(order.spec).state_bytes
@@ -470,7 +483,7 @@ class JobHosts:
             lacking.cancel()
 
     async def _look_again(self, order: LoadJob) -> None:
-        """Tell the node when a program can run that it refused; ended when its job is unloaded."""
+        """Notify the node once a refused program can run. Unloading the job cancels this."""
         job = order.spec.id
         while True:
             await asyncio.sleep(LOOK_AGAIN_S)
@@ -481,16 +494,19 @@ class JobHosts:
         self._around.post(JobMayLoad(job))
 
     def _holder_of(self, digest: StateDigest) -> HostedJob | None:
-        """Return the job whose committed state this is."""
+        """Return the job whose committed state has this digest, if any."""
         holders = (hosted for hosted in self._jobs.values() if hosted.is_here)
         return next((hosted for hosted in holders if hosted.state == digest), None)
 
     def _acting_job(self, job: JobId) -> HostedJob | None:
-        """Return the job that runs; None if it has no worker here, of which the node is told."""
+        """Mark a job as the running one and return it.
+
+        If the job has no worker on this node, report a worker failure and return None.
+        """
         hosted = self._jobs.get(job)
         if hosted is None:
-            # For instance a user gave up a job that was entering the log at that moment. The node
-            # must hear of it, or all would wait for this node's share.
+            # For example, a user canceled the job just as it entered the log. The node must be
+            # notified, or all members would wait for this node's share.
             log.error("job has no worker here", job=job)
             self._around.post(WorkerFailed(job, "its worker was ended before the job began"))
         else:

@@ -1,4 +1,4 @@
-"""Local steps as a user asks for them: what they do not go with, and how large a round is."""
+"""Local SGD in job requests: incompatible options, round size and choice of mode."""
 
 from collections.abc import Mapping
 from enum import StrEnum
@@ -17,54 +17,57 @@ from greedw_p2p.plan.mode import Mode, select
 LOCAL_STEPS_MAX: Final = 1_000_000
 
 LOCAL_BATCH: Final = 32
-"""Samples of a step where the user says nothing. A node takes many: small ones get further."""
+"""Default batch size of a local step. A node takes many steps, and small batches make more progress
+per sample."""
 
 LOCAL_OPTIMIZER: Final = OptimizerKind.ADAMW
-"""Where the user says nothing: its steps have the same length whatever the size of a batch."""
+"""Default optimizer for local steps. Its step size does not depend on the batch size."""
 
 SENDING_TIMES: Final = 5
-"""With ``auto`` a round computes for so many times as long as it sends."""
+"""Target ratio of compute time to all-reduce time per round with ``auto``."""
 
 ROUNDS_MIN: Final = 30
-"""With ``auto`` a job has so many rounds at least, if it has as many steps: with fewer, the nodes
-would hardly learn of each other."""
+"""Minimum number of rounds with ``auto``, if the job has that many steps. With fewer rounds, the
+nodes would average their parameters too rarely."""
 
 HINT_TIMES: Final = 2
-"""Local steps are recommended where plain training takes so many times as long."""
+"""Local SGD is recommended if training without it takes more than this multiple of its time."""
 
 
 def check_local(kind: str, reduction: Reduction) -> None:
-    """Refuse local steps where there are none.
+    """Check that a job kind and a reduction support local SGD.
 
     Raises:
-        DaemonError: the kind of job or of sums does not go with them (exit 2).
+        DaemonError: one of them does not (exit 2).
     """
     if kind == TEXT_CNN:
         raise DaemonError(
-            f"{kind} sends few of its word vectors in a round, and local steps would change most",
-            hint="leave local-steps out; a program of yours can train a model of texts with them",
+            f"{kind} sends only a few of its word vectors per round, but local steps would change "
+            "most of them",
+            hint="omit local-steps; to train a text model with local steps, write your own program",
             exit_code=Exit.WRONG_USAGE,
         )
     if reduction is Reduction.EXACT:
         raise DaemonError(
-            "with local steps the result depends on who takes part, and with exact sums it may not",
-            hint="leave out local-steps, or reduction",
+            "local steps cannot be combined with exact sums: their result depends on which "
+            "machines take part",
+            hint="omit either local-steps or reduction",
             exit_code=Exit.WRONG_USAGE,
         )
 
 
 def with_local_steps(spec: JobSpec, steps: int, members: int, *, steals: bool) -> JobSpec:
-    """Return a job whose nodes take so many steps in a round, from one whose batch is a step.
+    """Convert a job with one step per round into a local SGD job.
 
     Args:
-        spec: the job, with the optimizer of a node's own steps.
-        steps: of each member on average; the faster take more.
-        members: how many take part.
-        steals: whether fast nodes take over samples in a round. It costs next to nothing here, and
+        spec: the job. Its batch size and optimizer become those of the local steps.
+        steps: mean number of local steps per member and round; faster members take more.
+        members: the number of participants.
+        steals: whether to enable work stealing. Its overhead is negligible with local SGD, and
             rounds are long.
 
     Raises:
-        DaemonError: there are not enough samples for such a round (exit 2).
+        DaemonError: there are not enough samples for one round (exit 2).
     """
     size = steps * spec.batch * members
     if size > spec.samples:
@@ -82,7 +85,7 @@ def with_local_steps(spec: JobSpec, steps: int, members: int, *, steals: bool) -
 
 
 class ChosenSteps(msgspec.Struct, frozen=True):
-    """How many steps a round has, and why: what it takes to sum the ways of all, and a step."""
+    """Local steps per round, with the all-reduce and step durations that determined them."""
 
     steps: int
     sending_ms: float
@@ -90,13 +93,13 @@ class ChosenSteps(msgspec.Struct, frozen=True):
 
 
 def chosen_steps(spec: JobSpec, members: int, *, sending_ns: int, step_ns: int) -> ChosenSteps:
-    """Return how many steps a round should have, of a job that has one in each so far.
+    """Choose the number of local steps per round for ``--local-steps auto``.
 
     Args:
-        spec: the job.
-        members: how many take part.
-        sending_ns: what it takes to sum the ways of all.
-        step_ns: what a step takes.
+        spec: the job, with one local step per round.
+        members: the number of participants.
+        sending_ns: the duration of one all-reduce of the parameter deltas.
+        step_ns: the duration of one step.
     """
     wanted = -(-SENDING_TIMES * sending_ns // max(step_ns, 1))
     steps = spec.samples // (spec.grain * members)
@@ -105,7 +108,7 @@ def chosen_steps(spec: JobSpec, members: int, *, sending_ns: int, step_ns: int) 
 
 
 class Way(StrEnum):
-    """Who trains, and how often they send."""
+    """Name of an execution mode, as reported to the client."""
 
     LOCAL = "local"
     TOGETHER = "together"
@@ -113,11 +116,15 @@ class Way(StrEnum):
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """The ``best`` way to train, and why.
+    """The execution mode chosen for a job, and the estimates behind the choice.
 
-    With local steps a round would have so many ``steps``, by what it takes to sum the ways of all,
-    and a step. ``takes_ms`` is what each way takes for the samples of a step; one that may not be
-    taken is not there. The ``fastest`` machine would train alone.
+    Attributes:
+        best: the chosen mode.
+        steps: the local steps per round that local SGD would use.
+        sending_ms: the duration of one all-reduce of the parameter deltas.
+        step_ms: the duration of one step.
+        takes_ms: each permitted mode's time for the samples of one step.
+        fastest: the machine that would train in single-node mode.
     """
 
     best: Way
@@ -129,7 +136,7 @@ class Choice(msgspec.Struct, frozen=True):
 
     @property
     def local_times(self) -> float:
-        """How many times as fast as other ways local steps are; 0 if nobody need know of them."""
+        """Speedup of local SGD over the best other mode, or 0 if too small to recommend."""
         plain = min(ms for way, ms in self.takes_ms.items() if way is not Way.LOCAL)
         local = self.takes_ms[Way.LOCAL]
         return plain / local if plain > HINT_TIMES * local else 0.0
@@ -173,18 +180,19 @@ def compare_ways(
 
 
 def with_other_steps(spec: JobSpec, steps: int, members: int) -> JobSpec:
-    """Return a job that goes on with rounds of about so many steps, and each sample still once.
+    """Return the spec of a resumed job with about ``steps`` local steps per round.
 
-    Where it stopped in the middle of an epoch, what is done of that must be whole rounds of the new
-    size: so that is the one which comes nearest.
+    Each sample is still used once per epoch. If the job stopped in the middle of an epoch, the
+    completed part must be a whole number of rounds of the new size, so the nearest such size is
+    used.
 
     Raises:
-        DaemonError: the job has no local steps, or not enough samples for such a round (exit 2).
+        DaemonError: the job has no local steps, or too few samples for one round (exit 2).
     """
     if spec.local is None:
         raise DaemonError(
-            f"the nodes of {spec.resumed_from or spec.id} take no steps of their own",
-            hint="leave local-steps out; greedw train --local-steps starts a job that has them",
+            f"job {spec.resumed_from or spec.id} does not use local steps",
+            hint="omit local-steps, or start a new job with greedw train --local-steps",
             exit_code=Exit.WRONG_USAGE,
         )
     wanted = steps * members
@@ -209,7 +217,7 @@ def with_other_steps(spec: JobSpec, steps: int, members: int) -> JobSpec:
 
 
 def _nearest_part(whole: int, wanted: int) -> int:
-    """Return the divisor of a number that is nearest to another one, by ratio."""
+    """Return the divisor of ``whole`` that is nearest to ``wanted`` by ratio."""
     small = [part for part in range(1, isqrt(whole) + 1) if whole % part == 0]
     parts = [*small, *(whole // part for part in small)]
     return min(parts, key=lambda part: max(part, wanted) / min(part, wanted))
@@ -218,8 +226,8 @@ def _nearest_part(whole: int, wanted: int) -> int:
 def _too_large(steps: int, batch: int, members: int, samples: int) -> DaemonError:
     most = samples // (batch * members)
     return DaemonError(
-        f"a round of {steps:,} steps takes {steps * batch * members:,} samples, {batch:,} for each"
-        f" step of each of {members} members: there are {samples:,}",
-        hint=f"--local-steps {most} is the most" if most else "a smaller --batch",
+        f"a round of {steps:,} steps needs {steps * batch * members:,} samples ({batch:,} per "
+        f"step on each of {members} members), but there are only {samples:,}",
+        hint=f"use --local-steps {most} or fewer" if most else "use a smaller --batch",
         exit_code=Exit.WRONG_USAGE,
     )

@@ -1,11 +1,11 @@
-"""Metrics of the jobs that train, for plots and other programs: one JSON object a line.
+"""Training metrics as JSON Lines files, for plots and external tools.
 
-Each job has a file ``metrics/<job>.jsonl`` in the state directory. A line is written for each round
-and for each evaluation that this node saw decided; what it missed and caught up with is not there.
-The last rounds of a job that it trains alone are written when it shows the job as finished.
-A file that grows beyond ``FILE_BYTES_MAX`` is moved to ``<job>.old.jsonl``, in the place of the one
-before, whose curves stay in ``<job>.thin.jsonl``. The files of the newest ``JOBS_KEPT`` jobs are
-kept.
+Each job has a file ``metrics/<job>.jsonl`` in the state directory, with one line per round and per
+evaluation that this node saw committed. Rounds that the node skipped while catching up are missing.
+The solo trainer writes a job's last rounds when it reports the provisional result.
+
+A file that exceeds ``FILE_BYTES_MAX`` is rotated to ``<job>.old.jsonl``. The file that it replaces
+is first downsampled into ``<job>.thin.jsonl``. The files of the newest ``JOBS_KEPT`` jobs are kept.
 """
 
 import asyncio
@@ -34,25 +34,26 @@ from greedw_p2p.plan.followers import STRETCH_US_MAX
 from greedw_p2p.reduction.parts import Evaluation
 
 FILE_BYTES_MAX: Final = 16 * MIB
-"""Some hundred thousand rounds."""
+"""Size at which a file is rotated, roughly 100,000 rounds."""
 
 JOBS_KEPT: Final = 20
 
 WRITE_EVERY_S: Final = 1.0
-"""Small rounds take milliseconds: a write for each would cost more than it tells."""
+"""Interval between writes. Small rounds take milliseconds, so a write per round would cost too
+much."""
 
 LINES_WAITING_MAX: Final = 10_000
-"""Lines that wait for a slow disk; beyond that the oldest are lost."""
+"""Maximum number of lines buffered for a slow disk. Beyond it, the oldest lines are dropped."""
 
 log = get_logger()
 
 
 class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round", tag_field="event"):
-    """A round: ``loss`` is the mean over its samples, before its update.
+    """Metrics of one round. ``loss`` is the mean over its samples, before the update.
 
-    ``round`` counts from 1, ``epoch`` is what is done of the passes over the data, ``time`` in
-    seconds since 1970 by this node's clock. ``weight`` and ``skipped`` are those of a ``Tally``,
-    and are written unless they are 0.
+    ``round`` counts from 1, ``epoch`` is the fractional number of completed epochs, and ``time`` is
+    Unix time in seconds on this node's clock. ``weight`` and ``skipped`` are defined as in
+    ``Tally`` and are omitted if they are 0.
     """
 
     time: float
@@ -67,9 +68,9 @@ class RoundMetrics(msgspec.Struct, frozen=True, omit_defaults=True, tag="round",
 
 
 class RankingMetrics(msgspec.Struct, frozen=True, tag="round", tag_field="event"):
-    """A round of PageRank over so many blocks of edges.
+    """Metrics of one PageRank round, which covers ``blocks`` blocks of edges.
 
-    ``change`` is by how much the round before has changed the ranks, which are 1 together (L1).
+    ``change`` is the L1 norm of the previous round's change to the ranks, which sum to 1.
     """
 
     time: float
@@ -98,16 +99,16 @@ _Line = RoundMetrics | RankingMetrics | EvaluationMetrics
 
 
 class MetricsLog:
-    """Writes the metrics of one node, in a thread: a slow disk holds up no round."""
+    """Writes a node's metrics in a thread, so that a slow disk never delays a round."""
 
     def __init__(self, state_dir: Path, *, wall_s: Callable[[], float] = time.time) -> None:
         self._directory = state_dir / DIRECTORY
         self._wall_s = wall_s
         self._before_s: float | None = None
-        """When the newest entry was committed."""
+        """Wall-clock time at which the newest entry was committed."""
 
         self.whole: Final = set[JobId]()
-        """The jobs whose lines were all written before the log had them."""
+        """Jobs whose lines were all written before their last rounds were committed."""
 
         self._waiting: deque[tuple[JobId, bytes]] = deque(maxlen=LINES_WAITING_MAX)
         self._writing: asyncio.Task[None] | None = None
@@ -116,7 +117,7 @@ class MetricsLog:
         self._tasks = TaskSet()
 
     def committed(self, entry: Entry) -> None:
-        """Note an entry of the log, if it is a round or an evaluation of a job that trains."""
+        """Record a committed entry if it holds rounds or an evaluation of a training job."""
         job, time_s = entry.job, self._wall_s()
         before_s, self._before_s = self._before_s, time_s
         if job is None or entry.kind is EntryKind.CONFIG or only_measures(job.spec.kind):
@@ -125,7 +126,7 @@ class MetricsLog:
             self._add(job, _metrics(entry, time_s, time_s if before_s is None else before_s))
 
     async def trained(self, report: TrainedToEnd, committed: int) -> None:
-        """Write the last rounds of a job before the log has them: those after ``committed``."""
+        """Write the rounds of a provisional result that follow round ``committed``."""
         job, time_s = report.job, self._wall_s()
         begin_s = max(time_s - report.took_us / 1e6, self._before_s or 0.0)
         self.whole.add(job.spec.id)
@@ -139,7 +140,7 @@ class MetricsLog:
             self._writing = self._tasks.start(self._write(), "write metrics")
 
     async def flush(self) -> None:
-        """Write what waits."""
+        """Write the buffered lines and wait for the write to finish."""
         if self._writing is not None:
             self._is_due.set()
             await asyncio.wait((self._writing,))
@@ -154,7 +155,7 @@ class MetricsLog:
                 await asyncio.to_thread(self._append, lines)
                 self._is_failing = False
         except OSError as error:
-            # Once: a disk that is full stays so, and the next round tries again.
+            # Warn only once: a full disk stays full, and every later round retries the write.
             if not self._is_failing:
                 log.warning("metrics not written", path=str(self._directory), reason=str(error))
             self._is_failing = True
@@ -177,7 +178,7 @@ class MetricsLog:
                 file.writelines(line + b"\n" for of, line in lines if of == job)
 
     def _prune(self) -> None:
-        """Make room for the file of another job, which is to be the newest."""
+        """Delete the oldest jobs' files to make room for a new job's file."""
         files = sorted(
             self._directory.glob(f"*{SUFFIX}"),
             key=lambda path: path.stat().st_mtime_ns,
@@ -185,7 +186,8 @@ class MetricsLog:
         )
         latest_ns = time.time_ns()
         for path in files:
-            # A clock that was turned back since would make the files to come the oldest.
+            # If the clock was set back, new files would sort as the oldest. Move future timestamps
+            # into the past.
             latest_ns = min(latest_ns - 1, path.stat().st_mtime_ns)
             os.utime(path, ns=(latest_ns, latest_ns))
         jobs = list(dict.fromkeys(path.name.partition(".")[0] for path in files))
@@ -195,9 +197,9 @@ class MetricsLog:
 
 
 def _keep_curves(old: Path, thin: Path) -> None:
-    """Add the lines of a file that goes to the curves that stay."""
+    """Merge a file that is about to be replaced into the downsampled curves."""
     curves = JobCurves.read(thin)
-    after_s = curves.end_s  # it was added already if the daemon was killed before the file went
+    after_s = curves.end_s  # a daemon killed during rotation has merged these lines already
     with old.open("rb") as lines:
         for line in lines:
             curves.add(line, after_s)
@@ -207,7 +209,7 @@ def _keep_curves(old: Path, thin: Path) -> None:
 def _metrics(entry: Entry, time_s: float, before_s: float) -> list[_Line]:
     job, outcome = entry.job, entry.outcome
     assert job is not None
-    assert outcome is not None, "what computes has an outcome"
+    assert outcome is not None, "an entry that computes has an outcome"
     spec, done = job.spec, job.next_round
     epoch = done / spec.rounds_per_epoch
     loss = outcome.mean_loss
@@ -230,15 +232,16 @@ def _stretch(
     begin_s: float,
     weights: Sequence[float],
 ) -> list[_Line]:
-    """Return what one node has trained alone, round by round, with each evaluation in its place.
+    """Return one line per round of a solo segment, with its evaluations in order.
 
-    The others only hear of it in the end: each round counts as an equal part of the time.
+    A segment is reported only when it ends, so the rounds' timestamps are spread evenly over its
+    duration.
     """
     spec, losses = job.spec, floats_of(trained.losses)
     scores = {found.rounds_done: found for found in trained.evaluations}
     told: list[_Line] = []
     rounds = len(losses)
-    begin_s = min(end_s, max(begin_s, end_s - STRETCH_US_MAX / 1e6))  # it may have waited before
+    begin_s = min(end_s, max(begin_s, end_s - STRETCH_US_MAX / 1e6))  # exclude earlier idle time
     for place, loss in enumerate(losses, 1):
         number = job.next_round - rounds + place - 1
         time_s = begin_s + (end_s - begin_s) * place / rounds
@@ -255,7 +258,7 @@ def _stretch(
 
 
 def _evaluation(found: Evaluation, spec: JobSpec, time_s: float) -> EvaluationMetrics:
-    """Return the line of an evaluation."""
+    """Return the metrics line for an evaluation."""
     done, tally = found.rounds_done, found.tally
     epoch, counts = done / spec.rounds_per_epoch, (tally.weight or None, tally.skipped)
     score = tally.mean_loss, tally.correct / max(tally.samples, 1)

@@ -1,4 +1,4 @@
-"""Jobs that users submit at this node: checked, prepared here, and brought into the log."""
+"""Job submission: validate a user's job, prepare it locally and propose it to the log."""
 
 import asyncio
 import contextlib
@@ -47,15 +47,15 @@ from greedw_p2p.node.jobs.lost_workers import too_few_left
 from greedw_p2p.plan.choice import sending_ns
 
 SUBMIT_S: Final = 240.0
-"""Limit of a new job's way into the log: every member may have to compile kernels first. It does
-not hold while the job's data is sent to some."""
+"""Timeout for a new job to enter the log; every member may have to compile kernels first. It does
+not apply while the job's data is being sent to members."""
 
 NEW_LINKS_S: Final = 10.0
-"""Limit of the wait for links that have just come about, before a job's way is chosen by them."""
+"""Maximum wait for the first measurements of new links before a job's mode is chosen."""
 
 
 class Submissions:
-    """Prepares jobs in one life of this node."""
+    """Submits jobs during one incarnation of this node."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class Submissions:
         last_checkpoint: LastCheckpoint,
         status: Callable[[], dict[str, Any]],
     ) -> None:
-        """Note who does what; ``status`` gives the node's status with all jobs."""
+        """Store the collaborators. ``status`` returns the node's status, including all jobs."""
         self._node = node
         self._jobs = jobs
         self._requests = requests
@@ -83,22 +83,22 @@ class Submissions:
         self._last_checkpoint = last_checkpoint
         self._status = status
         self.chosen: Choice | None = None
-        """How the newest job is trained, and why, if greedw was to choose."""
+        """Mode choice for the newest job, or None unless it used ``--local-steps auto``."""
 
         self.local_times = 0.0
-        """How many times as fast local steps would make the newest job; 0 if hardly."""
+        """Estimated speedup of the newest job with local SGD, or 0 if too small to recommend."""
 
         self.about: tuple[str, ...] = ()
-        """What was found in the data of the newest job, in lines."""
+        """Lines that describe the data of the newest job."""
 
         self.warnings: tuple[str, ...] = ()
-        """What the user of the newest job should know of the members' memory."""
+        """Warnings about the members' memory for the user of the newest job."""
 
     async def train(self, order: JobOrder | PageRankOrder) -> JobId:
-        """Start a job; return when it is in the log, or trained to its end here.
+        """Start a job; return once it is in the log or has finished training on this node.
 
         Raises:
-            DaemonError: this node or another one cannot run it, or one is running already.
+            DaemonError: a node cannot run the job, or another job is running.
         """
         await self._check_free()
         self.chosen, self.local_times = None, 0.0
@@ -116,11 +116,14 @@ class Submissions:
         return spec.id
 
     async def all_reduce(self, order: AllReduceOrder) -> tuple[JobId, list[str]]:
-        """Start an all-reduce among all members; return it and their names when it is in the log.
+        """Start an all-reduce benchmark on all members.
+
+        Returns:
+            The job id and the members' names, once the job is in the log.
 
         Raises:
-            DaemonError: there is one member, or one that is not well; one cannot run it; or a job
-                is running already.
+            DaemonError: the cluster has only one member, a member is not alive or cannot run the
+                job, or another job is running.
         """
         await self._check_free()
         status = self._status()
@@ -135,17 +138,17 @@ class Submissions:
         return spec.id, sorted(members)
 
     async def resume(self, order: ResumeOrder) -> dict[str, Any]:
-        """Go on from a checkpoint on this node's disk; return when the job is in the log.
+        """Resume a job from a checkpoint on this node's disk; return once it is in the log.
 
         Raises:
-            DaemonError: there is no such checkpoint, it is damaged, nothing is left to do, or this
-                node or another one cannot run the job, or one is running already.
+            DaemonError: the checkpoint is missing or damaged, no rounds remain, a node cannot run
+                the job, or another job is running.
         """
         await self._check_free()
         for job in self._status()["jobs"]:
             if job["saving"] and job["id"].startswith(order.job) and not order.checkpoint:
                 await self._last_checkpoint.wait(job["id"], monotonic_us())
-        await self._writer.finish()  # this also retries a last checkpoint that has failed
+        await self._writer.finish()  # this also retries a final checkpoint that failed
         damaged: dict[str, str] = {}
         try:
             stored = await asyncio.to_thread(choose_checkpoint, self._checkpoints, order, damaged)
@@ -171,16 +174,17 @@ class Submissions:
         return resumed_answer(spec, stored, (*warnings, *self.warnings))
 
     def printed(self, job: str, after: int) -> dict[str, Any]:
-        """Return what a job's program has printed on this machine after a line's number."""
+        """Return the output of a job's program on this machine after line number ``after``."""
         return self._jobs.printed(JobId(job), after)
 
     async def stop(self, job: str) -> None:
-        """End a job after the round in progress, or before it begins.
+        """Stop a job after the current round, or before it starts.
 
-        Returns when the job's last checkpoint is on this disk, if this member takes part in it.
+        If this member takes part in the job, the call returns once the job's final checkpoint is on
+        the local disk.
 
         Raises:
-            DaemonError: there is no such job, the leader does not answer, or the last checkpoint
+            DaemonError: there is no such job, the leader does not answer, or the final checkpoint
                 cannot be written in time.
         """
         job_id, began_us = JobId(job), monotonic_us()
@@ -191,22 +195,24 @@ class Submissions:
         if error := (await self._last_checkpoint.wait(job_id, began_us)).error:
             raise DaemonError(
                 f"job {job} has ended, but its last checkpoint is not on this machine: {error}",
-                hint="until it is, export and resume here use an older round; other members may "
-                "have the last one",
+                hint=(
+                    "until it is saved, export and resume on this machine use an older round; "
+                    "other members may have the last one"
+                ),
             )
 
     def _taking_part(self, without: Collection[NodeId]) -> int:
-        """Return how many members can compute a job that leaves some out."""
+        """Return the number of members that are alive and not excluded."""
         return len(self._names_of(without))
 
     def _names_of(self, without: Collection[NodeId]) -> dict[NodeId, str]:
-        """Return the members that can compute a job which leaves some out."""
+        """Return the names of the members that are alive and not excluded, by node id."""
         members = self._status()["members"]
         there = (m for m in members if m["state"] == "alive" and m["id"] not in without)
         return {m["id"]: m["name"] for m in there}
 
     def _fit(self, spec: JobSpec) -> JobSpec:
-        """Suit a job to the memory of its members, and keep what its user is to be told."""
+        """Adapt a job to its members' memory, and store any warning for the user."""
         spec, warning = self._with_room(spec)
         self.warnings = (warning,) if warning else ()
         return spec
@@ -216,9 +222,9 @@ class Submissions:
         return with_room(spec, {name: free[node] for node, name in names.items() if node in free})
 
     async def _choose_way(self, order: JobOrder, spec: JobSpec, step_ns: int) -> JobOrder:
-        """Choose how many steps each node takes in a round, or plain rounds if they are sooner."""
+        """Choose the number of local steps per round, or none if another mode is faster."""
         local = spec.local
-        assert local is not None, "it has one step"
+        assert local is not None, "the spec has one local step per round"
         await self._wait_for_new_links()
         told = {"optimizer": local.optimizer, "momentum": local.momentum, "local": None}
         plain = msgspec.structs.replace(spec, **told)
@@ -229,14 +235,17 @@ class Submissions:
         return order.without_local_steps(chosen.steps, spec.grain, for_all=for_all)
 
     async def _wait_for_new_links(self) -> None:
-        """Let the first probes end: plans follow later figures, but the number of steps stays."""
+        """Wait for the first probes of new links to finish.
+
+        Plans adapt to later measurements, but the number of local steps is fixed for the job.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(NEW_LINKS_S):
-                while self._node.has_rough_links(monotonic_us()):  # noqa: ASYNC110 - time ends it
+                while self._node.has_rough_links(monotonic_us()):  # noqa: ASYNC110 - time-dependent
                     await asyncio.sleep(TICK_US / 1e6)
 
     def _times_with_local_steps(self, spec: JobSpec) -> float:
-        """Return how many times as fast they would make a job of plain rounds; 0 if hardly."""
+        """Estimate a job's speedup with local SGD; return 0 if too small to recommend."""
         try:
             check_local(spec.kind, spec.reduction)
         except DaemonError:
@@ -249,9 +258,10 @@ class Submissions:
         return found.local_times
 
     def _compare(self, local: JobSpec, plain: JobSpec, batch: int, step_ns: int) -> Choice:
-        """Compare the ways to train, where a step of ``local.grain`` samples takes so long here.
+        """Compare the execution modes for a job.
 
-        A plain round of all has ``batch`` samples.
+        ``step_ns`` is the duration on this machine of a step of ``local.grain`` samples. ``batch``
+        is the number of samples in a data-parallel round.
         """
         status, survey = self._status(), self._node.survey(monotonic_us())
         known, here = survey.sample_ns, status["node"]
@@ -271,13 +281,13 @@ class Submissions:
         )
 
     def _left_out(self, who: Sequence[str], before: Collection[NodeId] = ()) -> tuple[NodeId, ...]:
-        """Return the nodes that a job is to be started without; raises DaemonError."""
+        """Return the nodes to exclude from a job; raise DaemonError if the choice is invalid."""
         ledger = self._node.ledger
         config = None if ledger is None else ledger.config
         return left_out(who, before, self._status()["members"], config)
 
     async def _submit(self, spec: JobSpec, state: StateDigest) -> None:
-        """Bring a prepared job into the log, or see to it that it does not run."""
+        """Propose a prepared job to the log. On failure, make sure that it does not run."""
 
         def event(number: int) -> events.Event:
             return events.SubmitJob(number, spec, state, self._jobs.round_us(spec.id))
@@ -286,19 +296,21 @@ class Submissions:
             coming = partial(self._node.job_data.is_coming, spec.id)
             await self._requests.make(event, SUBMIT_S, coming)
         except asyncio.CancelledError:
-            # The leader may have it by now. The node ends the worker when it is known to be over.
+            # The leader may already have the job. The node stops the worker once the job is known
+            # to have ended.
             self._requests.leave(partial(events.StopJob, job=spec.id))
             raise
         except DaemonError as error:
-            self._requests.leave(partial(events.StopJob, job=spec.id))  # if it is only late
+            self._requests.leave(partial(events.StopJob, job=spec.id))  # it may still be committed
             await self._jobs.discard(spec.id)
             if error.exit_code == Exit.INCOMPATIBLE:
-                # It says itself what to do. How the cluster is has nothing to do with it.
+                # The message already says what to do. Drop the hint about the cluster's state,
+                # which is irrelevant.
                 raise DaemonError(str(error), exit_code=Exit.INCOMPATIBLE) from error
             raise
 
     async def _check_free(self) -> None:
-        """Refuse what would be refused after the job's data are loaded, before that."""
+        """Fail early, before any data is loaded, if a new job would be refused anyway."""
         await self._early.handed_over()
         if standstill := self._node.standstill(monotonic_us()):
             raise DaemonError(standstill, hint=SEE_STATUS, exit_code=Exit.UNREACHABLE)
@@ -306,7 +318,10 @@ class Submissions:
             if job["handing_over"]:
                 raise DaemonError(
                     f"job {job['id']} is finished: {job['reason']}",
-                    hint=f"wait for them, or let them do without: greedw stop {job['id']}",
+                    hint=(
+                        "wait for the other machines, or cancel the transfer: greedw stop "
+                        f"{job['id']}"
+                    ),
                     exit_code=Exit.REFUSED,
                 )
             if job["state"] in BUSY_STATES and not job["saving"]:
@@ -318,19 +333,21 @@ class Submissions:
 
 
 def _check_members(members: dict[str, str]) -> None:
-    """Refuse to measure where a node would be missing, or be the only one."""
+    """Require at least two members, all of them alive, for an all-reduce benchmark."""
     if len(members) < 2:
         raise DaemonError(
             "an all-reduce needs at least two members, and this cluster has one",
-            hint="greedw invite brings another one in; greedw bench allreduce --local 4 measures "
-            "four daemons on this machine",
+            hint=(
+                "add a member with greedw invite, or measure four daemons on this machine with "
+                "greedw bench allreduce --local 4"
+            ),
         )
     unwell = {name: state for name, state in members.items() if state != "alive"}
     if unwell:
         told = ", ".join(f"{name} is {state}" for name, state in unwell.items())
         raise DaemonError(
-            f"an all-reduce is measured with every member: {told}",
-            hint=f"{SEE_STATUS}; greedw evict NAME removes a member that is gone for good",
+            f"the all-reduce benchmark needs every member, but {told}",
+            hint=f"{SEE_STATUS}; greedw evict NAME removes a member that is permanently gone",
             exit_code=Exit.UNREACHABLE,
         )
 
@@ -341,16 +358,17 @@ def left_out(
     members: Sequence[dict[str, Any]],
     config: Config | None,
 ) -> tuple[NodeId, ...]:
-    """Return the nodes that a job is to be started without, as its spec has them.
+    """Return the sorted ids of the nodes to exclude from a job.
 
     Args:
-        who: names or ids, as a user gives them.
-        before: nodes that the job before was started without.
-        members: the members of a status.
-        config: the same, as the log has them; None before it is known.
+        who: member names or ids, as given by the user.
+        before: nodes that were excluded from the job that is being resumed.
+        members: the member list of a status.
+        config: the membership config in the log, or None if it is not known yet.
 
     Raises:
-        DaemonError: no member is called so, it is this machine, or too few would be left (exit 2).
+        DaemonError: a name is unknown or refers to this machine, or too few members would remain
+            (exit 2).
     """
     named = {str(member["id"]): str(member["name"]) for member in members}
     found = set(before)
@@ -366,13 +384,13 @@ def left_out(
     here = next((member["name"] for member in members if member["is_self"]), None)
     if any(member["is_self"] and member["id"] in found for member in members):
         raise DaemonError(
-            f"the job begins on {here}, which cannot be left out",
-            hint="type the command on a member that takes part",
+            f"the job is submitted on {here}, which cannot be left out",
+            hint="run the command on a member that takes part",
             exit_code=Exit.WRONG_USAGE,
         )
     too_few = "" if config is None else too_few_left(config, found, lambda node: named[node])
     if too_few:
         raise DaemonError(
-            too_few, hint="bring in machines: greedw invite", exit_code=Exit.WRONG_USAGE
+            too_few, hint="add machines with greedw invite", exit_code=Exit.WRONG_USAGE
         )
     return tuple(sorted(found))

@@ -1,14 +1,15 @@
-"""Rounds that a worker trains alone, in memory of its own.
+"""Solo training in the worker, on a private copy of the state.
 
-It trains one round after the other, scores the held-out samples when that is due, and looks in
-between whether anything is asked. Rules:
+The worker trains round after round, evaluates on the held-out samples when scheduled, and polls for
+requests between rounds. Rules:
 
-1. While a stretch is wanted, anything else that is asked calls it off. When it has been handed over
-   the worker trains on: most likely it is asked to go on from there.
-2. A round that raises, or whose loss or gradient is not finite, is not applied. The stretch ends
-   before it. A stretch that begins with it has no round at all, and reports the round's fault.
-3. The end of the job is told as soon as it is reached, with the last state: the daemon need not
-   wait until that is asked for, and the others have it.
+1. While a segment is requested, any other request except ``HandOver`` cancels it. After delivering
+   a segment the worker keeps training, because the next request most likely continues from there.
+2. A round that raises an exception, or whose loss or gradient is not finite, is not applied, and
+   the segment ends before it. A segment that starts with such a round is empty and reports the
+   round's fault.
+3. The worker reports the end of the job, with the final state, as soon as it reaches it. The daemon
+   does not have to wait until the last segment is requested and the other members have it.
 """
 
 import math
@@ -43,13 +44,13 @@ from greedw_p2p.reduction.parts import Evaluation, Tally
 
 NOTHING: Final = Tally(0, 0.0, 0)
 SLEEP_US_MAX: Final = 50_000
-"""So long a request waits at most while the worker rests."""
+"""Maximum delay of a request while the worker is in a duty-cycle sleep."""
 
 _NO_PARTS: Final = np.zeros((0, 1, 0), np.float32)
 
 
 class LoneProgress:
-    """The state that one node has trained to, and what it has done since it last told."""
+    """State of solo training, and the rounds trained since the last delivered segment."""
 
     def __init__(
         self,
@@ -59,9 +60,9 @@ class LoneProgress:
         state: StateBytes,
         round_number: int,
     ) -> None:
-        """Begin with a copy of ``state``, which is the one before the round."""
+        """Start from a copy of ``state``, the state before round ``round_number``."""
         self.wanted: TrainAlone | None = None
-        """What is to be answered."""
+        """The pending request for a segment, if any."""
 
         self._opened: Final = opened
         self._report: Final = report
@@ -77,17 +78,19 @@ class LoneProgress:
         self._losses: list[float] = []
         self._weights: list[float] = []
         self._cause = ""
-        """The fault of the newest round that was not applied."""
+        """Fault of the most recent round that was not applied."""
 
         self._handed: TrainedAlone | None = None
-        """The stretch before, which may not be chosen yet."""
+        """The previously delivered segment, which may not be committed yet."""
 
         self._took_ns = self._waited_ns = self._told_ns = 0
         self._since_ns = time.perf_counter_ns()
-        """When the stretch began. Rests count: a host that pauses is to hand over soon."""
+        """Start time of the segment. Duty-cycle sleeps count toward its duration, so that a
+        throttled host still delivers on time."""
 
         self._is_at_end = False
-        """Whether the next round may not be trained: something is not finite, or all is done."""
+        """Whether training must pause because a value is not finite or the job reached its target.
+        """
 
         self._percent = 100
         self._rests = Rests()
@@ -95,32 +98,32 @@ class LoneProgress:
 
     @property
     def has_work(self) -> bool:
-        """Tell whether there is anything to be done, asked for or ahead of that."""
+        """Whether a request is pending or another round can be trained ahead of one."""
         return self.wanted is not None or not self._pauses
 
     def goes_on_with(self, request: TrainAlone) -> bool:
-        """Tell whether a stretch begins where this has got to when it last told."""
+        """Return whether a request continues from the end of the last delivered segment."""
         is_next = request.round_number == self._first
         return is_next and request.follows == self._ticket and self.wanted is None
 
     def ask(self, request: TrainAlone) -> None:
-        """Want a stretch."""
+        """Accept a request for a segment."""
         self.wanted, self._ticket = request, request.ticket
         self._percent = request.allowed_percent
         self._told_ns = time.perf_counter_ns()
 
     def hurry(self) -> None:
-        """Hand over what is wanted as soon as there is a round of it."""
+        """Deliver the requested segment as soon as it has at least one round."""
         if self.wanted is not None:
             self.wanted = replace(self.wanted, least_us=0)
 
     def call_off(self) -> None:
-        """Answer that there is nothing of what was wanted."""
+        """Cancel the pending request and answer it with an empty segment."""
         self.wanted = None
         self._report(TrainedAlone(0, NOTHING, NO_CONTENT, 0, 0))
 
     def go_on(self) -> None:
-        """Train a round, rest, or hand over what there is."""
+        """Deliver the segment if it is complete; otherwise sleep or train one round."""
         if self.wanted is not None and self._is_due(self.wanted):
             self._hand_over(self.wanted)
             return
@@ -147,7 +150,7 @@ class LoneProgress:
         return (is_long and not ends_soon) or self._pauses
 
     def _train(self) -> None:
-        """Train one round, unless it is not finite."""
+        """Compute one round, and apply it if its loss and gradient are finite."""
         opened, spec, number = self._opened, self._opened.spec, self._round
         own, mean = opened.memory.sums
         start, stop = spec.batch_range(number)
@@ -176,7 +179,7 @@ class LoneProgress:
             self._end_if_finished()
 
     def _end_if_finished(self) -> None:
-        """Tell the last state, if the log will take the job for finished with these rounds."""
+        """Report the final state if committing the trained rounds will finish the job."""
         begun = replace(JobState.started(self._opened.spec, NO_STATE), next_round=self._first)
         job = begun.after_round(self._losses[-1], len(self._losses), self._evaluations)
         if job.phase is not JobPhase.FINISHED:
@@ -192,7 +195,11 @@ class LoneProgress:
         return np.array(self._weights, "<f4").tobytes() if any(self._weights) else b""
 
     def _evaluate(self) -> None:
-        """Score the held-out samples; where their loss is not finite, all nodes are to see that."""
+        """Evaluate on the held-out samples.
+
+        A non-finite loss is not recorded. It ends the segment, so that all nodes run the evaluation
+        and see it.
+        """
         spec = self._opened.spec
         self._report(StageReached(Stage.SCORING))
         found = self._opened.job.evaluate(self._here, 0, spec.held_out).sendable()
@@ -203,7 +210,7 @@ class LoneProgress:
         self._is_at_end = not found.is_usable or accuracy >= spec.target_accuracy > 0
 
     def _hand_over(self, request: TrainAlone) -> None:
-        """Write the state to where it is wanted, and tell."""
+        """Copy the state into the requested result region and report the segment."""
         rounds, tally, result = self._round - self._first, self._tally, NO_CONTENT
         if rounds:
             region = self._opened.memory.state_results[request.result]
@@ -227,9 +234,10 @@ class LoneProgress:
 
 
 def is_last_soon(rounds: int, took_us: int, left: int, least_us: int) -> bool:
-    """Tell whether a job ends before the others would have what ``rounds`` have come to.
+    """Return whether the job would end before followers could fetch the current state.
 
-    They take half of ``least_us`` to fetch a state, and would have the last one later for it.
+    ``rounds`` rounds took ``took_us``, and ``left`` rounds remain. Fetching a state takes the
+    followers half of ``least_us``, so an intermediate state would delay the final one.
     """
     return 2 * left * took_us < rounds * least_us
 
@@ -239,11 +247,11 @@ def _memory_of(nbytes: int) -> StateBytes:
 
 
 def _divide(opened: OpenedJob, own: Gradient, samples: int, mean: Gradient) -> bool:
-    """Make of a sum what the root of an all-reduce makes of it, bit for bit.
+    """Compute the mean gradient from a sum, bit for bit as an all-reduce root does.
 
-    Return whether it is finite; otherwise there is no mean.
+    Return whether the sum is finite. If it is not, ``mean`` is invalid.
     """
-    from greedw_p2p.kernels.lines import sum_line_slots  # noqa: PLC0415 - it brings numba
+    from greedw_p2p.kernels.lines import sum_line_slots  # noqa: PLC0415 - imports numba
     from greedw_p2p.kernels.summation import sum_slots  # noqa: PLC0415
 
     kind, team = opened.memory.layout.gradient.kind, HERE.team
@@ -264,4 +272,4 @@ def _divide(opened: OpenedJob, own: Gradient, samples: int, mean: Gradient) -> b
 
 
 def _is_there(_bucket: int) -> None:
-    """Nobody waits for single buckets."""
+    """Ignore a finished bucket: solo training does not stream buckets."""

@@ -1,15 +1,17 @@
-"""The worker process: computes one job, so that the daemon never has to.
+"""The worker process, which does all computation for one job on behalf of the daemon.
 
-Run by the daemon as ``python -m greedw_daemon.worker.main SOCKET MEMORY PARENT THREADS LOADERS
-DEVICE PYTHON``: two inherited descriptors, the daemon's process id, and what the worker may use of
-this machine (``Equipment``). One thread takes requests and carries them out in order, so an
-``Apply`` waits for the ``Compute`` before it and no two ever touch the memory at once. Only a round
-that nobody has asked for yet (``early``) lets others pass. A second thread only watches the socket,
-and ends the process when the daemon closes it, whatever the first one is computing. Should C code
-hold the interpreter at that moment, the kernel ends the process when the daemon dies, and the
-daemon's SIGKILL when it does not.
+The daemon runs it as ``python -m greedw_daemon.worker.main SOCKET MEMORY PARENT THREADS LOADERS
+DEVICE PYTHON``. The arguments are two inherited file descriptors, the daemon's process id, and the
+resources that the worker may use (``Equipment``).
 
-Start-up counts, as a user waits for it: no asyncio here, and numba only once a job needs it.
+One thread executes requests in order, so an ``Apply`` waits for the preceding ``Compute`` and two
+requests never access the shared memory concurrently. Only a speculative round (``early.py``) lets
+other requests run before it ends. A second thread watches the socket and exits the process when the
+daemon closes it, regardless of what the first thread is computing. If C code holds the GIL at that
+time, the kernel kills the process if the daemon has died, and otherwise the daemon sends SIGKILL.
+
+A user waits for the worker to start, so it does not import asyncio, and imports numba only when a
+job needs it.
 """
 
 import faulthandler
@@ -72,18 +74,18 @@ from greedw_p2p.jobs.job import EarlyJob, StateBytes
 from greedw_p2p.reduction.content import state_digest
 
 _OOM_SCORE: Final = "500"
-"""Counts as half of the host's memory on top of what the process uses; an ordinary one has 0."""
+"""OOM score adjustment: adds half of the host's memory to the process's usage. The default is 0."""
 
 _NICENESS: Final = 5
-"""Of a worker that may take all cores: the daemon and its owner's programs come first."""
+"""Niceness of a multithreaded worker, so that the daemon and the user's programs have priority."""
 
 _TRACEBACK_FRAMES: Final = 6
-"""Innermost frames that are reported: those of the kernel or loader that failed."""
+"""Number of innermost traceback frames to report; they show the kernel or loader that failed."""
 
 
 def main() -> None:
     """Serve the daemon that started this process until it closes the socket."""
-    faulthandler.enable()  # a crash in native code then leaves its stack on stderr
+    faulthandler.enable()  # a crash in native code prints its stack on stderr
     channel_number, memory, parent, threads, loaders = map(int, sys.argv[1:6])
     equipment = Equipment(loaders, sys.argv[6], sys.argv[7] or None)
     die_with(parent)
@@ -91,11 +93,11 @@ def main() -> None:
         _give_way()
     _die_before_the_daemon()
     _stand_somewhere()
-    # A service manager that stops the daemon sends SIGTERM to us as well, but the round in progress
-    # is still to be finished: the daemon decides when its workers end.
+    # A service manager that stops the daemon also sends SIGTERM to the worker, but the current
+    # round must finish. Only the daemon decides when its workers exit.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
-    # What libraries print joins what they complain about, for the daemon to keep.
+    # Redirect stdout to stderr, so that the daemon captures all output of libraries.
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     channel = socket.socket(fileno=channel_number)
     threading.Thread(target=_exit_at_hang_up, args=(channel,), daemon=True).start()
@@ -103,38 +105,39 @@ def main() -> None:
         channel.send(encode(Started(sys.executable, _equip(equipment))))
         _serve(JobRunner(memory, channel, threads))
     except ConnectionError:
-        os._exit(0)  # the daemon has gone, and with it all that this process is for
+        os._exit(0)  # the daemon is gone, so there is nothing left to do
     except GreedwError as error:
         _fail(channel, str(error), "")
-    except Exception as error:  # noqa: BLE001 - whatever a job raises, the daemon must hear of it
+    except Exception as error:  # noqa: BLE001 - every exception must be reported to the daemon
         last = traceback.format_exception(error, limit=-_TRACEBACK_FRAMES)
         _fail(channel, f"{type(error).__name__}: {error}", "".join(last))
 
 
 def _give_way() -> None:
-    """Let the daemon and the programs of this machine's owner come first."""
+    """Lower this process's CPU priority below the daemon's and the user's programs'."""
     os.nice(_NICENESS)
-    with suppress(OSError):  # where there is none, nothing else counts
-        # Kernels that share cores among sessions ask for the session's niceness. It is our own.
+    with suppress(OSError):  # without autogroups, the process's niceness is sufficient
+        # With autogroup scheduling, the kernel uses the session's niceness. The worker has its own
+        # session.
         Path("/proc/self/autogroup").write_text(str(_NICENESS), encoding="ascii")
 
 
 def _die_before_the_daemon() -> None:
-    """Have the kernel pick this process, not the daemon, when the host is out of memory."""
-    with suppress(OSError):  # a sandbox may keep /proc from us; it is a preference, no need
+    """Make the OOM killer choose this process instead of the daemon."""
+    with suppress(OSError):  # best effort: a sandbox may deny access to /proc
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
 
 
 def _stand_somewhere() -> None:
-    """Leave a working directory that was deleted: numba asks where it is while it compiles."""
+    """Leave a deleted working directory, because numba calls getcwd while compiling."""
     try:
         Path.cwd()
     except OSError:
-        os.chdir("/")  # all paths that a job is told are absolute
+        os.chdir("/")  # all paths given to a job are absolute
 
 
 def _exit_at_hang_up(channel: socket.socket) -> None:
-    """End the process when the daemon has closed its end of the socket."""
+    """Exit the process when the daemon closes its end of the socket."""
     poller = select.poll()
     poller.register(channel, select.POLLRDHUP)
     poller.poll()
@@ -142,13 +145,15 @@ def _exit_at_hang_up(channel: socket.socket) -> None:
 
 
 def _equip(equipment: Equipment) -> str:
-    """Prepare for a program; return which greedw this is, if it is not the daemon's own.
+    """Configure the device and the data loaders for a user's program.
 
-    The daemon watches its own, and it takes a tenth of a second to find out.
+    Returns:
+        The installed greedw build if the worker runs in another interpreter than the daemon, else
+            an empty string. The daemon monitors its own build, and the lookup takes 0.1 s.
     """
     if equipment == Equipment():
         return ""
-    from greedw_daemon.worker.programs.loaders import Loaders  # noqa: PLC0415 - other jobs need none of it
+    from greedw_daemon.worker.programs.loaders import Loaders  # noqa: PLC0415 - for programs only
     from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
 
     HERE.device = equipment.device
@@ -162,7 +167,7 @@ def _equip(equipment: Equipment) -> str:
 
 
 def _serve(runner: "JobRunner") -> None:
-    """Carry out requests in order until the socket ends, and train alone in between."""
+    """Execute requests in order until the socket closes; run solo training in between."""
     while True:
         request = runner.inbox.look() if runner.trains_alone else runner.inbox.next()
         if request is not None:
@@ -174,7 +179,7 @@ def _serve(runner: "JobRunner") -> None:
 
 
 def _fail(channel: socket.socket, message: str, detail: str) -> None:
-    """Say what went wrong, and end without finalisers, which may block."""
+    """Report a failure and exit without running finalizers, which may block."""
     try:
         channel.send(encode(Failed(clipped(message), clipped(detail))))
     finally:
@@ -182,14 +187,18 @@ def _fail(channel: socket.socket, message: str, detail: str) -> None:
 
 
 class JobRunner:
-    """Carries out requests on one job: rules.
+    """Executes the requests for one job.
 
-    - A job is opened once. Everything but probing needs it.
-    - Of the two copies of the state, ``_current`` is the committed one and is only read. The other
+    Invariants:
+
+    - A job is opened once. All requests except preloading, probing and step timing need an open
+      job.
+    - Of the two copies of the state, ``_current`` is the committed one and is read-only. The other
       holds the state after the entry ``_applied``, if any.
-    - ``Flip`` names that entry and swaps the copies; with any other entry it changes nothing and
-      fails, so that no entry is applied twice or in part.
-    - All that must survive this process is in the shared memory. Another one goes on with it.
+    - ``Flip`` names that entry and swaps the copies. With any other entry it fails and changes
+      nothing, so no entry is applied twice or partially.
+    - Everything that must survive this process is in shared memory, from which a replacement worker
+      resumes.
     """
 
     def __init__(self, memory_descriptor: int, channel: socket.socket, threads: int = 1) -> None:
@@ -206,16 +215,16 @@ class JobRunner:
 
     @property
     def trains_alone(self) -> bool:
-        """Tell whether there is a round to be trained alone while nothing else is asked."""
+        """Whether solo training has work to do between requests."""
         return self._lone is not None and self._lone.has_work
 
     def train_on(self) -> None:
-        """Go on with what is trained alone."""
-        assert self._lone is not None, "there is something to go on with"
+        """Advance solo training by one step."""
+        assert self._lone is not None, "solo training is active"
         self._lone.go_on()
 
     def handle(self, request: Request) -> None:
-        """Carry out one request and send its reports."""
+        """Execute one request and send its reports."""
         self._interrupt(request)
         match request:
             case Preload(kind):
@@ -244,10 +253,10 @@ class JobRunner:
             case TrainAlone():
                 self._train_alone(request)
             case BucketArrived() | CallOff() | HandOver():
-                pass  # what was begun has ended
+                pass  # the computation that the request refers to has already ended
 
     def _interrupt(self, request: Request) -> None:
-        """End what is trained alone, or forget it, if the request does not go with it."""
+        """Shorten, cancel or discard solo training if the request conflicts with it."""
         lone = self._lone
         if lone is None:
             return
@@ -271,7 +280,10 @@ class JobRunner:
         self._lone.ask(request)
 
     def _tell_end(self, report: TrainedToEnd, state: StateBytes) -> None:
-        """Send a copy of the last state; without room for one it comes with the last stretch."""
+        """Send the daemon a copy of the job's final state.
+
+        If there is no memory for the copy, the daemon gets the state with the last segment.
+        """
         descriptor = memory_with(state)
         if descriptor is not None:
             socket.send_fds(self._channel, [encode(report)], [descriptor])
@@ -359,12 +371,12 @@ class JobRunner:
             self._early.is_committed = True
 
     def _begin_early(self, request: BeginEarly) -> None:
-        """Begin the next round, and go on with it if it turns out to be what is asked for."""
+        """Start the next round speculatively, and finish it if a matching request arrives."""
         self._end_early(is_kept=False)
         shares = self._shares()
         job, memory = shares.opened.job, shares.opened.memory
         assert isinstance(job, EarlyJob)
-        assert self._applied is None, "the copy that it writes is still of use"
+        assert self._applied is None, "the spare copy still holds an applied state"
         state, new_state = self._states()
         regions = EarlyMemory(
             state, memory.results[request.result], new_state, memory.sums[request.own]
@@ -381,7 +393,7 @@ class JobRunner:
                 self._compute(early.wanted)
 
     def _end_early(self, *, is_kept: bool) -> None:
-        """Use or forget the round that was begun early, if there is one, and tell."""
+        """End the speculative round, if any, and report whether its work was used."""
         early, self._early = self._early, None
         if early is not None:
             self._report(WorkedEarly(tuple(early.spells), is_kept))
@@ -392,12 +404,13 @@ class JobRunner:
         return self._work
 
     def _states(self) -> tuple[StateBytes, StateBytes]:
-        """Return the current copy and the other one."""
+        """Return the committed copy of the state and the spare copy."""
         states = self._shares().opened.memory.states
         return states[self._current], states[1 - self._current]
 
     def _report(self, report: Report) -> None:
-        # Blocks while the daemon does not read: bounded memory, and a stopped daemon goes nowhere.
+        # Backpressure: this blocks while the daemon is not reading, which bounds memory and pauses
+        # the worker of a stopped daemon.
         self._channel.send(encode(report))
 
 

@@ -1,14 +1,14 @@
-"""What the daemon and its worker process say to each other, until the job is open and after.
+"""Messages between the daemon and its worker process.
 
-The channel is a socket pair of sequenced packets: the kernel keeps the boundaries of messages, so
-that one message is one system call, none is ever half there when a process dies, and no framing is
-needed. Gradients and state never travel here; they are in shared memory, or in a memory of their
-own whose descriptor comes with ``TrainedToEnd``.
+The channel is a SOCK_SEQPACKET socket pair. The kernel preserves message boundaries, so each
+message is one system call, a dying process never leaves a partial message, and no framing is
+needed. Gradients and states never cross the socket. They are in shared memory, or in a separate
+memory file whose descriptor accompanies ``TrainedToEnd``.
 
-What is asked of a worker that has its job, and what it answers then, is in the library
-(``greedw_p2p.work.requests``). Here is what comes before: ``DataProbed``, ``StepTimed``,
-``JobOpened`` and ``DataRefused`` answer the oldest of these requests that waits for one. ``Failed``
-is the last word of a worker.
+The requests and reports for an open job are defined in ``greedw_p2p.work.requests``. This module
+adds those that are needed before the job is open. ``DataProbed``, ``StepTimed``, ``JobOpened`` and
+``DataRefused`` answer the oldest such request that is still unanswered. ``Failed`` is the last
+message of a worker.
 """
 
 import socket
@@ -52,33 +52,34 @@ from greedw_p2p.work.requests import TrainedAlone as TrainedAlone
 from greedw_p2p.work.requests import WorkedEarly as WorkedEarly
 
 PACKET_BYTES_MAX: Final = 64 * KIB
-"""Largest message; two texts of the greatest length in UTF-8 fit."""
+"""Maximum message size. It fits two UTF-8 strings of the maximum length."""
 
 assert PACKET_BYTES_MAX > 2 * 4 * TEXT_CHARS_MAX
 assert PACKET_BYTES_MAX > RANGES_MAX * 24 + 4 * KIB
 
 
 CopyField = Annotated[int, msgspec.Meta(ge=0, lt=2)]
-"""One of the two copies of the state."""
+"""Index of one of the two copies of the state."""
 
 
 Samples = Annotated[float, msgspec.Meta(ge=0)]
-"""A cost, as how many samples cost as much."""
+"""A cost, expressed as the number of samples that take the same time."""
 
 
 # -- requests ---------------------------------------------------------------------------------
 
 
 class Preload(Record, frozen=True, tag="preload"):
-    """Asks to load greedw's code for a kind of job, of which no more is known yet. No answer."""
+    """Request to import greedw's code for a job kind before the spec is known. No reply."""
 
     kind: Text
 
 
 class ProbeData(Record, frozen=True, tag="probe-data"):
-    """Asks which data set is in a folder; answered by DataProbed or Refused.
+    """Request to identify the data set in a directory.
 
-    ``use`` tells what else decides what is made of it.
+    ``use`` holds the options that affect how the data is read. The reply is ``DataProbed`` or
+    ``DataRefused``.
     """
 
     kind: Text
@@ -87,18 +88,19 @@ class ProbeData(Record, frozen=True, tag="probe-data"):
 
 
 class TimeStep(Record, frozen=True, tag="time-step"):
-    """Asks how long a step takes in a job with local steps, of one in each round; StepTimed.
+    """Request to time one step of a local SGD job that has one step per round.
 
-    The job that is opened after it may have other rounds.
+    The reply is ``StepTimed`` or ``DataRefused``. The job that is opened afterward may have a
+    different round size.
     """
 
     spec: JobSpec
 
 
 class OpenJob(Record, frozen=True, tag="open-job"):
-    """Asks to load and compile a job, and to write its initial state if ``initialise``.
+    """Request to load and compile a job, and to write its initial state if ``initialise``.
 
-    Answered by JobOpened or Refused.
+    The reply is ``JobOpened`` or ``DataRefused``.
     """
 
     spec: JobSpec
@@ -106,9 +108,9 @@ class OpenJob(Record, frozen=True, tag="open-job"):
 
 
 class ReopenJob(Record, frozen=True, tag="reopen-job"):
-    """Asks to load and compile the job of a worker that died, and to go on in its memory.
+    """Request to load and compile a dead worker's job and resume from its shared memory.
 
-    ``current`` is the committed copy of the state. Answered by JobOpened or Refused.
+    ``current`` is the committed copy of the state. The reply is ``JobOpened`` or ``DataRefused``.
     """
 
     spec: JobSpec
@@ -121,10 +123,10 @@ Request = Preload | ProbeData | TimeStep | OpenJob | ReopenJob | WorkRequest
 
 
 class Started(Record, frozen=True, tag="started"):
-    """The process runs and takes requests.
+    """Report that the worker process is running and accepts requests.
 
-    ``python`` is its interpreter, and ``build`` the greedw that it runs: empty where that is the
-    daemon's own, as it takes a tenth of a second to find out.
+    ``python`` is its interpreter and ``build`` its greedw build. ``build`` is empty if the worker
+    uses the daemon's installation, because the lookup takes 0.1 s.
     """
 
     python: Text
@@ -132,7 +134,7 @@ class Started(Record, frozen=True, tag="started"):
 
 
 class DataProbed(Record, frozen=True, tag="data-probed"):
-    """Which data set it is; ``about`` tells people in lines what was found."""
+    """Identity and size of a data set. ``about`` holds human-readable description lines."""
 
     digest: ContentDigestField
     samples: Counter
@@ -144,20 +146,22 @@ class DataProbed(Record, frozen=True, tag="data-probed"):
 
 
 class StepTimed(Record, frozen=True, tag="step-timed"):
-    """How long a step takes here."""
+    """Duration of one local step on this machine."""
 
     step_ns: Counter
 
 
 class JobOpened(Record, frozen=True, tag="job-opened"):
-    """The job can compute; its memory is allocated for this layout.
+    """Report that the job is ready to compute and its memory is allocated for this layout.
 
-    ``state`` is the digest of the initial state, empty where none was asked for; ``fixed_units``
-    what a computation costs before its first sample and ``apply_units`` what it costs to apply a
-    result, both in samples (``calibration``) and 0 where that was not measured; ``begins_early``
-    whether it can begin a round on a part of a result; ``order`` is that of the buckets
-    (``BucketLayout``); ``note`` what the job's user should know of this machine, after its name.
-    It would take ``round_us`` for a whole round by itself.
+    Attributes:
+        state: digest of the initial state; empty if none was requested.
+        fixed_units: fixed cost of a computation, in samples (``calibration``); 0 if not measured.
+        apply_units: cost of applying a result, in samples; 0 if not measured.
+        begins_early: whether the job can start a speculative round on a partial result.
+        order: the order of the buckets (``BucketLayout``).
+        note: a warning about this machine for the job's user, shown after the machine's name.
+        round_us: the time that this machine alone needs for a whole round.
     """
 
     buckets: tuple[Annotated[int, msgspec.Meta(ge=1, lt=2**40)], ...]
@@ -173,17 +177,18 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
 
 
 class DataRefused(Record, frozen=True, tag="refused"):
-    """The data set cannot be used; the worker goes on."""
+    """Report that the data set cannot be used. The worker keeps running."""
 
     message: Text
     hint: Text
 
 
 class TrainedToEnd(Record, frozen=True, tag="trained-to-end"):
-    """Training alone has come to the job's end, whether a stretch is wanted or not.
+    """Report that solo training reached the job's end, even if no segment is requested.
 
-    ``losses``, ``weights`` and ``evaluations`` are as in a stretch, and of all rounds that may not
-    be in the log yet, which took ``took_us``. The memory that comes with it has the last state.
+    ``losses``, ``weights`` and ``evaluations`` have the same format as in a segment. They cover all
+    rounds that may be uncommitted, which took ``took_us``. The accompanying memory file holds the
+    final state.
     """
 
     job: JobState
@@ -194,7 +199,7 @@ class TrainedToEnd(Record, frozen=True, tag="trained-to-end"):
 
 
 class Failed(Record, frozen=True, tag="failed"):
-    """Something was raised; the process ends. ``detail`` has the end of the traceback."""
+    """Report of an exception that ends the worker. ``detail`` is the end of the traceback."""
 
     message: Text
     detail: Text
@@ -204,7 +209,7 @@ Report = (
     Started | DataProbed | StepTimed | JobOpened | DataRefused | TrainedToEnd | Failed | WorkReport
 )
 
-# -- bytes ------------------------------------------------------------------------------------
+# -- encoding ---------------------------------------------------------------------------------
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _REQUESTS: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)
@@ -222,55 +227,56 @@ def decode_request(packet: bytes) -> Request:
     """Parse a packet from the daemon.
 
     Raises:
-        MalformedMessageError: if it is no request.
+        MalformedMessageError: the packet is not a valid request.
     """
     try:
         return _REQUESTS.decode(packet)
     except msgspec.DecodeError as error:
-        raise MalformedMessageError(f"not a request to a worker: {error}") from error
+        raise MalformedMessageError(f"invalid worker request: {error}") from error
 
 
 def decode_report(packet: bytes) -> Report:
     """Parse a packet from the worker.
 
     Raises:
-        MalformedMessageError: if it is no report.
+        MalformedMessageError: the packet is not a valid report.
     """
     try:
         return _REPORTS.decode(packet)
     except msgspec.DecodeError as error:
-        raise MalformedMessageError(f"not a report of a worker: {error}") from error
+        raise MalformedMessageError(f"invalid worker report: {error}") from error
 
 
 def clipped(text: str) -> str:
-    """Return the end of a text that may be too long to travel: the last lines say most.
+    """Truncate a text to fit a message, keeping the end, which is most informative.
 
-    Paths that are no UTF-8 come with lone surrogates, which no message can carry.
+    Lone surrogates, which come from paths that are not valid UTF-8, cannot be encoded and are
+    replaced.
     """
     return text[-TEXT_CHARS_MAX:].encode(errors="replace").decode()
 
 
 class Inbox:
-    """Requests that wait, in their order; one that was taken too early can be put back."""
+    """FIFO queue of the daemon's requests. A request that was taken can be put back."""
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._waiting = deque[Request]()
 
     def next(self) -> Request | None:
-        """Wait for the next request; None when the daemon has closed the socket."""
+        """Wait for the next request; return None once the daemon has closed the socket."""
         return self._waiting.popleft() if self._waiting else self._received(0)
 
     def look(self) -> Request | None:
-        """Return the next request if there is one already."""
+        """Return the next request without blocking, or None if there is none."""
         return self._waiting.popleft() if self._waiting else self._received_already()
 
     def put_back(self, request: Request) -> None:
-        """Have the request that was taken last come next."""
+        """Return a request to the front of the queue."""
         self._waiting.appendleft(request)
 
     def calls_off(self) -> bool:
-        """Tell whether nobody wants any more what is computed now."""
+        """Return whether a queued request cancels the current computation."""
         while (request := self._received_already()) is not None:
             self._waiting.append(request)
         return CallOff() in self._waiting
