@@ -1,4 +1,4 @@
-"""The agreed view: what every node plans an entry from, folded from the log."""
+"""The agreed view: the input from which every node plans an entry, folded from the log."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
@@ -22,21 +22,24 @@ Nanoseconds = Annotated[int, msgspec.Meta(ge=-(2**62), lt=2**62)]
 
 
 class Speed(Record, frozen=True, order=True):
-    """How fast a node computes, smoothed by the fold; the same integers on every node.
+    """A node's smoothed compute speed. The fold yields the same integers on every node.
 
-    ``unit_ns`` is nanoseconds per sample, at least 1; ``fixed_ns`` what a round costs before the
-    first, with the time to apply the result of the one before. ``outliers`` counts the last reports
-    in a row that were far slower, and ``outlier_ns`` is nanoseconds per sample of the newest of
-    them, 0 where there are none.
-    ``is_new`` tells that the figures are one report's alone.
+    Plans use ``unit_ns`` and ``fixed_ns``, which are equal for nodes of indistinguishable speed.
+    The fields from ``core_ns`` on are the node's own measurements.
 
-    Of that speed the host lets greedw use ``allowed_percent``; 0 is a pause.
-
-    These are the figures that plans go by, equal for nodes that cannot be told apart. What follows
-    is the node's own: ``core_ns`` per sample and ``core_fixed_ns`` while it has a core, known from
-    ``ran_us`` of such time; and ``crowding``, the microseconds that it waits for a core for each
-    second in which it has one. ``least_ns`` is the ``core_ns`` that it can keep up at best when it
-    trains alone, 0 before its first stretch.
+    Attributes:
+        unit_ns: the time per sample; at least 1.
+        fixed_ns: the overhead per round, including the time to apply the previous result.
+        outlier_ns: the time per sample of the newest slow outlier; 0 if ``outliers`` is 0.
+        outliers: the number of consecutive recent reports that were far slower than the estimate.
+        allowed_percent: the CPU limit, in percent of the node's speed; 0 means paused.
+        is_new: whether the estimate is based on a single report.
+        core_ns: the time per sample without run-queue wait.
+        core_fixed_ns: the overhead per round without run-queue wait.
+        ran_us: the CPU time on which those two estimates are based.
+        crowding: the run-queue wait in microseconds per second of CPU time.
+        least_ns: the best ``core_ns`` that the node can sustain as the solo trainer; 0 before its
+            first segment.
     """
 
     node: NodeIdField
@@ -54,24 +57,32 @@ class Speed(Record, frozen=True, order=True):
 
 
 class RoundReport(Record, frozen=True, order=True):
-    """What a node tells of its last round; rides up with the reduce, comes back in the entry.
+    """A node's report of its latest round. The reduce carries it to the root, for the entry.
 
-    ``units`` were computed in ``compute_us``; they are 0 where nothing was trained (the time of an
-    evaluation says nothing about a round's). ``fixed_us`` of it would have gone by for no unit at
-    all, as calibrated when the job was loaded; before that it takes ``apply_us`` here to apply the
-    result of the round before, by the newest of them; ``correct`` of what was computed was right.
-    ``wait_us`` is idle time for others, ``transfer_us`` from the end of the own computation to the
-    last byte of the result, and ``sent_bytes`` went over bulk connections, all in the attempt
-    before (0 in the first); ``round_us`` from the start of the newest training round to its commit
-    (0 where the node took no part in it). ``is_finite`` is false where its loss or its gradients
-    were not. ``allowed_percent`` is how much of its speed the host lets greedw use from now on.
-    Of ``compute_us`` the worker waited ``waited_us`` for a core, and no other figure has any of it.
+    For a solo segment, units and times are means per round.
 
-    Of a stretch, units and times are the means of its ``lone_rounds``. In a job's first reports,
-    ``is_origin`` marks the node where the job was submitted. ``reserved`` is unused; it keeps its
-    position because stored entries contain it.
-
-    ``fault`` is that of the node's own tally. Only the root reads it; an entry's reports omit it.
+    Attributes:
+        units: the work units computed; 0 if nothing was trained, because the time of an evaluation
+            does not predict that of a round.
+        compute_us: the time to compute the units.
+        fixed_us: the part of ``compute_us`` that does not depend on the units, as calibrated when
+            the job was loaded.
+        wait_us: the idle time spent waiting for other nodes in the previous attempt; 0 in the
+            first.
+        transfer_us: the time from the end of this node's computation to the last byte of the
+            result, also in the previous attempt.
+        sent_bytes: the bytes sent on bulk connections, also in the previous attempt.
+        round_us: the time from the start of the newest training round to its commit; 0 if the node
+            did not take part.
+        correct: the number of correct predictions among the computed samples.
+        is_finite: whether the node's loss and gradients were finite.
+        allowed_percent: the CPU limit from now on, in percent of the node's speed.
+        apply_us: the latest time to apply the previous round's result before computing.
+        waited_us: the run-queue wait within ``compute_us``; no other field includes it.
+        lone_rounds: the number of rounds in a solo segment, else 0.
+        reserved: unused; it keeps its position because stored entries contain it.
+        is_origin: in a job's first reports, whether the job was submitted on this node.
+        fault: the error of the node's own tally. Only the root reads it; entries omit it.
     """
 
     node: NodeIdField
@@ -94,7 +105,7 @@ class RoundReport(Record, frozen=True, order=True):
 
     @property
     def busy_us(self) -> int:
-        """How long the node was at work for the round."""
+        """The time that the node spent computing and applying a result in the round."""
         return self.compute_us + self.apply_us
 
 
@@ -106,14 +117,14 @@ class Edge(Record, frozen=True, order=True):
 
 
 Rank = Annotated[int, msgspec.Meta(ge=0, lt=MESSAGE_ITEMS_MAX)]
-"""A node's place among the nodes of a view or a plan, which are sorted."""
+"""A node's index in the sorted nodes of a view or a plan."""
 
 
 class Tree(Record, frozen=True):
-    """A rooted spanning tree of some nodes, by rank: each one's parent; the root is its own.
+    """A rooted spanning tree, stored as the parent of each rank; the root is its own parent.
 
-    The nodes are those of the view or the plan that it belongs to, in their order; whoever asks
-    for nodes brings them along.
+    Ranks index the nodes of the tree's view or plan. Methods that return node ids take those nodes
+    as an argument.
     """
 
     parents: tuple[Rank, ...]
@@ -134,18 +145,18 @@ class Tree(Record, frozen=True):
         return None if parent == rank else nodes[parent]
 
     def children_of(self, nodes: Sequence[NodeId], node: NodeId) -> tuple[NodeId, ...]:
-        """Return the children in the order in which their sums are added."""
+        """Return the children in the order in which their partial sums are added."""
         above = nodes.index(node)
         pairs = enumerate(self.parents)
         return tuple(nodes[rank] for rank, parent in pairs if parent == above != rank)
 
 
 class Stripe(Record, frozen=True):
-    """A part of every bucket, and the trees that it travels along.
+    """A slice of every bucket, and the trees along which it is all-reduced.
 
-    It is ``weight`` of the sum of all stripes' weights of each bucket. ``up`` is the tree that it
-    is summed along, ``down`` the one that the result is spread along, from the same root. Where
-    links carry as much one way as the other, both are the same tree.
+    Its fraction of each bucket is ``weight`` divided by the total weight of all stripes. ``up`` is
+    the reduce tree and ``down`` the broadcast tree, with the same root. On symmetric links they are
+    the same tree.
     """
 
     weight: Annotated[int, msgspec.Meta(ge=1, lt=2**32)]
@@ -154,12 +165,16 @@ class Stripe(Record, frozen=True):
 
 
 class Traffic(Record, frozen=True):
-    """What the rounds of the running job sum: bytes, 0 while none runs; and its plan style.
+    """The properties of the running job's rounds that plans depend on.
 
-    ``grain`` is how many samples one node computes together; ``most_percent`` of a round's are the
-    most that one node computes. ``shares`` says how they are shared out. Where one node may train
-    alone, a round has ``alone_units`` samples, else that is 0; and ``fewer_units`` where some
-    members may rest.
+    Attributes:
+        nbytes: the size of the reduced vector; 0 if no job is running.
+        style: the job's plan style.
+        grain: the micro-batch size in samples.
+        most_percent: the largest share of a round that one node may compute.
+        shares: the policy for allocating shares.
+        alone_units: the samples per round if the job permits single-node mode, else 0.
+        fewer_units: the samples per round if the job permits standby members, else 0.
     """
 
     nbytes: Counter = 0
@@ -172,19 +187,19 @@ class Traffic(Record, frozen=True):
 
     @property
     def units(self) -> int:
-        """Samples of a round where greedw chooses who trains, else 0."""
+        """The samples per round if greedw chooses the execution mode, else 0."""
         return self.alone_units or self.fewer_units
 
 
 class ViewDelta(Record, frozen=True):
-    """What one entry adds to the view: measurements newer than the view's, and reports."""
+    """An entry's additions to the view: newer link measurements, and round reports."""
 
     links: Annotated[tuple[LinkCell, ...], msgspec.Meta(max_length=ENTRY_LINKS_MAX)] = ()
     reports: Annotated[tuple[RoundReport, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)] = ()
 
 
 class Group(Record, frozen=True):
-    """Members that train together while the others rest, sorted; and the stripes among them."""
+    """The active set as recorded in a view: its sorted members and their stripes."""
 
     nodes: tuple[NodeIdField, ...]
     stripes: tuple[Stripe, ...]
@@ -196,21 +211,26 @@ class Group(Record, frozen=True):
 
 
 class View(Record, frozen=True, dict=True):
-    """The input of the plan of ``entry``: members, link costs, speeds, and decisions in force.
+    """The input of the plan of ``entry``: members, link costs, speeds and current decisions.
 
-    All tuples are sorted, so that equal views have equal digests. ``speeds`` are the newest
-    estimates, of nodes that have trained. ``basis`` are the speeds that shares follow, and
-    ``next_basis`` those that the next round's will: they are replaced by ``speeds`` only for a
-    clear gain, and so are ``stripes``, which were chosen for ``traffic``; the first is rooted where
-    it prefers. ``since`` are the
-    entries that brought the costs of ``links``, in the same order: of several words about one thing
-    the newest counts.
+    All tuples are sorted, so that equal views have equal digests. ``basis``, ``next_basis`` and
+    ``stripes`` change only for a clear gain (hysteresis).
 
-    The node that trains ``alone`` is the next leader, None where all train together; ``surplus_ns``
-    is what rounds took beyond expectation, as far as that was measured. Where only some members
-    train together, they are the ``group``. ``sustained_percent`` is the round time of the job's
-    first solo segment in percent of its prediction, 0 until then. ``lost_percent`` is the progress
-    toward leaving the current execution mode; 100 or more permits a switch (``plan.mode``).
+    Attributes:
+        since: for each of ``links``, the entry that last changed its costs. Of several measurements
+            of one resource, the newest counts.
+        speeds: the newest estimates, for the nodes that have trained.
+        basis: the speeds that determine the shares; an earlier value of ``speeds``.
+        next_basis: the speeds that will determine the next round's shares.
+        stripes: the stripes among all members, chosen for ``traffic``. The first has its preferred
+            root.
+        alone: the solo trainer, which is also the next leader; None in data-parallel mode.
+        surplus_ns: the time that rounds took beyond their prediction; None until measured.
+        group: the active set; None if it consists of all members.
+        sustained_percent: the round time of the job's first solo segment in percent of its
+            prediction; 0 until then.
+        lost_percent: the progress toward leaving the current execution mode; 100 or more permits a
+            switch (``plan.mode``).
     """
 
     entry: EntryIndexField
@@ -232,7 +252,7 @@ class View(Record, frozen=True, dict=True):
         if list(self.members) != sorted(set(self.members)):
             raise ValueError("the members of a view are not sorted, or one is listed twice")
         if len(self.since) != len(self.links):
-            raise ValueError("a view does not say of each of its links since when it holds")
+            raise ValueError("a view's links and their entry indices differ in length")
 
     @property
     def root(self) -> NodeId:
@@ -241,13 +261,13 @@ class View(Record, frozen=True, dict=True):
 
     @property
     def resting(self) -> tuple[NodeId, ...]:
-        """Members that take part in no round, because the others are sooner done without them."""
+        """The standby members: those outside the active set in data-parallel mode."""
         if self.group is None or self.alone is not None:
             return ()
         return tuple(node for node in self.members if node not in self.group.nodes)
 
     def follows(self, index: EntryIndex, nodes: Iterable[NodeId]) -> bool:
-        """Tell whether it is the view after an entry that leaves these members."""
+        """Return whether this is the view after entry ``index``, with these members."""
         return self.entry == index + 1 and self.members == tuple(sorted(nodes))
 
     @cached_property
@@ -256,22 +276,22 @@ class View(Record, frozen=True, dict=True):
         return {(cell.writer, cell.peer): cell for cell in self.links}
 
     def written_by(self, writer: NodeId) -> tuple[LinkCell, ...]:
-        """Return the links as one node measured them."""
+        """Return the link cells that one node measured."""
         links, key = self.links, attrgetter("writer")
         return links[bisect_left(links, writer, key=key) : bisect_right(links, writer, key=key)]
 
     def digest(self) -> bytes:
-        """Return the digest that every data stream of an attempt must name."""
+        """Return the digest that every data stream of an attempt must carry."""
         return self._digest
 
     @property
     def tree(self) -> Tree:
-        """The tree that the first stripe is summed along."""
+        """The reduce tree of the first stripe."""
         return self.stripes[0].up
 
     @cached_property
     def derived(self) -> dict[str, object]:
-        """What follows from the view alone, by name: kept to derive it once, but no part of it."""
+        """A cache of values derived from the view, by name. It is not part of the record."""
         return {}
 
     @cached_property

@@ -1,4 +1,4 @@
-"""The ledger: the newest committed entry and what follows from the chain up to it."""
+"""The ledger: the newest committed entry and the state derived from the log up to it."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ from greedw_p2p.view import Traffic, View, ViewDelta
 
 
 def genesis(lineage: LineageId, config: Config) -> Entry:
-    """Return entry 0 of a lineage, which nobody votes on: its one member leads."""
+    """Return entry 0 of a lineage. It needs no vote, and its only member is the leader."""
     return Entry(
         lineage=lineage,
         index=EntryIndex(0),
@@ -43,16 +43,17 @@ def genesis(lineage: LineageId, config: Config) -> Entry:
 
 
 class Ledger:
-    """Committed entries, newest last, and the view that the next entry is planned from."""
+    """The recent committed entries, newest last, and the view for planning the next one."""
 
     def __init__(self, entry: Entry, view: View, trail: AuditTrail | None = None) -> None:
         self._go_to(entry)
         self.view = view
         self.trail = trail
-        """What was counted of ``job``; None where this node does not know it."""
+        """The audit trail of ``job``; None if this node does not know it."""
 
         self.named_state = _named_state(None, entry)
-        """The running job's state, as far as entries name it: None right after training."""
+        """The running job's state digest according to the log; None right after a training entry.
+        """
 
         self._recent: deque[Entry] = deque([entry], maxlen=ENTRIES_KEPT)
         self.job_changed_at = entry.index
@@ -68,9 +69,10 @@ class Ledger:
         return cls(genesis(lineage, config), genesis_view(config))
 
     def _go_to(self, entry: Entry) -> None:
-        """Make an entry the newest one.
+        """Make an entry the newest committed one.
 
-        What holds after it is no property: it is read a hundred times before the next one.
+        The derived values are attributes rather than properties, because they are read about 100
+        times per entry.
         """
         self.entry = entry
         self.entry_id = entry.id()
@@ -96,13 +98,13 @@ class Ledger:
             yield record.state
 
     def records(self) -> Iterator[JobRecord]:
-        """Yield what this node remembers of the jobs it has seen in the log, newest last."""
+        """Yield the records of the jobs that this node has seen in the log, newest last."""
         yield from self._ended
         if self.entry.job is not None:
             yield JobRecord(self.entry.job, self.trail, self._told)
 
     def is_next(self, index: EntryIndex, previous: EntryId) -> bool:
-        """Tell whether a message speaks of the entry after the newest committed one."""
+        """Return whether a message is about the entry after the newest committed one."""
         return index == self.index + 1 and previous == self.entry_id
 
     def view_after(self, config: Config, delta: ViewDelta, job: JobState | None) -> View:
@@ -127,7 +129,7 @@ class Ledger:
         self._recent.append(entry)
 
     def adopt(self, entry: Entry, view: View, trail: AuditTrail | None = None) -> None:
-        """Jump to a later entry of the same lineage, together with what holds after it."""
+        """Skip ahead to a later entry of the same lineage, with its view and audit trail."""
         assert entry.index > self.index, "catching up never lowers the index"
         self._remember_job(entry)
         self._told = told_after(self._told, self.entry.job, entry.job)
@@ -140,13 +142,13 @@ class Ledger:
         self._recent.append(entry)
 
     def after(self, index: EntryIndex) -> tuple[Entry, ...]:
-        """Return the committed entries after ``index``, empty if they are not all kept."""
+        """Return the committed entries after ``index``; empty unless all are retained."""
         kept = tuple(entry for entry in self._recent if entry.index > index)
         complete = bool(kept) and kept[0].index == index + 1
         return kept if complete else ()
 
     def _remember_job(self, entry: Entry) -> None:
-        """Keep the newest job for people if ``entry`` replaces it by another."""
+        """Track job changes, and add the current job to the history if ``entry`` replaces it."""
         before = self.entry.job
         if entry.job != before:
             self.job_changed_at = entry.index
@@ -155,9 +157,9 @@ class Ledger:
 
 
 def _named_state(before: StateDigest | None, entry: Entry) -> StateDigest | None:
-    """Return the digest of the state after an entry, where the entry or an earlier one names it.
+    """Return the digest of the state after an entry, if the log up to it contains the digest.
 
-    Who does not have the state proposes entries that name none; they leave it as it is.
+    A proposer that lacks the state omits the digest. Such an entry leaves the state unchanged.
     """
     job = entry.job
     if job is None or job.phase is not JobPhase.RUNNING:

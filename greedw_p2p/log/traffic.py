@@ -1,4 +1,4 @@
-"""What the rounds of a job put on the network."""
+"""Derive the planner's inputs from a job: its traffic per round and its remaining work."""
 
 from functools import lru_cache
 
@@ -10,17 +10,17 @@ from greedw_p2p.view import Traffic
 
 
 def traffic_after(job: JobState | None) -> Traffic:
-    """Return what is summed in each round from here on.
+    """Return the traffic of the rounds that follow an entry with this job state.
 
-    A kind of job that this version does not know counts as none: the others' view is another one
-    then, which shows as soon as a round is to be planned.
+    A job kind that this version does not know has no traffic. This node's view then differs from
+    the others', which is detected when the next round is planned.
     """
     if job is None or job.phase is not JobPhase.RUNNING:
         return Traffic()
     return _traffic_of(job.spec)
 
 
-@lru_cache(4)  # every entry asks for it
+@lru_cache(4)  # called for every entry
 def _traffic_of(spec: JobSpec) -> Traffic:
     try:
         nbytes = layout_of(spec).gradient.nbytes
@@ -39,7 +39,7 @@ def _traffic_of(spec: JobSpec) -> Traffic:
 
 
 def remaining_work(job: JobState | None) -> RemainingWork | None:
-    """Return what is left of a running job that one node may train alone."""
+    """Return the remaining work of a running job that permits single-node mode, else None."""
     if job is None or job.phase is not JobPhase.RUNNING:
         return None
     try:

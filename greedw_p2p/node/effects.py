@@ -1,6 +1,7 @@
-"""What a node asks its shell to do. Effects are carried out in order, each before the next.
+"""Effects: the actions that a node requests from its I/O shell.
 
-They are msgspec's structs: one is made for every message, in a fraction of a dataclass's time.
+The shell executes them in order, each before the next. They are msgspec structs because one is
+created for every message, and a struct is several times faster to create than a dataclass.
 """
 
 from enum import IntEnum
@@ -31,7 +32,7 @@ from greedw_p2p.wire.messages import ControlMessage, RequestFault
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send a message on the control connection to ``to``; dropped if there is none."""
+    """Send a message on the control connection to ``to``; drop it if there is none."""
 
     to: MemberId
     message: ControlMessage
@@ -45,16 +46,17 @@ class Dial(msgspec.Struct, frozen=True):
 
 
 class WakeAfter(msgspec.Struct, frozen=True):
-    """Say so when this time has passed: something waits for it that is shorter than a tick."""
+    """Wake the node after a delay that is shorter than a tick."""
 
     delay_us: int
 
 
 class GiveUpOn(msgspec.Struct, frozen=True):
-    """Nothing more is expected of this life: end the fetches from it and its bulk connections.
+    """Abort the fetches from this incarnation, and close its bulk connections.
 
-    An attempt that needs one of them is broken at once, not after a time-out of its own.
-    ``hang_up``: the life is over for sure, so its control connection is closed, too.
+    An attempt that needs one of the connections fails immediately instead of timing out.
+    ``hang_up`` means that the incarnation has certainly ended, so its control connection is closed
+    too.
     """
 
     peer: MemberId
@@ -69,10 +71,10 @@ class Persist(msgspec.Struct, frozen=True):
 
 
 class LoadJob(msgspec.Struct, frozen=True):
-    """Start a worker for the job, load data and code, fetch the initial state from ``holder``.
+    """Start a worker, load the job's data and code, and fetch the initial state from ``holder``.
 
-    Answered by JobLoaded or JobRefused. A worker that already has this job answers at once. Where
-    ``state`` is empty, none is fetched: InstallState will bring one.
+    Answered by JobLoaded or JobRefused, immediately if a worker already has the job. If ``state``
+    is empty, no state is fetched: a later InstallState provides it.
     """
 
     spec: JobSpec
@@ -81,9 +83,9 @@ class LoadJob(msgspec.Struct, frozen=True):
 
 
 class FetchData(msgspec.Struct, frozen=True):
-    """Fetch the data of a job from ``holder``; None: nobody gives it, and ``reason`` says why not.
+    """Fetch a job's data from ``holder``. If it is None, no node serves the data: see ``reason``.
 
-    Answered by DataNotFetched, or by DataSettled when a worker has opened the data.
+    Answered by DataNotFetched, or by DataSettled once a worker has opened the data.
     """
 
     job: JobId
@@ -92,20 +94,20 @@ class FetchData(msgspec.Struct, frozen=True):
 
 
 class KeepState(msgspec.Struct, frozen=True):
-    """Copy the committed state now, and serve the copy by digest as long as somebody fetches it.
+    """Copy the committed state now, and serve the copy by digest while it is being fetched.
 
-    The last state of a job that has ended is in a checkpoint here.
+    The final state of a finished job is served from a local checkpoint.
     """
 
     state: StateDigest
 
 
 class InstallState(msgspec.Struct, frozen=True):
-    """Fetch a state from ``holder``, or from a checkpoint here, into the committed copy.
+    """Fetch a state from ``holder``, or from a local checkpoint, into the committed copy.
 
-    Answered by StateInstalled or StateNotInstalled. A later one replaces an earlier one. Where the
-    state ``is_last``, its job has ended and has no worker any more: it comes into memory of its
-    own, for the WriteCheckpoint that follows.
+    Answered by StateInstalled or StateNotInstalled. A later request replaces an earlier one.
+    ``is_last`` means that the job has ended and has no worker: the state is fetched into separate
+    memory, for the WriteCheckpoint that follows.
     """
 
     spec: JobSpec
@@ -117,14 +119,14 @@ class InstallState(msgspec.Struct, frozen=True):
 class WriteCheckpoint(msgspec.Struct, frozen=True):
     """Copy the committed state now and write it to disk in the background.
 
-    Answered by CheckpointEnded. How many older ones of the job stay is this machine's own affair.
+    Answered by CheckpointEnded. The retention of older checkpoints is a local setting.
     """
 
     checkpoint: Checkpoint
 
 
 class UnloadJob(msgspec.Struct, frozen=True):
-    """End the job's worker and forget its memory. ``final`` is the job's last state, if any."""
+    """Stop the job's worker and release its memory. ``final`` is its last job state, if any."""
 
     job: JobId
     final: JobState | None
@@ -133,14 +135,19 @@ class UnloadJob(msgspec.Struct, frozen=True):
 class BeginAttempt(msgspec.Struct, frozen=True):
     """Compute this node's units and take part in the all-reduce of ``plan``.
 
-    ``start`` and ``stop`` bound the whole round's samples within the epoch's permutation (for an
-    evaluation: within the held-out set). ``links`` ride up with this node's report, and so does
-    ``round_us``, the time of the newest round here. Chunks of a lower ballot of the entry are not
-    used any more. ``speeds`` are what participants tell by who is late, none where nobody may steal
-    from another (``stealing``). ``next_samples`` are those that this node will most likely have in
-    the next round, None where there are none or something else comes between.
+    Chunks of the entry's lower ballots are discarded from then on.
 
-    A stretch goes on for ``least_us`` at least, unless the job pauses before.
+    Attributes:
+        start: the round's first sample in the epoch's permutation, or in the held-out set for an
+            evaluation.
+        stop: the end of that range, exclusive.
+        links: measurements that are sent to the root with this node's report.
+        round_us: the duration of the newest round on this node; also sent with the report.
+        speeds: the speeds that participants use to detect stragglers; empty if work stealing is
+            off.
+        next_samples: this node's likely samples in the next round; None if it has none, or if
+            another kind of entry comes first.
+        least_us: the minimum duration of a solo segment, unless the job pauses earlier.
     """
 
     lineage: LineageId
@@ -161,22 +168,22 @@ class BeginAttempt(msgspec.Struct, frozen=True):
 
 
 class CancelAttempt(msgspec.Struct, frozen=True):
-    """Give up the attempt, if it is in progress; its result bytes, if whole, stay."""
+    """Abort the attempt if it is in progress. A complete result is kept."""
 
     index: EntryIndex
     ballot: Ballot
 
 
 class EndStretch(msgspec.Struct, frozen=True):
-    """Hand over what is being trained alone after the round in progress: something waits for it."""
+    """End the solo segment after the current round, because a request is waiting."""
 
     job: JobId
 
 
 class FetchResult(msgspec.Struct, frozen=True):
-    """Fetch a result's bytes by digest from ``holder``; of a stretch that ``is_state``.
+    """Fetch a result by digest from ``holder``; ``is_state`` marks a solo segment's state.
 
-    Answered by ResultFetched, or by ResultNotFetched.
+    Answered by ResultFetched or ResultNotFetched.
     """
 
     index: EntryIndex
@@ -188,7 +195,7 @@ class FetchResult(msgspec.Struct, frozen=True):
 class ApplyResult(msgspec.Struct, frozen=True):
     """Compute the state after ``entry_id`` into the second copy; answered by StateApplied.
 
-    The result of a stretch ``is_state`` itself.
+    ``is_state`` means that the result is from a solo segment, and so is the new state itself.
     """
 
     entry_id: EntryId
@@ -200,15 +207,16 @@ class ApplyResult(msgspec.Struct, frozen=True):
 
 
 class FlipState(msgspec.Struct, frozen=True):
-    """The entry is chosen: the second copy becomes the state."""
+    """Make the second copy the committed state, because the entry is chosen."""
 
     entry_id: EntryId
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """Answer a user's request; ``error`` empty means done, else ``fault`` is its kind.
+    """Reply to a user's request.
 
-    ``text`` is what a user is to read of a request that was done, a line for each thing.
+    An empty ``error`` means success; otherwise ``fault`` classifies the error. ``text`` is the
+    human-readable outcome of a successful request, one item per line.
     """
 
     request: int
@@ -219,7 +227,7 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 class Severity(IntEnum):
-    """How much an operator should care."""
+    """The level of a log event."""
 
     DEBUG = 10
     INFO = 20
@@ -228,7 +236,7 @@ class Severity(IntEnum):
 
 
 class Note(msgspec.Struct, frozen=True):
-    """Something to log: a past-tense phrase and its figures."""
+    """Log an event: a past-tense phrase with structured fields."""
 
     severity: Severity
     event: str
@@ -238,7 +246,7 @@ class Note(msgspec.Struct, frozen=True):
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """An entry was committed: the shell may tell those who follow. No answer."""
+    """Announce a committed entry to the shell's subscribers. No reply."""
 
     entry: Entry
 
@@ -249,7 +257,7 @@ class Committed(msgspec.Struct, frozen=True):
 
     @property
     def kind(self) -> EntryKind:
-        """What the entry decided."""
+        """The entry's kind."""
         return self.entry.kind
 
     @property
@@ -259,11 +267,11 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 class Stopped(msgspec.Struct, frozen=True):
-    """The node has left, or must stop: the shell ends it. ``failed`` says that it broke.
+    """Stop the node, because it has left or cannot continue. ``failed`` marks an error.
 
-    ``reborn``: this life gives up its votes; its state is on the disk. The shell begins the next
-    life, whose number it raises on disk first. ``restarts``: in a new process, of what is installed
-    by then.
+    ``reborn`` means that this incarnation discards its votes and has written its state to disk. The
+    shell increments the incarnation number on disk and then starts the next incarnation. With
+    ``restarts`` it does so in a new process, which runs the currently installed code.
     """
 
     reason: str

@@ -20,7 +20,7 @@ from greedw_p2p.plan.trees.tree import build_tree
 from greedw_p2p.view import Group, Speed, Stripe, Traffic, View
 
 GAP_PERCENT: Final = 25
-"""Members with link costs or latencies this close go on standby together or not at all."""
+"""Members whose link costs or latencies differ by at most this are put on standby as a unit."""
 
 WORK_MAX: Final = 25_000
 """Limit on candidates times members squared: about 16 candidates for 40 members."""
@@ -30,7 +30,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """The measured links among all members, and the entry since which each cost holds.
+    """The measured links among all members, and the entry at which each cost last changed.
 
     ``cache`` holds values derived from these costs. ``are_new`` is true if the costs just changed.
     """
@@ -41,7 +41,7 @@ class Links:
     are_new: bool = False
 
     def cached(self, name: str, key: object, derive: Callable[[], _T]) -> _T:
-        """Return ``derive()``, computed again only when its other inputs, ``key``, change."""
+        """Return ``derive()``, recomputed only when ``key``, its other inputs, changes."""
         known = cast("tuple[object, _T] | None", self.cache.get(name))
         if known is None or known[0] != key:
             known = self.cache[name] = key, derive()
@@ -90,7 +90,10 @@ class ActiveSet:
         return makespan_ns(paces, split(paces, grains, traffic.most_percent)) + self.all_reduce_ns
 
     def round_ns(self, speeds: Sequence[Speed], traffic: Traffic, surplus_ns: int | None) -> int:
-        """Return the planned time plus the measured surplus; overlap hides only the all-reduce."""
+        """Return the planned time plus the measured surplus.
+
+        A negative surplus comes from overlap, which can hide at most the all-reduce.
+        """
         return self.planned_ns(speeds, traffic) + max(surplus_ns or 0, -self.all_reduce_ns)
 
     def with_best_stripes(self, traffic: Traffic) -> "ActiveSet":

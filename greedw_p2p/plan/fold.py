@@ -1,4 +1,4 @@
-"""Folding the log into the view: what one entry changes in what the next is planned from."""
+"""The fold: derive the next view from the current view and a committed entry."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -17,24 +17,27 @@ from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
 
 GAIN_SHARES_PERCENT: Final = 3
-"""Moving shares must shorten the round's computation by at least this much."""
+"""Minimum reduction of a round's compute time for which shares are rebalanced."""
 
 UNEVEN_PERCENT: Final = 5
-"""Nodes that cannot be told apart any more have the same share again, whatever there is to gain, if
-theirs are further apart than this. They were told apart by the noise of the first rounds."""
+"""Share difference above which nodes of indistinguishable speed get equal shares again, regardless
+of the gain. Such differences come from the noise of the first rounds."""
 
 AT_ONCE_PERCENT: Final = 25
-"""Shares that gain as much hold from the next round on, others from the one after it. When an entry
-is decided, nodes have begun the next round with the samples that were to be theirs. To lose that
-took between a quarter of a round and a whole one; who knows a round ahead loses nothing."""
+"""Minimum gain for which new shares apply in the next round instead of the one after it.
+
+When an entry is chosen, nodes have already started the next round speculatively with their expected
+samples. Discarding that work was measured at 25 % to 100 % of a round. With one round of notice
+nothing is discarded.
+"""
 
 
 _Bases = tuple[tuple[Speed, ...], tuple[Speed, ...]]
-"""The speeds that shares follow in this round, and in the next one."""
+"""The speeds that determine the shares of this round and of the next one."""
 
 
 def genesis_view(config: Config) -> View:
-    """Return the view from which entry 1 is planned, when nothing has been measured."""
+    """Return the view from which entry 1 is planned. It has no measurements."""
     members = tuple(sorted(config.nodes))
     traffic = Traffic()
     stripes = decide(members, (), traffic, ())
@@ -50,7 +53,7 @@ def next_view(
 ) -> View:
     """Return the view after an entry with this config and delta. Pure, integers only.
 
-    ``traffic`` is what the rounds after the entry sum, ``remaining`` what is left of their job.
+    ``traffic`` describes the rounds after the entry, and ``remaining`` the rest of their job.
     """
     members = tuple(sorted(config.nodes))
     same_members = members == view.members
@@ -59,14 +62,14 @@ def next_view(
         links, since = _fold_links(view, delta.links, members)
     same_links = links == view.links and same_members
     network = network_of(view) if same_links else Network.of(members, links, since)
-    # What a sample of one job takes says nothing of another's.
+    # Speeds measured for one job do not apply to another.
     same_job = traffic == view.traffic
     speeds = fold_speeds(view.speeds if same_job else (), delta.reports, members)
     stripes = view.stripes
     if not same_links or not same_job:
         known = stripes if same_members and same_job else ()
         stripes = choose(network, traffic, known, view.root)
-    # What is kept there holds for these costs; whatever else it depends on it checks itself.
+    # Cached values are valid for these link costs; each one checks its other inputs itself.
     kept = dict(view.derived) if same_links else {}
     before = view if same_job else None
     mode = ModeState()
@@ -105,9 +108,9 @@ def next_view(
 
 
 def preferred_root(view: View) -> NodeId:
-    """Return the node that should lead: who trains alone, else the root of the first stripe.
+    """Return the preferred leader: the solo trainer, else the root of the first stripe.
 
-    That is near the latency centre of those who train together.
+    That root is near the latency center of the active set.
     """
     if view.alone is not None:
         return view.alone
@@ -117,7 +120,7 @@ def preferred_root(view: View) -> NodeId:
 def _fold_links(
     view: View, news: tuple[LinkCell, ...], members: tuple[NodeId, ...]
 ) -> tuple[tuple[LinkCell, ...], tuple[EntryIndex, ...]]:
-    """Return the cells among the members, and for each since when its costs hold."""
+    """Return the cells among the members, and the entry at which each cost last changed."""
     table = LinkTable(view.links)
     table.merge(news)
     links = table.newer_than((), members)
@@ -143,9 +146,9 @@ def _decide_bases(
     members: tuple[NodeId, ...],
     traffic: Traffic,
 ) -> _Bases:
-    """Return the speeds that shares, of whole grains, follow now, and in the round after this.
+    """Return the speeds that determine the shares of the next round and the one after it.
 
-    What a host allows counts at once, whatever there is to gain.
+    Shares are whole micro-batches. A changed CPU limit applies immediately, regardless of the gain.
     """
     present = frozenset(members)
     now_known, kept = (tuple(s for s in basis if s.node in present) for basis in before)
@@ -168,7 +171,7 @@ def _decide_bases(
 
 
 def _are_uneven(paces: Sequence[tuple[int, int]], shares: Sequence[int]) -> bool:
-    """Tell whether nodes of one pace have shares that are not all but the same."""
+    """Return whether nodes with equal timings differ in share by over ``UNEVEN_PERCENT``."""
     of_pace: dict[tuple[int, int], list[int]] = {}
     for pace, share in zip(paces, shares, strict=True):
         of_pace.setdefault(pace, []).append(share)

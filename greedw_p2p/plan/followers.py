@@ -1,7 +1,8 @@
-"""Who follows first when one node trains alone, and how long it trains until they do.
+"""State replication in single-node mode: the first followers, and the segment duration.
 
-A state is chosen as soon as a quorum has it. So it goes to the fastest of them first: the others
-would only take a part of the way it comes by. They get it once it is chosen.
+A state is chosen as soon as a quorum has it. It is therefore sent first to the fastest members that
+complete a quorum, because further receivers would compete for the solo trainer's uplink. The other
+members fetch the state after it is chosen.
 """
 
 from collections.abc import Collection
@@ -19,39 +20,45 @@ STRETCH_US: Final = 2_000_000
 STRETCH_US_MAX: Final = 600_000_000
 
 TRAINING_US_PER_MIB: Final = 50_000
-"""A stretch lasts so long for each MiB of the state, however fast the links are. The worker stops
-for about a fiftieth of that: it copies and digests the state twice."""
+"""Minimum segment duration per MiB of state, however fast the links are. The worker pauses for
+about 2 % of this time, to copy and hash the state twice."""
 
 SERVING_US_PER_MIB: Final = 200_000
-"""And so much longer for each member that fetches it, which costs the daemon up to a fortieth of
-that. With seven of them and stretches of 2 s it took 15 % of a core, often from its own worker."""
+"""Additional segment duration per MiB for each member that fetches the state. Serving it costs the
+daemon up to 2.5 % of this time. With seven followers and 2 s segments, serving took 15 % of a core,
+often from the node's own worker."""
 
 CHEAP_US_MAX: Final = 60_000_000
-"""No stretch is longer for their sake: all of it is trained again where its node dies."""
+"""Limit on the duration that amortizes these overheads, because a failure loses the whole segment.
+"""
 
 
 def first_followers(
     view: View, config: Config, me: NodeId, among: Collection[NodeId]
 ) -> tuple[NodeId, ...]:
-    """Return who is to have what this node has trained before the others: who fetches it fastest.
+    """Return the members that get this node's state first: those that fetch it fastest.
 
-    They are as few as make a quorum with this node; all that are ``among`` the ones that can be
-    asked, where those do not suffice.
+    They are the fewest that form a quorum with this node. If the available members, ``among``, are
+    too few, all of them are returned.
     """
     return _soonest_quorum(network_of(view), config.nodes[0], me, among)[1]
 
 
 def following_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
-    """Return when the first followers should have a state: twice what it takes all at once."""
+    """Return the time allowed for the first followers to fetch a state.
+
+    It is twice their concurrent transfer time, within the limits on a segment's duration.
+    """
     ns_per_mib, _ = _soonest_quorum(network_of(view), config.nodes[0], me, view.members)
     wanted_us = max(2 * ns_per_mib // 1_000, TRAINING_US_PER_MIB) * state_bytes // MIB
     return min(max(STRETCH_US, wanted_us), STRETCH_US_MAX)
 
 
 def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
-    """Return how long this node trains alone before the others get the state.
+    """Return the duration of this node's solo segments.
 
-    So long that the first followers keep up, and that it costs this node little.
+    A segment is long enough for the first followers to keep up, and to amortize this node's
+    overhead.
     """
     us_per_mib = TRAINING_US_PER_MIB + SERVING_US_PER_MIB * (len(view.members) - 1)
     cheap_us = min(us_per_mib * state_bytes // MIB, CHEAP_US_MAX)
@@ -67,9 +74,9 @@ def state_transfer_costs(network: Network, oldest: NodeId) -> dict[NodeId, int]:
 def _soonest_quorum(
     network: Network, senior: NodeId, holder: NodeId, among: Collection[NodeId]
 ) -> tuple[int, tuple[NodeId, ...]]:
-    """Return how long it takes until a quorum has a MiB from a node, and who fetches it for that.
+    """Return the nanoseconds until a quorum has one MiB from ``holder``, and its receivers.
 
-    That is a majority, or half of all with the senior member.
+    A quorum is a majority, or half of the members including the oldest.
     """
     rank = network.nodes.index(holder)
     upload, ends = network.upload[rank], (network.nodes, network.download, network.slow_rows[rank])

@@ -38,11 +38,11 @@ from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
 from greedw_p2p.view import Group, RoundReport, Speed, Traffic, View
 
 MARGIN_PERCENT: Final = 10
-"""Speedup that a mode needs to replace the current one. Predictions are rough."""
+"""Speedup that a mode needs to replace the current one; it covers prediction error."""
 
 MEASURED_MARGIN_PERCENT: Final = 3
-"""Margin for a solo trainer against measured data-parallel rounds. It is small because more
-machines must not be slower than one."""
+"""Margin for a solo trainer against measured data-parallel rounds. It is small because a cluster
+must not be slower than one of its machines."""
 
 SOLO_MARGIN_PERCENT: Final = 25
 """Margin between two solo trainers. Only the current one reports an up-to-date speed."""
@@ -52,10 +52,12 @@ SOLO_SWITCH_PERCENT: Final = 150
 segment, and so does switching back."""
 
 PARALLEL_SWITCH_NS: Final = 160_000_000
-"""Cost of leaving data-parallel mode: 8 % of the shortest segment, the least time to return."""
+"""Cost of leaving data-parallel mode: 8 % of the shortest segment, which is the minimum time before
+the cluster can switch back."""
 
 LOSING_ENTRIES_MAX: Final = 8
-"""Number of consecutive losing entries that end a mode, however little each one loses."""
+"""Number of consecutive entries slower than another mode that cause a switch, however small the
+difference is."""
 
 SURPLUS_DECAY_SEGMENTS: Final = 32
 """Time constant with which the measured surplus of data-parallel rounds decays in single-node
@@ -76,7 +78,7 @@ class Mode:
 
 @dataclass(frozen=True, slots=True)
 class RemainingWork:
-    """The rounds that a running job has left, and the size of its state."""
+    """The remaining rounds of a running job, and the size of its state."""
 
     rounds: int
     state_bytes: int
@@ -128,7 +130,7 @@ def select(
     Ties go to data-parallel mode, then to the larger active set, then to the lower node id.
 
     Args:
-        current: the mode in force. If it has no cost, it cannot continue and needs no margin.
+        current: the current mode. If it has no cost, it cannot continue and no margin applies.
         costs: the cost of each candidate.
         send_costs: each member's state transfer cost and upload cost. Of solo trainers within
             ``MARGIN_PERCENT`` of the cheapest, the best sender wins: the others fetch its state.
@@ -191,7 +193,7 @@ def next_mode(
         solo, surplus_ns, group = view.alone, view.surplus_ns, view.group
         percent, lost = view.sustained_percent, view.lost_percent
         if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
-            surplus_ns = None  # the predictions counted on a member that took no part
+            surplus_ns = None  # the predictions included a member that did not take part
         if solo is not None:
             percent = percent or _sustained_percent(view.speeds, speeds, traffic.alone_units)
     if view is None or solo is not None:  # otherwise all members have just been measured
@@ -242,7 +244,7 @@ def next_mode(
 
 
 def _loss_percent(loss_ns: int, switch_ns: int) -> int:
-    """Return an entry's loss in percent of the cost of a switch, rounded up; half at most."""
+    """Return an entry's lost time in percent of the switch cost, rounded up; at most 50."""
     return min(max(-(-100 * loss_ns // switch_ns), -(-100 // LOSING_ENTRIES_MAX)), 100 // 2)
 
 
@@ -342,7 +344,7 @@ def substitutes(view: View, node: NodeId) -> list[NodeId]:
 def solo_times(
     members: Sequence[NodeId], speeds: Iterable[Speed], traffic: Traffic
 ) -> dict[NodeId, int]:
-    """Return the round time of each possible solo trainer: its speed is known, it is not paused."""
+    """Return the solo round time of each member that has a known speed and is not paused."""
     if not traffic.alone_units:
         return {}
     known = {speed.node: speed for speed in speeds}
@@ -361,7 +363,7 @@ def next_surplus(
     """Return the EWMA of the time that data-parallel rounds take beyond ``planned_ns``.
 
     It is None until a round is measured, and negative if computation overlaps the all-reduce. A
-    job's first round is late for many reasons, so it counts as twice the planned time at most.
+    job's first round has warm-up costs, so it counts as twice the planned time at most.
     """
     if is_solo:
         return None if before is None else before - before // SURPLUS_DECAY_SEGMENTS
@@ -383,7 +385,7 @@ def _measured_ns(reports: Sequence[RoundReport]) -> int:
 def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: int) -> int:
     """Return the round time of a job's first segment in percent of its prediction, or 0.
 
-    Run-queue wait is excluded because it says nothing about the other members.
+    Run-queue wait is excluded because it does not carry over to the other members.
     """
     was = {speed.node: speed.core_fixed_ns + units * speed.core_ns for speed in before}
     for speed in speeds:

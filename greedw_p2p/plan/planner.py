@@ -22,10 +22,10 @@ from greedw_p2p.plan.trees.tree import build_tree
 from greedw_p2p.view import Stripe, View
 
 AVOIDED_NS_PER_MIB: Final = 1 << 48
-"""Cost of an edge to be avoided while a tree is searched: beyond every cost on the scale."""
+"""Cost of an avoided edge during the tree search; it exceeds every real link cost."""
 
 _Ranks: TypeAlias = frozenset[tuple[int, int]]
-"""Pairs of nodes by rank, both ways round."""
+"""Pairs of node ranks, each in both directions."""
 
 
 def make_plan(
@@ -39,19 +39,20 @@ def make_plan(
     avoid: Iterable[tuple[NodeId, NodeId]] = (),
     star: bool = False,
 ) -> Plan:
-    """Return the plan of an attempt of the view's entry.
+    """Return the plan of an attempt at the view's entry.
 
     Args:
         view: the agreed view.
-        participants: who takes part, in any order; at least one, members of the view.
-        units: work units of the round, shared out by speed, in grains of the view's traffic.
-        gradient_bytes: size of what is summed; 0 where only figures ride up and down.
-        root: the leader, at which tree 0 must be rooted; the tree's own preference if None.
-        before: who took part in earlier attempts at this entry whose shares are kept, the first
-            attempt first; each list a part of the one before it, the participants a part of the
-            last one.
-        avoid: pairs that must not be an edge of a tree, unless no tree could do without.
-        star: whether everybody sends to the root itself, as far as ``avoid`` allows.
+        participants: at least one member of the view, in any order.
+        units: the round's work units. They are allocated by speed, in micro-batches of the size
+            that the view's traffic specifies.
+        gradient_bytes: the size of the reduced vector; 0 if only metrics are reduced.
+        root: the leader, which must be the root of tree 0; None for the tree's preferred root.
+        before: the participants of the earlier attempts at this entry whose shares are kept, oldest
+            first. Each list is a subset of the previous one, and ``participants`` is a subset of
+            the last.
+        avoid: pairs that must not be a tree edge, unless no spanning tree exists without them.
+        star: whether all nodes send directly to the root, as far as ``avoid`` allows.
     """
     nodes = tuple(sorted(participants))
     assert nodes, "a plan needs participants"
@@ -87,7 +88,7 @@ def make_plan(
 
 
 def _agreed(view: View, nodes: tuple[NodeId, ...]) -> tuple[Network, tuple[Stripe, ...]]:
-    """Return the network of some members, and the stripes in force among them, if there are any."""
+    """Return the network of these members, and the view's stripes for them, if it has any."""
     if nodes == view.members:
         return network_of(view), view.stripes
     if view.group is not None and nodes == view.group.nodes:
@@ -97,7 +98,7 @@ def _agreed(view: View, nodes: tuple[NodeId, ...]) -> tuple[Network, tuple[Strip
 
 @dataclass(frozen=True, slots=True)
 class _Figures:
-    """What follows from stripes, costs and a size alone."""
+    """The parameters of a plan that depend only on its stripes, link costs and size."""
 
     nodes: tuple[NodeId, ...]
     stripes: tuple[Stripe, ...]
@@ -116,8 +117,8 @@ def _figures(
     *,
     are_kept: bool,
 ) -> _Figures:
-    """Return the figures of a plan; those of the stripes in force are kept with the view."""
-    key = f"figures of {gradient_bytes}"
+    """Return a plan's transfer parameters; those of the view's stripes are cached in the view."""
+    key = f"transfer parameters of {gradient_bytes}"
     kept = view.derived.get(key)
     for_what = network.nodes, stripes
     if are_kept and isinstance(kept, _Figures) and (kept.nodes, kept.stripes) == for_what:
@@ -148,7 +149,7 @@ def _one(parents: tuple[int, ...]) -> tuple[Stripe, ...]:
 
 
 def _ranked(nodes: Sequence[NodeId], pairs: Iterable[tuple[NodeId, NodeId]]) -> _Ranks:
-    """Return pairs of nodes as pairs of ranks, both ways round."""
+    """Convert pairs of nodes to pairs of ranks, each in both directions."""
     rank = {node: index for index, node in enumerate(nodes)}
     known = [(rank[a], rank[b]) for a, b in pairs if a in rank and b in rank]
     return frozenset(known) | frozenset((b, a) for a, b in known)
@@ -161,9 +162,9 @@ def _uses_any(stripes: Iterable[Stripe], avoided: _Ranks) -> bool:
 
 
 def _reaching(network: Network, root: int, avoided: _Ranks) -> tuple[int, ...]:
-    """Return the flattest tree from a root without the pairs to avoid, nor the shut ones if it can.
+    """Return the shallowest tree without avoided pairs and, if possible, unreachable ones.
 
-    What is to be avoided is how things are now; what the view says may have changed.
+    The avoided pairs take precedence because they are current, while the view may be stale.
     """
     barred = avoided | {(one, other) for one, other in np.argwhere(network.shut).tolist()}
     tree = reaching(len(network), root, barred)
@@ -171,12 +172,12 @@ def _reaching(network: Network, root: int, avoided: _Ranks) -> tuple[int, ...]:
 
 
 def _fresh_tree(network: Network, avoided: _Ranks) -> tuple[int, ...]:
-    """Return the greedy tree of an attempt that the stripes in force do not fit."""
+    """Return a greedy tree for an attempt that cannot use the view's stripes."""
     if not avoided:
         return build_tree(network)
     slow_pair = network.slow_pair.copy()
     for one, other in sorted(avoided):
         slow_pair[one, other] = AVOIDED_NS_PER_MIB
     tree = build_tree(replace(network, slow_pair=slow_pair))
-    # Growth is greedy and may miss a tree without them; a walk over what is left misses none.
+    # Greedy growth may miss a tree without the avoided edges; breadth-first search cannot.
     return _reaching(network, 0, avoided) if uses_any(tree, avoided) else tree

@@ -1,8 +1,8 @@
-"""What can happen to a job's work at a node, and what is to be done then.
+"""The input events and output effects of a job's executor.
 
-What the node says is passed on as it is (``ApplyResult``, ``FlipState``, ``FetchResult``,
-``LoadJob``), and so is what the worker reports and what the data plane has finished. The same goes
-for effects: requests go to the worker, and events to the node.
+The executor also accepts the node's effects (``ApplyResult``, ``FlipState``, ``FetchResult``,
+``LoadJob``), the worker's reports and the data plane's completions unchanged. Likewise, its effects
+include requests for the worker and events for the node.
 """
 
 import msgspec
@@ -34,11 +34,11 @@ from greedw_p2p.work.shares import Figures, Runs
 
 
 class Opened(msgspec.Struct, frozen=True):
-    """A worker has the job, the first one or one in the place of another.
+    """A worker has opened the job; it is the first worker or a replacement.
 
-    There are ``results`` regions for results. It takes ``copy`` of the state for the committed one.
-    ``begins_early`` tells whether the job can begin a round on a part of the result before it.
-    A whole round was timed at ``round_us``, 0 if none was.
+    ``results`` is the number of result regions, and ``copy`` the state copy that the worker treats
+    as committed. ``begins_early`` is whether the job can start a round speculatively on a partial
+    result. ``round_us`` is the measured time of a whole round, or 0.
     """
 
     spec: JobSpec
@@ -49,16 +49,16 @@ class Opened(msgspec.Struct, frozen=True):
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """The committed copy holds the job's first state; an empty digest says that there is none."""
+    """The committed copy holds the job's initial state; an empty digest means it has none."""
 
     state: StateDigest
 
 
 class AttemptBegan(msgspec.Struct, frozen=True):
-    """The node takes part in an attempt. The one before has ended, and with it its open share.
+    """The node joined an attempt. The previous attempt has ended, and so has its stealable share.
 
-    A computation costs this node ``fixed_units`` before its first sample, in samples. Its host
-    allows ``allowed_percent`` of its speed.
+    ``fixed_units`` is this node's overhead per computation, expressed in samples.
+    ``allowed_percent`` is its CPU limit.
     """
 
     order: BeginAttempt
@@ -67,51 +67,52 @@ class AttemptBegan(msgspec.Struct, frozen=True):
 
 
 class ResultBucket(msgspec.Struct, frozen=True):
-    """A bucket of the running attempt's result is whole in its region."""
+    """A bucket of the running attempt's result is complete in its region."""
 
     bucket: int
 
 
 class ShareClosed(msgspec.Struct, frozen=True):
-    """The open share consists of these samples, and nobody changes that any more."""
+    """Work stealing has ended, and the share consists of these samples."""
 
     runs: Runs
 
 
 class StateBrought(msgspec.Struct, frozen=True):
-    """The bytes of a state are here, beside the job's memory, and are to be the committed state."""
+    """A state has arrived outside the job's memory, and is to become the committed state."""
 
     state: StateDigest
 
 
 class CopyWritten(msgspec.Struct, frozen=True):
-    """The bytes of that state are in the copy that ``WriteCopy`` has named."""
+    """The state has been written to the copy that ``WriteCopy`` specified."""
 
     state: StateDigest
 
 
 class ReadBegan(msgspec.Struct, frozen=True):
-    """Somebody reads a copy of the state, which must stay as it is."""
+    """A reader started to use a copy of the state, which must not change until it is done."""
 
     copy: int
 
 
 class ReadEnded(msgspec.Struct, frozen=True):
-    """Who read a copy of the state is done."""
+    """A reader finished using a copy of the state."""
 
     copy: int
 
 
 class Crowded(msgspec.Struct, frozen=True):
-    """``BeginEarly`` was not passed on, for others wait for the host's cores."""
+    """``BeginEarly`` was not sent to the worker, because the host's cores are contended."""
 
     ticket: int
 
 
 class WorkerGone(msgspec.Struct, frozen=True):
-    """The worker has ended, or another one could not be started in its place.
+    """The worker exited, or its replacement could not be started.
 
-    ``for_good``: any other would end as well, since the job's code has raised.
+    ``for_good`` means that a replacement would fail too, because the job's code raised an
+    exception.
     """
 
     reason: str
@@ -119,7 +120,7 @@ class WorkerGone(msgspec.Struct, frozen=True):
 
 
 class TimePassed(msgspec.Struct, frozen=True):
-    """So much time has passed."""
+    """The clock advanced by ``elapsed_us``."""
 
     elapsed_us: int
 
@@ -152,10 +153,10 @@ Event = (
 
 
 class JoinAttempt(msgspec.Struct, frozen=True):
-    """Take part in the all-reduce of an attempt: with the vector ``own``, into a result's region.
+    """Join an attempt's all-reduce, with the vector ``own`` as input and ``region`` as output.
 
-    Where ``follows``, each bucket of the result is told of (``ResultBucket``). An evaluation has no
-    result to be written, and any region will do.
+    If ``follows`` is true, each completed bucket of the result is reported with ``ResultBucket``.
+    An evaluation writes no result, so its region is arbitrary.
     """
 
     order: BeginAttempt
@@ -165,7 +166,7 @@ class JoinAttempt(msgspec.Struct, frozen=True):
 
 
 class OfferShare(msgspec.Struct, frozen=True):
-    """Let others have units of the share that is computed from now on (``node.stealing``)."""
+    """Allow other nodes to steal units of the share that starts now (``stealing.py``)."""
 
     order: BeginAttempt
     division: Division
@@ -173,17 +174,17 @@ class OfferShare(msgspec.Struct, frozen=True):
 
 
 class CloseShare(msgspec.Struct, frozen=True):
-    """End that: answered by ShareClosed."""
+    """End work stealing for the share; answered by ShareClosed."""
 
 
 class OwnReady(msgspec.Struct, frozen=True):
-    """Let a bucket of the own sums go up: it is final."""
+    """Release a finished bucket of this node's partial sum to the all-reduce."""
 
     bucket: int
 
 
 class AddOwnSums(msgspec.Struct, frozen=True):
-    """Add the own figures to the running attempt; ``runs`` are the samples in them."""
+    """Add this node's metrics to the running attempt; ``runs`` are the samples that they cover."""
 
     order: BeginAttempt
     runs: Runs
@@ -191,20 +192,20 @@ class AddOwnSums(msgspec.Struct, frozen=True):
 
 
 class OwnLost(msgspec.Struct, frozen=True):
-    """Break the attempt: this node's share does not come."""
+    """Fail the attempt, because this node cannot deliver its share."""
 
     order: BeginAttempt
 
 
 class StretchEnded(msgspec.Struct, frozen=True):
-    """This node's training alone has ended: that is all there is of the attempt."""
+    """Finish the attempt, because this node's solo segment has ended."""
 
     order: BeginAttempt
     report: TrainedAlone
 
 
 class FetchInto(msgspec.Struct, frozen=True):
-    """Fetch a result into a region, and nothing that was to be fetched before.
+    """Fetch a result into a region, and cancel any earlier fetch.
 
     Answered by ResultFetched or ResultNotFetched.
     """
@@ -214,7 +215,7 @@ class FetchInto(msgspec.Struct, frozen=True):
 
 
 class WriteCopy(msgspec.Struct, frozen=True):
-    """Write the state that was brought into a copy, and nothing that was to be written before.
+    """Write the received state into a copy, and cancel any earlier write.
 
     Answered by CopyWritten.
     """
@@ -224,17 +225,17 @@ class WriteCopy(msgspec.Struct, frozen=True):
 
 
 class Installed(msgspec.Struct, frozen=True):
-    """The state that was brought is the committed one now."""
+    """Report that the received state has become the committed state."""
 
     state: StateDigest
 
 
 class StartWorker(msgspec.Struct, frozen=True):
-    """Start another worker on the same memory; answered by Opened or WorkerGone."""
+    """Start a replacement worker on the same memory; answered by Opened or WorkerGone."""
 
 
 class EndWorker(msgspec.Struct, frozen=True):
-    """End a worker that hangs; answered by WorkerGone."""
+    """Kill a hung worker; answered by WorkerGone."""
 
     reason: str
 

@@ -1,15 +1,15 @@
-"""A job's work at one node, as a state machine that holds no bytes.
+"""The executor of one job on one node: a state machine that holds no data itself.
 
-Rules
------
+Rules:
 
-1. Whatever decides which region of the job's memory is written, read or kept is in this package:
-   ``copies`` has those of the state, ``sums`` and ``results`` the others, ``line`` what is asked of
-   the worker. The shell carries effects out in order, each before the next event.
-2. What a worker was asked for and owes is asked of the next one, as far as it matters. One whose
-   code has raised is not replaced, for another one would raise as well.
-3. The node hears of a worker that is lost, or stands still, at once, for others go on without it.
-   It hears that one is back when the committed state is whole.
+1. This package makes every decision about which region of the job's memory is written, read or
+   retained. ``copies.py`` manages the state copies, ``sums.py`` and ``results.py`` the other
+   regions, and ``line.py`` the requests to the worker. The shell executes the effects in order,
+   before the next event.
+2. Unanswered requests that still matter are reissued to a replacement worker. A worker whose job
+   code raised an exception is not replaced, because the replacement would raise it too.
+3. A lost or stalled worker is reported to the node immediately, so that the other members can
+   continue without it. Its recovery is reported once the committed state is complete.
 """
 
 from typing import Final
@@ -53,11 +53,11 @@ from greedw_p2p.work.results import ResultRing
 from greedw_p2p.work.sums import JobSums
 
 REVIVALS_MAX: Final = 3
-"""Workers that are started in place of lost ones, for each job."""
+"""Maximum number of worker restarts per job."""
 
 
 class JobWork:
-    """One job's work; ``me`` is this node."""
+    """The executor of one job; ``me`` is this node."""
 
     def __init__(self, job: JobId, me: NodeId, revivals_max: int = REVIVALS_MAX) -> None:
         self._job: Final = job
@@ -68,47 +68,47 @@ class JobWork:
         self._copies: Final = StateCopies(self._line)
         self._sums: Final = JobSums(me, self._line, self._copies)
 
-    # -- how it is ------------------------------------------------------------------------------
+    # -- queries --------------------------------------------------------------------------------
 
     @property
     def worker(self) -> WorkerState:
-        """How it is with the worker."""
+        """The worker's availability."""
         return self._line.state
 
     @property
     def progress(self) -> int:
-        """Grows with what workers report, and while they compute no longer than they may."""
+        """A counter that grows with the worker's reports and while it computes on time."""
         return self._line.watch.progress
 
     @property
     def copy(self) -> int:
-        """The number of the committed copy of the state."""
+        """The index of the committed copy of the state."""
         return self._copies.committed
 
     @property
     def state(self) -> StateDigest | None:
-        """The digest of that copy; None until the job's first state is here."""
+        """The digest of the committed copy; None until the job's initial state is loaded."""
         return self._copies.state
 
     @property
     def own(self) -> int:
-        """The number of the vector that holds this node's share."""
+        """The index of the vector that holds this node's partial sum."""
         return self._sums.own
 
     @property
     def due_region(self) -> int | None:
-        """The result that leads to the committed state, while that is still computed."""
+        """The region of the result that is still being applied to yield the committed state."""
         return self._copies.applied_region if self._copies.owes_state else None
 
     def region_of(self, digest: bytes) -> int | None:
-        """Return the region that holds a result whole, None if none does."""
+        """Return the region that holds a complete result, or None."""
         return self._sums.results.find(digest)
 
     def holds_state(self, region: int) -> bool:
-        """Tell whether the result in a region is a state that one node has trained alone."""
+        """Return whether the result in a region is the state after a solo segment."""
         return self._sums.results.holds_state(region)
 
-    # -- what happens ---------------------------------------------------------------------------
+    # -- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ev.Event) -> list[ev.Effect]:
         """Apply one event and return what the shell must do, in order."""
@@ -168,11 +168,11 @@ class JobWork:
         return out
 
     def _apply(self, order: ApplyResult) -> None:
-        """Have the state after an entry computed into the other copy."""
+        """Ask the worker to compute the state after an entry into the spare copy."""
         results = self._sums.results
         region = results.find(order.digest)
         if region is None:
-            self._fail("the bytes to be applied are not those of the accepted result")
+            self._fail("the accepted result is not in the job's memory, so it cannot be applied")
             return
         results.accept(order.digest)
         self._copies.apply(order, region, *self._sums.early_on(order.digest))
@@ -180,7 +180,7 @@ class JobWork:
     # -- the worker -----------------------------------------------------------------------------
 
     def _hear(self, report: Report) -> None:
-        """Take what the worker reports."""
+        """Handle a report from the worker."""
         line = self._line
         stage = report.stage if isinstance(report, StageReached) else None
         unasked = self._spec.held_out if self._spec and stage is Stage.SCORING else 0
@@ -202,14 +202,14 @@ class JobWork:
             case StateDigested():
                 self._copies.settled(line.answered())
             case StageReached() | WorkedEarly():
-                pass  # a sign of life
+                pass  # only a liveness signal
         if was_silent or (line.state is WorkerState.BEHIND and not self._copies.owes_state):
             self._come_back()
 
     def _tick(self, elapsed_us: int) -> None:
-        """Let time pass: others need not wait for a worker that stands still; one that hangs ends.
+        """Advance the watchdog: report a stalled worker to the node, and kill a hung one.
 
-        What it was asked for stays asked for.
+        The requests to a stalled worker remain outstanding.
         """
         line, watch = self._line, self._line.watch
         if not line.is_there:
@@ -217,19 +217,19 @@ class JobWork:
         hangs = watch.tick(elapsed_us)
         silent_s, allowed_s = watch.silent_us / 1e6, watch.allowance_us / 1e6
         if hangs:
-            told = f"it gave no answer for {silent_s:.0f} s; it may take {allowed_s:.0f} s"
+            told = f"it did not respond for {silent_s:.0f} s; the limit is {allowed_s:.0f} s"
             line.out.append(ev.EndWorker(told))
         elif watch.stands_still and line.state is not WorkerState.SILENT:
             line.state = WorkerState.SILENT
             told = (
-                f"worker of job {self._job} has given no answer for {silent_s:.0f} s; after "
-                f"{allowed_s:.0f} s it is ended and another one started"
+                f"the worker of job {self._job} has not responded for {silent_s:.0f} s; it will "
+                f"be restarted after {allowed_s:.0f} s"
             )
             line.out.append(WorkerLost(self._job, told))
             self._sums.lose_share()
 
     def _open(self, event: ev.Opened) -> None:
-        """Go on with a worker that has the job."""
+        """Start using a worker that has opened the job."""
         if self._spec is None:
             self._spec = event.spec
             self._sums.results = ResultRing(event.results)
@@ -241,7 +241,7 @@ class JobWork:
         self._come_back()
 
     def _come_back(self) -> None:
-        """Tell that the worker is there again, as soon as the committed state is whole."""
+        """Mark the worker as available, and report it once the committed state is complete."""
         owes = self._copies.owes_state
         self._line.state = WorkerState.BEHIND if owes else WorkerState.ABLE
         self._tell_loaded()
@@ -249,21 +249,21 @@ class JobWork:
     def _tell_loaded(self) -> None:
         state = self._copies.state
         if self._line.state is WorkerState.ABLE and state is not None:
-            assert self._spec is not None, "a worker has opened it"
+            assert self._spec is not None, "a worker has opened the job"
             self._line.out.append(JobLoaded(self._spec, state))
 
     def _lose_worker(self, reason: str, *, for_good: bool) -> None:
-        """Have another one started, unless that was done too often."""
+        """Handle a worker's exit: restart it, unless the restart limit is reached."""
         line, was_there = self._line, self._line.is_there
         if self._spec is None or line.state is WorkerState.FAILED:
-            return  # whoever opens the job hears of it, or nobody counts on it any more
+            return  # the opener of the job gets the error, or the job has already failed
         line.forget()
         self._copies.worker_gone()
         self._sums.worker_gone()
         if for_good:
             self._fail(reason)
         elif not self._revivals_left:
-            again = f"\nit was started again {self._revivals} times already"
+            again = f"\nthe worker has already been restarted {self._revivals} times"
             self._fail(reason + again if was_there else reason)
         else:
             line.state = WorkerState.AWAY
@@ -275,7 +275,7 @@ class JobWork:
             line.out.append(ev.StartWorker())
 
     def _fail(self, reason: str) -> None:
-        """Give the job up on this node; what is in its memory can still be read."""
+        """Fail the job on this node; its memory remains readable."""
         if self._line.state is not WorkerState.FAILED:
             self._line.state = WorkerState.FAILED
             self._line.out.append(WorkerFailed(self._job, reason))

@@ -1,12 +1,13 @@
-"""What this node trains alone, as far as its worker is with it.
+"""Track the solo segments that this node has requested from its worker.
 
 Rules:
 
-1. A stretch is trained in the worker's own memory, and its state written to a region for results in
-   the end. That region is nobody else's until the worker has answered, wanted or not.
-2. The worker trains on while the others fetch the state. The next stretch goes on from there if
-   that very state is committed by then, and nothing came between. It stops as soon as another
-   node's result is committed: nobody will want what it comes to.
+1. The worker trains a segment in its private memory, and finally writes the state to a result
+   region. That region stays reserved until the worker replies, even if the segment is canceled.
+2. The worker continues speculatively while the other members fetch the state. The next segment
+   continues that work if exactly that state has been committed and nothing else has changed it. The
+   worker is stopped as soon as another node's result is committed, because its work is then
+   useless.
 """
 
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from greedw_p2p.work.requests import CallOff, TrainAlone, TrainedAlone
 
 @dataclass(slots=True, eq=False)
 class Stretch:
-    """Rounds that the worker trains, to be answered; ``region`` gets their state."""
+    """A requested solo segment; the worker writes the resulting state to ``region``."""
 
     order: BeginAttempt
     region: int
@@ -29,25 +30,26 @@ class Stretch:
 
 
 class LoneTraining:
-    """Asks the worker for stretches, one at a time."""
+    """Requests solo segments from the worker, one at a time."""
 
     def __init__(self, line: WorkerLine) -> None:
         self._line: Final = line
         self._stretch: Stretch | None = None
-        """The one that is wanted and not answered."""
+        """The current segment, until the worker replies."""
 
         self._called_off: Stretch | None = None
-        """One that was wanted, and that the worker has not answered yet. The next one waits."""
+        """A canceled segment that the worker has not replied to yet. The next segment waits for it.
+        """
 
         self._tickets = 0
         self._ended: tuple[ContentDigest, int] | None = None
-        """The state of the newest stretch that has ended, and its ticket."""
+        """The state digest and the ticket of the newest finished segment."""
 
         self._base: tuple[int, int] = 0, 0
-        """The ticket of the stretch that has led to a committed state, and its version."""
+        """The ticket of the segment whose state was committed, and that state's version."""
 
     def begin(self, event: AttemptBegan, region: int, version: int) -> None:
-        """Have a stretch trained from this version of the committed state."""
+        """Request a segment that starts from this version of the committed state."""
         order = event.order
         self._tickets += 1
         ticket, base = self._base
@@ -63,7 +65,10 @@ class LoneTraining:
         self._line.ask(request, stretch, order.stop - order.start)
 
     def lets_go(self, region: int) -> bool:
-        """Want a stretch no more; tell whether its region is free, or will be with the answer."""
+        """Cancel the segment that uses a region, and return whether the region is free now.
+
+        If it is not, it becomes free with the worker's reply.
+        """
         stretch = self._stretch
         if stretch is None or stretch.region != region:
             return True
@@ -76,7 +81,7 @@ class LoneTraining:
         return False
 
     def ended(self, stretch: Stretch, report: TrainedAlone) -> bool:
-        """Take the answer for a stretch; tell whether it is still wanted."""
+        """Handle the worker's reply for a segment; return False if the segment was canceled."""
         if stretch is self._called_off:
             self._called_off = None
             return False
@@ -86,7 +91,7 @@ class LoneTraining:
         return True
 
     def committed(self, result: ContentDigest | None, version: int) -> None:
-        """Take note of the result that has led to this version of the committed state."""
+        """Record the result that produced this version of the committed state."""
         if self._ended is None:
             return
         if self._ended[0] == result:
@@ -96,7 +101,7 @@ class LoneTraining:
             self._line.hurry(CallOff())
 
     def worker_gone(self) -> int | None:
-        """Expect no answer any more; return the region that nobody wanted, if there is one."""
+        """Discard all pending segments; return the region of a canceled one, if any."""
         dropped, self._called_off = self._called_off, None
         self._stretch, self._ended, self._base = None, None, (0, 0)
         return None if dropped is None else dropped.region

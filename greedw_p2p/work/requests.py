@@ -1,7 +1,7 @@
 """Requests to a worker that has opened its job, and its reports.
 
-Requests are carried out one after the other, in order. Gradients, results and states never travel
-here: they are in memory that both sides have, and go by the numbers of their regions.
+The worker executes requests one at a time, in order. Gradients, results and states are never part
+of a message: they are in shared memory, and messages refer to their regions by index.
 """
 
 from enum import StrEnum
@@ -24,21 +24,22 @@ from greedw_p2p.reduction.parts import FaultText, Tally, UnitRun
 from greedw_p2p.view import Percent
 
 RANGES_MAX: Final = CONTRIBUTIONS_MAX
-"""Runs of samples in one request."""
+"""Maximum number of sample ranges in one request."""
 
 VectorField = Annotated[int, msgspec.Meta(ge=0, lt=2)]
-"""One of the two vectors that sums of gradients are written to."""
+"""The index of one of the two vectors that hold partial sums."""
 
 ResultField = Annotated[int, msgspec.Meta(ge=0, lt=ENTRIES_KEPT)]
-"""The number of a region that holds a result."""
+"""The index of a result region."""
 
 Ranges = Annotated[tuple[UnitRun, ...], msgspec.Meta(max_length=RANGES_MAX)]
 
 
 class Cut(Record, frozen=True):
-    """How a share is computed that may change meanwhile.
+    """The blocks in which a stealable share is computed.
 
-    ``block`` samples at a time, and at least ``last`` in the end; ``ticket`` tells it from others.
+    Each block has ``block`` samples, and the final one at least ``last``. ``ticket`` identifies the
+    share.
     """
 
     ticket: Counter
@@ -47,32 +48,31 @@ class Cut(Record, frozen=True):
 
 
 class Stage(StrEnum):
-    """How far a worker is with a job."""
+    """A worker's current stage in a job."""
 
     LOADING = "loading"
     COMPILING = "compiling"
     READY = "ready"
     COMPUTING = "computing"
-    """It is in the middle of a share, and says so until that is done."""
+    """The worker is computing a share, and reports this periodically until it is done."""
 
     SCORING = "scoring"
-    """It trains alone, and says nothing more until it has scored all held-out samples."""
+    """The worker is evaluating within a solo segment, and is silent until it has finished."""
 
 
 # -- requests ---------------------------------------------------------------------------------
 
 
 class DigestState(Record, frozen=True, tag="digest-state"):
-    """Asks for the digest of the current copy of the state; answered by StateDigested."""
+    """Hash the current copy of the state; answered by StateDigested."""
 
 
 class Compute(Record, frozen=True, tag="compute"):
-    """Asks for the gradient of a share; answered by BucketReady for each bucket and Computed.
+    """Compute the gradient of a share; answered by BucketReady for each bucket, then Computed.
 
-    With ``extends`` it is added to what ``own`` holds, and the figures are those of the addition.
-    The other vector is written as well.
-    Without ``cut`` each range is computed at once.
-    The host allows ``allowed_percent`` of its speed; the worker rests accordingly.
+    With ``extends`` the gradient is added to the vector ``own``, and the reply's metrics cover only
+    the addition. The other vector is overwritten too. Without ``cut`` each range is computed in one
+    piece. The worker enforces the CPU limit ``allowed_percent`` with duty-cycle sleeps.
     """
 
     index: EntryIndexField
@@ -86,7 +86,7 @@ class Compute(Record, frozen=True, tag="compute"):
 
 
 class Evaluate(Record, frozen=True, tag="evaluate"):
-    """Asks to score held-out samples; answered by Computed."""
+    """Score held-out samples; answered by Computed."""
 
     index: EntryIndexField
     ballot: Ballot
@@ -94,11 +94,11 @@ class Evaluate(Record, frozen=True, tag="evaluate"):
 
 
 class Apply(Record, frozen=True, tag="apply"):
-    """Asks for the state after ``entry_id`` in the other copy; answered by Applied.
+    """Compute the state after ``entry_id`` into the other copy; answered by Applied.
 
-    ``result`` is the number of the region that holds the entry's result. If it came in for a round
-    that was begun early, ``early`` is the ticket of that, else 0. The result of a stretch
-    ``is_state`` itself, and is copied.
+    ``result`` is the region that holds the entry's result. ``early`` is the ticket of the
+    speculative round that was started on this result, or 0. ``is_state`` means that the result is
+    the state after a solo segment, which is simply copied.
     """
 
     entry_id: EntryIdField
@@ -109,21 +109,21 @@ class Apply(Record, frozen=True, tag="apply"):
 
 
 class Flip(Record, frozen=True, tag="flip"):
-    """Makes the copy that holds the state after ``entry_id`` the current one. No answer."""
+    """Make the copy that holds the state after ``entry_id`` the current one. No reply."""
 
     entry_id: EntryIdField
 
 
 class Adopt(Record, frozen=True, tag="adopt"):
-    """Makes the other copy, which somebody else has filled, the current one. No answer."""
+    """Make the other copy, which the daemon has filled, the current one. No reply."""
 
 
 class BeginEarly(Record, frozen=True, tag="begin-early"):
-    """Begins the round after ``round_number`` while the result of that one comes in.
+    """Start the round after ``round_number`` speculatively, while that round's result arrives.
 
-    Of the result the buckets ``arrived`` are whole, and ``BucketArrived`` names the others. On the
-    state that it gives, the gradient of ``samples`` is written to ``own``. No answer. Whatever else
-    is asked than to go on with just that calls it off.
+    The result's buckets in ``arrived`` are complete, and ``BucketArrived`` announces the others.
+    The worker computes the gradient of ``samples`` on the resulting state, into the vector ``own``.
+    No reply. Any request that does not continue this round cancels it.
     """
 
     ticket: Annotated[int, msgspec.Meta(ge=1)]
@@ -134,7 +134,7 @@ class BeginEarly(Record, frozen=True, tag="begin-early"):
     own: VectorField
 
     def is_begun_of(self, share: Compute) -> bool:
-        """Tell whether a share of the round after this result begins with these samples."""
+        """Return whether a share belongs to the speculative round and starts with its samples."""
         return (
             not share.extends
             and share.own == self.own
@@ -145,26 +145,26 @@ class BeginEarly(Record, frozen=True, tag="begin-early"):
         )
 
     def rest_of(self, share: Compute) -> tuple[UnitRun, ...]:
-        """Return what is left of such a share."""
+        """Return the ranges of such a share that remain after the speculative samples."""
         first, done = share.ranges[0], self.samples.units
         rest = UnitRun(first.start + done, first.units - done)
         return (rest, *share.ranges[1:]) if rest.units else share.ranges[1:]
 
 
 class BucketArrived(Record, frozen=True, tag="bucket-arrived"):
-    """A bucket of the result that ``BeginEarly`` has named is whole. No answer."""
+    """Announce a complete bucket of the result that ``BeginEarly`` refers to. No reply."""
 
     ticket: Counter
     bucket: Counter
 
 
 class TrainAlone(Record, frozen=True, tag="train-alone"):
-    """Asks to train whole rounds from ``round_number`` on; answered by TrainedAlone.
+    """Train a solo segment that starts at ``round_number``; answered by TrainedAlone.
 
-    That is to take ``least_us``, unless the job is done before or anything else is asked. The state
-    is written to the region ``result``. The worker then trains on, and the next request goes on
-    from there if it ``follows`` the ``ticket`` of this one; with 0 it begins with the current copy
-    of the state.
+    The segment lasts at least ``least_us``, unless the job ends or another request arrives first.
+    The worker writes the state to the region ``result`` and then continues speculatively. The next
+    segment continues that work if its ``follows`` is this ``ticket``; with 0 it starts from the
+    current copy of the state.
     """
 
     ticket: Annotated[int, msgspec.Meta(ge=1)]
@@ -176,13 +176,14 @@ class TrainAlone(Record, frozen=True, tag="train-alone"):
 
 
 class HandOver(Record, frozen=True, tag="hand-over"):
-    """Asks to answer a TrainAlone as soon as there is a round, if it is not yet. No answer."""
+    """End a pending TrainAlone as soon as it has completed a round. No reply."""
 
 
 class CallOff(Record, frozen=True, tag="call-off"):
-    """Nobody wants any more what the worker is computing. No answer.
+    """Cancel the worker's current computation. No reply.
 
-    What it trains alone ends at once, as with any other request, and a long share after a step.
+    A solo segment ends immediately, as on any other request. A long share ends after the current
+    step.
     """
 
 
@@ -204,7 +205,7 @@ Request = (
 
 
 class StageReached(Record, frozen=True, tag="stage-reached"):
-    """The job came a stage further; one that rests or computes for long says so again and again."""
+    """The worker reached a stage. It repeats this during long sleeps and computations."""
 
     stage: Stage
 
@@ -216,7 +217,7 @@ class StateDigested(Record, frozen=True, tag="state-digested"):
 
 
 class BucketReady(Record, frozen=True, tag="bucket-ready"):
-    """A bucket of ``own`` is final."""
+    """A bucket of this node's partial sum is final."""
 
     index: EntryIndexField
     ballot: Ballot
@@ -224,10 +225,10 @@ class BucketReady(Record, frozen=True, tag="bucket-ready"):
 
 
 class Computed(Record, frozen=True, tag="computed"):
-    """A request is done: the fields of its ``Tally``, and how long it took.
+    """A computation has finished: the fields of its ``Tally``, and its duration.
 
-    ``apply_us`` is the time to apply the newest result, or 0 if none came since the last share.
-    ``compute_us`` includes ``waited_us`` of waiting for a core; ``apply_us`` includes no such time.
+    ``apply_us`` is the time to apply the newest result, or 0 if none arrived since the last share.
+    ``compute_us`` includes the run-queue wait ``waited_us``; ``apply_us`` includes no such wait.
     """
 
     index: EntryIndexField
@@ -244,7 +245,7 @@ class Computed(Record, frozen=True, tag="computed"):
 
     @property
     def tally(self) -> Tally:
-        """The figures without the times."""
+        """The metrics without the timings."""
         sums = self.samples, self.loss_sum, self.correct
         return Tally(*sums, self.weight, self.skipped, self.fault)
 
@@ -257,12 +258,12 @@ class Applied(Record, frozen=True, tag="applied"):
 
 
 class TrainedAlone(Record, frozen=True, tag="trained-alone"):
-    """What was trained alone: so many rounds, and what became of all their samples together.
+    """A solo segment has finished: its number of rounds, and the tally of all their samples.
 
-    ``result`` names the state in the region. Without any round there is none: the training was
-    called off, or the first round's loss or gradient is not finite, which the tally shows. Of
-    ``compute_us`` the worker waited ``waited_us`` for a core. Held-out samples were scored whenever
-    that was due, which is not in these times. ``last_loss`` is the last of ``losses``, unrounded.
+    ``result`` is the digest of the state in the region. With zero rounds there is no state: the
+    segment was canceled, or the first round's loss or gradient was not finite, which the tally
+    shows. ``compute_us`` includes the run-queue wait ``waited_us``. Both exclude the scheduled
+    evaluations within the segment. ``last_loss`` is the last of ``losses``, unrounded.
     """
 
     rounds: Counter
@@ -277,9 +278,10 @@ class TrainedAlone(Record, frozen=True, tag="trained-alone"):
 
 
 class WorkedEarly(Record, frozen=True, tag="worked-early"):
-    """What was done for a round before it was asked for, and whether that is of use now.
+    """The time spent on a speculative round, and whether its work was kept.
 
-    ``spells`` are (start, length) in microseconds by the host's clock; between them it waited.
+    ``spells`` are the busy intervals as (start, duration) in microseconds on the host's clock. The
+    worker waited between them.
     """
 
     spells: tuple[tuple[Counter, Counter], ...]

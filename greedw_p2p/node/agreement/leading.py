@@ -1,22 +1,23 @@
-"""Leading: the part of a node that starts ballots and carries them through.
+"""The proposer role: start ballots and drive them to a commit.
 
 Rules:
 
-1. The leader starts ballot 0 as soon as there is anything to decide; any other ballot, of whomever,
-   when its candidacy is due, and it waits for promises of a quorum.
-2. A ballot for which an accepted entry was found proposes that, unchanged. Any other carries out
-   one plan: the change that is wanted, else an attempt at the next round, else an entry that says
-   nothing but who leads.
-3. An attempt that has lost a participant or an edge is replaced at once by a higher ballot without
-   them; one that only says that it is broken, after a moment, in which the loss may show.
-4. The third attempt at an entry and later ones wait for the promises of all who could take part,
-   for a moment, and go on with those, each sending to the root itself.
-5. Where one node trains alone, it leads, and nobody else takes part. The others get what comes of
-   it as they get any result that was made without them. Its stretch ends early where a person
-   waits: to stop the job, to leave, or for the host's processor. Requests go to the leader, so
-   who takes the place of one that is gone has itself named first.
-6. Who is silent is not told of each entry: a machine that wakes up would find thousands of old ones
-   in its sockets. It hears in heartbeats how far the others are.
+1. The leader starts ballot 0 as soon as there is something to decide. Any member starts a higher
+   ballot when ``Candidacy`` calls for one, and then waits for promises from a quorum.
+2. A ballot that finds an accepted entry proposes it unchanged. Any other ballot executes one plan:
+   the pending change, else an attempt at the next round, else an entry that only names the leader.
+3. An attempt that has lost a participant or an edge is immediately replaced by a higher ballot
+   without it. If a participant only reports a failure, the leader backs off first, so that the
+   failure detector can find the cause.
+4. From the third attempt at an entry on, the leader waits up to ``GATHER_TICKS`` for promises from
+   all possible participants. It continues with those that promised, in a star topology.
+5. In single-node mode the solo trainer is the leader and the only participant. The other members
+   fetch its state like any result that was computed without them. A segment ends early if a user is
+   waiting: for the job to stop, for a member to leave, or for a new CPU throttle. Requests go to
+   the leader, so a node that takes over from a failed leader commits an entry that names itself
+   before it starts a segment.
+6. Silent peers are not sent every entry: a resumed machine would find thousands of stale messages
+   in its sockets. They learn the commit index from heartbeats.
 """
 
 import msgspec
@@ -58,11 +59,11 @@ from greedw_p2p.wire.messages import (
 RESEND_TICKS = 2
 
 GATHER_TICKS = 2
-"""How long a third attempt waits for those who have not promised yet."""
+"""Time that the third and later attempts wait for missing promises."""
 
 
 class Leading:
-    """The proposer's half of a node."""
+    """The proposer role of a node."""
 
     def __init__(
         self,
@@ -80,7 +81,7 @@ class Leading:
         self._mustering = Mustering(context)
         self._first_voters = FirstVoters(context, self._mustering)
         self._stretch_percent: int | None = None
-        """What the host gave when the newest stretch began; None once that is to end."""
+        """The CPU limit at the start of the newest segment; None once it has been asked to end."""
 
         self._reach = Reach(context)
         self._proposals = Proposals(
@@ -89,7 +90,7 @@ class Leading:
 
     @property
     def leads(self) -> bool:
-        """Tell whether this node owns ballot 0 of the next entry."""
+        """Whether this node owns ballot 0 of the next entry."""
         ledger = self._context.ledger
         return (
             ledger is not None
@@ -98,7 +99,7 @@ class Leading:
         )
 
     def advance(self) -> None:
-        """Do what can be done now; called after every event."""
+        """Take the next step of the current ballot, or start one. Called after every event."""
         entry = self._voting.open
         if entry is None or not self._context.is_member or self._context.is_outvoted:
             return
@@ -125,12 +126,13 @@ class Leading:
             self._start_higher(entry, in_vain=proposer.ballot is not None)
 
     def tick(self) -> None:
-        """Let the timers of candidates go on; repeat to the silent what they may have missed."""
+        """Advance the takeover timers, and retransmit to members that have not replied."""
         self._reach.tick()
         entry = self._voting.open
         waits = self._candidacy.is_idle and (entry is None or not self._is_wanted())
         self._candidacy.tick(waits=waits, pace_us=self._admissions.pace_us())
-        # Who fetches what was chosen cannot tell: those who are no longer capable may be done.
+        # A node that is still fetching a chosen result cannot judge this: members that are no
+        # longer capable may have finished the job.
         is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))
         self._context.no_round = "" if is_behind else self._mustering.fault()
         if entry is None or self._context.now_us < entry.campaign.resend_us:
@@ -159,23 +161,23 @@ class Leading:
                 pass
 
     def committed(self, entry: Entry) -> None:
-        """Note that an entry is decided."""
+        """Record that an entry was committed."""
         self._candidacy.committed(entry)
         self._mustering.committed(entry)
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
-        """Note what a peer says of itself."""
+        """Record a peer's heartbeat."""
         self._candidacy.on_heartbeat(sender, heartbeat)
         self._mustering.on_heartbeat(sender, heartbeat)
 
     def resend_to(self, member: MemberId) -> None:
-        """Repeat the present step to everybody at the next tick: a connection is new."""
+        """Schedule a retransmission for the next tick, because a member has reconnected."""
         entry = self._voting.open
         if entry is not None and member in self._ledger().config:
             entry.campaign.resend_us = 0
 
     def on_promise(self, sender: MemberId, message: Promise) -> None:
-        """Count a promise; go on when they are a quorum."""
+        """Count a promise, and continue the ballot once a quorum has promised."""
         entry = self._voting.open
         if entry is None:
             return
@@ -191,7 +193,7 @@ class Leading:
             self._run_plan(entry)
 
     def on_nack(self, message: Nack) -> None:
-        """Leave a ballot that somebody has promised to stay out of."""
+        """Abandon the ballot if an acceptor has promised a higher one."""
         entry = self._voting.open
         if entry is None or message.ballot != entry.proposer.ballot:
             return
@@ -200,7 +202,7 @@ class Leading:
             self._back_off(entry)
 
     def on_broken(self, sender: MemberId, message: Broken) -> None:
-        """Note that a participant cannot end the attempt."""
+        """Record that a participant cannot complete the attempt."""
         entry = self._voting.open
         if entry is None or message.ballot != entry.proposer.ballot:
             return
@@ -219,7 +221,7 @@ class Leading:
             self._back_off(entry)
 
     def on_result(self, event: AttemptFinished) -> None:
-        """Keep the result of an attempt that this node, its root, has finished, to propose it."""
+        """Store the result of an attempt with this node as its root, until it is proposed."""
         entry = self._voting.open
         if entry is None or event.index != entry.index or event.ballot != entry.proposer.ballot:
             return
@@ -228,7 +230,7 @@ class Leading:
         entry.campaign.result = event
 
     def on_ack(self, sender: MemberId, message: Ack) -> None:
-        """Count an acknowledgement; commit when they are a quorum."""
+        """Count an acknowledgment, and commit once a quorum has acknowledged."""
         entry = self._voting.open
         if entry is None or entry.proposer.value is None:
             return
@@ -242,10 +244,10 @@ class Leading:
         others = tuple(dict.fromkeys(m for m in newcomers if m not in voters))
         self._tell_heard((*voters, *others), Commit(value))
 
-    # -- what a ballot does ---------------------------------------------------------------------
+    # -- running a ballot -----------------------------------------------------------------------
 
     def _is_wanted(self) -> bool:
-        """Tell whether this node, as the leader, would have the log go on now."""
+        """Return whether this node, as the leader, has an entry to propose now."""
         proposals = self._proposals
         if proposals.wanted_change() is not None or proposals.news_is_due():
             return True
@@ -257,13 +259,13 @@ class Leading:
         return running and not self._mustering.muster(entry).fault
 
     def _run_plan(self, entry: OpenEntry) -> None:
-        """Carry out this ballot's one plan."""
+        """Execute the ballot's plan: a config entry, a solo segment, a round or an evaluation."""
         change = self._proposals.wanted_change()
         if change is not None:
             self._propose(entry, self._proposals.config_entry(entry, change))
             return
         job = self._ledger().running_job
-        muster = Muster(fault="no job runs") if job is None else self._mustering.muster(entry)
+        muster = Muster(fault="no job is running") if job is None else self._mustering.muster(entry)
         if job is None or muster.fault or not self._admissions.may_start_round():
             self._propose(entry, self._proposals.config_entry(entry, Change()))
             return
@@ -286,7 +288,7 @@ class Leading:
         self._start_attempt(entry, job, muster, star=star, kind=kind)
 
     def _trains_alone(self, job: JobState) -> bool:
-        """Tell whether this node trains by itself now."""
+        """Return whether this node should train a solo segment next."""
         view, me = self._ledger().view, self._context.me.node
         return not job.evaluation_due and trains_solo(view, me) and not is_untried(job, view)
 
@@ -295,7 +297,7 @@ class Leading:
         return leader is None or not self._context.peers.is_reachable(leader)
 
     def _end_stretch_if_awaited(self) -> None:
-        """Have the worker hand over now if somebody waits: a stretch may last minutes."""
+        """End the solo segment early if a request is waiting; a segment may last minutes."""
         context, job = self._context, self._ledger().running_job
         if job is None or self._stretch_percent is None:
             return
@@ -309,7 +311,7 @@ class Leading:
         self, entry: OpenEntry, job: JobState, muster: Muster, *, star: bool, kind: EntryKind
     ) -> None:
         ballot = entry.proposer.ballot
-        assert ballot is not None, "an attempt is made in a ballot"
+        assert ballot is not None, "an attempt requires a ballot"
         plain = Start(
             index=entry.index,
             previous=entry.previous,
@@ -332,7 +334,7 @@ class Leading:
         self._context.out.send_all(start.participants, start)
 
     def _propose_result(self, entry: OpenEntry, event: AttemptFinished) -> None:
-        """Propose what the attempt has come to, once the state before it is known here."""
+        """Propose the attempt's result. This node must know the digest of the previous state."""
         job = self._ledger().running_job
         assert job is not None, "an attempt belongs to a running job"
         entry.campaign.result = None
@@ -345,17 +347,17 @@ class Leading:
 
     def _propose(self, entry: OpenEntry, value: Entry) -> None:
         ballot = entry.proposer.ballot
-        assert ballot is not None, "a value is proposed in a ballot"
+        assert ballot is not None, "a proposal requires a ballot"
         entry.proposer.propose(value)
         self._resend_later(entry.campaign)
         accept = Accept(ballot, value, entry.proposer.holder)
-        # Where a silent one's vote is needed, it is asked again at the ticks.
+        # If a silent member's vote is needed, ``tick`` retransmits the request.
         self._tell_heard(self._first_voters.of(entry), accept)
 
-    # -- what becomes of a ballot that gets nowhere -----------------------------------------------
+    # -- replacing a failed ballot --------------------------------------------------------------
 
     def _replace(self, entry: OpenEntry, *, in_vain: bool) -> None:
-        """Start a higher ballot for what can be done now; pause where that is nothing."""
+        """Start a higher ballot if a round or a change is possible; otherwise keep waiting."""
         if not self._context.hears_quorum:
             return
         if self._can_run(entry) or self._proposals.wanted_change() is not None:
@@ -386,11 +388,11 @@ class Leading:
         campaign.resend_us = self._context.now_us + RESEND_TICKS * TICK_US
 
     def _tell_heard(self, members: tuple[MemberId, ...], message: Accept | Commit) -> None:
-        """Send what is about one entry to all but those that are silent."""
+        """Send an ``Accept`` or a ``Commit`` to the members, except for silent peers."""
         unheard = {peer.member.id for peer in self._context.peers.all() if peer.silent}
         heard = tuple(m for m in members if m not in unheard) if unheard else members
         self._context.out.send_all(heard, message)
 
     def _ledger(self) -> Ledger:
-        assert self._context.ledger is not None, "a leader knows the log"
+        assert self._context.ledger is not None, "a leader has a ledger"
         return self._context.ledger

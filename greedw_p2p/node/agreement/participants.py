@@ -1,19 +1,20 @@
-"""Participants: who computes in the next attempt, and over which edges sums may travel.
+"""Participant selection: the members of the next attempt, and the edges it may use.
 
 Rules:
 
-1. A participant is a member in its exact life that is heard both ways and is capable: it says that
-   it has the running job's state, or is about to have it, and a worker. One that the job leaves
-   out is not.
-2. The capable members must be a quorum of the config, for only who has the state before a round and
-   its result may acknowledge it. Otherwise no attempt is started, and the reason names who lacks
-   what.
-3. No tree edge may join two of them of which one does not hear the other, nor two whose edge failed
-   in this entry. Who can be reached only over such edges does not take part.
-4. Where an attempt at this entry has been seen, only its participants take part in the next one, if
-   they suffice: they keep their samples and their sums. Otherwise all samples are shared out anew.
-5. Who rests by the view (``plan.mode``) does not take part while the others suffice, and lead.
-   Nobody else is left out for being slow.
+1. A participant is a member, in its exact incarnation, that is reachable in both directions and
+   capable. A capable member reports that it has a worker, and that it has or is about to have the
+   running job's state. A member that the job excludes is not capable.
+2. The capable members must be a quorum of the config, because only a node with the previous state
+   and the result may acknowledge a round. Otherwise no attempt starts, and the reason lists what
+   each of the other members lacks.
+3. A tree edge must not join two participants that are unreachable in either direction, or whose
+   edge failed during this entry. A member that can be connected only over such edges does not take
+   part.
+4. A retry is restricted to the participants of the previous attempt if they are a quorum, so that
+   they keep their samples and partial sums. Otherwise all samples are reassigned.
+5. Standby members (``plan.mode``) do not take part as long as the active set is a quorum and
+   includes the leader. No other member is dropped for being slow.
 """
 
 from dataclasses import dataclass
@@ -32,22 +33,23 @@ from greedw_p2p.view import View
 from greedw_p2p.wire.messages import ATTEMPTS_KEPT, Heartbeat, NodePair, Participants
 
 LAG_MAX = 4
-"""Entries that a participant may have been behind in its newest heartbeat: some are on the way."""
+"""Maximum lag in entries that a participant's newest heartbeat may show; commits may be in transit.
+"""
 
 FIRST_WORD_US = 8 * TICK_US
-"""After a job has begun, each member has said by then whether it can compute. One that has not come
-that far cannot: its worker may hang over the job before."""
+"""Time after a job's start within which each member must report whether it can compute. A member
+that has not committed the start by then is incapable: its worker may hang in the previous job."""
 
 STAR_FROM_ATTEMPT = 2
-"""Attempts at one entry after which everybody sends to the root itself."""
+"""Number of attempts at one entry after which all participants send directly to the root."""
 
 _Barred: TypeAlias = dict[NodeId, set[NodeId]]
-"""For a node those with which it can share no edge of a tree; both ways round."""
+"""For each node, the nodes with which it cannot share a tree edge. The relation is symmetric."""
 
 
 @dataclass(frozen=True, slots=True)
 class Muster:
-    """Who can take part in the next attempt; ``fault`` says why there can be none."""
+    """The participants of the next attempt; ``fault`` is the reason if no attempt is possible."""
 
     participants: Participants = ()
     before: tuple[Participants, ...] = ()
@@ -56,7 +58,7 @@ class Muster:
 
 
 class Mustering:
-    """Judges from heartbeats who is fit for an attempt."""
+    """Selects the participants of an attempt, based on heartbeats."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -67,13 +69,13 @@ class Mustering:
         self._silence_ends_us = 0
 
     def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
-        """Note how far behind a member is at the moment in which it says so."""
+        """Record a member's lag at the time when its heartbeat arrives."""
         ledger = self._context.ledger
         if ledger is not None:
             self._lag[sender] = ledger.index - heartbeat.committed
 
     def committed(self, entry: Entry) -> None:
-        """Note the entry with which a job begins: no heartbeat before it can know of it."""
+        """Record an entry's contributors, and the start of a job: earlier heartbeats predate it."""
         ledger = self._ledger()
         self._took_part = frozenset(part.member for part in entry.contributions)
         running = None if ledger.running_job is None else ledger.running_job.spec.id
@@ -84,7 +86,7 @@ class Mustering:
             self._lag = {m: lag for m, lag in self._lag.items() if m in ledger.config}
 
     def is_capable(self, member: MemberId) -> bool:
-        """Tell whether a member can compute in the next round, as far as it has said."""
+        """Return whether a member can compute in the next round, according to its heartbeats."""
         context = self._context
         if member == context.id:
             return context.is_capable
@@ -95,12 +97,12 @@ class Mustering:
             return False
         is_before = self._job_began is not None and peer.heartbeat.committed < self._job_began
         if is_before and context.now_us < self._silence_ends_us:
-            return True  # it was ready when the job began, and has not spoken since
+            return True  # it was ready at the job's start and has not reported since
         on_time = member in self._took_part or self._lag.get(member, 0) <= LAG_MAX
         return peer.heartbeat.capable and on_time
 
     def has_state(self, member: MemberId) -> bool:
-        """Tell whether a member can give the running job's state, be there a worker or not."""
+        """Return whether a member can serve the running job's state, with or without a worker."""
         context = self._context
         if member == context.id:
             return bool(context.state) or context.is_capable
@@ -110,9 +112,9 @@ class Mustering:
         return holds or self.is_capable(member)
 
     def fault(self) -> str:
-        """Say why nobody can start a round of the running job; empty if somebody can.
+        """Return the reason why no node can start a round of the running job, or an empty string.
 
-        Who hears the leader and no quorum itself cannot tell: the others may be there.
+        A node that reaches the leader but no quorum cannot judge this: the other members may be up.
         """
         config, context = self._ledger().config, self._context
         if self._ledger().running_job is None:
@@ -123,9 +125,9 @@ class Mustering:
         return "" if config.is_quorum(capable) else self._why_not(capable)
 
     def muster(self, entry: OpenEntry, *, among: frozenset[MemberId] | None = None) -> Muster:
-        """Return who can take part in the next attempt at this entry, led by this node.
+        """Select the participants of the next attempt at this entry, with this node as the leader.
 
-        ``among`` leaves out all others, fit as they may be.
+        If ``among`` is given, only those members are considered.
         """
         context, config = self._context, self._ledger().config
         capable = tuple(member for member in config.ids if self.is_capable(member))
@@ -136,7 +138,7 @@ class Mustering:
         if not config.is_quorum(capable):
             return Muster(fault=self._why_not(capable))
         if context.id not in fit:
-            return Muster(fault=f"{context.my_name} cannot take part itself")
+            return Muster(fault=f"the leader {context.my_name} cannot take part in the round")
         fit = self._awake(fit)
         newest = entry.newest_start
         kept = tuple(m for m in fit if newest is not None and m in newest.participants)
@@ -148,9 +150,9 @@ class Mustering:
         return Muster(joined, _before(entry, joined), self._to_avoid(barred, joined))
 
     def is_torn(self, entry: OpenEntry) -> bool:
-        """Tell whether the present attempt has lost somebody, or an edge of its tree.
+        """Return whether the current attempt has lost a participant or a tree edge.
 
-        What it has come to can still be proposed without them, but not by who lost the state.
+        A finished result can still be proposed after such a loss, unless this node lost the state.
         """
         start, attempt = entry.campaign.start, entry.attempt
         if start is None:
@@ -167,11 +169,11 @@ class Mustering:
         return self._lacks_an_edge(entry, attempt.plan)
 
     def _lacks_an_edge(self, entry: OpenEntry, plan: Plan) -> bool:
-        """Tell whether two that share an edge of a plan do not hear each other."""
+        """Return whether an edge of the plan has failed or joins an unreachable pair."""
         broken, deaf = entry.campaign.broken_edges, self._context.peers.deaf
         if not broken and not deaf:
             return False
-        # Only the edges are looked at: where many cannot connect there are thousands of such pairs.
+        # Iterate over the edges, not the pairs: there may be thousands of unreachable pairs.
         deaf_to = {member.node: nodes for member, nodes in deaf.items()}
         return any(
             other in deaf_to.get(one, ()) or _pair(one, other) in broken
@@ -179,10 +181,10 @@ class Mustering:
         )
 
     def _left_out(self, entry: OpenEntry) -> frozenset[MemberId]:
-        """Return those that could not compute their part, where the others suffice.
+        """Return the members that failed to compute their share, if the others are a quorum.
 
-        Where they do not, all are asked again after a pause: a worker may be back, or a machine
-        that stood still.
+        Otherwise all members are tried again after a backoff, because a worker or a stalled machine
+        may have recovered.
         """
         unfit, config = entry.campaign.unfit, self._ledger().config
         if not unfit:
@@ -191,7 +193,7 @@ class Mustering:
         return frozenset(unfit) if config.is_quorum(others) else frozenset()
 
     def _awake(self, members: Participants) -> Participants:
-        """Return those that do not rest; all, where these are needed."""
+        """Return the members without those on standby, unless the standby members are needed."""
         ledger = self._ledger()
         resting, job = ledger.view.resting, ledger.running_job
         if not resting or job is None or is_untried(job, ledger.view):
@@ -201,7 +203,7 @@ class Mustering:
         return awake if suffice else members
 
     def _barred(self, entry: OpenEntry, members: Participants) -> _Barred:
-        """Return with whom each one shares no edge: one of the two does not hear the other."""
+        """Return the pairs that cannot share an edge because it failed or they are unreachable."""
         barred: _Barred = {}
         deaf, nodes = self._context.peers.deaf, {member.node for member in members}
         pairs = [(pair.one, pair.other) for pair in sorted(entry.campaign.broken_edges)]
@@ -213,7 +215,7 @@ class Mustering:
         return barred
 
     def _joined(self, members: Participants, barred: _Barred) -> Participants:
-        """Return those that this node reaches, itself included, over the edges that are left."""
+        """Return the members that usable edges connect to this node, including this node."""
         if self._context.id not in members or not barred:
             return members if self._context.id in members else ()
         outside = {member.node for member in members if member != self._context.id}
@@ -225,10 +227,10 @@ class Mustering:
         return tuple(member for member in members if member.node not in outside)
 
     def _to_avoid(self, barred: _Barred, joined: Participants) -> tuple[NodePair, ...]:
-        """Return the pairs that the plan must be told to avoid.
+        """Return the pairs that the plan must avoid explicitly.
 
-        Not those that the view knows to be shut, where all can be joined without them: of sixty
-        machines behind routers there are two thousand.
+        Pairs that the view marks as unreachable are omitted if all participants can be connected
+        without them: 60 machines behind NAT have about 2,000 such pairs.
         """
         if not barred:
             return ()
@@ -243,7 +245,7 @@ class Mustering:
         )
 
     def _why_not(self, capable: Participants) -> str:
-        """Say who is missing for a round, and what each of them lacks."""
+        """Describe the members that are missing for a round, and what each of them lacks."""
         context, config = self._context, self._ledger().config
         lacking = [
             f"{context.name_of(member.node)} {self._lack_of(member)}"
@@ -251,7 +253,7 @@ class Mustering:
             if member not in capable
         ]
         return (
-            f"{len(capable)} of {len(config.ids)} members can compute, which is no quorum: "
+            f"only {len(capable)} of {len(config.ids)} members can compute, which is not a quorum: "
             + "; ".join(lacking)
         )
 
@@ -264,18 +266,19 @@ class Mustering:
         peer = context.peers.get(member)
         said = None if peer is None else peer.heartbeat
         capable = context.is_capable if member == context.id else said is not None and said.capable
-        return "is behind" if capable else "does not have the job's state, or no worker for it"
+        return "is behind" if capable else "lacks the job's state or a worker"
 
     def _ledger(self) -> Ledger:
-        assert self._context.ledger is not None, "attempts are made by members"
+        assert self._context.ledger is not None, "a member has a ledger"
         return self._context.ledger
 
 
 def is_untried(job: JobState, view: View) -> bool:
-    """Tell whether a user's program is still to show on each machine that it works there.
+    """Return whether a user's program has yet to show that it runs on every machine.
 
-    So its faults are seen at once, and if those that train die, the others can go on. Who has told
-    its speed has shown that: a round of all may take minutes on links where one trains alone.
+    Until then all members take part, so that errors surface immediately and any member can replace
+    a failed trainer. A reported speed counts as proof, because a data-parallel round may take
+    minutes on links that call for single-node mode.
     """
     if job.spec.program is None or job.loss is not None:
         return False
@@ -283,7 +286,7 @@ def is_untried(job: JobState, view: View) -> bool:
 
 
 def _before(entry: OpenEntry, participants: Participants) -> tuple[Participants, ...]:
-    """Return the participants of the attempts whose shares are kept, the first attempt first."""
+    """Return the participants of the earlier attempts whose shares are kept, oldest first."""
     newest = entry.newest_start
     if newest is None or not set(participants) <= set(newest.participants):
         return ()

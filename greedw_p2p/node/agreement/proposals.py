@@ -1,20 +1,20 @@
-"""Proposals: what the next entry should say, and who should lead the one after it.
+"""Build the next entry, and choose the leader of the entry after it.
 
 Rules:
 
-1. What changes the config or the job goes first; then the next round of the running job; then new
-   measurements. With none of these the log stands still.
-2. Removed are members that leave, once those who stay know that they are members and can go on
-   without them, and members that are gone for long or evicted; admitted are newcomers that are
-   ready.
-3. A job fails only when the members whose worker has not failed are no quorum any more.
-4. The next leader is the root that the plan of the next view prefers, if it hears a quorum, can
-   compute, and misses no more of the others than anybody else; but this node, while it has a change
-   to propose after a round.
-5. A node that leads but cannot compute, or does not hear who wants to be admitted, hands the lead
-   over to one that can or does, in an entry.
-6. While one node trains alone, an entry of its own tells what has changed with the others: the
-   speed of a newcomer, or what a host allows. Where the chosen one cannot lead, the next best does.
+1. Changes to the config or the job have priority, then the next round of the running job, then new
+   measurements. If there are none of these, no entry is proposed.
+2. A leaving member is removed once the remaining members know that they are members and can
+   continue without it. Evicted and long-unreachable members are removed too. Joining nodes are
+   admitted when they are ready.
+3. A job fails only when the members without a failed worker are no longer a quorum.
+4. The next leader is the preferred root of the next view, if it reaches a quorum, can compute, and
+   reaches as many peers as any other member. After a round, this node remains the leader if it has
+   a change to propose.
+5. A leader that cannot compute, or cannot reach a joining node, proposes an entry that hands the
+   leadership to a member that can.
+6. In single-node mode, a separate entry publishes changes among the followers: a new member's
+   speed, or a CPU limit. If the solo trainer cannot lead, the next best member does.
 """
 
 from collections.abc import Sequence
@@ -49,11 +49,11 @@ from greedw_p2p.view import RoundReport, ViewDelta
 Cells: TypeAlias = tuple[LinkCell, ...]
 
 MEASUREMENTS_EVERY_US = 1_000_000
-"""Least time between two entries that carry nothing but measurements."""
+"""Minimum interval between two entries that contain only measurements."""
 
 
 class Change(Record, frozen=True):
-    """What a config entry would change; with nothing in it, the leader at most."""
+    """The content of a config entry. An empty change can still name a new leader."""
 
     removed: tuple[MemberId, ...] = ()
     joined: tuple[Member, ...] = ()
@@ -61,7 +61,7 @@ class Change(Record, frozen=True):
 
 
 class Proposals:
-    """Makes the entries that this node proposes."""
+    """Builds the entries that this node proposes."""
 
     def __init__(
         self,
@@ -80,16 +80,16 @@ class Proposals:
         self._reach = reach
         self._measured_us = 0
         self._compared: tuple[Cells, Cells, tuple[NodeId, ...]] = (), (), ()
-        """The table, the view's links and the members that the news below are of."""
+        """The link table, view links and members from which ``_news`` was computed."""
 
         self._news: Cells = ()
 
     def wanted_change(self) -> Change | None:
-        """Return what the next entry should change, None if nothing must."""
+        """Return the change that the next entry should make, or None if none is needed."""
         ledger = self._ledger()
         removed = self._removed()
         job = self._wanted_job()
-        # Who is admitted with the start of a job would not be ready for its first round.
+        # A node admitted together with a job's start would not be ready for the first round.
         starts = job is not None and ledger.running_job is None
         joined = () if starts else self._admissions.ready(removed)
         if removed or joined or job is not None:
@@ -97,7 +97,7 @@ class Proposals:
         return Change() if self._hands_over() or self._idle_reports() else None
 
     def news_is_due(self) -> bool:
-        """Tell whether measurements are to be published by an entry of their own."""
+        """Return whether new measurements should be published in a separate entry."""
         ledger = self._ledger()
         if ledger.running_job is not None:
             return False
@@ -106,7 +106,7 @@ class Proposals:
         return bool(self._link_news(ledger.config))
 
     def config_entry(self, entry: OpenEntry, change: Change) -> Entry:
-        """Return the entry that carries a change out, and publishes what was measured."""
+        """Return the entry that applies a change and publishes new measurements."""
         self._measured_us = self._context.now_us
         ledger = self._ledger()
         config = ledger.config.changed(removed=change.removed, joined=change.joined)
@@ -117,13 +117,13 @@ class Proposals:
         return self._entry(entry, EntryKind.CONFIG, config, job, delta)
 
     def passing_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
-        """Skip a round whose result is unusable: applying it would corrupt the state."""
+        """Return an entry that skips a round: applying its result would corrupt the state."""
         faults = self._faults(event, [report for report in event.reports if not report.is_finite])
         after = job.without_round(faults, self._desk.lost.faults())
         return self.config_entry(entry, Change(job=after))
 
     def failure_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
-        """End a job whose state gives no finite loss on the held-out samples."""
+        """Return an entry that fails a job whose held-out loss is not finite."""
         outcome = event.outcome
         cause = ". Try a smaller learning rate."
         if 0 < outcome.skipped < outcome.samples:
@@ -132,13 +132,13 @@ class Proposals:
         return self.config_entry(entry, Change(job=job.ended(JobPhase.FAILED, reason + cause)))
 
     def _faults(self, event: AttemptFinished, reports: Sequence[RoundReport]) -> tuple[Fault, ...]:
-        """Return the distinct errors of these reports, or else the error of the sum."""
+        """Return the distinct errors of the reports, or else the error of the reduced result."""
         named = sorted((self._context.name_of(report.node), report.fault) for report in reports)
         faults = grouped(Fault.parse(fault or NOT_FINITE, name) for name, fault in named)
         return faults or (Fault.parse(event.outcome.fault or NOT_FINITE),)
 
     def round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
-        """Return the entry that an attempt of which this node is the root has come to."""
+        """Return the entry for a finished attempt that has this node as its root."""
         attempt, outcome = entry.attempt, event.outcome
         assert attempt is not None, "a round is proposed by the root of its attempt"
         self._context.links.merge(event.links)
@@ -169,7 +169,7 @@ class Proposals:
             weights=event.weights,
         )
         fault = fault_of(value, config, job)
-        assert not fault, f"the root proposes what it must not: {fault}"
+        assert not fault, f"the root built an invalid entry: {fault}"
         return value
 
     def _entry(
@@ -205,11 +205,11 @@ class Proposals:
         job: JobState | None,
         delta: ViewDelta,
     ) -> NodeId:
-        """Name the preferred root if it can lead, else this node, else any that can.
+        """Choose the preferred root if it can lead, else this node, else any member that can.
 
-        Only who is a member before and after the entry: a newcomer may be gone before it is in.
-        After a round with a change to come this node goes on: another one may not know of it yet,
-        and would start a round instead.
+        The leader must be a member both before and after the entry, because a joining node may fail
+        before it is admitted. After a round, this node remains the leader if a change is pending:
+        another node may not know of the change yet, and would start a round instead.
         """
         me = self._context.me.node
         stays = kind is not EntryKind.CONFIG and self.wanted_change() is not None
@@ -226,12 +226,12 @@ class Proposals:
         return (ready or able or heard or [config.ids[0]])[0].node
 
     def _ready(self, able: list[MemberId], job: JobState | None) -> list[MemberId]:
-        """Return who of those that could lead can also compute, if the job needs it."""
+        """Return the leader candidates that can compute; all of them if no job is running."""
         runs = job is not None and job.phase is JobPhase.RUNNING
         return [m for m in able if not runs or self._mustering.is_capable(m)]
 
     def _hears_quorum(self, member: MemberId) -> bool:
-        """Tell whether a member is heard, hears a quorum, and is going to stay."""
+        """Return whether a member is reachable, reaches a quorum, and is not leaving."""
         context = self._context
         if member == context.id:
             return True
@@ -241,7 +241,7 @@ class Proposals:
         return peer.heartbeat.hears_quorum and not peer.heartbeat.leaving
 
     def _hands_over(self) -> bool:
-        """Tell whether another leader is needed than this node, and there is one."""
+        """Return whether this node should hand over the leadership, and a successor exists."""
         ledger, me = self._ledger(), self._context.id
         if self._reach.strands_newcomers:
             able = [m for m in ledger.config.ids if self._hears_quorum(m)]
@@ -253,7 +253,7 @@ class Proposals:
         return ledger.config.is_quorum(capable) and any(self._hears_quorum(m) for m in capable)
 
     def _idle_reports(self) -> tuple[RoundReport, ...]:
-        """Return what the view lacks of members that only follow, as their heartbeats tell it."""
+        """Return the followers' reported speeds and CPU limits that the view lacks."""
         ledger = self._ledger()
         job = ledger.running_job
         if job is None or ledger.view.alone is None:
@@ -275,7 +275,7 @@ class Proposals:
         return tuple(sorted(reports))
 
     def _wanted_job(self) -> JobState | None:
-        """Return the job as the next entry should have it, None if it should stay as it is."""
+        """Return the job state for the next entry, or None if it is unchanged."""
         ledger = self._ledger()
         job, failed = ledger.running_job, self._desk.lost.all()
         if job is None or ledger.config.is_quorum(m for m in ledger.config.ids if m not in failed):
@@ -283,15 +283,16 @@ class Proposals:
         return job.ended(JobPhase.FAILED, self._desk.lost.summary(job))
 
     def _removed(self) -> tuple[MemberId, ...]:
-        """Return who leaves and who is evicted; not all together, for a config is not empty."""
+        """Return the leaving and evicted members; never all, because a config cannot be empty."""
         leavers, evicted = self._leavers(), self._evictions.due()
         everybody = {*leavers, *evicted} >= set(self._ledger().config.ids)
         return evicted if everybody else tuple(dict.fromkeys((*leavers, *evicted)))
 
     def _leavers(self) -> tuple[MemberId, ...]:
-        """Return the members that asked to leave; never all, for a config is not empty.
+        """Return the leaving members that can be removed; never all members.
 
-        One that said so and then went, for nobody agreed in time, is removed as well.
+        This includes a member that announced its leave, timed out, and stopped without being
+        removed.
         """
         config = self._ledger().config
         leaving = [m for m in config.ids if m != self._context.id and self._is_leaving(m)]
@@ -302,10 +303,11 @@ class Proposals:
         return next(((member,) for member in leaving if self._can_spare((member,))), ())
 
     def _can_spare(self, leaving: tuple[MemberId, ...]) -> bool:
-        """Tell whether those who stay are here, and have the job's state or cannot get it.
+        """Return whether the remaining members are a reachable quorum and do not need the leavers.
 
-        Who leaves takes its copy of the state along. It waits for those who are about to have one,
-        not for those whose worker has failed for good.
+        A leaving member takes its replica with it. It waits for members that are about to have the
+        job's state, but not for those whose worker has failed permanently, and not if no member has
+        the state.
         """
         config = self._ledger().config
         if len(leaving) == len(config.members):
@@ -323,9 +325,10 @@ class Proposals:
         return can_go_on or not has_state or not stays.is_quorum(hopeful)
 
     def _knows_it_is_in(self, member: MemberId) -> bool:
-        """Tell whether a member is heard, and does not ask any more to be let in.
+        """Return whether a member is reachable and has stopped requesting admission.
 
-        One that was cut off when it was admitted may be gone before it ever learns it.
+        A node that was partitioned during its admission may fail before it learns that it is a
+        member.
         """
         context = self._context
         peer = context.peers.get(member)
@@ -334,7 +337,7 @@ class Proposals:
         return member == context.id or (knows and context.peers.is_reachable(member))
 
     def _is_leaving(self, member: MemberId) -> bool:
-        """Tell whether a member asked to leave, or went after asking, as told here or elsewhere."""
+        """Return whether a member is leaving or has left, according to heartbeats or gossip."""
         peers, roster = self._context.peers, self._context.roster
         peer = peers.get(member)
         if peer is not None and peer.heartbeat is not None and peer.heartbeat.leaving:
@@ -348,14 +351,14 @@ class Proposals:
         )
 
     def _link_news(self, config: Config) -> Cells:
-        """Return measurements between members that the view does not have yet, sorted.
+        """Return the measurements between members that the view lacks, sorted.
 
-        Of more than an entry may carry some at random, so that all get their turn.
+        If there are more than fit into an entry, return a random sample, so that none starves.
         """
         table, view = self._context.links, self._ledger().view
         compared = table.cells(), view.links, config.nodes
-        # Asked after every event, and of a large cluster there are thousands of cells. All three
-        # are replaced when they change.
+        # This runs after every event, and a large cluster has thousands of cells. All three tuples
+        # are replaced when they change, so comparing identities is enough.
         if any(now is not before for now, before in zip(compared, self._compared, strict=True)):
             self._compared, self._news = compared, table.newer_than(view.links, config.nodes)
         news = self._news
@@ -364,15 +367,15 @@ class Proposals:
         return tuple(sorted(self._context.rng.sample(news, ENTRY_LINKS_MAX)))
 
     def _ledger(self) -> Ledger:
-        assert self._context.ledger is not None, "a proposer knows the log"
+        assert self._context.ledger is not None, "a proposer has a ledger"
         return self._context.ledger
 
 
 def _without_fault(report: RoundReport) -> RoundReport:
-    """Return a report for an entry, whose job state has each distinct fault once."""
+    """Strip the error from a report; the entry's job state lists each distinct error once."""
     return msgspec.structs.replace(report, fault="") if report.fault else report
 
 
 def _without_pace(report: RoundReport) -> RoundReport:
-    """Return the report of units that are none of training: they must not move the shares."""
+    """Strip the work units from a report that is not of training, so it cannot move shares."""
     return msgspec.structs.replace(report, units=0, fixed_us=0)

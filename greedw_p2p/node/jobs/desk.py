@@ -1,15 +1,16 @@
-"""The job desk: requests of users on their way into the log.
+"""Job submission: turn users' start and stop requests into log entries.
 
-A request is made at any node, which repeats it to the leader each tick until the log shows its
-effect or the leader declines. Before a job enters the log, the leader asks every member to load
-its data and code: a member that cannot is named, and the job does not start. The leader repeats
-the question until then; a member that is not asked any more unloads the job.
+Any node accepts a request, and resends it to the leader every tick until the log shows its effect
+or the leader declines it. Before a job enters the log, the leader asks every member to load its
+data and code. If a member cannot, the job does not start and the error names that member. The
+leader repeats ``PrepareJob`` until the job starts, and a member that stops receiving it unloads the
+job.
 
-A member that is not heard is not waited for, as long as those that are ready are a quorum: it
-catches up with the job when it is back. So does one that still fetches the job's data after a
-while, or still loads a built-in model that one node may train solo. One whose worker has
-failed for good says so to the leader; the job goes on as long as the others are a quorum. A member
-that the job leaves out is not asked, and counts like one that has failed.
+The start does not wait for an unreachable member as long as the ready members are a quorum; that
+member catches up when it returns. After ``PATIENCE_US`` the same applies to a member that is still
+fetching the job's data, or still loading a built-in model that permits single-node mode. A member
+whose worker has failed permanently reports this to the leader, and the job continues while the
+others are a quorum. An excluded member is not asked to load the job, and counts as failed.
 """
 
 from dataclasses import dataclass, field
@@ -41,22 +42,23 @@ from greedw_p2p.wire.messages import (
 DeskMessage = Declined | PrepareJob | JobPrepared | DataLacking
 
 ANSWER_WITHIN_US = 15_000_000
-"""How long a request waits for a leader that can act, before it is given up; and how long a job
-stays loaded that no leader asks for."""
+"""Time that a request waits for a leader with a quorum. Also the time that a job stays loaded after
+the last ``PrepareJob``."""
 
 HEARD_TICKS = 8
-"""How long a request to stop counts at who does not lead: one that is not repeated has failed."""
+"""Time that a non-leader remembers a stop request. A request that is not resent has failed."""
 
 WARNINGS_MAX = MEMBERS_MAX
-"""Of one job: one of each member."""
+"""Maximum number of warnings per job: one for each member."""
 
 DECLINED_KEPT = 16
-"""Newest jobs that this node has declined as the leader, and that were given up here."""
+"""Number of jobs to remember as declined by this node as the leader, and as timed out on this node.
+"""
 
 
 @dataclass(slots=True)
 class _Request:
-    """A request made here."""
+    """A pending request that was submitted on this node."""
 
     propose: Propose
     deadline_us: int
@@ -64,7 +66,7 @@ class _Request:
 
 @dataclass(slots=True)
 class _Starting:
-    """A job that the leader gathers readiness for."""
+    """A job for which the leader is collecting the members' readiness."""
 
     spec: JobSpec
     state: StateDigest
@@ -73,7 +75,7 @@ class _Starting:
     began_us: int
     prepared: set[MemberId] = field(default_factory=set[MemberId])
     round_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
-    """How long a round takes each of them by itself, of those that know."""
+    """The single-node round time of each prepared member that has measured it."""
 
     asked: set[MemberId] = field(default_factory=set[MemberId])
     refusals: Refusals = field(default_factory=Refusals)
@@ -81,7 +83,7 @@ class _Starting:
 
 @dataclass(slots=True)
 class _Loading:
-    """A job that this member loads, or has loaded, for a leader that asked at ``asked_us``."""
+    """A job that this member is loading or has loaded; the leader last asked at ``asked_us``."""
 
     spec: JobSpec
     leader: MemberId
@@ -94,7 +96,7 @@ class _Loading:
 
 
 class JobDesk:
-    """Takes requests, repeats them, prepares jobs, and says what the leader should propose."""
+    """Accepts and resends job requests, prepares jobs, and gives the leader the job to propose."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -104,17 +106,17 @@ class JobDesk:
         self._starting: _Starting | None = None
         self._stop_wanted: dict[JobId, str] = {}
         self._stop_heard: tuple[Propose, int] | None = None
-        """A request to stop that came while this node did not lead, and until when it counts."""
+        """A stop request received while this node was not the leader, and its expiry time."""
 
         self._loading: dict[JobId, _Loading] = {}
         self._declined: dict[JobId, tuple[RequestFault, str]] = {}
         self._begun: JobId | None = None
         self._taken_back: list[JobId] = []
         self._warnings: dict[JobId, list[str]] = {}
-        """What members said of themselves when they were ready, of jobs submitted here."""
+        """The warnings that members sent with their readiness, for jobs submitted on this node."""
 
     def submit(self, event: SubmitJob, standstill: str) -> None:
-        """Take a user's job, whose initial state this node holds; refuse it at a standstill."""
+        """Accept a job whose initial state this node holds; reject it if the cluster is stalled."""
         if standstill:
             job = event.spec.id
             self._context.out.emit(UnloadJob(job, None))
@@ -129,14 +131,18 @@ class JobDesk:
         self._enter(propose)
 
     def stop(self, event: StopJob, standstill: str) -> None:
-        """Take a user's wish to stop a job that runs or is about to; refuse it at a standstill."""
+        """Accept a request to stop a job; reject it if the cluster is stalled."""
         if not self._context.is_member:
-            error = "this node is no member yet; stop the job on one that is"
+            error = "this node is not a member yet; stop the job from a member"
             self._context.out.emit(Reply(event.request, error))
             return
         if not self._runs(event.job) and event.job not in self._loading:
             ended = self._is_in_log(event.job)
-            error = f"job {event.job} has already ended" if ended else f"no job {event.job} here"
+            error = (
+                f"job {event.job} has already ended"
+                if ended
+                else f"this node knows no job {event.job}"
+            )
             self._context.out.emit(Reply(event.request, error))
             return
         if standstill:
@@ -148,7 +154,7 @@ class JobDesk:
         )
 
     def worker_failed(self, event: WorkerFailed) -> None:
-        """Go on without a worker in a job that runs; refuse one that has not started."""
+        """Handle a failed worker: refuse a job that is starting, or record it for a running one."""
         loading = self._loading.pop(event.job, None)
         if loading is not None:
             self._refuse(event.job, event.reason, loading.leader)
@@ -156,7 +162,7 @@ class JobDesk:
             self.lost.lose(event.job, event.reason)
 
     def loaded(self, event: JobLoaded) -> None:
-        """Tell the leader that this member is ready."""
+        """Report to the leader that this member is ready."""
         self._context.timed = event.spec.id, event.round_us
         loading = self._loading.get(event.spec.id)
         if loading is not None:
@@ -166,7 +172,7 @@ class JobDesk:
             self._tell_ready(loading.leader, loading)
 
     def refused(self, event: JobRefused) -> None:
-        """Tell the leader why this member cannot run the job."""
+        """Report to the leader why this member cannot run the job."""
         loading = self._loading.pop(event.job, None)
         if loading is not None:
             self._refuse(event.job, event.reason, loading.leader)
@@ -174,9 +180,10 @@ class JobDesk:
             self.lost.lose(event.job, f"cannot join the running job: {event.reason}")
 
     def on_propose(self, sender: MemberId, message: Propose, *, leads: bool) -> None:
-        """Take a request as the leader; others ignore it, for it will be repeated.
+        """Handle a request as the leader. Other nodes ignore it, because it will be resent.
 
-        Not one to stop: who ends a round in a leader's place is not to begin the next one.
+        A stop request is the exception: a node that finishes a round in the leader's place must not
+        start the next one.
         """
         if not leads or self._context.ledger is None:
             if message.kind is RequestKind.STOP_JOB:
@@ -189,13 +196,13 @@ class JobDesk:
                 self._stop_wanted[message.job] = message.reason
             case RequestKind.STOP_JOB:
                 if self._starting is not None and self._starting.spec.id == message.job:
-                    self._stop_wanted[message.job] = message.reason  # its entry may be on its way
+                    self._stop_wanted[message.job] = message.reason  # its start may be in flight
                     self._decline_start(RequestFault.FAILED, message.reason)
             case RequestKind.FAIL_JOB:
                 self.lost.on_told(sender, message)
 
     def on_message(self, sender: MemberId, message: DeskMessage) -> None:
-        """Handle what is said of a job that is to start, or of the data of one."""
+        """Handle a message about a starting job or about a job's data."""
         match message:
             case Declined():
                 self._on_declined(message)
@@ -207,13 +214,13 @@ class JobDesk:
                 self.data.on_lacking(sender, message)
 
     def _on_prepare_job(self, sender: MemberId, message: PrepareJob) -> None:
-        """Load a job for the leader, or answer at once if it is loaded."""
+        """Load a job at the leader's request, or reply immediately if it is loaded."""
         job, now_us = message.spec.id, self._context.now_us
         if self._is_in_log(job):
             return
         if job in self._taken_back:
-            # Its user was told that it does not start.
-            self._context.out.send(sender, JobPrepared(job, "its request was given up"))
+            # The user has already been notified that the job will not start.
+            self._context.out.send(sender, JobPrepared(job, "the request to start it timed out"))
             return
         loading = self._loading.get(job)
         if loading is None:
@@ -226,7 +233,7 @@ class JobDesk:
             self._tell_ready(sender, loading)
 
     def _on_prepared(self, sender: MemberId, message: JobPrepared) -> None:
-        """Count a member as ready, or decline the job with its reason."""
+        """Count a member as ready, or record its refusal."""
         if message.note and not message.refusal:
             self._pass_on(message)
         starting = self._starting
@@ -241,9 +248,9 @@ class JobDesk:
         self._heed_refusals(starting)
 
     def first_reports(self, job: JobState) -> tuple[RoundReport, ...]:
-        """Return what is known of the members' speeds when a job begins, as if it were of a round.
+        """Return the speeds that the members measured while loading the job, as round reports.
 
-        So the first round is shared out by speed, or trained by the fastest alone.
+        They let the first round use shares by speed, or the fastest member as the solo trainer.
         """
         starting, spec = self._starting, job.spec
         if starting is None or starting.spec.id != spec.id:
@@ -259,11 +266,11 @@ class JobDesk:
         self._context.out.send(leader, told)
 
     def warnings_of(self, job: JobId) -> tuple[str, ...]:
-        """Return what the members said when a job began that was submitted here."""
+        """Return the members' warnings about a job that was submitted on this node."""
         return tuple(self._warnings.get(job, ()))
 
     def _pass_on(self, message: JobPrepared) -> None:
-        """Keep what a member says of itself for the job's user, or have it kept where that is."""
+        """Store a member's warning for the user, or forward it to the submitting node."""
         job, starting = message.job, self._starting
         if self._starts(job):
             known = self._warnings.setdefault(job, [])
@@ -275,12 +282,12 @@ class JobDesk:
             self._context.out.send(starting.origin, message)
 
     def _on_declined(self, message: Declined) -> None:
-        """Answer the users, and drop what was loaded for the job."""
+        """Reply to the waiting users and unload the declined job."""
         if not self._is_in_log(message.job):
             self._drop(message.job, message.fault, message.reason)
 
     def tick(self, *, leads: bool) -> None:
-        """Repeat requests; give up those that nobody answers; watch over a job that starts."""
+        """Resend pending requests, expire unanswered ones, and monitor a starting job."""
         now_us, leader = self._context.now_us, self._context.leader
         for request in sorted(self._requests):
             pending = self._requests[request]
@@ -292,14 +299,14 @@ class JobDesk:
                 self._give_up(request, leader)
         for job in sorted(self._loading):
             if now_us - self._loading[job].asked_us >= ANSWER_WITHIN_US and not self._starts(job):
-                self._drop(job, RequestFault.UNREACHABLE, "no leader asks for it any more")
+                self._drop(job, RequestFault.UNREACHABLE, "no leader is preparing the job anymore")
         self.lost.tick()
         self.data.tick()
         if self._starting is not None:
             self._watch_start(leads=leads)
 
     def wanted_job(self) -> JobState | None:
-        """Return the job as the next entry should have it, or None if no request changes it."""
+        """Return the job state for the next entry, or None if no request changes it."""
         ledger = self._context.ledger
         if ledger is None:
             return None
@@ -318,7 +325,7 @@ class JobDesk:
         return JobState.started(starting.spec, starting.state)
 
     def committed(self, job: JobState | None) -> None:
-        """Answer the users whose requests the log now shows."""
+        """Reply to the requests whose effect is now in the log."""
         if job is None:
             return
         ended = job.phase is not JobPhase.RUNNING
@@ -342,7 +349,7 @@ class JobDesk:
         self.lost.committed(job, begins=begins)
 
     def preparing(self) -> tuple[tuple[JobSpec, tuple[str, ...]], ...]:
-        """Return the jobs on their way into the log, and who is not ready as far as known here."""
+        """Return the jobs being prepared, each with the members known to be unready."""
         starting, config = self._starting, self._context.config
         found = {job: (loading.spec, loading.awaited) for job, loading in self._loading.items()}
         if starting is not None and config is not None:
@@ -361,7 +368,7 @@ class JobDesk:
         return tuple(sorted(map(self._context.name_of, nodes)))
 
     def _why_stop(self, job: JobId) -> str | None:
-        """Return why a job is to be stopped, None if nobody wants that."""
+        """Return the reason of a pending stop request for the job, or None."""
         heard = self._stop_heard
         if heard is not None and heard[0].job == job and self._context.now_us < heard[1]:
             return heard[0].reason
@@ -382,20 +389,20 @@ class JobDesk:
         return ledger is not None and any(state.spec.id == job for state in ledger.jobs())
 
     def _starts(self, job: JobId) -> bool:
-        """Tell whether a user waits here for the job's start."""
+        """Return whether a user on this node is waiting for the job to start."""
         return any(
             pending.propose.job == job and pending.propose.kind is RequestKind.START_JOB
             for pending in self._requests.values()
         )
 
     def _will_be_answered(self, propose: Propose) -> bool:
-        """Tell whether a leader is sure to answer, however long it takes."""
+        """Return whether a leader is certain to reply eventually."""
         if propose.kind is RequestKind.START_JOB:
             return self._context.leader_acts
         return self._runs(propose.job) and self._context.leader_will_act
 
     def _awaited(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
-        """Return the members whose readiness the job's beginning waits for."""
+        """Return the members that the job's start is waiting for."""
         unready = self._unready(starting, config)
         if self._context.now_us - starting.began_us < PATIENCE_US:
             return unready
@@ -407,7 +414,7 @@ class JobDesk:
         return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
 
     def _unready(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
-        """Return the members that are heard, are to take part, and are not ready yet."""
+        """Return the reachable members that the job does not exclude and that are not ready."""
         return tuple(
             member
             for member in config.ids
@@ -417,20 +424,20 @@ class JobDesk:
         )
 
     def _refuse(self, job: JobId, reason: str, leader: MemberId) -> None:
-        """Say that this member cannot run a job that has not started."""
+        """Report that this member cannot run a job that has not started."""
         self._context.out.note(Severity.ERROR, "job refused here", job=job, reason=reason)
         self._context.out.emit(UnloadJob(job, None))
         self._context.out.send(leader, JobPrepared(job, reason[:4000]))
         self._answer(job, RequestFault.UNFIT, f"{self._context.my_name} cannot run it: {reason}")
 
     def _drop(self, job: JobId, fault: RequestFault, reason: str) -> None:
-        """Unload a job that does not start, and answer those who wait for it."""
+        """Unload a job that will not start, and reply to its pending requests."""
         if self._loading.pop(job, None) is not None:
             self._context.out.emit(UnloadJob(job, None))
         self._answer(job, fault, reason)
 
     def _answer(self, job: JobId, fault: RequestFault, reason: str) -> None:
-        """Answer the requests of users about a job that does not start."""
+        """Reply to the pending requests for a job that will not start."""
         for request in sorted(self._requests):
             propose = self._requests[request].propose
             if propose.job == job:
@@ -468,7 +475,7 @@ class JobDesk:
         self._ask_members()
 
     def _watch_start(self, *, leads: bool) -> None:
-        """Ask again: a member may have come back, or the question may have got lost."""
+        """Resend ``PrepareJob``: it may have been lost, or a member may have returned."""
         if not leads:
             self._starting = None
         elif self._context.now_us // TICK_US % 4 == 0:
@@ -477,7 +484,7 @@ class JobDesk:
             self._heed_refusals(self._starting)
 
     def _ask_members(self) -> None:
-        """Ask those that are not ready, and tell those that are that they are still asked."""
+        """Send ``PrepareJob`` to the members, including ready ones so that they keep the job."""
         starting = self._starting
         config = self._context.config
         if starting is None or config is None:
@@ -499,10 +506,11 @@ class JobDesk:
             self._context.out.send_all(members, question)
 
         ask(near, origin)
-        # All reach the leader. If it is left out, another one passes the initial state on.
+        # All members reach the leader, so it relays the initial state. If the job excludes the
+        # leader, another member does.
         others = (member for member in near if member in starting.prepared and member != origin)
         relay = next(others, None) if self._context.id not in near else self._context.id
-        if relay is not None and relay in starting.prepared:  # it has the initial state by now
+        if relay is not None and relay in starting.prepared:  # the relay has the initial state
             ask(far, relay)
 
     def _unanswered(self, starting: _Starting, config: Config) -> tuple[MemberId, ...]:
@@ -511,12 +519,13 @@ class JobDesk:
         return tuple(m for m in self._unready(starting, config) if m not in refused)
 
     def _heed_refusals(self, starting: _Starting) -> None:
-        """Decline a job that members cannot run, when all have answered or the wait is over."""
+        """Decline a refused job once all members have replied or the wait has expired."""
         context, config, refusals = self._context, self._context.config, starting.refusals
         if config is None or not refusals.reasons:
             return
         spec, awaited = starting.spec, self._unanswered(starting, config)
-        # The origin has answered its user already if it refused, and a transfer may take hours.
+        # If the origin refused, it has already replied to its user. A data transfer may take hours,
+        # so it is not waited for.
         is_loading = (
             needs_all_answers(spec)
             and starting.origin not in refusals.reasons
@@ -532,7 +541,7 @@ class JobDesk:
         if starting is None or config is None:
             return
         self._starting = None
-        # The request may be repeated, for this answer is still on its way, or may get lost.
+        # The request may be resent while this reply is in transit, or if the reply is lost.
         self._declined[starting.spec.id] = (fault, reason)
         if len(self._declined) > DECLINED_KEPT:
             oldest = next(iter(self._declined))
@@ -548,9 +557,9 @@ class JobDesk:
 
     def _give_up(self, request: int, leader: MemberId | None) -> None:
         pending = self._requests.pop(request)
-        name = "no leader is known" if leader is None else self._context.name_of(leader.node)
+        name = "unknown" if leader is None else self._context.name_of(leader.node)
         seconds = ANSWER_WITHIN_US // 1_000_000
-        error = f"the leader ({name}) has not carried it out within {seconds} s"
+        error = f"the leader ({name}) did not complete the request within {seconds} s"
         self._context.out.emit(Reply(request, error, pending.propose.job, RequestFault.UNREACHABLE))
         if pending.propose.kind is RequestKind.START_JOB:
             self._drop(pending.propose.job, RequestFault.UNREACHABLE, error)
@@ -559,7 +568,7 @@ class JobDesk:
             self._stop_wanted.pop(pending.propose.job, None)
 
     def _take_back(self, job: JobId, reason: str) -> None:
-        """See to it that a job does not start later of which a user was told that it failed."""
+        """Ensure that a job cannot start after its user was notified that it failed."""
         self._taken_back = [*self._taken_back, job][-DECLINED_KEPT:]
         if self._starting is not None and self._starting.spec.id == job:
             self._decline_start(RequestFault.UNREACHABLE, reason)

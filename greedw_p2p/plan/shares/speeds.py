@@ -1,9 +1,9 @@
-"""How fast each node computes, as its reports say over time.
+"""Estimate each node's compute speed from its round reports.
 
-What a node takes for its samples is steady while it has a core, and what it waits for one is not:
-where several programs share a machine, a computation of two milliseconds waits for none of the
-others, or for eight milliseconds. So both are kept apart, over a window of computing and not of
-rounds: a long round tells by itself what takes a hundred short ones. ``alike`` puts them together.
+CPU time per sample is steady, but run-queue wait is not: on a shared machine, a computation of 2 ms
+waits either not at all or for 8 ms. The two are therefore estimated separately. Both are averaged
+over a window of compute time rather than of rounds, because one long round is as informative as a
+hundred short ones. ``alike.py`` combines them.
 """
 
 from collections.abc import Iterable
@@ -17,31 +17,35 @@ from greedw_p2p.plan.shares.told_speeds import TIME_NS_MAX, ToldSpeed, told_spee
 from greedw_p2p.view import RoundReport, Speed
 
 PACE_US: Final = 1_000_000
-"""A pace is that of so much computing, and at least of three rounds. On busy cores the mean of a
-hundred rounds of 2 ms still differed by 4 % from that of the next hundred."""
+"""Compute time over which a speed is averaged; the window covers at least three rounds. On busy
+cores, consecutive means of 100 rounds of 2 ms still differed by 4 %."""
 
 STEP_PARTS: Final = 4
-"""A report that is not far off counts as off by a quarter at most: what delays a computation is
-short and frequent, and a mean that follows it makes shares wander on equal machines."""
+"""A report that is not an outlier is clamped to within a quarter of the estimate. Delays are short
+and frequent, and a mean that follows them makes the shares of equal machines drift."""
 
 OUTLIERS_SLOWER: Final = 3
-"""So many reports in a row, each over 1.5 times slower, make the estimate jump to the nearer of the
-newest two: the first may be of a round in which the node became slow. Where the kernel does not
-tell how long a worker waited for a core, with four workers on two busy cores one round in eight is
-that slow, one pair in forty. A report over 1.5 times faster makes it jump at once: delays make no
-computation faster."""
+"""Number of consecutive reports over 1.5 times slower that reset the estimate.
+
+The estimate jumps to the closer of the newest two, because the node may have become slow in the
+middle of the first round. Measured without run-queue statistics, with four workers on two busy
+cores: one round in 8 is that slow, and one pair of rounds in 40. A report over 1.5 times faster
+resets the estimate immediately, because delays never speed up a computation.
+"""
 
 MUCH_SLOWER_TENTHS: Final = 25
-"""Two reports in a row that are over 2.5 times slower, and alike, are enough."""
+"""Slowdown, in tenths, above which two similar consecutive reports reset the estimate."""
 
 SUSTAINED_PERCENT_MAX: Final = 200
-"""Training for seconds on end may take so much longer than the moment did in which a speed was
-measured; what is beyond that is a machine that has become slower."""
+"""Maximum time of sustained training, in percent of the time that a brief measurement predicts.
+Beyond that, the machine itself is assumed to have become slower."""
 
 RECOVERY_PARTS: Final = 128
-"""A node that was relieved for being slow does not show that it is fast again. So with each stretch
-of another, this part of what held it up is forgotten, and after some minutes it is tried again.
-Where it is slow for good, that costs about three stretches of 150."""
+"""Decay of a former solo trainer's slowdown: 1/128 for each segment of another node.
+
+A node that was replaced for being slow cannot show that it has recovered. The decay retries it
+after some minutes. If it is permanently slow, that costs about 3 segments in 150.
+"""
 
 
 def fold_speeds(
@@ -66,14 +70,14 @@ def fold_speeds(
 
 
 def _with_its_own(speed: Speed) -> Speed:
-    """Return a speed with the node's own figures, which an older release did not keep apart."""
+    """Fill in the node's own timings, which an older release did not store separately."""
     if speed.core_ns:
         return speed
     return msgspec.structs.replace(speed, core_ns=speed.unit_ns, core_fixed_ns=speed.fixed_ns)
 
 
 def _recovered(speed: Speed) -> Speed:
-    """Return the speed of a node after a stretch in which it did nothing."""
+    """Return a node's speed after another node's segment, with its slowdown decayed."""
     core_ns = speed.core_ns
     if 0 < speed.least_ns < core_ns:
         core_ns -= -(-(core_ns - speed.least_ns) // RECOVERY_PARTS)
@@ -90,7 +94,8 @@ def _folded(before: Speed | None, node: NodeId, told: ToldSpeed) -> Speed:
     least_ns = 0 if before is None else before.least_ns
     anew = Speed(node, 0, 0, 0, 0, is_new=True, least_ns=least_ns)
     if told.is_of_stretch:
-        # Seconds of computing are no outlier. Whether it lasts is for ``plan.mode`` to see.
+        # A segment lasts seconds, so it is never an outlier. ``plan.mode`` decides whether a
+        # slowdown persists.
         speed = _at(anew, told, told.unit_ns, told.fixed_ns)
         if before is not None and not least_ns:
             least_ns = before.core_ns * SUSTAINED_PERCENT_MAX // 100
@@ -112,10 +117,11 @@ def _folded(before: Speed | None, node: NodeId, told: ToldSpeed) -> Speed:
 
 
 def _sample_ns(before: Speed, told: ToldSpeed) -> int:
-    """Return the time for a sample: by the report, or with as much fixed as is known, if nearer.
+    """Return the observed time per sample.
 
-    What is fixed a node learns by and by. By its own word a sample would seem to take half as long
-    whenever it finds that to be more.
+    It is the reported time, or the time that the known fixed cost implies if that is closer to the
+    estimate. A node learns its fixed cost gradually, and each increase of it could otherwise look
+    like a twofold speedup.
     """
     whole_ns = told.fixed_ns + told.units * told.unit_ns
     by_known_ns = max((whole_ns - before.core_fixed_ns) // told.units, 1)
@@ -123,13 +129,13 @@ def _sample_ns(before: Speed, told: ToldSpeed) -> int:
 
 
 def _scaled(told: ToldSpeed, pace: int, sample: int) -> tuple[int, int]:
-    """Return what a report says of a sample and of what is fixed, at another pace than it has."""
+    """Return a report's unit time and fixed time, scaled by ``pace`` / ``sample``."""
     unit_ns, fixed_ns = (ns * pace // sample for ns in (told.unit_ns, told.fixed_ns))
     return min(max(unit_ns, 1), TIME_NS_MAX), min(fixed_ns, TIME_NS_MAX)
 
 
 def _smoothed(before: Speed, told: ToldSpeed, sample: int) -> Speed:
-    """Return a speed after a report that is not far off."""
+    """Return the speed after a report that is not an outlier."""
     pace, nearer = before.core_ns, sample
     if not before.is_new:
         limit = max(pace // STEP_PARTS, 1)
@@ -144,7 +150,7 @@ def _smoothed(before: Speed, told: ToldSpeed, sample: int) -> Speed:
 
 
 def _at(before: Speed, told: ToldSpeed, unit_ns: int, fixed_ns: int) -> Speed:
-    """Return a speed with these figures of the node's own, by which plans do not go yet."""
+    """Return a speed with these timings of the node's own, before similar nodes are equalized."""
     return msgspec.structs.replace(
         before,
         unit_ns=unit_ns,
@@ -157,15 +163,16 @@ def _at(before: Speed, told: ToldSpeed, unit_ns: int, fixed_ns: int) -> Speed:
 
 
 def _crowding(before: Speed, told: ToldSpeed) -> int:
-    """Return what the node waits for a core, for each second in which it has one."""
+    """Return the node's mean run-queue wait in microseconds per second of CPU time."""
     now = told.waited_us * 1_000_000 // max(told.ran_us, 1)
     return _mean(before.crowding, now, before, told, CROWDING_US)
 
 
 def _mean(known: int, new: int, before: Speed, told: ToldSpeed, window_us: int) -> int:
-    """Return the mean of what was known and what is new, each for the time that it is from.
+    """Return the mean of the old and the new value, each weighted by its CPU time.
 
-    Of what is known no more counts than the window, or than two rounds as long as the new one.
+    The old value's weight is capped at the window, or at twice the new round's time if that is
+    more.
     """
     new_us = max(told.ran_us, 1)
     whole_us = min(before.ran_us, max(window_us, 2 * new_us)) + new_us
@@ -173,7 +180,7 @@ def _mean(known: int, new: int, before: Speed, told: ToldSpeed, window_us: int) 
 
 
 def _step_ns(before: Speed, sample: int) -> int | None:
-    """Return where the estimate jumps after a report that is far off, None while it holds."""
+    """Return the estimate to jump to after an outlier, or None to keep the current one."""
     if sample < before.core_ns:
         return sample
     if not before.outliers:
@@ -186,5 +193,5 @@ def _step_ns(before: Speed, sample: int) -> int | None:
 
 
 def _is_far(sample: int, estimate: int) -> bool:
-    """Tell whether two figures differ by more than 1.5 times."""
+    """Return whether two values differ by a factor of more than 1.5."""
     return 2 * max(sample, estimate) > 3 * min(sample, estimate)
