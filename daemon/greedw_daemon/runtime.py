@@ -1,6 +1,6 @@
-"""The runtime of one life of this node: all its parts, around its state machine.
+"""The runtime of one node incarnation: the I/O components around its state machine.
 
-What the parts notice becomes events for the machine; what the machine says, the parts carry out.
+The components post events to the state machine and perform the effects that it returns.
 """
 
 import asyncio
@@ -65,7 +65,7 @@ from greedw_p2p.wire.messages import (
 
 MEMORY_EVERY_TICKS: Final = 4
 ROUND_TRIPS_EVERY_TICKS: Final = 8
-"""How often the kernel is asked for round trips: they are minima, and seldom change."""
+"""Ticks between reads of the kernel's round-trip times, which are minima and rarely change."""
 
 log = get_logger()
 
@@ -77,7 +77,7 @@ def _cleaned_store(directory: StateDir) -> CheckpointStore:
 
 
 class NodeRuntime:
-    """One life of this node in one cluster."""
+    """One incarnation of this node in one cluster."""
 
     def __init__(
         self,
@@ -98,12 +98,12 @@ class NodeRuntime:
         allows_programs: Callable[[], bool],
         data_limits: Callable[[], DataLimits],
     ) -> None:
-        """Begin a new life: its number is on the disk when this returns.
+        """Start a new incarnation, whose number is on disk when this returns.
 
-        ``process`` is this process's random number, the same for all lives in it. ``checkpoint`` is
-        the newest one that the life can go on from. ``book`` holds the jobs of all lives.
-        ``allows_programs`` tells whether programs may run here that other members have started,
-        ``data_limits`` what is given for data of theirs.
+        ``process`` is a random id that all incarnations in this process share. ``checkpoint`` is
+        the latest checkpoint to resume from. ``book`` holds the jobs of all incarnations.
+        ``allows_programs`` returns whether programs submitted by other members may run on this
+        node, and ``data_limits`` returns the configured limits for their data.
         """
         self._directory = directory
         self._feed = feed
@@ -111,7 +111,7 @@ class NodeRuntime:
         self._book = book
         self._allows_programs = allows_programs
         self.checkpoints_kept = checkpoints_kept
-        """How many checkpoints of a job stay on the disk; it may be changed at any time."""
+        """Number of checkpoints kept on disk per job; may be changed at any time."""
         self.politeness = politeness
         self.worker_threads = worker_threads
         self.equipment = equipment
@@ -128,7 +128,7 @@ class NodeRuntime:
         self._node = Node(
             self.member,
             self.boot,
-            rng=random.Random(),  # noqa: S311 - spreads timers and gossip, guards nothing
+            rng=random.Random(),  # noqa: S311 - timer jitter and gossip, not security
             now_us=monotonic_us(),
         )
         self.mesh = Mesh(self.member, record.cluster, self, process=process, greet=guard.greet)
@@ -202,21 +202,21 @@ class NodeRuntime:
         self._ticks = self._progress = self._free_mib = 0
         self._heard: tuple[NodeId, ...] = ()
 
-    # -- for the daemon -------------------------------------------------------------------------
+    # -- daemon interface ------------------------------------------------------------------------
 
     def tick(self, lag_us: int) -> None:
-        """Let a heartbeat interval pass; the node hears of it, whatever fails around it."""
+        """Run one heartbeat interval's upkeep; the node gets its tick even if a step fails."""
         now_us = monotonic_us()
         elapsed_us, self._ticked_us = now_us - self._ticked_us, now_us
-        carry_on("looking after connections", lambda: self.data_plane.tick(now_us))
-        carry_on("looking after workers", lambda: self._jobs.tick(elapsed_us))
+        carry_on("maintaining connections", lambda: self.data_plane.tick(now_us))
+        carry_on("supervising workers", lambda: self._jobs.tick(elapsed_us))
         if self._ticks % MEMORY_EVERY_TICKS == 0:
-            carry_on("asking for free memory", self._look_at_memory)
+            carry_on("reading free memory", self._look_at_memory)
         self._ticks += 1
         if self._ticks % ROUND_TRIPS_EVERY_TICKS == 0:
-            carry_on("reading round trips", self._tell_round_trips)
+            carry_on("reading round-trip times", self._tell_round_trips)
         self._heard = ()
-        carry_on("counting what came in", self._count)
+        carry_on("counting received traffic", self._count)
         host = self.politeness.percent, self._free_mib
         self.post(events.Ticked(lag_us, self._progress, self._heard, *host))
 
@@ -224,13 +224,13 @@ class NodeRuntime:
         self._free_mib = self._jobs.free_mib()
 
     def _count(self) -> None:
-        """Count what has moved here, and note who was heard since the last tick."""
+        """Update the progress counter and the peers that sent data since the last tick."""
         self._heard = tuple(sorted({*self.mesh.take_heard(), *self.data_plane.take_heard()}))
         parts = self.data_plane.progress, self._jobs.progress, self.exchange.client.progress
         self._progress = sum(parts)
 
     def _tell_round_trips(self) -> None:
-        """Pass on the least round trips that the kernel has seen."""
+        """Post the kernel's minimum round-trip time to each peer."""
         nodes = [member.node for member in self.mesh.members()]
         infos = [(node, self.mesh.tcp_info(node)) for node in nodes]
         found = tuple((node, info.min_rtt_us) for node, info in infos if info and info.min_rtt_us)
@@ -239,15 +239,15 @@ class NodeRuntime:
 
     @property
     def lineage(self) -> LineageId:
-        """The lineage that this node's messages name."""
+        """The lineage that this node puts in its messages."""
         return self._node.lineage
 
     def contacts(self) -> tuple[Member, ...]:
-        """Return this node and the peers it is connected to: whom a newcomer should dial."""
+        """Return the nodes that a joining node should dial: this one and its connected peers."""
         return (self.member, *self.mesh.members())
 
     def status(self) -> dict[str, Any]:
-        """Return the node's status as plain values, with what only the shell knows."""
+        """Return the node's status as plain values, extended with the daemon's own data."""
         status: dict[str, Any] = msgspec.to_builtins(self._node.status(monotonic_us()))
         status["phase"] = self.data_plane.phase()
         status["totals"] = msgspec.to_builtins(self._totals.shown())
@@ -263,33 +263,33 @@ class NodeRuntime:
         return status
 
     def survey(self) -> Survey:
-        """Return what the node knows of the network and the plan, to be asked about.
+        """Return a snapshot of the network and the plan for analysis.
 
         Raises:
-            DaemonError: it is no member, so that it has no plan.
+            DaemonError: the node is not a member, so it has no plan.
         """
         return self._node.survey(monotonic_us())
 
     def measurements(self, job: str, after: int) -> list[dict[str, Any]]:
-        """Return what the rounds of a job took that are numbered above ``after``."""
+        """Return the timings of a job's rounds with numbers above ``after``."""
         rounds = self._node.measurements(JobId(job), after)
         return [msgspec.to_builtins(measured) for measured in rounds]
 
     async def audit(self, job: str) -> dict[str, Any]:
-        """Return what was counted of a job.
+        """Return a job's audit report.
 
         Raises:
-            DaemonError: this node does not know it, or it alone has its result.
+            DaemonError: the job is unknown to this node, or its result is still provisional.
         """
         await self.early_results.check_agreed(JobId(job))
         return self._book.audit(job, self._node.records(), self._name_of)
 
     async def leave(self, stuck_s: float, most_s: float, on_wait: Callable[[], None]) -> None:
-        """Take this node out, unless that takes too long; the process ends anyhow.
+        """Leave the cluster before the process exits, giving up after a timeout.
 
         Args:
-            stuck_s: how long it may wait for more than the round in progress.
-            most_s: how long altogether.
+            stuck_s: time limit for waiting on anything other than the current round.
+            most_s: total time limit.
             on_wait: called about once a second.
         """
         self.post(events.Leave(None))
@@ -303,11 +303,11 @@ class NodeRuntime:
     def _kinds_of_jobs(self) -> tuple[str, ...]:
         ledger = self._node.ledger
         job = None if ledger is None else ledger.running_job
-        # Only the kinds that come with greedw can be tried on data of its own.
+        # Only built-in job kinds can be tested on greedw's bundled data.
         return () if job is None or job.spec.kind == PROGRAM else (job.spec.kind,)
 
     def follow_others(self) -> None:
-        """Go over to the newer greedw that the others run, if it is installed here by now."""
+        """Switch to the newer greedw version that the peers run, if it is installed locally."""
         if self._node.versions.is_left_behind:
             self.exchange.upgrader.follow()
 
@@ -315,19 +315,20 @@ class NodeRuntime:
         self.post(events.Restart(index))
 
     async def recover(self, *, is_confirmed: bool) -> str:
-        """Give up a quorum that is gone for good; or return, in words, what that would mean.
+        """Force recovery from a permanently lost quorum, or describe the consequences.
 
         Raises:
-            DaemonError: it is not gone, or not needed; or the nodes that are here do not agree.
+            DaemonError: the quorum is not lost, forcing is unnecessary, or the reachable nodes
+                disagree.
         """
         reply = await self._requests.make(lambda number: events.Recover(number, is_confirmed))
         return reply.text
 
     async def close(self) -> None:
-        """End everything of this life: jobs, connections, tasks."""
+        """Stop this incarnation's jobs, connections and tasks."""
         if self._closing is None:
             self._closing = asyncio.ensure_future(self._close())
-        # Whoever asked first may be cancelled; the end goes on.
+        # Shutdown must continue even if the first caller is cancelled.
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
@@ -349,14 +350,14 @@ class NodeRuntime:
 
     @property
     def backlog(self) -> int:
-        """Events that wait for the node."""
+        """The number of events queued for the node."""
         return self._machine.backlog
 
     def write_agreement_again(self) -> bool:
-        """Write what this node must not forget of the agreement, see ``NodeDriver.write_again``."""
+        """Write the durable consensus state again; see ``NodeDriver.write_again``."""
         return self._machine.write_again()
 
-    # -- what the node says -----------------------------------------------------------------------
+    # -- effects ----------------------------------------------------------------------------------
 
     def _perform(self, effect: fx.Effect) -> None:
         match effect:
@@ -369,7 +370,7 @@ class NodeRuntime:
             case fx.GiveUpOn():
                 self._give_up_on(effect)
             case fx.Persist():
-                raise AssertionError("carried out by the machine")
+                raise AssertionError("NodeDriver performs Persist effects")
             case fx.LoadJob():
                 self._jobs.load(effect)
             case fx.FetchData():
@@ -404,8 +405,8 @@ class NodeRuntime:
             case fx.Committed():
                 self._committed(effect)
             case fx.Stopped():
-                # One that left says its last words; one that broke must not say another, and one
-                # that gave up its votes must not cast any.
+                # A node that left still sends its final messages. A failed node must send nothing
+                # more, and one that gave up its votes must not vote again.
                 if effect.failed or effect.reborn:
                     self._machine.halt()
                 self.end(effect)
@@ -417,17 +418,17 @@ class NodeRuntime:
             self.mesh.hang_up(effect.peer, effect.reason)
 
     def _committed(self, effect: fx.Committed) -> None:
-        """Let those who only tell people of it take note: if one fails, the node goes on."""
+        """Update the job history and metrics; a failure in either does not stop the node."""
         entry = effect.entry
         book, records = self._book, self._node.records
-        carry_on("noting the end of a job", lambda: book.committed(effect.job, records))
+        carry_on("recording the end of a job", lambda: book.committed(effect.job, records))
         carry_on("writing metrics", lambda: self._metrics.committed(entry))
         carry_on("counting rounds", lambda: self._totals.committed(entry, self.me.node))
         if logs_details():
             log.debug("entry committed", entry=effect.index, kind=effect.kind.value)
 
     def _write_checkpoint(self, order: fx.WriteCheckpoint) -> None:
-        """Copy the state, which goes on changing, and have the copy written."""
+        """Copy the state, which training keeps modifying, and queue the copy for writing."""
         checkpoint = order.checkpoint
         self._book.note(self._node.records())
         self.early_results.checkpointed(checkpoint)
@@ -436,7 +437,7 @@ class NodeRuntime:
             return
         copying = self._jobs.copy_state(checkpoint.state)
         if copying is None:
-            lost = "the state of the job is not in this node's memory any more"
+            lost = "the job's state is no longer in this node's memory"
             self.post(events.CheckpointEnded(checkpoint.index, lost))
             return
         job = checkpoint.entry.job
@@ -444,42 +445,42 @@ class NodeRuntime:
         self._checkpoint_writer.write_copy(checkpoint, copying, self.checkpoints_kept, legend)
 
     def end(self, stopped: fx.Stopped) -> None:
-        """Tell the daemon that this life is over."""
+        """Notify the daemon that this incarnation has ended."""
         if stopped.reborn:
-            self._requests.fail_all("this node begins a new life; try again")
+            self._requests.fail_all("this node is restarting as a new incarnation; try again")
         if not self.ended.done():
             self.ended.set_result(stopped)
 
-    # -- what the mesh tells ----------------------------------------------------------------------
+    # -- mesh callbacks ---------------------------------------------------------------------------
 
     def peer_connected(self, member: Member) -> None:
-        """Pass it on."""
+        """Record the peer's name, and notify the evictor and the node."""
         self._names[member.node] = member.name
         self._evictor.connected(member.id)
         self.post(events.PeerConnected(member))
 
     def peer_disconnected(self, peer: MemberId, reason: str) -> None:
-        """Pass it on, and end fetches from that peer."""
+        """Abort fetches from the peer and notify the node."""
         self.exchange.client.peer_lost(peer, reason)
         self.post(events.PeerDisconnected(peer, reason))
 
     def dial_failed(self, node: NodeId, reason: str) -> None:
-        """Pass it on."""
+        """Log a failed connection attempt and notify the node."""
         log.debug("dial failed", peer=self._name_of(node), reason=reason)
         self.post(events.DialFailed(node, reason))
 
     def version_differs(self, node: NodeId, version: int, name: str = "") -> None:
-        """Pass it on: whoever answers is not gone."""
+        """Notify the node of a version mismatch, which also shows that the peer is running."""
         self.post(events.VersionDiffers(node, version, name))
 
     def identity_conflict(self, peer: str, reason: str, *, is_mine: bool) -> None:
-        """Say it loudly, above all where this process is one of the two."""
+        """Report a duplicate node identity; ``is_mine`` means that it is this node's."""
         self._alarm.conflict(peer, reason, is_mine=is_mine)
 
     def message_received(
         self, sender: MemberId, lineage: LineageId, message: ControlMessage
     ) -> None:
-        """Pass it on, with what the kernel saw of a probe that is answered."""
+        """Post a control message, preceded by the kernel's delivery rate for a probe reply."""
         if isinstance(message, ProbeTimed):
             info = self.mesh.tcp_info(sender.node)
             if info is not None:
@@ -487,7 +488,7 @@ class NodeRuntime:
         self.post(events.MessageReceived(sender, lineage, message))
 
     def content_received(self, sender: MemberId, message: ContentMessage, body: bytes) -> None:
-        """Serve a piece, or take one in; the node need not know."""
+        """Route a content message to its component, bypassing the state machine."""
         if isinstance(message, StealingMessage):
             self._jobs.received(sender, message)
         elif isinstance(message, JobExpected):
@@ -500,20 +501,20 @@ class NodeRuntime:
         """Hand a bulk connection to the data plane."""
         self.data_plane.adopt(member, tree, transport)
 
-    # -- what jobs need ----------------------------------------------------------------------------
+    # -- job interface -----------------------------------------------------------------------------
 
     def tell(self, to: MemberId, message: StealingMessage) -> None:
-        """Send a message about the units of a round."""
+        """Send a work-stealing message."""
         self._send_content(to, message, b"")
 
     def announce(self, message: JobExpected, without: Collection[str]) -> None:
-        """Tell the peers of a job that is submitted here, unless it leaves them out."""
+        """Announce a job submitted on this node to the peers that it does not exclude."""
         for member in self.mesh.members():
             if member.node not in without:
                 self._send_content(member.id, message)
 
     async def load_state(self, digest: StateDigest) -> memoryview | None:
-        """Return a state from a checkpoint on this node's disk, read in a thread."""
+        """Read the state with this digest from a local checkpoint, in a thread."""
         loop = asyncio.get_running_loop()
         state = await loop.run_in_executor(None, self._checkpoints.state_of, digest)
         return None if state is None else memoryview(state)

@@ -1,4 +1,4 @@
-"""Why the plan is as it is: every figure that it rests on, and what other plans would take."""
+"""Plan explanation: the measurements behind the current plan, and the alternatives."""
 
 import msgspec
 
@@ -36,16 +36,16 @@ _OF_NODES = {NetworkPart.UPLINK, NetworkPart.DOWNLINK}
 
 
 def explain(survey: Survey, who: str | None) -> ExplanationStatus:
-    """Explain the plan in force, or what has to do with one node.
+    """Explain the current plan, or only the parts that involve the member ``who``.
 
     Raises:
-        DaemonError: no member is called so, it rests, or no tree joins the members.
+        DaemonError: the member is unknown or on standby, or no tree connects the members.
     """
     found = None if who is None else survey.find(who)
     if found is not None and found in survey.view.resting:
         raise DaemonError(
-            f"{survey.names[found]} rests: the running job is sooner done without it",
-            hint="greedw status says what a round takes with it and without it",
+            f"{survey.names[found]} is on standby: the running job finishes sooner without it",
+            hint="greedw status shows the round time with and without it",
         )
     survey = in_force(survey)
     view = survey.view
@@ -68,7 +68,7 @@ def explain(survey: Survey, who: str | None) -> ExplanationStatus:
 
 
 def rates_between(survey: Survey, who: NodeId) -> dict[NodeId, tuple[RateStatus, RateStatus]]:
-    """Return what a member can send to each other one, and receive from it, by the view."""
+    """Return a member's bandwidth to and from each other member, according to the view."""
     figures, members = _Figures(survey), survey.view.members
     me = members.index(who)
     return {
@@ -79,7 +79,7 @@ def rates_between(survey: Survey, who: NodeId) -> dict[NodeId, tuple[RateStatus,
 
 
 def _alternatives(survey: Survey) -> tuple[AlternativeStatus, ...]:
-    """Return the plans of every style, the one in force among them, the fastest first."""
+    """Return the plans of every style, including the current plan, fastest first."""
     network, traffic = survey.network, survey.view.traffic
     present = _edges(survey.stripes)
     name = in_words(form_of(survey.stripes), len(survey.stripes))
@@ -96,7 +96,7 @@ def _alternatives(survey: Survey) -> tuple[AlternativeStatus, ...]:
 
 
 def _places(survey: Survey, node: int) -> tuple[AlternativeStatus, ...]:
-    """Return what the plan would be with a node below others, the fastest first."""
+    """Return the plans that attach ``node`` to a different parent, fastest first."""
     busy = [0] * len(survey.network)
     for strain in strains_of(survey.stripes, survey.network):
         if strain.part in _OF_NODES:
@@ -128,18 +128,18 @@ def _alternative(
 
 
 def _edges(stripes: tuple[Stripe, ...]) -> list[list[tuple[int, int]]]:
-    """Return what plans have in common that differ in roots and in the order of stripes alone."""
+    """Return a key that is equal for plans that differ only in roots and stripe order."""
     trees = [tree.parents for stripe in stripes for tree in (stripe.up, stripe.down)]
     return sorted(
         sorted((min(n, up), max(n, up)) for n, up in enumerate(tree) if n != up) for tree in trees
     )
 
 
-# -- figures ------------------------------------------------------------------------------------
+# -- measurements -------------------------------------------------------------------------------
 
 
 class _Figures:
-    """Where each figure that the plan rests on comes from."""
+    """The bandwidths that a plan is based on, each with its source and age."""
 
     def __init__(self, survey: Survey) -> None:
         self._survey = survey
@@ -152,7 +152,7 @@ class _Figures:
         self._words = self._newest_words()
 
     def hops(self, only: int | None) -> tuple[HopStatus, ...]:
-        """Return who sends how much to whom in the plan."""
+        """Return the plan's transfers, restricted to those of rank ``only`` if it is given."""
         return tuple(
             self._hop(hop)
             for hop in hops_of(self._survey.stripes)
@@ -160,7 +160,7 @@ class _Figures:
         )
 
     def loads(self, only: int | None) -> tuple[LoadStatus, ...]:
-        """Return what each node can do, and does in the plan."""
+        """Return the bandwidth and planned load of every node, or of rank ``only``."""
         wanted = range(len(self._network)) if only is None else (only,)
         return tuple(self._load(node) for node in wanted)
 
@@ -201,7 +201,7 @@ class _Figures:
         return 0.0 if strain is None else 100 * strain.busy_ns / self._longest_ns
 
     def pair(self, sender: int, receiver: int) -> tuple[int, RateStatus]:
-        """Return what a pair costs by itself, and where that comes from."""
+        """Return a link's own cost in ns per MiB, and its bandwidth with source and age."""
         network, members = self._network, self._survey.view.members
         cell = self._cells.get((members[receiver], members[sender]))
         sites = network.cuts.site_of[sender], network.cuts.site_of[receiver]
@@ -218,7 +218,7 @@ class _Figures:
         return cost, RateStatus(mbit_of_ns(cost), ASSUMED, None)
 
     def _capacity(self, node: int, cost: int, *, is_up: bool) -> RateStatus:
-        """Say where the cost of all that a node sends, or receives, comes from."""
+        """Return a node's uplink or downlink bandwidth with its source and age."""
         mbit = mbit_of_ns(cost)
         if self._network.is_fast:
             return RateStatus(mbit, PROCESSOR, None)
@@ -236,7 +236,7 @@ class _Figures:
         return RateStatus(mbit, ASSUMED, None)
 
     def _newest_words(self) -> dict[tuple[int, int, int], LinkCell]:
-        """Return the cell that tells what each cut costs, by its sites and that cost."""
+        """Return the newest cell for each (sender site, receiver site, cost) across a cut."""
         view, site_of = self._survey.view, self._network.cuts.site_of
         rank = {node: place for place, node in enumerate(view.members)}
         words: dict[tuple[int, int, int], tuple[int, LinkCell]] = {}

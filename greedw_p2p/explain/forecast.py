@@ -1,4 +1,8 @@
-"""The plan that would follow if nodes left, came, or had other links; nothing is touched."""
+"""Read-only forecasts of the round time with different members or bandwidths.
+
+``forecast`` serves ``greedw plan``. ``find_burden`` runs the same calculation without each
+suspected member to find the bottleneck that ``greedw status`` reports.
+"""
 
 import math
 from collections.abc import Callable, Sequence
@@ -23,7 +27,8 @@ from greedw_p2p.view import View
 
 MBIT_MIN: Final = 0.001
 MBIT_MAX: Final = 1_000_000.0
-"""1 kbit/s to 1 Tbit/s; the scale of costs is narrower, and what is beyond it counts as its end."""
+"""Accepted bandwidths: 1 kbit/s to 1 Tbit/s. Values outside the narrower cost scale are clamped to
+it."""
 
 SPEED_MIN: Final = 0.001
 SPEED_MAX: Final = 1_000.0
@@ -31,19 +36,19 @@ SPEED_MAX: Final = 1_000.0
 ADDED_MAX: Final = 16
 
 HINT: Final = (
-    "say --without NODE; --rate NODE:MBIT, with a number in Mbit/s; or --add SPEED:MBIT, where 1 "
-    "is the speed of the middle one of the members"
+    "use --without NODE; --rate NODE:MBIT, with the bandwidth in Mbit/s; or --add SPEED:MBIT, "
+    "where 1 is the speed of the median member"
 )
 
 _OPTIONS: Final = {"drop": "--without", "rate": "--rate", "add": "--add"}
-"""What the command calls the changes."""
+"""The command-line option for each kind of change."""
 
 GAIN_PERCENT: Final = 5
-"""Rounds without it must be at least so much faster, however much of the summing goes on while
-others still compute."""
+"""Minimum round time saved by removing a bottleneck member. It must hold both with no overlap and
+with full overlap of computation and all-reduce."""
 
 LIMITING_MAX: Final = 2
-"""A site of more nodes is nobody's fault."""
+"""Maximum number of nodes at a limiting link or site for them to be suspected individually."""
 
 MOMENTS: Final = 3
 EVERY_S: Final = 10.0
@@ -58,13 +63,13 @@ class _Changes:
 
 
 def forecast(survey: Survey, changes: Sequence[str]) -> ForecastStatus:
-    """Return the plan that would follow from changes such as "drop=lab" or "rate=pi:20".
+    """Return the plan that would result from changes such as "drop=lab" or "rate=pi:20".
 
-    Without any it is the one in force.
+    With no changes, the result describes the current plan.
 
     Raises:
-        DaemonError: a change cannot be read, names no member, or contradicts another one; or no
-            tree would join the members.
+        DaemonError: a change is malformed, names an unknown member or contradicts another change,
+            or no tree would connect the members.
     """
     wanted = _read(survey, changes)
     survey = survey if changes else in_force(survey)
@@ -110,47 +115,47 @@ def _read(survey: Survey, changes: Sequence[str]) -> _Changes:
             case "rate":
                 who, _, mbit = rest.rpartition(":")
                 if not who:
-                    raise _wrong(f"{_as_told(change)} names no rate")
+                    raise _wrong(f"{_as_told(change)} must have the form NODE:MBIT")
                 node = survey.find(who)
                 if node in wanted.rates:
-                    raise _wrong(f"{who} is given two rates")
+                    raise _wrong(f"--rate is given twice for {who}")
                 wanted.rates[node] = _cost_of(mbit, change)
             case _:
-                raise _wrong(f"{change!r} is no change that can be simulated")
+                raise _wrong(f"{change!r} is not a change that can be simulated")
     both = [survey.names[node] for node in wanted.dropped if node in wanted.rates]
     if both:
-        raise _wrong(f"{both[0]} cannot be dropped and have another rate")
+        raise _wrong(f"{both[0]} cannot be given to both --without and --rate")
     if len(wanted.dropped) == len(survey.view.members):
-        raise _wrong("nobody is left")
+        raise _wrong("--without must leave at least one member")
     if len(wanted.added) > ADDED_MAX:
-        raise _wrong(f"more than {ADDED_MAX} machines are added")
+        raise _wrong(f"at most {ADDED_MAX} machines can be added")
     return wanted
 
 
 def _newcomer(survey: Survey, speed: str, mbit: str, change: str, number: int) -> Newcomer:
-    """Return a machine so many times as fast as the middle one of the members."""
+    """Return a hypothetical machine that is ``speed`` times as fast as the median member."""
     times = _number(speed)
     if not SPEED_MIN <= times <= SPEED_MAX:
         limits = f"from {SPEED_MIN:g} to {SPEED_MAX:,.0f}"
-        raise _wrong(f"{speed!r} in {_as_told(change)} is no speed {limits}")
+        raise _wrong(f"{speed!r} in {_as_told(change)} is not a speed {limits}")
     known = sorted(speed.unit_ns for speed in survey.view.speeds)
     unit_ns = max(round(known[len(known) // 2] / times), 1) if known else 0
-    # After all members: ties go to those who are there.
+    # The id sorts after all real ids, so existing members win ties.
     node = NodeId(f"{2**128 - ADDED_MAX + number:032x}")
     return Newcomer(node, _cost_of(mbit, change), unit_ns)
 
 
 def _cost_of(mbit: str, change: str) -> int:
-    """Return nanoseconds per MiB of a rate as people write it."""
+    """Parse a bandwidth in Mbit/s and return its cost in nanoseconds per MiB."""
     rate = _number(mbit)
     if not MBIT_MIN <= rate <= MBIT_MAX:
         limits = f"from {MBIT_MIN:g} to {MBIT_MAX:,.0f} Mbit/s"
-        raise _wrong(f"{mbit!r} in {_as_told(change)} is no rate {limits}")
+        raise _wrong(f"{mbit!r} in {_as_told(change)} is not a bandwidth {limits}")
     return round(MIB * 8 * 1000 / rate)
 
 
 def _as_told(change: str) -> str:
-    """Return a change as the options of the command say it."""
+    """Format a change as the command-line option that the user typed."""
     what, _, rest = change.partition("=")
     return f"{_OPTIONS[what]} {rest}"
 
@@ -160,7 +165,7 @@ def _wrong(message: str) -> DaemonError:
 
 
 def _pairs(survey: Survey, view: View) -> list[tuple[str, str]]:
-    """Return the pairs of nodes that any of the trees connects, by name, sorted."""
+    """Return the sorted name pairs of the nodes that are adjacent in any tree."""
     names = [survey.names[node] for node in view.members]
     pairs = {
         (min(names[node], names[parent]), max(names[node], names[parent]))
@@ -173,7 +178,7 @@ def _pairs(survey: Survey, view: View) -> list[tuple[str, str]]:
 
 
 def _number(text: str) -> float:
-    """Return a number as people write it, NaN if it is none."""
+    """Parse a float, or return NaN if the text is not a number."""
     try:
         return float(text)
     except ValueError:
@@ -217,12 +222,13 @@ class Burdens:
 
 
 def find_burden(survey: Survey) -> BurdenStatus | None:
-    """Return the member without which rounds would be fastest, if that were clearly faster.
+    """Return the member whose removal would shorten rounds most, if the gain is clear.
 
-    Where sums take longest, rounds are faster with fewer members, whoever they are: who is named
-    must matter twice as much as another one. Takes as long as a few plans.
+    When the all-reduce dominates, removing any member shortens rounds. A bottleneck's removal must
+    therefore save at least twice as much as the least effective removal tried. This costs a few
+    planner runs.
     """
-    if survey.left_out:  # they slow nobody down
+    if survey.left_out:  # non-participants do not slow down a round
         view = foreseen(survey.view, survey.left_out, {})
         survey = replace(survey, view=view, left_out=())
     if len(survey.view.members) < 2 or not survey.units or not survey.view.speeds:
@@ -231,7 +237,7 @@ def find_burden(survey: Survey) -> BurdenStatus | None:
     tried = {
         node: plan_status(survey, foreseen(survey.view, [node], {})) for node in _tried(survey, now)
     }
-    # Without some nobody could meet: see ``plan_status``.
+    # Removing a relay can disconnect the others, which makes the round time infinite.
     without = {node: then for node, then in tried.items() if math.isfinite(then.round_ms)}
     ranked = sorted(without, key=lambda node: (without[node].round_ms, node))
     worst, then = ranked[0], without[ranked[0]]
@@ -245,9 +251,10 @@ def find_burden(survey: Survey) -> BurdenStatus | None:
 
 
 def _tried(survey: Survey, now: PlanStatus) -> list[NodeId]:
-    """Return whom rounds wait for, and one to compare with.
+    """Return the suspected bottleneck members, plus one member as a baseline.
 
-    That is the slowest to compute, who limits the sums, and the fastest of the others.
+    The suspects are the member with the lowest throughput and the members that limit the
+    all-reduce. The baseline is the fastest of the rest.
     """
     by_pace = sorted(survey.view.speeds, key=lambda speed: (speed.unit_ns, speed.node))
     limiting = () if now.limit is None else now.limit.nodes
@@ -258,7 +265,7 @@ def _tried(survey: Survey, now: PlanStatus) -> list[NodeId]:
 
 
 def _overlapped(plan: PlanStatus) -> float:
-    """Return what a round takes at least: as if all was summed while others still compute."""
+    """Return the shortest round time, with computation and all-reduce fully overlapped."""
     return max(plan.compute_ms, plan.predicted_ms)
 
 

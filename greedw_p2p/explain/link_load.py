@@ -1,4 +1,4 @@
-"""What stripes put on each part of the network, and what limits them. For people who ask."""
+"""The load that a plan puts on each part of the network. Diagnostic only."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from greedw_p2p.view import Stripe
 
 
 class NetworkPart(StrEnum):
-    """A kind of part of the network that can limit a plan."""
+    """A kind of network resource that can limit a plan."""
 
     UPLINK = "uplink"
     DOWNLINK = "downlink"
@@ -26,12 +26,11 @@ class NetworkPart(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Strain:
-    """A part of the network, and how long a plan keeps it busy.
+    """The load on one network resource under a plan.
 
-    ``one`` and ``other`` are the ranks of sender and receiver of a pair, the numbers of two sites
-    that a cut lies between, and both the node of an uplink or a downlink. ``busy_ns`` is the time
-    per MiB of the buffer, ``cost_ns`` what each MiB that crosses costs; so many do for one of the
-    buffer: ``parts`` of ``total``.
+    For a pair, ``one`` and ``other`` are the sender's and receiver's ranks; for a cut, the two site
+    numbers; for an uplink or downlink, both are the node's rank. The resource carries ``parts /
+    total`` of the payload at ``cost_ns`` per MiB, so it is busy for ``busy_ns`` per MiB of payload.
     """
 
     busy_ns: int
@@ -45,9 +44,9 @@ class Strain:
 
 @dataclass(frozen=True, slots=True)
 class Hop:
-    """What one node sends to another, by rank: ``parts`` of the stripes' total weight.
+    """The traffic from one rank to another: ``parts`` of the total stripe weight.
 
-    ``stripes`` are the numbers of those that go this way.
+    ``stripes`` lists the indices of the stripes that use this link direction.
     """
 
     sender: int
@@ -57,7 +56,7 @@ class Hop:
 
 
 def strains_of(stripes: Sequence[Stripe], network: Network) -> tuple[Strain, ...]:
-    """Return every part of the network that the stripes use, the busiest first."""
+    """Return the load on every network resource that the stripes use, busiest first."""
     loads = loads_of(stripes, network)
     costs, slow = network.cuts.costs, network.slow_rows
     used = [
@@ -84,12 +83,12 @@ def strains_of(stripes: Sequence[Stripe], network: Network) -> tuple[Strain, ...
 
 
 def is_deep(predicted_ns: int, strain: Strain, nbytes: int) -> bool:
-    """Tell whether a plan takes over twice as long as it keeps its busiest part busy."""
+    """Return whether a plan takes over twice the busy time of its busiest resource."""
     return predicted_ns > 2 * (strain.busy_ns * nbytes // MIB)
 
 
 def hops_of(stripes: Sequence[Stripe]) -> tuple[Hop, ...]:
-    """Return what each node sends to which others, sorted by sender and receiver."""
+    """Return the traffic on each link direction, sorted by sender and receiver."""
     used: dict[tuple[int, int], dict[int, int]] = {}
     for number, stripe in enumerate(stripes):
         for pair in _transfers(stripe):
@@ -107,23 +106,23 @@ def _transfers(stripe: Stripe) -> tuple[tuple[int, int], ...]:
 
 
 class BoundBy(StrEnum):
-    """What no plan can do without."""
+    """The constraint that determines the lower bound on all-reduce time."""
 
     NODE = "node"
-    """The slowest node must send and receive all of it once."""
+    """The slowest node must send and receive the whole payload once."""
 
     CUT = "cut"
-    """It must go from some sites to the others and back."""
+    """The payload must cross a cut between sites in both directions."""
 
     FORWARDING = "forwarding"
-    """What nodes cannot send each other must pass through those that all can connect with."""
+    """Traffic between unreachable pairs must be relayed by nodes that all nodes can reach."""
 
     TOGETHER = "together"
-    """All nodes together must send and receive it 2 (N - 1) times."""
+    """The nodes must send and receive the payload 2 (N - 1) times in total."""
 
 
 def bound_by(network: Network) -> BoundBy:
-    """Return what the bound comes from."""
+    """Return the constraint that determines the network's lower bound."""
     bound = bound_ns_per_mib(network)
     if bound <= max(network.cost):
         return BoundBy.NODE

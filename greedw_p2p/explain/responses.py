@@ -1,4 +1,4 @@
-"""What ``greedw topology --explain`` and ``greedw plan`` are answered with: plain values."""
+"""Response structs for ``greedw topology --explain``, ``plan`` and the bottleneck hint."""
 
 import msgspec
 
@@ -8,15 +8,21 @@ from greedw_p2p.plan.trees.shape import Form
 
 
 class RateStatus(msgspec.Struct, frozen=True):
-    """A rate, where the figure comes from, and how old it is.
+    """A bandwidth with its source and age.
 
-    ``source``: "probe"; "traffic", held back by this very link or node; "at least", from traffic
-    that something else held back; "best pair", of a node that has not said what all its links carry
-    together; "shared", found by another pair that crosses between the same sites; "assumed", where
-    nothing was measured; "processor", where links are faster than the machines.
+    ``source`` is one of:
 
-    ``age_ms`` is None where nothing was measured, or not heard here. It counts from the newest
-    measurement where that is this node's own, else from when this node first heard of the figure.
+    - "probe": measured by a bandwidth probe.
+    - "traffic": measured from traffic that this link or node limited.
+    - "at least": a lower bound, from traffic that was limited elsewhere.
+    - "best pair": the fastest link of a node that has not reported its total bandwidth.
+    - "shared": measured by another pair of nodes between the same two sites.
+    - "assumed": not measured.
+    - "processor": the links are faster than the machines can process data.
+
+    ``age_ms`` is None if no measurement exists or this node has not received it. It counts from the
+    latest sample for this node's own measurements, and otherwise from when this node first received
+    the value.
     """
 
     mbit: float
@@ -25,13 +31,13 @@ class RateStatus(msgspec.Struct, frozen=True):
 
 
 class LimitStatus(msgspec.Struct, frozen=True):
-    """The part of the network that a plan keeps busy longest.
+    """The network resource that a plan keeps busy longest.
 
-    ``nodes`` are the node of an uplink or a downlink, both ends of a pair, or the site at one end
-    of a cut, with ``beyond`` at the other. ``both_ways``: it takes as long the other way. What is
-    summed crosses it ``carries`` times, which takes ``busy_ms``; ``alike`` is how many other nodes
-    or pairs take as long. If ``is_deep``, the plan takes over twice as long as that: most of the
-    time goes by on the way through the trees.
+    ``nodes`` holds the node of an uplink or downlink, both ends of a pair, or the site on one side
+    of a cut, with ``beyond`` on the other side. ``both_ways`` means the reverse direction is
+    equally busy. The payload crosses the resource ``carries`` times, which takes ``busy_ms``.
+    ``alike`` counts the other nodes or pairs that are equally busy. ``is_deep`` means the plan
+    takes over twice ``busy_ms``, so tree depth accounts for most of the time.
     """
 
     part: NetworkPart
@@ -46,7 +52,7 @@ class LimitStatus(msgspec.Struct, frozen=True):
 
 
 class StripeStatus(msgspec.Struct, frozen=True):
-    """One stripe: its part of what is summed, its root, and the trees as each node's parent."""
+    """One stripe: its percentage of the payload, its root, and its trees as parent maps."""
 
     percent: float
     root: str
@@ -55,10 +61,10 @@ class StripeStatus(msgspec.Struct, frozen=True):
 
 
 class PlanStatus(msgspec.Struct, frozen=True):
-    """A plan, and what is expected of it; nothing limits a node alone.
+    """A plan with its predicted times. ``limit`` is None for a single node.
 
-    ``predicted_ms`` is what summing takes, ``compute_ms`` what computing takes before it by the
-    speeds of the members; 0 where no job runs, or it has not shown them yet.
+    ``predicted_ms`` is the all-reduce time. ``compute_ms`` is the compute time before it, based on
+    the members' throughput; it is 0 if no job is running or throughput is not measured yet.
     """
 
     form: Form
@@ -71,14 +77,14 @@ class PlanStatus(msgspec.Struct, frozen=True):
 
     @property
     def round_ms(self) -> float:
-        """What a round takes at most: as if nothing was summed while others still compute."""
+        """The longest round time, with no overlap of computation and all-reduce."""
         return self.compute_ms + self.predicted_ms
 
 
 class HopStatus(msgspec.Struct, frozen=True):
-    """What one node sends to another: so many times what is summed, in these stripes.
+    """The traffic from one node to another: ``carries`` times the payload, in ``stripes``.
 
-    ``percent`` is how long that takes here, of the time of what limits the plan.
+    ``percent`` is the link's busy time relative to that of the limiting resource.
     """
 
     sender: str
@@ -91,10 +97,10 @@ class HopStatus(msgspec.Struct, frozen=True):
 
 
 class LoadStatus(msgspec.Struct, frozen=True):
-    """What a node can send and receive, and does in the plan: so many times what is summed.
+    """A node's bandwidth and planned traffic, the latter in multiples of the payload.
 
-    The percentages are how long that takes, of the time of what limits the plan. ``place`` is 1 for
-    the node that the other nodes wait for most: whose worse direction is slowest.
+    The percentages are busy times relative to that of the limiting resource. ``place`` ranks the
+    nodes by their slower direction; 1 is the slowest node.
     """
 
     node: str
@@ -108,7 +114,7 @@ class LoadStatus(msgspec.Struct, frozen=True):
 
 
 class AlternativeStatus(msgspec.Struct, frozen=True):
-    """Another plan, and what limits that. If ``is_in_force``, it is this one."""
+    """A candidate plan and its limiting resource. ``is_in_force`` marks the current plan."""
 
     plan: str
     stripes: int
@@ -118,11 +124,12 @@ class AlternativeStatus(msgspec.Struct, frozen=True):
 
 
 class ExplanationStatus(msgspec.Struct, frozen=True):
-    """Why the plan is as it is; where ``node`` is given, all but the plan is about that one only.
+    """An explanation of the current plan, optionally restricted to one node.
 
-    ``nbytes`` is what each round sums, where no job runs (``is_idle``) a middling size; ``style``
-    what kind of plan it asks for. ``places`` are what the plan would be with the node elsewhere,
-    ``alternatives`` the plans of all kinds, the fastest first.
+    If ``node`` is set, ``hops`` and ``loads`` cover only that node, and ``places`` lists the plans
+    with the node attached elsewhere. ``nbytes`` is the payload per round, or a default size if no
+    job is running (``is_idle``). ``style`` is the requested plan style. ``alternatives`` lists the
+    plans of all styles, fastest first.
     """
 
     entry: int
@@ -139,11 +146,11 @@ class ExplanationStatus(msgspec.Struct, frozen=True):
 
 
 class ForecastStatus(msgspec.Struct, frozen=True):
-    """The plan that would follow from ``changes``, which nobody has made; the present one without.
+    """The plan that would result from hypothetical ``changes``, or else the current plan.
 
-    ``kept_ms`` is what the plan in force would take then, None where it could not stay because
-    somebody is dropped. ``is_kept``: it would stay. ``added`` and ``removed`` are the pairs of
-    nodes that only one of the two plans connects.
+    ``kept_ms`` is the current plan's all-reduce time after the changes, or None if the members
+    change. ``is_kept`` means the current plan would stay in effect. ``added`` and ``removed`` are
+    the tree edges that only the new or only the current plan has.
     """
 
     entry: int
@@ -157,15 +164,15 @@ class ForecastStatus(msgspec.Struct, frozen=True):
     added: tuple[tuple[str, str], ...]
     removed: tuple[tuple[str, str], ...]
     dialling_only: tuple[str, ...] = ()
-    """Members that can only dial others: machines that are added count as such, too, and have no
-    link to them."""
+    """Members that accept no inbound connections. Added machines are assumed to accept none either,
+    so they have no link to these members."""
 
     alone_ms: dict[str, float] = {}
-    """What a round would take each member that trains alone, where that may be."""
+    """Round time in single-node mode for each member that is eligible for it."""
 
 
 class BurdenStatus(msgspec.Struct, frozen=True):
-    """A member without which rounds would be faster, and how long they take with and without it."""
+    """A bottleneck member and the predicted round time with and without it."""
 
     node: str
     round_ms: float

@@ -1,4 +1,4 @@
-"""What a node knows of the network and of the plan in force, at one moment, to be asked about."""
+"""The cluster snapshot, and the round time prediction that all plan analysis uses."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -25,42 +25,42 @@ GROUPS_NAMED = 8
 
 @dataclass(frozen=True)
 class Survey:
-    """A view with what people want to see beside it: names, and how old each figure is."""
+    """The agreed view at one point in time, with member names and measurement ages."""
 
     view: View
     leader: NodeId
     names: Mapping[NodeId, str]
     ages_us: Mapping[LinkKey, int | None]
     units: int = 0
-    """Samples of a whole round of the running job; 0 where none runs."""
+    """Samples in a full round of the running job, or 0 if no job is running."""
 
     left_out: tuple[NodeId, ...] = ()
-    """Members that take no part in the running job: it was started without them, or they rest."""
+    """Members that are excluded from the running job or on standby."""
 
     sample_ns: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
-    """What a sample took those who have computed in the newest job."""
+    """Measured time per sample for each member that computed in the latest job."""
 
     local_units: int = 0
-    """The same as ``units`` where nodes take local steps, else 0."""
+    """Equal to ``units`` if the job uses local SGD, otherwise 0."""
 
     @property
     def nbytes(self) -> int:
-        """What each round sums, a middling size where no job runs."""
+        """The all-reduce payload per round, or a default size if no job is running."""
         return self.view.traffic.nbytes or IDLE_BYTES
 
     @property
     def is_idle(self) -> bool:
-        """Whether no job runs."""
+        """Whether no job is running."""
         return not self.view.traffic.nbytes
 
     @cached_property
     def network(self) -> Network:
-        """The costs by the view."""
+        """The view's link costs."""
         return network_of(self.view)
 
     @cached_property
     def stripes(self) -> tuple[Stripe, ...]:
-        """The stripes in force, the first one rooted at the leader."""
+        """The current stripes, with the first one rooted at the leader."""
         view = self.view
         if self.leader not in view.members:
             return view.stripes
@@ -79,16 +79,16 @@ class Survey:
         return self.names[self.view.members[rank]]
 
     def find(self, who: str) -> NodeId:
-        """Return the member that people mean.
+        """Return the member with the given name or id.
 
         Raises:
-            DaemonError: no member is called so.
+            DaemonError: no member, or more than one, matches.
         """
         found = [node for node in self.view.members if who in (node, self.names[node])]
         if len(found) != 1:
             members = ", ".join(self.names[node] for node in self.view.members)
             raise DaemonError(
-                f"no member is called {who!r}",
+                f"no member is named {who!r}",
                 hint=f"the members are {members}",
                 exit_code=Exit.WRONG_USAGE,
             )
@@ -96,38 +96,40 @@ class Survey:
 
 
 def in_force(survey: Survey) -> Survey:
-    """Return a survey of those alone who train together, where some members rest."""
+    """Return the snapshot restricted to the active set, without standby members."""
     return replace(survey, view=view_in_force(survey.view)) if survey.view.resting else survey
 
 
 def check_that_a_tree_joins_all(survey: Survey, view: View) -> None:
-    """Refuse to plan for the members of a view that fall apart.
+    """Check that the view's members form one connected group.
 
     Raises:
-        DaemonError: they do.
+        DaemonError: the members are partitioned.
     """
     groups = network_of(view).groups
     if len(groups) < 2:
         return
     names = [[survey.names[view.members[node]] for node in group] for group in groups]
     raise DaemonError(
-        f"no tree joins {_in_groups(names)}: none of them can connect with another",
-        hint="let the others dial one of them (greedw doctor on it says how), or add a machine "
-        "that all can dial",
+        f"no tree connects {_in_groups(names)}: these groups cannot reach each other",
+        hint=(
+            "make one of these machines accept connections (greedw doctor on it explains how), or "
+            "add a machine that all of them can connect to"
+        ),
     )
 
 
 def _in_groups(groups: Sequence[Sequence[str]]) -> str:
-    """Return in words who hangs together: "hub + pi-1, pi-2, pi-3"."""
+    """Format connected groups, for example "hub + pi-1, pi-2, pi-3"."""
     named = [" + ".join(group) for group in groups[:GROUPS_NAMED]]
     more = [f"{len(groups) - GROUPS_NAMED} more"] if len(groups) > GROUPS_NAMED else []
     return ", ".join([*named, *more])
 
 
 def plan_status(survey: Survey, view: View) -> PlanStatus:
-    """Describe stripes among the members of a view, which may be another one than the survey's.
+    """Predict a round under ``view``, which is the snapshot's view or a hypothetical one.
 
-    Where no tree joins the members, it would take for ever.
+    The all-reduce time is infinite if no tree connects the members.
     """
     network, stripes = network_of(view), survey.stripes_in(view)
     names = [survey.names[node] for node in view.members]
@@ -147,7 +149,7 @@ def plan_status(survey: Survey, view: View) -> PlanStatus:
 def limit_status(
     survey: Survey, stripes: tuple[Stripe, ...], view: View, predicted_ns: int
 ) -> LimitStatus | None:
-    """Say what limits stripes among the members of a view; nothing limits a node alone."""
+    """Return the resource that limits ``stripes`` under ``view``; None for a single node."""
     network = network_of(view)
     strains = strains_of(stripes, network)
     if not strains:
@@ -169,7 +171,7 @@ def limit_status(
 
 
 def _place(strain: Strain) -> tuple[bool, int, int]:
-    """Return what is the same both ways: a node, a pair of nodes, or a pair of sites."""
+    """Return a direction-independent key for a node, a pair of nodes or a pair of sites."""
     ends = min(strain.one, strain.other), max(strain.one, strain.other)
     return strain.part is NetworkPart.CUT, *ends
 

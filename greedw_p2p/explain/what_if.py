@@ -1,6 +1,6 @@
-"""What would follow if things were otherwise: other plans, places and networks. For people who ask.
+"""Hypothetical plans, tree positions and networks. Diagnostic only.
 
-Nothing here changes anything: views and stripes go in, other ones come out.
+All functions are pure: they derive new views and stripes from the given ones.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -22,11 +22,11 @@ from greedw_p2p.plan.trees.candidates import uses_shut_pairs
 from greedw_p2p.view import Speed, Stripe, Traffic, Tree, View
 
 PARENTS_MAX: Final = 32
-"""So many other parents of a node are tried: those that the plan keeps busy least."""
+"""Maximum number of alternative parents to try for a node, least loaded first."""
 
 
 def alternatives(network: Network, traffic: Traffic) -> list[tuple[Option, list[str]]]:
-    """Return the plans of every style, the fastest by prediction first, with all their names."""
+    """Return the distinct plans of every style with all their names, fastest first."""
     found: list[tuple[Option, list[str]]] = []
     for style in PlanStyle:
         if style is not PlanStyle.AUTO:
@@ -44,12 +44,12 @@ def _add(found: list[tuple[Option, list[str]]], option: Option) -> None:
     found.append((option, [option.name]))
 
 
-# -- another place for one node -----------------------------------------------------------------
+# -- moving one node ----------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class TreePlace:
-    """Another place for a node: below ``parent``, as a leaf or with all that is below it."""
+    """A plan with one node moved below ``parent``, either as a leaf or with its subtree."""
 
     parent: int
     is_leaf: bool
@@ -60,14 +60,14 @@ class TreePlace:
 def places(
     stripes: Sequence[Stripe], node: int, parents: Sequence[int], network: Network, traffic: Traffic
 ) -> list[TreePlace]:
-    """Return where else a node could be, the fastest by prediction first.
+    """Return the alternative tree positions of a node, fastest first.
 
     Args:
-        stripes: the plan in force.
-        node: the rank of the node that moves.
-        parents: the ranks of those that it might be below, the best first.
-        network: the costs.
-        traffic: what a round sums.
+        stripes: the current plan.
+        node: the rank of the node to move.
+        parents: the ranks of the candidate parents, best first.
+        network: the link costs.
+        traffic: the payload of a round.
     """
     seen = [tuple(stripes)]
     found: list[TreePlace] = []
@@ -100,9 +100,10 @@ def _with_trees(
 
 
 def _leaf_below(tree: Parents, node: int, parent: int) -> Parents:
-    """Return the tree with a node as a leaf; what was below it is below the one above it then.
+    """Return the tree with ``node`` as a leaf of ``parent``.
 
-    Where nothing is above it, ``parent`` becomes the root.
+    The node's children move to its former parent. If the node is the root, the tree is first
+    rerooted at ``parent``.
     """
     rooted = rerooted(tree, parent) if tree[node] == node else tree
     above = rooted[node]
@@ -112,21 +113,21 @@ def _leaf_below(tree: Parents, node: int, parent: int) -> Parents:
 
 
 def _path(tree: Parents, node: int) -> list[int]:
-    """Return a node and all that are above it."""
+    """Return the path from ``node`` to the root, inclusive."""
     path = [node]
     while tree[path[-1]] != path[-1]:
         path.append(tree[path[-1]])
     return path
 
 
-# -- another network ----------------------------------------------------------------------------
+# -- changing members and bandwidths ------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Newcomer:
-    """A machine that is no member: what a MiB costs it each way, and a sample, in nanoseconds.
+    """A hypothetical member: its cost per MiB in each direction and per sample, in ns.
 
-    ``unit_ns`` is 0 where nothing is known of the members' speeds to compare with.
+    ``unit_ns`` is 0 if no member's throughput is known to scale from.
     """
 
     node: NodeId
@@ -140,16 +141,16 @@ def foreseen(
     rates: Mapping[NodeId, int],
     added: Sequence[Newcomer] = (),
 ) -> View:
-    """Return the view if members left, others came, and others sent and received at other costs.
+    """Return the view after removing members, adding members and changing bandwidths.
 
-    The stripes are those that would be in force then: the present ones, if nobody is dropped and
-    no others are clearly better.
+    The result has the stripes that the planner would choose. The current stripes stay if the
+    members are unchanged and no other plan is clearly better.
 
     Args:
-        view: the view as it is.
-        dropped: who leaves; at least one member stays.
-        rates: what a MiB costs a node each way, in nanoseconds.
-        added: who comes.
+        view: the current view.
+        dropped: the members to remove; at least one must remain.
+        rates: new costs by node, in nanoseconds per MiB in each direction.
+        added: the machines to add.
     """
     members = tuple(
         sorted({node for node in view.members if node not in dropped} | {new.node for new in added})
@@ -183,10 +184,11 @@ def foreseen(
 
 
 def closed_members(view: View) -> tuple[NodeId, ...]:
-    """Return the members to which a machine has no link that can only dial out, as they can.
+    """Return the members that accept no inbound connections.
 
-    Nobody knows whether a machine that is to come can be dialled. Where others cannot, it is taken
-    for one of their kind; but not where no member can connect with all.
+    Whether an added machine will accept connections is unknown. If some members do not, it is
+    assumed not to either, so it has no link to them. The result is empty if no member can connect
+    to all others.
     """
     network = network_of(view)
     if not network.open_nodes:
@@ -197,7 +199,7 @@ def closed_members(view: View) -> tuple[NodeId, ...]:
 
 
 def _shut_to(added: Sequence[Newcomer], closed: Sequence[NodeId]) -> Iterator[LinkCell]:
-    """Yield the cells by which machines that come cannot connect with closed members."""
+    """Yield cells that mark added machines unreachable from ``closed`` and each other."""
     nodes = [new.node for new in added] if closed else []
     for place, node in enumerate(nodes):
         for peer in (*closed, *nodes[:place]):
@@ -216,10 +218,10 @@ def _speeds_then(
 def _with_rates(
     view: View, rates: Mapping[NodeId, int]
 ) -> tuple[tuple[LinkCell, ...], tuple[EntryIndex, ...]]:
-    """Return the view's cells with other costs of some nodes, and since when each holds.
+    """Return the view's cells with new costs for some nodes, and each cell's entry index.
 
-    A node says its cost itself. The pairs that it was the limit of follow it; what is slow by
-    itself and what leads to another site stays.
+    The new cost goes into the node's own cell and into the links that the node limited. Links that
+    are slow independently of the node, and links between sites, are unchanged.
     """
     network = network_of(view)
     rank = {node: place for place, node in enumerate(view.members)}

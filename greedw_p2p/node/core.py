@@ -1,8 +1,8 @@
-"""The node: one state machine that ties membership, log, plans and jobs together.
+"""The node: one state machine that combines membership, the log, plans and jobs.
 
-Events in, effects out. A handler never waits, logs, or reads a clock: the shell and the simulator
-run this very code. Work is done in two steps: an event changes what is known, and after it the
-leader's half is asked once what can be done now.
+The node consumes events and returns effects. Handlers never block, log or read a clock, so the
+daemon and the simulator run the same code. Each event is handled in two steps: it updates the
+node's state, and then the leader logic runs to take any action that has become possible.
 """
 
 import random
@@ -72,7 +72,7 @@ PersonEvent = (
 
 
 class Node:
-    """A greedw node without I/O."""
+    """A greedw node as a state machine without I/O."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class Node:
         )
         self._desk = JobDesk(self._context)
         self.job_data = self._desk.data
-        """Who lacks the data of jobs, for the shell to ask."""
+        """The members that lack each job's data, exposed for the daemon to query."""
 
         self._checkpointing = Checkpointing(self._context)
         self._voting = Voting(
@@ -108,7 +108,7 @@ class Node:
         )
         self._gate = Gate(self._context, self._voting, self._instance)
         self.evictions = Evictions(self._context)
-        """Whom an operator may evict, for the shell to ask."""
+        """The eviction rules and requests, exposed for the daemon to query."""
 
         self._candidacy = Candidacy(self._context, self._voting)
         self._admissions = Admissions(self._context)
@@ -140,37 +140,37 @@ class Node:
         self._catching_up = CatchingUp(self._context, self._voting, self._last_state, greet)
         self._departure = Departure(self._context, self._checkpointing.waits_for_state)
         if ledger is not None:
-            # What it decides alone is decided: a later life must know that there was this one.
+            # A founder commits entries alone, so later incarnations must know that it existed.
             self._context.write(boot.durable)
 
     @property
     def me(self) -> MemberId:
-        """This node, in this life."""
+        """The id of this incarnation of the node."""
         return self._context.id
 
     @property
     def lineage(self) -> LineageId:
-        """The lineage that this node's messages name."""
+        """The lineage that this node puts in its messages."""
         return self._context.lineage
 
     @property
     def ledger(self) -> Ledger | None:
-        """The log as this node knows it, only to be read; None before it knows any of it."""
+        """This node's copy of the log (read-only), or None before it has received any."""
         return self._context.ledger
 
     def handle(self, event: events.Event, now_us: int) -> list[Effect]:
-        """Apply one event and return what the shell must do, in order."""
+        """Apply one event and return the effects that the caller must perform, in order."""
         self._context.now_us = max(now_us, self._context.now_us)
         self._dispatch(event)
         self._settle()
         return self._context.out.take()
 
     def leave_stuck_us(self, now_us: int) -> int:
-        """Return how long this node's leave has waited for more than the round in progress."""
+        """Return how long a leave has been blocked by anything but the current round."""
         return self._departure.stuck_us(now_us)
 
     def status(self, now_us: int) -> NodeStatus:
-        """Return what this node tells of itself."""
+        """Return this node's status."""
         self._context.now_us = max(now_us, self._context.now_us)
         status = report_status(self._context, self._voting.open, self._desk)
         return msgspec.structs.replace(
@@ -180,7 +180,7 @@ class Node:
         )
 
     def jobs(self, now_us: int) -> tuple[JobStatus, ...]:
-        """Return the jobs of the status, for who asks for them all the time."""
+        """Return only the job statuses, which is cheap enough for frequent polling."""
         self._context.now_us = max(now_us, self._context.now_us)
         return report_jobs(self._context, self._voting.open, self._desk)
 
@@ -189,42 +189,42 @@ class Node:
         return self._last_state.save_status(job)
 
     def survey(self, now_us: int) -> Survey:
-        """Return what this node knows of the network and the plan, to be asked about.
+        """Return a snapshot of the network and the plan for analysis.
 
         Raises:
-            DaemonError: it is no member, so that it has no plan.
+            DaemonError: the node is not a member, so it has no plan.
         """
         self._context.now_us = max(now_us, self._context.now_us)
         return take_survey(self._context)
 
     def has_rough_links(self, now_us: int) -> bool:
-        """Tell whether a link from here is so new that the survey's figure may be far off."""
+        """Return whether an outgoing link's bandwidth estimate is still provisional."""
         self._context.now_us = max(now_us, self._context.now_us)
         return self._measuring.has_rough_links()
 
     def standstill(self, now_us: int) -> str:
-        """Say why no job can start from here now, empty where one can."""
+        """Return why this node cannot start a job, or "" if it can."""
         self._context.now_us = max(now_us, self._context.now_us)
         return standstill(self._context, self._voting.open)
 
     def free_mib(self) -> dict[NodeId, int]:
-        """Return how much memory a job could have on the nodes that have told."""
+        """Return the memory available to a job on each node that has reported it."""
         context = self._context
         told = {p.member.node: p.heartbeat.free_mib for p in context.peers.all() if p.heartbeat}
         told[context.me.node] = context.free_mib
         return {node: mib for node, mib in told.items() if mib}
 
     def records(self) -> tuple[JobRecord, ...]:
-        """Return what this life remembers of jobs, newest last."""
+        """Return the job records that this incarnation knows, newest last."""
         ledger = self._context.ledger
         return () if ledger is None else tuple(ledger.records())
 
     def measurements(self, job: JobId, after: int) -> tuple[RoundMeasurement, ...]:
-        """Return what the rounds of a job took that are numbered above ``after``, oldest first."""
+        """Return the timings of a job's rounds with numbers above ``after``, oldest first."""
         return self._context.measurements.of(job, after, self._context.name_of)
 
     def _settle(self) -> None:
-        """Handle what the node sent to itself, and let the leader's half act, until all is done."""
+        """Deliver self-addressed messages and run the leader logic until none remain."""
         while True:
             while (message := self._context.out.next_to_self()) is not None:
                 self._on_message(self._context.id, message)
@@ -247,7 +247,7 @@ class Node:
                 self._vigilance.tick(lag_us, heard)
                 self._tick()
             case events.Woken():
-                pass  # what waited looks at the time itself, as after every event
+                pass  # ``_settle`` checks the deadlines, as after every event
             case events.PeerConnected(member):
                 self._connected(member)
             case events.PeerDisconnected(peer, reason):
@@ -288,7 +288,7 @@ class Node:
                 self._worker_told(event)
 
     def _person_asks(self, event: PersonEvent) -> None:
-        """Handle what an operator or a user wants."""
+        """Handle a request from an operator or user."""
         match event:
             case events.Recover():
                 self._recovery.request(event)
@@ -303,12 +303,12 @@ class Node:
             case events.Leave(request):
                 self._departure.begin(request)
                 self._checkpointing.leaving()
-                # Before this node can be gone: the others tell a leave from a loss by it.
+                # Announce the leave first, so that peers can distinguish it from a failure.
                 self._contacts.send_heartbeats()
                 self._departure.tick()
 
     def _worker_told(self, event: WorkerEvent) -> None:
-        """Handle what becomes of the running job's worker and of its state."""
+        """Handle an event about the running job's worker, data or state."""
         match event:
             case events.StateApplied():
                 self._voting.on_applied(event)
@@ -335,7 +335,7 @@ class Node:
             case events.WorkerFailed():
                 self._desk.worker_failed(event)
                 self._voting.on_worker_failed(event.job)
-        # What it can do has changed: the others plan by it.
+        # The node's capabilities changed, and the peers plan with them.
         self._contacts.send_heartbeats()
 
     def _tick(self) -> None:
@@ -356,7 +356,7 @@ class Node:
 
     @property
     def _is_quiet(self) -> bool:
-        """Whether no round's attempt runs, so that the network is idle."""
+        """Whether the network is idle because no round attempt is running."""
         attempt = None if self._voting.open is None else self._voting.open.attempt
         return attempt is None or attempt.kind is not EntryKind.ROUND
 
@@ -387,7 +387,7 @@ class Node:
             self._note_loss(known.member, reason)
 
     def _note_loss(self, member: Member, reason: str) -> None:
-        """Log the loss of a peer with the link and the phase, loudly if it is a member."""
+        """Log a lost peer with its link and the phase, as a warning if it is a member."""
         context = self._context
         name = context.name_of(member.node)
         matters = context.config is not None and member.id in context.config
@@ -407,7 +407,7 @@ class Node:
         if lineage == context.lineage:
             self._on_message(sender, message)
         elif isinstance(message, m.Ping | m.Pong):
-            self._vigilance.on_message(sender, message)  # whether it lives is a matter of none
+            self._vigilance.on_message(sender, message)  # liveness is independent of the lineage
         else:
             self._recovery.other_lineage(sender, lineage, message)
 
@@ -416,7 +416,7 @@ class Node:
         heartbeat = message if isinstance(message, m.Heartbeat) else None
         self._vigilance.heard(sender, comes_back=peers.heard(sender, heartbeat, now_us))
         match message:
-            case m.Start() | m.Accept() | m.Ack() | m.Commit():  # first, as they come most often
+            case m.Start() | m.Accept() | m.Ack() | m.Commit():  # most frequent, so matched first
                 self._gate.on_message(sender, message)
             case m.Heartbeat():
                 self._contacts.on_heartbeat(sender, message)
@@ -487,7 +487,7 @@ class Node:
                 self._leading.on_broken(sender, message)
 
     def _committed(self, entry: Entry) -> None:
-        """Follow up on a commit: members that left, requests that are done, what was held."""
+        """Process a commit: departed members, completed requests and buffered messages."""
         context = self._context
         self._desk.committed(entry.job)
         self.evictions.committed(entry)
@@ -507,15 +507,16 @@ class Node:
         self._replicas.drop(entry.state)
 
     def _end_job_here(self, job: JobId, why: str) -> None:
-        """Let a job go on without this node, as if its worker had failed."""
+        """Drop this node from a job as if its worker had failed."""
         self._worker_told(events.WorkerFailed(job, why))
 
 
 def _founded(me: Member, boot: Boot) -> Ledger | None:
-    """Return the log of a founder in its first life; any other node gets it from the others.
+    """Return the initial log for a founder's first incarnation, or None for other nodes.
 
-    A restarted process is a new life and no member of the config on disk, not even as the only one
-    there ever was: recovery decides what it goes on from.
+    Other nodes receive the log from their peers. A restarted process is a new incarnation and is
+    not a member of the config on disk, even in a single-node cluster; recovery decides where it
+    resumes.
     """
     config = boot.durable.config
     if config is None or config != Config((me,)):

@@ -1,7 +1,7 @@
-"""What a node tells of itself: plain values for ``greedw status``, ``jobs`` and ``topology``.
+"""Status structs for ``greedw status``, ``jobs`` and ``topology``.
 
-``telling.report`` fills them in. The daemon adds what only it knows: ``status()`` in its
-``runtime.py``.
+``report.py`` fills them in. ``NodeRuntime.status`` in the daemon adds the values that only the
+daemon knows.
 """
 
 from enum import StrEnum
@@ -14,7 +14,7 @@ from greedw_p2p.plan.trees.shape import Form
 
 
 class NodeState(StrEnum):
-    """What the node is doing, in one word."""
+    """The node's membership state."""
 
     JOINING = "joining"
     MEMBER = "member"
@@ -26,13 +26,21 @@ class NodeState(StrEnum):
 class MemberStatus(msgspec.Struct, frozen=True):
     """One member as this node sees it.
 
-    ``state``: alive; leaving (it said so, and still takes part); suspected (silent for too long);
-    indirect (nothing of it comes in here, but ``through`` reach it: the link is down); unknown (not
-    heard yet since this node woke up); failed (its connection has ended, or there never was one);
-    restarted (its daemon is back, in another life); other version (up, but it runs another version
-    of greedw); apart (up, but it follows another history);
-    left. ``behind`` is how many entries it has to
-    catch up with, as far as known; ``can_compute`` whether it can take part in the next round.
+    ``state`` is one of:
+
+    - alive.
+    - leaving: it announced its departure but still participates.
+    - suspected: it has been silent for too long.
+    - indirect: the direct link is down, but the members in ``through`` reach it.
+    - unknown: no message from it has arrived since this node resumed from a suspension.
+    - failed: its connection closed or was never established.
+    - restarted: its daemon is running as a new incarnation.
+    - other version: it is running a different version of greedw.
+    - apart: it is running but follows a different history.
+    - left.
+
+    ``behind`` is the number of log entries that it is known to lack. ``can_compute`` is whether it
+    can participate in the next round.
     """
 
     id: NodeId
@@ -55,23 +63,23 @@ class MemberStatus(msgspec.Struct, frozen=True):
     behind: int = 0
     can_compute: bool = True
     allowed_percent: int = 100
-    """How much of its speed its host lets the running job use, as it said with its last round."""
+    """The CPU throttle that the member reported with its last round, in percent of full speed."""
 
     dials_only: bool = False
-    """It can dial others, and nobody can dial it: a router or a firewall is in the way."""
+    """Whether a router or firewall blocks inbound connections to the member."""
 
     left_out: bool = False
-    """The running job was started without it (``--without``)."""
+    """Whether the running job excludes the member (``--without``)."""
 
     rests: bool = False
-    """The running job is sooner done without it: it keeps a copy, and waits."""
+    """Whether the member is on standby: it keeps a replica, but the job is faster without it."""
 
 
 class NewcomerStatus(msgspec.Struct, frozen=True):
-    """A node that is connected and wants to be a member.
+    """A connected node that is waiting for admission.
 
-    ``behind`` is how many entries it has to catch up with; ``pace_ms`` how long one round's result
-    takes to come in there, 0 where it has not said.
+    ``behind`` is the number of log entries that it lacks. ``pace_ms`` is the time it takes to
+    receive one round's result, or 0 if it has not reported one.
     """
 
     id: NodeId
@@ -84,7 +92,7 @@ class NewcomerStatus(msgspec.Struct, frozen=True):
 
 
 class EventStatus(msgspec.Struct, frozen=True):
-    """The newest event of the feed; ``time`` in UTC, for people."""
+    """The latest event in the feed. ``time`` is a human-readable UTC timestamp."""
 
     sequence: int
     time: str
@@ -95,11 +103,12 @@ class EventStatus(msgspec.Struct, frozen=True):
 
 
 class WaysStatus(msgspec.Struct, frozen=True):
-    """How a job is trained, and what a round takes either way.
+    """A job's execution mode and the estimated round time in each mode.
 
-    One node trains ``alone``, by name, or all do together where that is empty, without those that
-    are ``resting``; ``fastest`` is the one that would. With all members a round takes
-    ``everybody_ms``.
+    ``alone`` names the solo trainer. It is empty in data-parallel mode, where all members train
+    except the standby members in ``resting``. ``fastest`` names the member that trains or would
+    train in single-node mode, at ``alone_ms`` per round. ``together_ms`` is the round time of the
+    active set, and ``everybody_ms`` that of all members.
     """
 
     alone: str
@@ -121,13 +130,14 @@ class SkipStatus(msgspec.Struct, frozen=True):
 
 
 class JobStatus(msgspec.Struct, frozen=True):
-    """One job. ``digests`` maps a node's name to its state digest after its newest round.
+    """One job. ``digests`` maps a node's name to its state digest after its latest round.
 
-    ``state``: preparing, running, waiting, paused, finished, stopped, failed, or interrupted: it
-    ran when this node stopped. What is waiting goes on by itself, what is paused if a user resumes
-    it. ``reason`` says why it does not run: which peer, which link, which phase. The rounds before
-    ``first_round`` were those of the job ``resumed_from``. ``warnings`` are what the members said
-    when it began, known where it was submitted, and then the texts of ``skips``.
+    ``state`` is preparing, running, waiting, paused, finished, stopped, failed or interrupted (it
+    was running when this node stopped). A waiting job resumes automatically; a paused job resumes
+    at a user's request. ``reason`` explains why the job is not running, naming the peer, link and
+    phase. Rounds before ``first_round`` belong to the job ``resumed_from``. ``warnings`` holds the
+    members' warnings from job startup, known only on the submitting node, followed by the texts of
+    ``skips``.
     """
 
     id: JobId
@@ -150,10 +160,10 @@ class JobStatus(msgspec.Struct, frozen=True):
     held_out_loss: float | None = None
     warnings: tuple[str, ...] = ()
     ways: WaysStatus | None = None
-    """Of a running job of several members, as soon as their speeds are known."""
+    """The execution mode of a running multi-member job, once throughput has been measured."""
 
     handing_over: bool = False
-    """Whether it is finished on this machine alone, and a quorum is still to get the result."""
+    """Whether the job finished in single-node mode but a quorum does not have the result yet."""
 
     skipped_rounds: int = 0
     skipped_samples: int = 0
@@ -166,9 +176,9 @@ class JobStatus(msgspec.Struct, frozen=True):
 
 
 class EdgeStatus(msgspec.Struct, frozen=True):
-    """One edge of a tree, with the costs that the view holds for both directions.
+    """One tree edge with the view's bandwidth in both directions.
 
-    ``up_mbit`` is what goes from the node to its parent, ``down_mbit`` what comes back.
+    ``up_mbit`` is the bandwidth from the node to its parent, and ``down_mbit`` the reverse.
     """
 
     node: str
@@ -179,12 +189,12 @@ class EdgeStatus(msgspec.Struct, frozen=True):
 
 
 class TopologyStatus(msgspec.Struct, frozen=True):
-    """The plan in force, nodes by name, and what is expected of it.
+    """The current plan and its predicted time, with nodes identified by name.
 
-    ``edges`` are those of the tree that the first of ``stripes`` stripes is summed along,
-    ``down_edges`` of the one that its result is spread along, empty where it is the same; ``form``
-    says what all the stripes' trees look like. The ``unreachable`` are in the trees while they are
-    members; they have no share.
+    ``stripes`` is the number of stripes. ``edges`` is the first stripe's reduce tree, and
+    ``down_edges`` its broadcast tree, or empty if the two are the same. ``form`` describes the
+    shape of all trees. ``unreachable`` nodes stay in the trees while they are members, but have no
+    share.
     """
 
     entry: int
@@ -202,9 +212,9 @@ class TopologyStatus(msgspec.Struct, frozen=True):
 
 
 class CheckpointStatus(msgspec.Struct, frozen=True):
-    """The newest checkpoint that this node has written in this life, and what failed since.
+    """The latest checkpoint that this incarnation wrote, and any later failure.
 
-    ``error`` is empty where the last try went well.
+    ``error`` is empty if the last write succeeded.
     """
 
     job: JobId | None
@@ -214,9 +224,10 @@ class CheckpointStatus(msgspec.Struct, frozen=True):
 
 
 class Concern(msgspec.Struct, frozen=True):
-    """Something that is wrong although work may go on; ``advice`` says what to do.
+    """A health warning about a problem that need not stop training.
 
-    ``subject`` is one word, by which ``greedw status`` and ``greedw doctor`` head the line.
+    ``subject`` is the one-word heading of the line in ``greedw status`` and ``greedw doctor``.
+    ``advice`` is the suggested remedy.
     """
 
     subject: str
@@ -225,9 +236,10 @@ class Concern(msgspec.Struct, frozen=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """The whole status. ``pause`` says why nothing moves, empty when it does.
+    """The complete status of a node.
 
-    ``advice`` says what brings a quorum back, empty where one is in sight.
+    ``pause`` explains why the node makes no progress, and is otherwise empty. ``advice`` explains
+    how to restore a quorum, and is empty while one is reachable.
     """
 
     node: NodeId
@@ -249,16 +261,16 @@ class NodeStatus(msgspec.Struct, frozen=True):
     checkpoint: CheckpointStatus | None = None
     newcomers: tuple[NewcomerStatus, ...] = ()
     catching_up: str = ""
-    """How far this node is on its way to the running job's state; empty if it has it."""
+    """This node's progress in fetching the running job's state; empty if it has the state."""
 
     identity_conflict: str = ""
-    """Two processes run as this node, as seen within the last minute: which, and what to do."""
+    """Description and remedy if two processes used this node's identity within the last minute."""
 
     last_event: EventStatus | None = None
     apart: tuple[str, ...] = ()
-    """The nodes that are up and follow another history for good, by name."""
+    """Names of the running nodes that permanently follow a different history."""
 
     why_apart: str = ""
-    """How there came to be two histories, for people."""
+    """Human-readable explanation of why the histories diverged."""
 
     concerns: tuple[Concern, ...] = ()

@@ -1,1 +1,1 @@
-"""What a node notes for people while it works. Nothing depends on it; ``telling`` reads it."""
+"""Statistics that a node collects for its status reports. Diagnostic only."""

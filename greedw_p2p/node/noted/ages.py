@@ -1,4 +1,4 @@
-"""How old published figures are, as far as this node can know. For people; no part of the view."""
+"""The ages of published link measurements. Diagnostic only, and not part of the view."""
 
 from collections.abc import Collection, Iterable
 
@@ -8,10 +8,10 @@ from greedw_p2p.links.table import LinkKey
 
 
 class FigureAges:
-    """Remembers when this node first heard each figure, and when it last measured its own.
+    """The times at which this node first received, or last sampled, each link measurement.
 
-    A figure stays as it is while nothing changes. So how long ago it was heard says how long it has
-    held; only who measures it knows when that was last confirmed.
+    A measurement is republished only when it changes, so the time since receipt shows how long the
+    value has held. Only the measuring node knows when it was last confirmed.
     """
 
     def __init__(self) -> None:
@@ -19,7 +19,7 @@ class FigureAges:
         self._measured: dict[LinkKey, int] = {}
 
     def heard(self, cells: Iterable[LinkCell], now_us: int) -> None:
-        """Note figures that may be new; those of an older version than is known say nothing."""
+        """Record the receipt time of each cell that is newer than the known version."""
         for cell in cells:
             key = (cell.writer, cell.peer)
             known = self._heard.get(key)
@@ -27,11 +27,11 @@ class FigureAges:
                 self._heard[key] = (cell, now_us)
 
     def measured(self, writer: NodeId, peer: NodeId, now_us: int) -> None:
-        """Note that this node has just taken a sample of one of its own figures."""
+        """Record that this node has just sampled one of its own links."""
         self._measured[writer, peer] = now_us
 
     def age_us(self, cell: LinkCell, now_us: int) -> int | None:
-        """Return how long ago a figure was measured or heard, None if it is not known here."""
+        """Return the time since a cell was sampled or received, or None if it is unknown."""
         key = (cell.writer, cell.peer)
         known = self._heard.get(key)
         if known is None:
@@ -39,7 +39,7 @@ class FigureAges:
         return now_us - max(known[1], self._measured.get(key, 0))
 
     def forget(self, nodes: Collection[NodeId]) -> None:
-        """Drop what is of nodes that are members no more."""
+        """Discard the records that involve the given former members."""
         for key in [key for key in self._heard if key[0] in nodes or key[1] in nodes]:
             del self._heard[key]
             self._measured.pop(key, None)

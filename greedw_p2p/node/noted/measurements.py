@@ -1,8 +1,8 @@
-"""What rounds took, as every node tells of itself: for people, no plan depends on it.
+"""Per-round timings as reported by each node. Diagnostic only; no plan depends on them.
 
-A round's time at a node is from its first START there to its commit. It is told with the report of
-the attempt after it, so all of a round is known one entry later; of the newest jobs the newest
-rounds are kept.
+A node's round time runs from the round's first START on that node to its commit. The node reports
+it with the next attempt, so a round's data is complete one entry later. The latest ``ROUNDS_KEPT``
+rounds of the latest ``JOBS_KEPT`` jobs are retained.
 """
 
 from collections import deque
@@ -27,11 +27,12 @@ JOBS_KEPT: Final = 4
 
 
 class NodeMeasurement(msgspec.Struct, frozen=True):
-    """One node's part in a round: for how long it was at work, and what it sent.
+    """One node's timings and traffic in a round.
 
-    ``busy_s`` is the time for its share and for applying the result of the round before.
-    ``sent_bytes`` went over its bulk connections. If the round was evaluated at once, ``units`` of
-    the held-out ones were this node's, and ``correct`` of them right; both are 0 if not.
+    ``busy_s`` is the time spent computing its share and applying the previous round's result.
+    ``sent_bytes`` counts its bulk connections. If an evaluation directly followed the round, the
+    node evaluated ``units`` held-out samples and got ``correct`` of them right; otherwise both are
+    0.
     """
 
     round_s: float
@@ -42,14 +43,14 @@ class NodeMeasurement(msgspec.Struct, frozen=True):
 
 
 class RoundMeasurement(msgspec.Struct, frozen=True):
-    """One round: what was to be expected, and what it was at each node, by name.
+    """One round's predicted time and each node's measurements, by node name.
 
-    ``predicted_s`` is what the plan takes by the links, and what the entry before the round took
-    beside computing, if that was an evaluation of a job that only measures: it sums nothing, so all
-    of its time is that of messages and processors. ``bound_s`` is what no plan can beat by the
-    costs that were agreed, ``depth`` the hops from the deepest node to the root of its tree.
-    ``plan`` counts the changes of the trees within the job, from 0. ``ballot`` is above 0 where an
-    attempt was repeated, or the leader did not begin it.
+    ``predicted_s`` is the plan's time based on link costs. For a measurement-only job it also
+    includes the non-compute time of the preceding evaluation entry, which has no all-reduce and so
+    measures the consensus overhead. ``bound_s`` is the lower bound for any plan under the agreed
+    costs. ``depth`` is the hop count from the deepest node to its root. ``plan`` counts the tree
+    changes within the job, from 0. ``ballot`` is above 0 if an attempt was repeated or was not
+    started by the leader.
     """
 
     number: int
@@ -73,42 +74,42 @@ class _Round:
     stripes: tuple[Stripe, ...]
     plan: int
     own: tuple[RoundReport, ...]
-    """What the nodes told of the attempt that made the round."""
+    """The reports on the attempt that committed the round."""
 
     told: tuple[RoundReport, ...] = ()
-    """What they told with the entry after it: of the whole round."""
+    """The reports that came with the next entry, which cover the whole round."""
 
     evaluation: tuple[Contribution, ...] = ()
-    """Who evaluated how much, if that entry was an evaluation."""
+    """Each node's contribution to the next entry, if that entry was an evaluation."""
 
 
 class Measurements:
-    """What is kept of rounds and reports."""
+    """A bounded history of rounds and round reports."""
 
     def __init__(self) -> None:
         self.reports: dict[NodeId, RoundReport] = {}
-        """The newest report of each node on a round of the newest job."""
+        """Each node's latest round report in the latest job."""
 
         self.sent_bytes: dict[NodeId, int] = {}
-        """Bytes over bulk connections since the newest job began, by node."""
+        """Bytes sent over bulk connections since the latest job started, by node."""
 
         self.round_us = 0
-        """How long the newest round took here; 0 where this node took no part in it."""
+        """Duration of the latest round on this node, or 0 if this node did not participate."""
 
         self._agreement_us = 0
-        """What the newest evaluation that computes nearly nothing took beside that."""
+        """Non-compute time of the latest evaluation in a measurement-only job."""
 
         self._rounds: dict[JobId, deque[_Round]] = {}
 
     def job_began(self) -> None:
-        """Count anew."""
+        """Reset the per-job counters."""
         self.reports.clear()
         self.sent_bytes.clear()
         self.round_us = 0
         self._agreement_us = 0
 
     def committed(self, entry: OpenEntry, value: Entry, now_us: int) -> None:
-        """Take in what a committed entry tells; ``entry`` is what was known of it while open."""
+        """Record the reports in the committed ``value``; ``entry`` is its pre-commit state."""
         job = value.job
         if job is None or value.kind is EntryKind.CONFIG:
             return
@@ -129,7 +130,7 @@ class Measurements:
             self.round_us = took_us
             self._note_round(rounds, entry, value)
         elif value.kind is EntryKind.STRETCH:
-            self.round_us = 0  # it says nothing of what a round of all takes
+            self.round_us = 0  # a solo segment does not indicate the data-parallel round time
         elif only_measures(job.spec.kind):
             computed_us = max((report.compute_us for report in value.delta.reports), default=0)
             self._agreement_us = max(took_us - computed_us, 0)
@@ -137,7 +138,7 @@ class Measurements:
     def of(
         self, job: JobId, after: int, name_of: Callable[[NodeId], str]
     ) -> tuple[RoundMeasurement, ...]:
-        """Return the rounds of a job that are numbered above ``after``, and complete."""
+        """Return a job's complete rounds with numbers above ``after``."""
         return tuple(
             _measurement(kept, name_of)
             for kept in self._rounds.get(job, ())
@@ -145,7 +146,7 @@ class Measurements:
         )
 
     def _note_round(self, rounds: deque[_Round], entry: OpenEntry, value: Entry) -> None:
-        """Begin a round; what the nodes tell of it comes with the next entry."""
+        """Start a round's record; the next entry's reports complete it."""
         attempt = entry.attempt
         if value.job is None or attempt is None:
             return
@@ -171,7 +172,7 @@ def _round(plan: Plan, value: Entry, ballot: int, number_of_plan: int, beside_ns
 
 
 def _nodes(kept: _Round) -> dict[NodeId, NodeMeasurement]:
-    """Return each node's part in a round."""
+    """Return each node's measurements for a round."""
     busy_us = {report.node: report.busy_us for report in kept.own}
     units: dict[NodeId, int] = {}
     for part in kept.evaluation:

@@ -1,4 +1,4 @@
-"""The outlook: what a node that cannot go on waits for. For people; nothing depends on it."""
+"""The reason that a node's log is stalled, and how to resolve it. Diagnostic only."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -10,14 +10,14 @@ from greedw_p2p.log.succession import Lives, dead_members
 
 @dataclass(frozen=True, slots=True)
 class Outlook:
-    """Why the log stands still, and what would move it.
+    """The reason that the log is stalled, and the condition for it to resume.
 
-    ``missing`` are the members of which nothing is heard, in no life. It goes on by itself when
-    ``needed`` of them are back, with their memory or restarted; 0: those who are here, restarted or
-    not, suffice, and wait a little longer for the others. ``enough`` is the one of the missing that
-    would do alone where any other one would not: the senior member. ``is_choosing`` tells that the
-    nodes which are here choose how to go on, or are about to. ``round_number`` is where this node's
-    own state stands, None where it has none.
+    ``missing`` lists the members with no reachable incarnation. The log resumes automatically when
+    ``needed`` of them return, restarted or not. If ``needed`` is 0, the reachable nodes suffice and
+    are waiting out a grace period for the others. ``enough`` is a missing member that would
+    complete a quorum alone although the others would not: the oldest member, which breaks ties.
+    ``is_choosing`` means that the reachable nodes are running recovery or are about to.
+    ``round_number`` is the round of this node's own state, or None if it has no state.
     """
 
     missing: tuple[Member, ...]
@@ -29,7 +29,7 @@ class Outlook:
 
 @dataclass(frozen=True, slots=True)
 class OtherVersion:
-    """A node that speaks another version of the protocol, and when that last showed."""
+    """A node with a different protocol version, and the time it was last seen."""
 
     name: str
     is_older: bool
@@ -44,14 +44,14 @@ def look_ahead(
     is_choosing: bool,
     round_number: int | None,
 ) -> Outlook:
-    """Return the outlook for the configs of which a quorum must be here, alive or proven dead.
+    """Return the stall reason, given configs that need a quorum alive or proven dead.
 
     Args:
-        configs: the needed configs, the newest committed one first.
-        reachable: the members that are heard and have their memory.
-        lives: the newest life in which each connected node speaks, this one included.
-        is_choosing: whether a successor is being chosen.
-        round_number: the round that this node could go on from.
+        configs: the required configs, latest committed config first.
+        reachable: the members that are reachable and have not restarted.
+        lives: the latest incarnation of each connected node, including this one.
+        is_choosing: whether recovery is choosing a successor.
+        round_number: the round from which this node could resume.
     """
     config = configs[0]
     alive = [m for m in config.ids if m in set(reachable)]
@@ -70,12 +70,12 @@ def look_ahead(
 
 
 def advice_of(outlook: Outlook, names: tuple[str, ...]) -> str:
-    """Return what to do, in words; ``names`` are those of the missing."""
+    """Return advice for the user; ``names`` describes the missing members."""
     if outlook.is_choosing:
-        return "the nodes that are here are choosing how to go on, which takes some seconds"
+        return "the reachable nodes are agreeing on how to resume, which takes a few seconds"
     if names and not outlook.needed:
         told = ", ".join(names)
-        return f"those who are here wait up to two minutes for {told}, and then go on by themselves"
+        return f"the reachable nodes wait up to two minutes for {told}, then resume automatically"
     least = outlook.needed or len(names)
     told = ", ".join(names)
     if len(names) > 1 and least < len(names):
@@ -83,18 +83,19 @@ def advice_of(outlook: Outlook, names: tuple[str, ...]) -> str:
     if outlook.enough is not None:
         told = f"{outlook.enough.name} alone, or {told},"
     verb = "is" if least == 1 else "are"
-    by_itself = f"it goes on by itself when {told} {verb} back, restarted or not"
+    by_itself = f"the cluster resumes automatically when {told} {verb} back, restarted or not"
     if not names:
-        by_itself = "it goes on by itself when more nodes answer"
+        by_itself = "the cluster resumes automatically when more nodes respond"
     step = outlook.round_number
-    point = "" if step is None else f", which goes on from round {step:,} or later"
-    return f"{by_itself}. If that cannot be: greedw recover --force{point}"
+    point = "" if step is None else f", which resumes from round {step:,} or later"
+    return f"{by_itself}. If that is not possible: greedw recover --force{point}"
 
 
 def _needed_of(config: Config, have: list[MemberId], missing: tuple[Member, ...]) -> int:
-    """Return how many of the missing make a quorum together with ``have``.
+    """Return how many missing members are needed to form a quorum with ``have``.
 
-    Any that many: the senior member, which breaks ties, may not be among them.
+    The count holds for any choice of members, so it does not rely on the oldest member, which
+    breaks ties.
     """
     for count in range(len(missing) + 1):
         least = [member.id for member in missing[len(missing) - count :]]

@@ -1,4 +1,4 @@
-"""Another plan in words: what it looks like, what it was, and what measurement made the change."""
+"""Descriptions of a plan change: the old and new shape, and the measurement behind it."""
 
 from collections.abc import Callable, Sequence
 
@@ -16,7 +16,7 @@ from greedw_p2p.plan.trees.shape import form_of, in_words
 from greedw_p2p.view import Traffic, View
 
 NAMED_MAX = 16
-"""Nodes that one line names."""
+"""Maximum number of nodes named in one line."""
 
 MEMBERS_CHANGED = "the members changed"
 
@@ -24,13 +24,13 @@ NameOf = Callable[[NodeId], str]
 
 
 def plan_in_words(before: View, after: View) -> str:
-    """Return what the new plan looks like, and what the old one did if that was something else."""
+    """Describe the new plan's shape, and the old shape if it differs."""
     was, now = (in_words(form_of(view.stripes), len(view.stripes)) for view in (before, after))
     return now if was == now else f"{now} (was {was})"
 
 
 def first_tree_in_words(view: View, name_of: NameOf) -> str:
-    """Return the first stripe's tree as text: each parent with its children, the root first."""
+    """Format the first stripe's tree as each parent with its children, root first."""
     children: dict[NodeId, list[NodeId]] = {}
     for edge in view.tree.edges_of(view.members):
         if edge.node != edge.parent:
@@ -45,7 +45,7 @@ def first_tree_in_words(view: View, name_of: NameOf) -> str:
 
 
 def listed(nodes: Sequence[NodeId], name_of: NameOf) -> str:
-    """Return the nodes' names, of many the first ones and how many more there are."""
+    """Join up to ``NAMED_MAX`` node names, followed by a count of the rest."""
     named = [name_of(node) for node in nodes[:NAMED_MAX]]
     if len(nodes) > NAMED_MAX:
         named.append(f"and {len(nodes) - NAMED_MAX} more")
@@ -53,7 +53,7 @@ def listed(nodes: Sequence[NodeId], name_of: NameOf) -> str:
 
 
 def why_other_plan(before: View, after: View, name_of: NameOf) -> str:
-    """Return what moved most of all that either plan uses, in figures."""
+    """Return the reason for a plan change, such as the used link that changed most."""
     if before.members != after.members:
         return MEMBERS_CHANGED
     if before.traffic != after.traffic:
@@ -68,7 +68,7 @@ def why_other_plan(before: View, after: View, name_of: NameOf) -> str:
         for pair in sorted(used)
         if pair in after.link_of
     ]
-    # In words only what moved most: there are hundreds of cells in a large cluster.
+    # Format only the largest changes: a large cluster has hundreds of cells.
     moved = [_steps_of(old, new) for old, new in cells]
     most = max((max(steps) for steps in moved), default=0)
     if not most:
@@ -83,20 +83,21 @@ def why_other_plan(before: View, after: View, name_of: NameOf) -> str:
 
 
 def _shut_in_use(before: View, after: View, name_of: NameOf) -> str:
-    """Say which link of the old plan there is not any more, empty where all are there."""
+    """Describe a link of the old plan that became unreachable, or return "" if none did."""
     now = network_of(after).shut
     rank = {node: place for place, node in enumerate(after.members)}
     lost = [pair for pair in sorted(_pairs_in_use(before)) if now[rank[pair[0]], rank[pair[1]]]]
     if not lost:
         return ""
     one, other = lost[0]
-    return f"{name_of(one)} and {name_of(other)} cannot connect with each other"
+    return f"{name_of(one)} and {name_of(other)} cannot connect to each other"
 
 
 def _steps_of(old: LinkCell | None, new: LinkCell) -> tuple[int, ...]:
-    """Return how far each figure of a cell has moved, in steps of a cost's scale.
+    """Return the change in each of a cell's values, in steps of the cost scale.
 
-    They are a node's downlink and uplink, or the link between two nodes.
+    A node cell has two values, downlink and uplink. A link cell has one: the larger of its cost and
+    latency changes.
     """
     cost, latency = (CODE_UNKNOWN, CODE_UNKNOWN) if old is None else (old.cost, old.latency)
     if new.is_of_node:
@@ -107,7 +108,7 @@ def _steps_of(old: LinkCell | None, new: LinkCell) -> tuple[int, ...]:
 
 
 def _in_words(old: LinkCell | None, new: LinkCell, name_of: NameOf) -> tuple[str, ...]:
-    """Return what each of the same figures was and is."""
+    """Describe the old and new values of a cell, in the order of ``_steps_of``."""
     cost, latency = (CODE_UNKNOWN, CODE_UNKNOWN) if old is None else (old.cost, old.latency)
     if new.is_of_node:
         name, sent_cost = name_of(new.writer), CODE_UNKNOWN if old is None else old.sent_cost
@@ -120,19 +121,23 @@ def _in_words(old: LinkCell | None, new: LinkCell, name_of: NameOf) -> tuple[str
 
 
 def _steps(was: int, now: int) -> int:
-    """Return how far a code has moved; one that was not known before says nothing of that."""
+    """Return the distance between two codes; a change from or to unknown counts as 1."""
     return int(was != now) if CODE_UNKNOWN in (was, now) else abs(now - was)
 
 
 def _traffic_in_words(traffic: Traffic) -> str:
     if not traffic.nbytes:
-        return "no job runs any more"
-    asked = "" if traffic.style is PlanStyle.AUTO else f", along {traffic.style} as asked for"
-    return f"each round sums {traffic.nbytes:,} bytes now{asked}"
+        return "no job is running"
+    asked = (
+        ""
+        if traffic.style is PlanStyle.AUTO
+        else f", with the requested plan style {traffic.style}"
+    )
+    return f"the payload is now {traffic.nbytes:,} bytes per round{asked}"
 
 
 def _pairs_in_use(view: View) -> frozenset[tuple[NodeId, NodeId]]:
-    """Return the two ends of each edge, in both orders."""
+    """Return the endpoints of every tree edge, in both orders."""
     trees = [tree for stripe in view.stripes for tree in (stripe.up, stripe.down)]
     return frozenset(
         pair
@@ -143,7 +148,7 @@ def _pairs_in_use(view: View) -> frozenset[tuple[NodeId, NodeId]]:
 
 
 def _figures(cost: int, latency: int) -> str:
-    """Return a link's rate and latency, for people."""
+    """Format a link's bandwidth and latency."""
     known = [_rate(cost)] if cost != CODE_UNKNOWN else []
     if latency != CODE_UNKNOWN:
         known.append(f"{latency_us(latency) / 1000:.2g} ms")
@@ -151,7 +156,7 @@ def _figures(cost: int, latency: int) -> str:
 
 
 def _rate(cost: int) -> str:
-    """Return the rate that a cost's code stands for, for people."""
+    """Format a cost code as a bandwidth."""
     mbit = mbit_of(cost)
     if mbit is None:
         return "unknown"

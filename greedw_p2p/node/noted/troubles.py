@@ -1,15 +1,16 @@
-"""Troubles: rounds that take far longer than they should, and attempts that break time and again.
+"""Detection of slow rounds and repeatedly failing attempts. Diagnostic only.
 
-The protocol gets over both, so that nothing seems wrong while a cluster trains at a fraction of its
-speed. This is for people; nothing depends on it. Rules:
+The protocol tolerates both, so without these warnings a cluster could look healthy while training
+at a fraction of its speed. The rules are:
 
-1. A round should take what its slowest member was at work, as all tell with it, with the rests
-   that its host wants, and what its plan takes by the costs of the links. Rounds may be spaced for
-   a node that catches up.
-2. Only long runs count, and large factors: machines are busy, estimates are rough, and the first
-   rounds of a job have no figures yet. Time in which the job could not go on does not count: that
-   is told as such.
-3. Every START of a later attempt tells that one before it has failed, and mostly whose loss it was.
+1. A round's expected time is the slowest member's reported busy time, including duty-cycle sleep,
+   plus the plan's predicted all-reduce time. Rounds may also be paced for a node that is catching
+   up.
+2. Only sustained slowdowns by large factors count, because machines are shared, estimates are
+   rough, and a job's first rounds have no measurements. Time during which the job was stalled is
+   excluded and reported separately.
+3. The START of a later attempt implies that an earlier attempt failed, and usually shows which node
+   was lost.
 """
 
 from collections import deque
@@ -27,67 +28,67 @@ from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import Start
 
 WINDOW_US: Final = 60_000_000
-"""How far back rounds are looked at; the newest ``ROUNDS_MIN`` are, however old."""
+"""Length of the sliding window. The latest ``ROUNDS_MIN`` rounds are kept regardless of age."""
 
 WATCHED_US: Final = 30_000_000
-"""So much time must have passed in them before anything is said."""
+"""Minimum total duration of the observed rounds before a warning is raised."""
 
 ROUNDS_MIN: Final = 3
 WARM_UP_ROUNDS: Final = 3
-"""First rounds of a job here that are not looked at."""
+"""Number of initial rounds of a job on this node that are ignored."""
 
 ASLEEP_US: Final = 8 * TICK_US
-"""Who has not ticked for so long has stood still, and knows nothing of the time meanwhile."""
+"""A longer gap between ticks means the process was suspended, so its timings are invalid."""
 
 TIMES: Final = 4
-"""So many times as long as it should a round may take ..."""
+"""A round is slow if it exceeds this multiple of its expected time plus ``SLACK_US``."""
 
 SLACK_US: Final = 250_000
-"""... and so much longer beside: a short one is late where a machine is busy."""
+"""Extra time allowed per round, because a busy machine easily delays a short round."""
 
 STRAGGLER_TIMES: Final = 8
-"""Shares are such that all take equally long; who takes so many times as long holds up the rest."""
+"""A straggler's busy time as a multiple of the others' median; shares aim at equal times."""
 
 BROKEN_WITHIN_US: Final = 120_000_000
 BROKEN_MIN: Final = 4
-"""Attempts that must have failed within that time, and been as many as a quarter of the rounds: one
-or two fail when a machine is lost or comes back."""
+"""Failed attempts within ``BROKEN_WITHIN_US`` that raise a warning if they are also at least a
+quarter of the rounds. One or two failures are normal when a machine is lost or returns."""
 
 BROKEN_MANY: Final = 8
-"""So many are told of however many rounds there were."""
+"""Failed attempts that raise a warning regardless of the number of rounds."""
 
 BURST_US: Final = 10_000_000
-"""One event may break several attempts in a row, within less than this."""
+"""Failures that span less than this time may stem from one event and raise no warning."""
 
 ALLOWED_MIN: Final = 5
-"""Percent of its speed that a host gives at least, where all of them pause."""
+"""Minimum throttle percentage, which applies when all hosts request a pause."""
 
 SPACED_US: Final = 50_000_000
-"""So much of the window may go by in rounds that wait for a node that catches up."""
+"""Time within the window that rounds may be paced for a lagging node before a warning."""
 
 NameOf = Callable[[NodeId], str]
 
 
 @dataclass(frozen=True, slots=True)
 class _Round:
-    """One round: when it was committed, what it took and should have, and what its members told."""
+    """One round's commit time, actual and expected duration, and member reports."""
 
     at_us: int
     took_us: int
     due_us: int
     began_after_us: int
-    """Time from the commit before to its first START."""
+    """Time from the previous commit to this round's first START."""
 
     leader: NodeId
     busy_us: dict[NodeId, int]
     wait_us: dict[NodeId, int]
     spaced_for: NodeId | None
-    """Who catches up, if rounds are spaced for it far wider than they would be."""
+    """The lagging node, if pacing for it made the round much longer than expected."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """An attempt that another one took the place of; ``whose`` are the nodes that it failed at."""
+    """A superseded attempt; ``whose`` holds the nodes at which it failed."""
 
     at_us: int
     whose: frozenset[NodeId]
@@ -95,13 +96,13 @@ class _Failure:
 
 
 class Troubles:
-    """Remembers what rounds took and why attempts failed, and says what is wrong with that."""
+    """A detector that derives health warnings from round times and failed attempts."""
 
     def __init__(self) -> None:
         self._rounds: deque[_Round] = deque(maxlen=256)
         self._failures: deque[_Failure] = deque(maxlen=64)
         self._told: tuple[EntryIndex, frozenset[NodeId], str] | None = None
-        """The newest reason for which an attempt failed, until the next attempt begins."""
+        """The latest reported failure, kept until the next attempt starts."""
 
         self._seen: tuple[EntryIndex, Ballot] | None = None
         self._since_us = self._ticked_us = 0
@@ -112,17 +113,17 @@ class Troubles:
         self._spacing: tuple[int, NodeId] | None = None
 
     def tick(self, now_us: int, *, goes_on: bool, spacing: tuple[int, NodeId] | None) -> None:
-        """Leave out time in which the job cannot go on; note how rounds are spaced for whom."""
+        """Exclude stalled time, and record the pacing interval and the node it is for."""
         self._spacing, self._ticked_us = spacing, now_us
         if not goes_on:
             self._since_us = now_us
 
     def failed(self, index: EntryIndex, whose: frozenset[NodeId], reason: str) -> None:
-        """Note why an attempt cannot end, and at which nodes."""
+        """Record why an attempt cannot complete, and at which nodes."""
         self._told = index, whose, reason
 
     def started(self, start: Start, now_us: int) -> None:
-        """Note an attempt: a later one tells of the failure of the one before it."""
+        """Record the failure implied by the START of an attempt with a ballot above 0."""
         key = start.index, start.ballot
         if start.ballot.number == 0 or key == self._seen:
             return
@@ -134,12 +135,14 @@ class Troubles:
         here = {member.node for member in start.participants}
         earlier = {member.node for member in start.before[-1]} if start.before else set[NodeId]()
         apart = {node for pair in start.avoid for node in (pair.one, pair.other)}
-        reason = "it was lost" if earlier - here else "they do not hear each other"
+        reason = "the node was lost" if earlier - here else "the nodes cannot reach each other"
         whose = frozenset((earlier - here) or apart)
-        self._failures.append(_Failure(now_us, whose, reason if whose else "nothing moved"))
+        self._failures.append(
+            _Failure(now_us, whose, reason if whose else "the attempt made no progress")
+        )
 
     def committed(self, entry: OpenEntry, value: Entry, now_us: int) -> None:
-        """Note what an entry took; ``entry`` is what was known of it while it was open."""
+        """Record the timing of the committed ``value``; ``entry`` is its pre-commit state."""
         since_us, self._since_us = self._since_us, now_us
         leader, self._leader = self._leader, value.leader
         job = None if value.job is None else value.job.spec.id
@@ -155,7 +158,7 @@ class Troubles:
         if self._rounds_done <= WARM_UP_ROUNDS or leader is None:
             return
         if now_us - self._ticked_us > ASLEEP_US:
-            return  # this machine has slept
+            return  # this machine was suspended
         reports = value.delta.reports
         due_us = max(map(self._worked_us, reports), default=0)
         due_us += entry.attempt.plan.predicted_ns // 1_000
@@ -177,7 +180,7 @@ class Troubles:
             self._rounds.popleft()
 
     def concerns(self, now_us: int, name_of: NameOf) -> tuple[Concern, ...]:
-        """Say what is wrong with the running job's rounds."""
+        """Return the health warnings about the running job's rounds."""
         found = (
             self._of_failures(now_us, name_of),
             self._of_the_open_round(now_us) or self._of_rounds(name_of),
@@ -187,9 +190,9 @@ class Troubles:
         return tuple(concern for concern in found if concern is not None)
 
     def _worked_us(self, report: RoundReport) -> int:
-        """Return how long a node was at work, with the rests by which its host slows it down.
+        """Return a node's busy time including duty-cycle sleep.
 
-        What a host allows may have changed during the round.
+        The throttle may have changed during the round, so the lower of the last two values is used.
         """
         allowed = min(report.allowed_percent, self._allowed.get(report.node, 100))
         return report.busy_us * 100 // max(allowed, ALLOWED_MIN)
@@ -201,31 +204,31 @@ class Troubles:
         rounds = sum(now_us - r.at_us < BROKEN_WITHIN_US for r in self._rounds)
         if len(recent) < (BROKEN_MIN if 4 * len(recent) >= rounds else BROKEN_MANY):
             return None
-        text = f"{len(recent)} attempts at rounds had to be repeated within two minutes"
+        text = f"{len(recent)} round attempts had to be repeated within two minutes"
         counts = {node: sum(node in f.whose for f in recent) for f in recent for node in f.whose}
         most = max(counts.values(), default=0)
         if 2 * most <= len(recent):
-            return Concern("attempts", f"{text}; the last one: {recent[-1].reason}", _LOOK)
-        # Both ends of a link that breaks are named each time: of the two, either may be the cause.
+            return Concern("attempts", f"{text}; last failure: {recent[-1].reason}", _LOOK)
+        # A failing link is attributed to both ends each time, and either may be the cause.
         named = " and ".join(sorted(name_of(node) for node, n in counts.items() if n == most))
         last = next(f.reason for f in reversed(recent) if any(counts[n] == most for n in f.whose))
-        text += f", {most} of them because of {named}; the last one: {last}"
+        text += f", {most} of them because of {named}; last failure: {last}"
         advice = (
-            f"check the network of {named} (greedw doctor there), and greedw logs there; the others"
-            " go on faster without a machine that fails again and again: greedw leave on it"
+            f"check the network with greedw doctor and greedw logs on {named}; if a machine keeps "
+            "failing, run greedw leave on it so that the others train faster"
         )
         return Concern("attempts", text, advice)
 
     def _of_the_open_round(self, now_us: int) -> Concern | None:
-        """Tell of a round that does not end, by what those before it should have taken."""
+        """Warn if the current round is far over the expected time of the previous rounds."""
         due_us = max((r.due_us for r in self._rounds), default=0)
         taken_us = now_us - self._since_us
         spaced_us = 0 if self._spacing is None else self._spacing[0]
         if not self._rounds or taken_us <= TIMES * max(due_us, spaced_us) + WATCHED_US:
             return None
         text = (
-            f"the round in progress has taken {_seconds(taken_us)} so far; those before it should"
-            f" have taken {_seconds(due_us)} at most"
+            f"the current round has taken {_seconds(taken_us)} so far; previous rounds were "
+            f"expected to take at most {_seconds(due_us)}"
         )
         return Concern("rounds", text, _LOOK)
 
@@ -238,25 +241,25 @@ class Troubles:
             return None
         count = len(rounds)
         text = (
-            f"a round takes {_seconds(took_us // count)}, and by the speeds of machines and links"
-            f" {_seconds(due_us // count)} would do"
+            f"a round takes {_seconds(took_us // count)}, but machine and link speeds predict "
+            f"{_seconds(due_us // count)}"
         )
         whose = self._waited_for(took_us - due_us)
         if whose is None:
             return Concern("rounds", text, _LOOK)
         name = name_of(whose)
         advice = (
-            f"look at what else {name} is busy with, and at greedw logs there; restarting greedwd"
-            " on it does no harm: the others go on meanwhile"
+            f"check the other load on {name} and run greedw logs there; it is safe to restart "
+            "greedwd on it, because the others continue"
         )
-        return Concern("rounds", f"{text}; most of that is waiting for {name}", advice)
+        return Concern("rounds", f"{text}; most of the time is spent waiting for {name}", advice)
 
     def _waited_for(self, lost_us: int) -> NodeId | None:
-        """Return whom the others have waited for in most of the time that was lost, if it shows."""
+        """Return the node that caused most of the lost time, if one can be identified."""
         newest = self._rounds[-1]
         led = [r for r in self._rounds if r.leader == newest.leader]
         if 2 * sum(r.began_after_us for r in led) > lost_us:
-            return newest.leader  # it begins rounds late
+            return newest.leader  # the leader starts rounds late
         waited_us = _summed([r.wait_us for r in self._rounds])
         if len(waited_us) < 2:
             return None
@@ -265,7 +268,7 @@ class Troubles:
         return least if 2 * others_us > lost_us and 4 * waited_us[least] < others_us else None
 
     def _of_a_straggler(self, name_of: NameOf) -> Concern | None:
-        """Tell of a member that is at work for far longer than all others, whatever its share."""
+        """Warn about a member that is busy far longer than the others, regardless of share."""
         rounds = self._rounds
         took_us, busy_us = sum(r.took_us for r in rounds), _summed([r.busy_us for r in rounds])
         if len(rounds) < ROUNDS_MIN or took_us < WATCHED_US or len(busy_us) < 2:
@@ -277,38 +280,40 @@ class Troubles:
             return None
         name, count = name_of(slowest), len(rounds)
         text = (
-            f"{name} holds up the others: it is at work for {_seconds(busy_us[slowest] // count)}"
-            f" in each round, they for {_seconds(int(others_us) // count)}"
+            f"{name} is a straggler: it is busy for {_seconds(busy_us[slowest] // count)} per "
+            f"round, the others for {_seconds(int(others_us) // count)}"
         )
         advice = (
-            f"look at what else {name} is busy with; if it stays so slow, the others are faster"
-            " without it: greedw leave there"
+            f"check the other load on {name}; if it stays this slow, run greedw leave on it so "
+            "that the others train faster"
         )
         return Concern("rounds", text, advice)
 
     def _of_spacing(self, name_of: NameOf) -> Concern | None:
-        """Tell that rounds have waited for long for a node that catches up."""
+        """Warn if rounds have been paced for a lagging node for at least ``SPACED_US``."""
         newest = self._rounds[-1].spaced_for if self._rounds else None
         spaced = [r.took_us for r in self._rounds if newest is not None and r.spaced_for == newest]
         if newest is None or sum(spaced) < SPACED_US:
             return None
         name = name_of(newest)
         text = (
-            f"a round takes {_seconds(sum(spaced) // len(spaced))}, for the others wait for {name},"
-            " which catches up more slowly than they compute"
+            f"a round takes {_seconds(sum(spaced) // len(spaced))} because the others wait for "
+            f"{name}, which catches up more slowly than they compute"
         )
         advice = (
-            f"that ends by itself; if {name} is to stay so slow, the others are faster without it:"
-            " greedw leave there"
+            f"this resolves automatically; if {name} stays this slow, run greedw leave on it so "
+            "that the others train faster"
         )
         return Concern("rounds", text, advice)
 
 
-_LOOK: Final = "greedw trace shows where a round's time goes, greedw events what has happened"
+_LOOK: Final = (
+    "greedw trace shows where a round spends its time, and greedw events shows recent events"
+)
 
 
 def _summed(told: list[dict[NodeId, int]]) -> dict[NodeId, int]:
-    """Return each node's sum, of those that told something in every round."""
+    """Return the sum of each node's values, for the nodes that reported in every round."""
     first = told[0] if told else {}
     everywhere = [node for node in sorted(first) if all(node in one for one in told)]
     return {node: sum(one[node] for one in told) for node in everywhere}

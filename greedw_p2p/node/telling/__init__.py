@@ -1,1 +1,1 @@
-"""What a node answers when people ask: status, topology, explanations. Changes nothing."""
+"""Status, topology, health warnings and change events. None affects the protocol."""

@@ -1,8 +1,8 @@
-"""Changes: what people are told of as it happens, beside what each part notes itself.
+"""Events for changes of members, leader, tree and shares.
 
-Members, leader, tree and shares follow from the log: each entry is compared with the one before,
-and only what differs is told, with the figures that made the difference. Ballots above 0 are told
-when they are first seen: somebody takes over, or goes on without somebody.
+These all derive from the log: each entry is compared with its predecessor, and differences are
+reported with the measurements that caused them. A ballot above 0 is reported when first seen,
+because it indicates a leader takeover or a repeated attempt.
 """
 
 from greedw_p2p.config import Config, Member
@@ -26,16 +26,16 @@ from greedw_p2p.view import Speed, View
 from greedw_p2p.wire.messages import Prepare, Start
 
 SHARES_EVERY_US = 10_000_000
-"""Least time between two lines about shares: on busy machines they move with every other round."""
+"""Minimum interval between share events; on busy machines, shares change every few rounds."""
 
 SHARE_MOVED_PERCENT = 20
-"""A share that moved by less than this is no news."""
+"""Minimum relative change of a share that is reported."""
 
 _NO_STEP = (EntryIndex(-1), Ballot(0, NodeId("")))
 
 
 class Changes:
-    """Compares what held before an entry with what holds after it."""
+    """A reporter that compares the cluster state before and after each entry."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -55,7 +55,7 @@ class Changes:
         self._prepared = self._started = _NO_STEP
 
     def committed(self, entry: Entry) -> None:
-        """Note new and gone members, another leader, another tree, other shares."""
+        """Report the changes of members, leader, tree and shares that an entry makes."""
         ledger = self._context.ledger
         assert ledger is not None, "an entry was committed"
         self._context.ages.heard(entry.delta.links, self._context.now_us)
@@ -70,7 +70,7 @@ class Changes:
         self._note_implausible(entry)
         job = entry.job
         passed_over = 0 if job is None else job.passed_over
-        # That a job pauses is told as its end.
+        # A skipped round that pauses the job is reported with the job's end instead.
         if job is not None and job.phase is not JobPhase.PAUSED and passed_over > self._passed_over:
             self._note_passing(job, entry)
         self._passed_over = passed_over
@@ -78,7 +78,7 @@ class Changes:
         self._lineage = self._context.lineage
 
     def on_prepare(self, message: Prepare) -> None:
-        """Note that another member than the leader takes the open entry over."""
+        """Report that a member other than the leader is taking over the open entry."""
         context = self._context
         ledger = context.ledger
         step = (message.index, message.ballot)
@@ -95,7 +95,7 @@ class Changes:
         )
 
     def on_start(self, message: Start) -> None:
-        """Note that a round is tried again, and without whom."""
+        """Report a repeated attempt and the members that it excludes."""
         context = self._context
         step = (message.index, message.ballot)
         if context.config is None or message.ballot.number == 0 or step <= self._started:
@@ -137,7 +137,7 @@ class Changes:
             if earlier is None:
                 self._tell("member admitted", member, entry)
             elif earlier.incarnation != member.incarnation:
-                self._tell("member replaced", member, entry, reason="its daemon has restarted")
+                self._tell("member replaced", member, entry, reason="its daemon restarted")
 
     def _tell(self, event: str, member: Member, entry: Entry, **fields: str) -> None:
         self._context.out.note(
@@ -150,7 +150,7 @@ class Changes:
         )
 
     def _name_of(self, member: Member) -> str:
-        """Return a member's name, also of one that is none any more and was not met."""
+        """Return a member's name, even for a former member that never connected to this node."""
         name = self._context.name_of(member.node)
         return member.name if name == short(member.node) else name
 
@@ -165,9 +165,9 @@ class Changes:
         if context.lineage != self._lineage:
             ancestors = context.durable.ancestors
             if ancestors and ancestors[-1].forced:
-                return "given up by greedw recover --force"
-            return "it was not there when the cluster began anew"
-        return "it was not heard by a quorum any more"
+                return "removed by greedw recover --force"
+            return "it was absent when the cluster recovered"
+        return "a quorum could not reach it"
 
     def _note_leader(self, entry: Entry, before: NodeId) -> None:
         context = self._context
@@ -179,7 +179,9 @@ class Changes:
             leader=context.name_of(entry.leader),
             before=context.name_of(before),
             entry=entry.index,
-            reason=f"{context.name_of(before)} is gone" if gone else "the tree's best root",
+            reason=f"{context.name_of(before)} is unreachable or has left"
+            if gone
+            else "the new leader is the best root for the tree",
         )
 
     # -- tree and shares --------------------------------------------------------------------------
@@ -195,17 +197,17 @@ class Changes:
         )
 
     def _note_shares(self, view: View, job: JobState | None, entry: Entry) -> None:
-        """Tell other shares of a whole round."""
+        """Report a change in the shares of a full round."""
         if job is None:
             self._shares, self._speeds = (), {}
             self._implausible.clear()
             return
         if view.alone is not None and len(view.members) > 1:
-            return  # nothing is shared
+            return  # single-node mode has no shares
         if set(job.spec.without).issuperset(view.members):
-            return  # all who trained have left
+            return  # all participants have left
         basis = (view.members, view.basis, job.spec.id)
-        if basis != self._basis:  # else nothing of it was worth telling, or it was not yet
+        if basis != self._basis:  # otherwise the cached shares are still valid
             self._basis = basis
             self._present = shares_of(view, job.spec)
         shares = self._present
@@ -213,7 +215,9 @@ class Changes:
             return
         self._shares_us = self._context.now_us
         speeds = {speed.node: speed for speed in view.basis}
-        reason = self._why_other_shares(shares, speeds) if self._shares else "the job's first"
+        reason = (
+            self._why_other_shares(shares, speeds) if self._shares else "initial shares of the job"
+        )
         self._shares, self._speeds = shares, speeds
         named = [f"{self._context.name_of(n)} {units}" for n, units in shares[:NAMED_MAX]]
         if len(shares) > NAMED_MAX:
@@ -227,7 +231,7 @@ class Changes:
         )
 
     def _is_worth_telling(self, shares: tuple[tuple[NodeId, int], ...]) -> bool:
-        """Tell other members' shares at once, a clear change now and then, and noise not at all."""
+        """Return whether the members changed, or a share changed clearly and is due a report."""
         told = dict(self._shares)
         if [node for node, _ in shares] != list(told):
             return True
@@ -241,26 +245,26 @@ class Changes:
     def _why_other_shares(
         self, shares: tuple[tuple[NodeId, int], ...], speeds: dict[NodeId, Speed]
     ) -> str:
-        """Return whose host allows more or less, or else the node whose pace moved most."""
+        """Describe the member change, throttle change or largest throughput change."""
         if [node for node, _ in shares] != [node for node, _ in self._shares]:
             return MEMBERS_CHANGED
         name_of, before = self._context.name_of, self._speeds
         for node in sorted(speeds):
             allowed = speeds[node].allowed_percent
             if allowed != (before[node].allowed_percent if node in before else 100):
-                return f"{name_of(node)} now allows {allowed} % of its speed"
+                return f"{name_of(node)} is now allowed {allowed} % of its speed"
         paces = {
             node: (before[node].unit_ns, speeds[node].unit_ns) for node in before if node in speeds
         }
         moved = [(100 * max(both) // min(both), node) for node, both in sorted(paces.items())]
         if not moved:
-            return "their speeds are measured now"
+            return "the members' speeds have been measured"
         _, node = max(moved)
         was, now = (unit_ns / 1e6 for unit_ns in paces[node])
-        return f"{name_of(node)} was {was:.3g}, is now {now:.3g} ms a sample"
+        return f"{name_of(node)} went from {was:.3g} to {now:.3g} ms per sample"
 
     def _note_implausible(self, entry: Entry) -> None:
-        """Name who tells of a speed that cannot be, once in a job."""
+        """Warn once per job about each member that reports an implausible throughput."""
         for report in implausible(entry.delta.reports):
             if report.node not in self._implausible:
                 self._implausible.add(report.node)
@@ -275,7 +279,7 @@ class Changes:
 
 
 def shares_of(view: View, spec: JobSpec) -> tuple[tuple[NodeId, int], ...]:
-    """Return how many samples of a whole round each member has that the job does not leave out."""
+    """Return each non-excluded member's sample count in a full round."""
     nodes = tuple(node for node in view.members if node not in spec.without)
     units = min(spec.batch, spec.samples)
     grain, most = view.traffic.grain, view.traffic.most_percent

@@ -1,4 +1,4 @@
-"""What people should know: why a job waits, and what is wrong although work may go on."""
+"""Health warnings about this node and its peers, and events for a stalled job."""
 
 from typing import Final
 
@@ -18,17 +18,17 @@ from greedw_p2p.node.status import Concern
 from greedw_p2p.node.telling.report import pause_reason, state_digests
 
 MUTE_US: Final = 30_000_000
-"""A peer that answers says how it is every few seconds, in the largest cluster too."""
+"""Heartbeat gap that raises a warning. Peers send one every few seconds at any cluster size."""
 
 IDLE_US: Final = 60_000_000
-"""A member may take that long to catch up before it is told of."""
+"""Time that a member may spend catching up before a warning is raised."""
 
 TICKLESS_US: Final = 40 * TICK_US
-"""A busy machine's ticks are late by some hundred milliseconds, not by ten seconds."""
+"""Tick gap that raises a warning. Load delays ticks by hundreds of ms, not by ten seconds."""
 
 
 class Concerns:
-    """Looks at what the parts of the node know."""
+    """A monitor that derives health warnings from the node's components."""
 
     def __init__(self, context: Context, voting: Voting, desk: JobDesk, replicas: Replicas) -> None:
         self._context = context
@@ -38,17 +38,18 @@ class Concerns:
         self._ticked_us = self._awake_us = context.now_us
         self._is_held_up = False
         self._idle_since_us: dict[MemberId, int] = {}
-        """Since when members that are heard have not been able to compute in the running job."""
+        """The time since which each reachable member has been unable to compute in the running job.
+        """
 
     def tick(self) -> None:
-        """Note that time passes, and whether the running job can go on in it."""
+        """Update the detectors with the time and whether the running job can make progress."""
         context, attempt = self._context, None
         if self._voting.open is not None:
             attempt = self._voting.open.attempt
         if context.now_us - self._ticked_us > ASLEEP_US:
             self._awake_us = context.now_us
         self._ticked_us = context.now_us
-        # An evaluation takes as long as it takes: no figure says what that should be.
+        # Exclude evaluations, which have no expected duration.
         trains = attempt is None or attempt.kind is not EntryKind.EVALUATION
         able = context.is_capable and context.hears_quorum and not context.no_round
         told = ((p.heartbeat, p.member.node) for p in context.peers.all())
@@ -64,7 +65,7 @@ class Concerns:
         self._keep_digests()
 
     def all(self) -> tuple[Concern, ...]:
-        """Return them, what is wrong with this node itself first."""
+        """Return all health warnings, those about this node first."""
         context = self._context
         runs = context.ledger is not None and context.ledger.running_job is not None
         troubles = context.troubles.concerns(context.now_us, context.name_of) if runs else ()
@@ -87,7 +88,7 @@ class Concerns:
         self._idle_since_us = {member: known.get(member, context.now_us) for member in idle}
 
     def _note_pause(self) -> None:
-        """Log once that a job is held up, and once that it goes on."""
+        """Log one event when a job stalls and one when it resumes."""
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
         reason = pause_reason(context, self._voting.open) if job and context.is_member else ""
@@ -100,7 +101,7 @@ class Concerns:
             context.out.note(Severity.INFO, "job goes on", job=job.spec.id)
 
     def _keep_digests(self) -> None:
-        """Remember the replicas' digests of a job that has ended: another one may start."""
+        """Save the replica digests of a finished job before another job replaces them."""
         context = self._context
         ledger = context.ledger
         if ledger is None or ledger.job is None or ledger.running_job is not None:
@@ -111,30 +112,32 @@ class Concerns:
             del kept[next(iter(kept))]
 
     def _of_own_ticks(self) -> tuple[Concern, ...]:
-        """Tell that this daemon does not act any more, except when it is spoken to."""
+        """Warn if this daemon still handles requests but its tick loop has stopped."""
         still_us = self._context.now_us - self._ticked_us
         if still_us < TICKLESS_US:
             return ()
         name = self._context.my_name
         text = (
-            f"greedwd on {name} has stood still for {still_us // 1_000_000} s: it answers, but does"
-            " nothing by itself, and others may wait for it"
+            f"greedwd on {name} has been stalled for {still_us // 1_000_000} s: it responds to "
+            "requests, but its timers are not running, and other nodes may be waiting for it"
         )
-        return (Concern("daemon", text, f"restart greedwd on {name}; greedw logs may say why"),)
+        return (
+            Concern("daemon", text, f"restart greedwd on {name}; greedw logs may show the cause"),
+        )
 
     def _of_own_worker(self) -> tuple[Concern, ...]:
-        """Tell that the running job goes on without this node."""
+        """Warn if the running job continues without this node."""
         context = self._context
         job = None if context.ledger is None else context.ledger.running_job
         if job is None or job.spec.id != context.lost_job or context.leaves_out(context.me.node):
             return ()
         name, why = context.my_name, _first_line(context.why_lost)
-        text = f"job {job.spec.id} goes on without {name}: {why}"
-        advice = f"greedw logs has all of it; {name} takes part in the next job again"
+        text = f"job {job.spec.id} continues without {name}: {why}"
+        advice = f"greedw logs has the details; {name} will take part in the next job"
         return (Concern("worker", text, advice),)
 
     def _of_the_idle(self) -> tuple[Concern, ...]:
-        """Tell of members that are well, but have not computed for long."""
+        """Warn about members whose worker failed or that have not computed for ``IDLE_US``."""
         context, failures = self._context, self._desk.lost.all()
         members = () if context.config is None else context.config.ids
         found: list[Concern] = []
@@ -145,20 +148,20 @@ class Concerns:
             name, why = context.name_of(member.node), failures.get(member)
             if why is not None:
                 reason = _first_line(why).removeprefix(f"{name}: ")
-                text = f"the job goes on without {name}: {reason}"
+                text = f"the job continues without {name}: {reason}"
             elif idle_us >= IDLE_US:
                 text = (
-                    f"{name} has not computed for {idle_us // 1_000_000} s: it has no worker, or"
-                    " not the job's state yet"
+                    f"{name} has not computed for {idle_us // 1_000_000} s: it has no worker or "
+                    "does not have the job's state yet"
                 )
             else:
                 continue
-            advice = f"greedw status on {name} says more; the others go on without it"
+            advice = f"greedw status on {name} has the details; the others continue without it"
             found.append(Concern("worker", text, advice))
         return tuple(found)
 
     def _of_the_mute(self) -> tuple[Concern, ...]:
-        """Tell of members that answer and say nothing of themselves: they stand still, too."""
+        """Warn about reachable members that send no heartbeats, which indicates a stall."""
         context = self._context
         members = () if context.config is None else context.config.ids
         found: list[Concern] = []
@@ -170,10 +173,10 @@ class Concerns:
             if silent_us >= MUTE_US:
                 name = context.name_of(member.node)
                 text = (
-                    f"{name} answers, but has not said how it is for {silent_us // 1_000_000} s:"
-                    " its daemon stands still in part, and rounds may wait for it"
+                    f"{name} responds but has sent no heartbeat for {silent_us // 1_000_000} s: "
+                    "its daemon is partly stalled, and rounds may wait for it"
                 )
-                advice = f"restart greedwd on {name}; the others go on meanwhile"
+                advice = f"restart greedwd on {name}; the others continue in the meantime"
                 found.append(Concern("daemon", text, advice))
         return tuple(found)
 

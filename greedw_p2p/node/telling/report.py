@@ -1,4 +1,4 @@
-"""The node's status, put together from what its parts know. For people; nothing depends on it."""
+"""Assembly of the node's status from its components. Diagnostic only."""
 
 from collections.abc import Iterator
 
@@ -28,7 +28,7 @@ from greedw_p2p.plan.planner import make_plan
 
 
 def report_status(context: Context, entry: OpenEntry | None, desk: JobDesk) -> NodeStatus:
-    """Return the whole status of a node."""
+    """Return the complete status of a node."""
     ledger = context.ledger
     plan = shared = None
     if ledger is not None and context.is_member:
@@ -38,7 +38,7 @@ def report_status(context: Context, entry: OpenEntry | None, desk: JobDesk) -> N
             for node in view.members
             if node not in view.resting and not context.leaves_out(node)
         )
-        # Where this node rests or is left out, all who train may have left, or be out of reach.
+        # If this node is on standby or excluded, all participants may have left or be unreachable.
         plan = _plan_in_force(ledger, taking_part) if taking_part else None
         if plan is not None and (here := _reachable_of(context, plan.nodes)):
             shared = plan if here == plan.nodes else _plan_in_force(ledger, here)
@@ -69,12 +69,12 @@ def report_status(context: Context, entry: OpenEntry | None, desk: JobDesk) -> N
 
 
 def report_jobs(context: Context, entry: OpenEntry | None, desk: JobDesk) -> tuple[JobStatus, ...]:
-    """Return the jobs of the status alone, newest last, for a tenth of what all of it takes."""
+    """Return only the job statuses, newest last, at about a tenth of the full cost."""
     return _jobs(context, desk, pause_reason(context, entry))
 
 
 def pause_reason(context: Context, entry: OpenEntry | None) -> str:
-    """Say why nothing moves: which peer, which link, which phase; empty where all is well."""
+    """Return why the node is stalled, naming peer, link and phase; "" if it is not."""
     ledger = context.ledger
     if ledger is None or not context.is_member:
         return _outside_reason(context)
@@ -93,12 +93,12 @@ def pause_reason(context: Context, entry: OpenEntry | None) -> str:
 
 
 def standstill(context: Context, entry: OpenEntry | None) -> str:
-    """Say why no job can start from here now, empty where one can."""
+    """Return why this node cannot start a job, or "" if it can."""
     if context.is_member:
         return "" if is_in_touch(context) else f"frozen: {pause_reason(context, entry)}"
     if context.leader_acts:
         return ""
-    return f"this node is no member of the cluster now: {pause_reason(context, entry)}"
+    return f"this node is not currently a member of the cluster: {pause_reason(context, entry)}"
 
 
 def _outside_reason(context: Context) -> str:
@@ -107,7 +107,7 @@ def _outside_reason(context: Context) -> str:
         return ""
     if not connected:
         known = ", ".join(f"{m.name} at {m.address}" for m in context.boot.contacts)
-        nobody = f"nobody answers yet (known: {known or 'no address'})"
+        nobody = f"no node has responded yet (known: {known or 'no address'})"
         return f"waiting to be admitted; {who_differs(context) or nobody}"
     ledger = context.ledger
     job = None if ledger is None else ledger.running_job
@@ -117,12 +117,12 @@ def _outside_reason(context: Context) -> str:
     if job is not None and context.catching_up:
         return f"waiting to be admitted: {context.catching_up}"
     if context.outlook is not None:
-        return "no member that remembers the cluster is in reach"
+        return "no member that has the cluster's state is reachable"
     return "waiting to be admitted"
 
 
 def _advice(context: Context) -> str:
-    """Say what brings a quorum back, empty where one is in sight."""
+    """Return advice on restoring a quorum, or "" if the log is not stalled."""
     outlook = context.outlook
     if outlook is None:
         return ""
@@ -133,13 +133,13 @@ def _advice(context: Context) -> str:
     reached = [m for m in members if context.peers.condition(m.id) is Condition.INDIRECT]
     if reached:
         named = ", ".join(f"{context.name_of(m.node)} at {m.address}" for m in reached)
-        return f"other members reach {named}, so mend the network between here and there"
+        return f"other members can reach {named}, so repair the network path from this machine"
     missing = (f"{member.name} at {member.address}" for member in outlook.missing)
     return advice_of(outlook, tuple(missing))
 
 
 def _broken_reason(entry: OpenEntry | None) -> str:
-    """Say why one attempt after the other fails; a single one is replaced at once."""
+    """Return why attempts keep failing; "" for the first failures, which are just retried."""
     if entry is None or entry.campaign.attempts < STAR_FROM_ATTEMPT:
         return ""
     reported = entry.campaign.reported
@@ -152,25 +152,27 @@ def _loss_of(context: Context, member: Member) -> str:
     link = f"link {context.my_name} - {name}"
     through = ", ".join(context.name_of(m.node) for m in context.peers.through(member.id))
     if through:
-        return f"{name} is alive, for {through} reach it, but the {link} is down"
+        return f"{name} is alive (reachable from {through}), but the {link} is down"
     if peer is None:
         lost = f"{name} has restarted ({link})"
-        return lost if has_restarted(context, member) else f"{name} was never heard ({link})"
-    heard = "" if peer.heard_us is None else f", last heard {_ago(context, peer.heard_us)} ago"
+        return (
+            lost if has_restarted(context, member) else f"{name} has never been reachable ({link})"
+        )
+    heard = "" if peer.heard_us is None else f", last message {_ago(context, peer.heard_us)} ago"
     if not peer.connected:
-        return f"{name} is gone: {peer.lost} ({link}{heard})"
+        return f"{name} is disconnected: {peer.lost} ({link}{heard})"
     if peer.silent:
-        return f"{name} is silent ({link}{heard})"
+        return f"{name} is not responding ({link}{heard})"
     return f"{name} {_why_not_heard(context, peer)} ({link})"
 
 
 def _why_not_heard(context: Context, peer: Peer) -> str:
-    """Say why a peer does not count that is connected and speaks."""
+    """Return why a connected peer that sends messages does not count as reachable."""
     if peer.elsewhere:
-        return "follows another history"
+        return "follows a different history"
     if context.peers.condition(peer.member.id) is Condition.UNKNOWN:
-        return f"has not answered since {context.my_name} woke up"
-    return f"does not hear {context.my_name}"
+        return f"has not responded since {context.my_name} woke up"
+    return f"receives no messages from {context.my_name}"
 
 
 def _ago(context: Context, then_us: int) -> str:
@@ -186,7 +188,7 @@ def _state_of(context: Context) -> NodeState:
 
 
 def _reachable_of(context: Context, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-    """Return who of the nodes can take part in a round, as far as shows here."""
+    """Return the ``nodes`` that this node can reach directly or through a relay."""
     ids = () if context.config is None else context.config.ids
     here = {
         member.node
@@ -197,10 +199,10 @@ def _reachable_of(context: Context, nodes: tuple[NodeId, ...]) -> tuple[NodeId, 
 
 
 def _plan_in_force(ledger: Ledger, nodes: tuple[NodeId, ...]) -> Plan:
-    """Return the plan of a round in which these nodes take part."""
+    """Return the plan for a round with the given participants."""
     root = ledger.leader if ledger.leader in nodes else None
     job = ledger.job
-    # Of a whole round: the last one of an epoch may be smaller, and would show other shares.
+    # Use a full round: an epoch's last round may be smaller and have different shares.
     units = 0 if job is None else min(job.spec.batch, job.spec.samples)
     nbytes = ledger.view.traffic.nbytes or IDLE_BYTES
     return make_plan(ledger.view, nodes, units, nbytes, root)
@@ -228,9 +230,9 @@ def _jobs(context: Context, desk: JobDesk, pause: str) -> tuple[JobStatus, ...]:
 
 
 def _job(context: Context, state: JobState, pause: str, lacking: str, *, newest: bool) -> JobStatus:
-    """Describe a job of the log; ``lacking`` says who lacks its data."""
+    """Describe a job in the log; ``lacking`` names the members that lack its data."""
     running = state.phase is JobPhase.RUNNING
-    # What holds up a node that is no member does not hold up the job.
+    # A stalled non-member does not stall the job.
     waits = running and bool(pause) and context.is_member
     digests = state_digests(context) if newest else context.final_digests.get(state.spec.id, {})
     name = "waiting" if waits else state.phase.value
@@ -242,8 +244,8 @@ def _job(context: Context, state: JobState, pause: str, lacking: str, *, newest:
 
 
 def _ways(context: Context, spec: JobSpec) -> WaysStatus | None:
-    """Return how the running job is trained, once that is settled."""
-    assert context.ledger is not None, "a job is in it"
+    """Return the running job's execution mode, or None if there are no estimates yet."""
+    assert context.ledger is not None, "a running job implies a ledger"
     view, leader = context.ledger.view, context.ledger.leader
     ways = estimate_modes(view, spec.local_units) if len(view.members) > 1 else None
     if ways is None:
@@ -265,7 +267,7 @@ def _ways(context: Context, spec: JobSpec) -> WaysStatus | None:
 def job_status(
     spec: JobSpec, name: str, state: JobState | None, digests: dict[str, str], reason: str
 ) -> JobStatus:
-    """Describe a job, which ``state`` is None of while it is not in the log."""
+    """Describe a job; ``state`` is None until the job is in the log."""
     skips = () if state is None else tuple(_skips(state))
     return JobStatus(
         id=spec.id,
@@ -304,15 +306,16 @@ def _skips(state: JobState) -> Iterator[SkipStatus]:
 
 
 def state_digests(context: Context) -> dict[str, str]:
-    """Return the state digests of the members that have the same round as this node.
+    """Return the state digests of the members that are at the same round as this node.
 
-    While a job runs, those are the ones at the same entry; afterwards, all that know of its end.
+    While a job runs, these are the members at the same entry. Afterwards, they are all members that
+    have committed the job's end.
     """
     ledger = context.ledger
     if ledger is None:
         return {}
     found: dict[str, StateDigest] = {}
-    if context.state is not None:  # else it is still computed, and the digest is of a round before
+    if context.state is not None:  # while a result is being applied, the digest is outdated
         found[context.my_name] = context.shown_state
     for peer in context.peers.all():
         heartbeat = peer.heartbeat

@@ -1,4 +1,4 @@
-"""The roll: every member and every newcomer as this node sees it. For people."""
+"""The status of every member and joining node, as this node sees it. Diagnostic only."""
 
 from greedw_p2p.config import Config, Member
 from greedw_p2p.log.ledger import Ledger
@@ -14,13 +14,13 @@ from greedw_p2p.view import RoundReport
 def member_statuses(
     context: Context, config: Config, plan: Plan | None
 ) -> tuple[MemberStatus, ...]:
-    """Return the members, senior first."""
+    """Return the status of each member, oldest first."""
     newest = _newest_known(context)
     return tuple(_member(context, plan, member, newest) for member in config.members)
 
 
 def newcomer_statuses(context: Context, ledger: Ledger) -> tuple[NewcomerStatus, ...]:
-    """Return the connected nodes that want to be members, by node id."""
+    """Return the connected nodes that are waiting for admission, ordered by node id."""
     newest = _newest_known(context)
     return tuple(
         NewcomerStatus(
@@ -38,7 +38,7 @@ def newcomer_statuses(context: Context, ledger: Ledger) -> tuple[NewcomerStatus,
 
 
 def has_restarted(context: Context, member: Member) -> bool:
-    """Tell whether a later life of a member was met: the one that is a member is dead for sure."""
+    """Return whether a later incarnation was seen, which proves that ``member`` is dead."""
     if member.node == context.me.node:
         return member.incarnation < context.me.incarnation
     newer = context.peers.find(member.node)
@@ -109,7 +109,7 @@ def _state_of_living(peer: Peer | None) -> str:
 
 
 def _can_compute(context: Context, peer: Peer | None, *, is_self: bool) -> bool:
-    """Tell whether a member can take part in the running job's next round; if none runs, it can."""
+    """Return whether a member can join the next round; True if no job is running."""
     ledger = context.ledger
     if ledger is None or ledger.running_job is None:
         return True
@@ -119,6 +119,6 @@ def _can_compute(context: Context, peer: Peer | None, *, is_self: bool) -> bool:
 
 
 def _newest_known(context: Context) -> int:
-    """Return the newest committed entry that anybody has told of."""
+    """Return the highest committed index of this node and its peers in the same history."""
     told = (peer.committed for peer in context.peers.all() if peer.connected and not peer.elsewhere)
     return max((0 if context.ledger is None else context.ledger.index, *told))

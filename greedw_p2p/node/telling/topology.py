@@ -1,4 +1,4 @@
-"""The plan in force as ``greedw topology`` shows it."""
+"""The current plan for ``greedw topology``, and the snapshot for plan analysis."""
 
 from collections.abc import Mapping
 
@@ -20,16 +20,16 @@ Cells = Mapping[LinkKey, LinkCell]
 
 
 def take_survey(context: Context) -> Survey:
-    """Return what a node knows now.
+    """Return a snapshot of the node's view, member names and measurements.
 
     Raises:
-        DaemonError: it is no member, so that it has no plan.
+        DaemonError: the node is not a member, so it has no plan.
     """
     ledger = context.ledger
     if ledger is None or not context.is_member:
         raise DaemonError(
-            "there is no plan here yet: this node has not been admitted to a cluster",
-            hint="greedw status says what it waits for",
+            "there is no plan yet: this node has not been admitted to a cluster",
+            hint="greedw status shows what it is waiting for",
         )
     view, job = ledger.view, ledger.running_job
     return Survey(
@@ -50,7 +50,7 @@ def take_survey(context: Context) -> Survey:
 
 
 def topology_status(context: Context, plan: Plan | None, shared: Plan | None) -> TopologyStatus:
-    """Describe the agreed trees, and the shares of those who can take part."""
+    """Describe the agreed trees of ``plan``, and the shares of ``shared``."""
     ledger = context.ledger
     if plan is None or ledger is None:
         return TopologyStatus(0, None, (), {}, None, None, 0, 0)
