@@ -1,5 +1,5 @@
-# `make check` is what a change must pass; `make format` puts the code in shape first.
-# Uses the tools on PATH: activate the virtual environment, or say PYTHON=.venv/bin/python.
+# Every change must pass `make check`; run `make format` first.
+# Uses the tools on PATH: activate the virtual environment, or set PYTHON=.venv/bin/python.
 
 PYTHON ?= python3
 
@@ -31,20 +31,20 @@ test:
 slow:
 	$(PYTHON) -m pytest -m slow
 
-# The parts that every node computes for itself and must come out alike; run it under several
+# Tests of the code that must give equal results on every node. Run it with several values of
 # PYTHONHASHSEED.
 determinism:
 	$(PYTHON) -m pytest -q tests/explain tests/links tests/log tests/membership tests/node tests/plan
 
-# More than .ci/run has time for, before a release and after any change of the protocol: about an
-# hour of CPU time. The mutants are planted bugs, and each must be found.
+# Run before a release and after any protocol change. It needs about an hour of CPU time, which is
+# too long for .ci/run. The mutants are planted bugs, and each must be found.
 simulation: mutants
 	$(PYTHON) -m greedw_cli simulate --seeds 0:10000
 
 mutants:
 	$(PYTHON) -m greedw_cli simulate --mutants
 
-# A million altered frames, and 400,000 messages that come when they should not.
+# A million mutated frames, and 400,000 out-of-order messages.
 fuzz:
 	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/node/test_messages_out_of_place.py
 

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus; docs/metrics.md explains the metrics and how to scrape them.
+# Alert rules for Prometheus; docs/monitoring.md explains the metrics and how to scrape them.
 groups:
   - name: greedw
     rules:

@@ -15,7 +15,7 @@ from greedw_p2p.wire.codec import BULK_TYPES, HANDSHAKE_TYPES, KIND_OF, TYPES_WI
 if TYPE_CHECKING:  # the tests run this without Sphinx
     from sphinx.application import Sphinx
 
-PAGE = "wire-protocol"
+PAGE = "protocol"
 
 
 def setup(app: "Sphinx") -> dict[str, bool]:

@@ -1,4 +1,4 @@
-"""A network of two layers in numpy alone, with its own gradient."""
+"""A two-layer network in plain numpy, with a hand-written gradient."""
 
 import numpy as np
 from digits import images
@@ -32,7 +32,7 @@ def loss(model, batch):
 
 
 def gradient(model, batch):
-    """Return the sum over the batch, for each array of the model."""
+    """Return the gradient of each array, summed over the batch."""
     images, labels = batch
     hidden, errors = forward(model, images)
     errors[np.arange(len(labels)), labels] -= 1

@@ -1,4 +1,4 @@
-"""A convolutional network with batch normalisation and dropout, on moved digits."""
+"""A convolutional network with batch normalization and dropout, on randomly shifted digits."""
 
 import random
 

@@ -5,7 +5,7 @@ from importlib.resources import files
 
 
 def definitions():
-    """Return (category, definition) pairs, in an order that says nothing."""
+    """Return (category, definition) pairs, in random order."""
     packed = files("greedw_p2p").joinpath("data/wordnet/definitions.tsv.gz").read_bytes()
     rows = (line.split("\t") for line in gzip.decompress(packed).decode().splitlines()[1:])
     return [(category, text) for category, _noun, text in rows]

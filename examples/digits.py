@@ -4,6 +4,6 @@ from greedw_p2p.data.images.mnist import load_digits
 
 
 def images():
-    """Return (images, labels) to train on, and held out; an image is 784 bytes."""
+    """Return the training and held-out (images, labels); an image is 784 bytes."""
     digits = load_digits("")
     return [(part.images.copy(), part.labels.copy()) for part in (digits.train, digits.held_out)]

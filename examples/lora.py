@@ -1,4 +1,4 @@
-"""DistilBERT, fine-tuned with LoRA to tell what kind of thing a definition is about."""
+"""DistilBERT, fine-tuned with LoRA to predict the category of a definition."""
 
 import torch
 from definitions import definitions

@@ -55,7 +55,7 @@ def test_documented_commands_and_options_exist(page: Path) -> None:
 
 
 def test_documented_defaults_of_each_model_are_those_in_force() -> None:
-    page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "built-in-models.md").read_text(encoding="utf-8")
     cells = r" \| ".join([r"`([\w-]+)`", r"(\d+)", r"(\d+)", r"(\w+)", r"([\d.]+)", r"([\d.]*)"])
     in_force = [
         (

@@ -13,8 +13,8 @@ from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.monitoring.endpoint import MetricsEndpoint
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = DOCS / "metrics.md"
-HEADER = "| --- | --- | --- |\n"
+PAGE = DOCS / "monitoring.md"
+HEADER = "| metric | type | meaning |\n| --- | --- | --- |\n"
 
 
 def generated() -> str:

@@ -21,7 +21,7 @@ Asks a third node to ping `target`, which the sender does not hear.
 
 
 def test_wire_protocol_page_says_when_each_message_is_sent() -> None:
-    by_hand = (DOCS / "wire-protocol.md").read_text(encoding="utf-8")
+    by_hand = (DOCS / "protocol.md").read_text(encoding="utf-8")
     missing = [f"| {kind} | {of.__name__} |" for of, kind in KIND_OF.items()]
     assert [row for row in missing if row not in by_hand] == []
 

@@ -2,7 +2,7 @@
 
 Names start with ``greedw_``, values use base units (seconds, bytes, ratios), and counters end with
 ``_total``. Every series exists from startup, so that alerting rules never see a missing one;
-unknown values are NaN. ``docs/metrics.md`` lists the metrics, and a test checks that list.
+unknown values are NaN. ``docs/monitoring.md`` lists the metrics, and a test checks that list.
 """
 
 from collections.abc import Callable, Mapping
