@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.measuring.bench_train import describe
+from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network import machine, peers, results
 from network.bed import Bed, prepare_process
@@ -253,7 +253,7 @@ def main() -> int:
         cases: list[Case] = []
         failures: dict[str, str] = {}
         counts = f"{options.repetitions} repetitions ({options.large_repetitions} from 50 MB on)"
-        where, counts = describe(), f"{counts} in {options.blocks} blocks"
+        where, counts = machine_info(), f"{counts} in {options.blocks} blocks"
         if options.encrypted:
             counts += ", greedw by TLS"
         run = Run(where, counts, cases, missing, failures)

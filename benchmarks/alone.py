@@ -32,7 +32,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.measuring.bench_train import describe
+from greedw_cli.measuring.bench_train import machine_info
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
@@ -256,7 +256,7 @@ def main() -> int:
         return 1
     sys.stdout.write(table(HEAD, [case.row() for case in found]))
     if options.output:
-        whole = {"machine": describe(), "cases": found}
+        whole = {"machine": machine_info(), "cases": found}
         options.output.write_bytes(msgspec.json.format(msgspec.json.encode(whole), indent=1))
     return int(not all(case.is_met for case in found))
 

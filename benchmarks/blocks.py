@@ -18,7 +18,7 @@ from typing import Final
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.jobs.order import JobOrder, PageRankOrder
+from greedw_daemon.jobs.job_request import JobRequest, PageRankRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import Job
 from greedw_p2p.jobs.kinds import PAGERANK
@@ -93,7 +93,9 @@ class _Share:
 
 def _job(name: str, batch: int) -> Job:
     kind, _, path = name.partition(":")
-    order = PageRankOrder(data_dir=path) if kind == PAGERANK else JobOrder(kind=kind, batch=batch)
+    order = (
+        PageRankRequest(data_dir=path) if kind == PAGERANK else JobRequest(kind=kind, batch=batch)
+    )
     job = open_job(order.spec(JobId("job-1"), open_data(kind, path, order.data_use())))
     job.warm()
     summation.warm()

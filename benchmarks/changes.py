@@ -23,7 +23,7 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_cli.measuring.bench_train import describe
+from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network import results
 from network.bed import Bed, prepare_process
@@ -233,7 +233,7 @@ def main() -> int:
         return 130
     sys.stdout.write("\n" + table(HEAD, [row for scene in told for row in summary(scene)]))
     sys.stdout.write(f"\n{GOALS}\n")
-    text = msgspec.json.encode({"schema": 1, "machine": describe(), "scenes": told})
+    text = msgspec.json.encode({"schema": 1, "machine": machine_info(), "scenes": told})
     options.output.with_suffix(".json").write_bytes(msgspec.json.format(text, indent=1) + b"\n")
     return 0
 

@@ -27,8 +27,8 @@ from typing import Any, cast
 import numpy as np
 import uvloop
 
-from greedw_daemon.data_plane.order import StripeOrder
-from greedw_daemon.data_plane.plane import AttemptMemory, AttemptOrder, DataPlane
+from greedw_daemon.data_plane.attempt_spec import StripeSpec
+from greedw_daemon.data_plane.plane import AttemptMemory, AttemptSpec, DataPlane
 from greedw_daemon.system.log_setup import configure
 from greedw_p2p.ids import Ballot, EntryIndex, Incarnation, LineageId, MemberId, NodeId
 from greedw_p2p.kernels import summation
@@ -93,7 +93,7 @@ def trees_of(plan: str, nodes: int) -> list[tuple[Parents, Parents]]:
             raise ValueError(plan)
 
 
-def stripes_of(setting: "Setting", me: int, layout: BucketLayout) -> tuple[StripeOrder, ...]:
+def stripes_of(setting: "Setting", me: int, layout: BucketLayout) -> tuple[StripeSpec, ...]:
     """Return a node's places in all stripes."""
 
     def parent(tree: Parents) -> NodeId | None:
@@ -103,9 +103,9 @@ def stripes_of(setting: "Setting", me: int, layout: BucketLayout) -> tuple[Strip
         return tuple(member(child).node for child in sorted(tree) if tree[child] == me)
 
     trees = trees_of(setting.plan, setting.nodes)
-    parts = layout.divided([1] * len(trees))
+    parts = layout.split_into_stripes([1] * len(trees))
     return tuple(
-        StripeOrder(
+        StripeSpec(
             number=number,
             part=part,
             up_parent=parent(up),
@@ -190,7 +190,7 @@ class BenchNode:
     def _begin(self, index: int, layout: BucketLayout) -> None:
         setting, number = self.setting, self.number
         ballot = Ballot(0, member(0).node)
-        order = AttemptOrder(
+        order = AttemptSpec(
             lineage=LineageId("0" * 32),
             index=EntryIndex(index),
             ballot=ballot,

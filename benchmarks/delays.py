@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.measuring.bench_train import describe
+from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network import peers, results
 from network.bed import Bed, prepare_process
@@ -142,7 +142,7 @@ def main() -> int:
         return 130
     document = markdown(told, programs)
     sys.stdout.write(document)
-    text = msgspec.json.encode({"schema": 1, "machine": describe(), "delays": told})
+    text = msgspec.json.encode({"schema": 1, "machine": machine_info(), "delays": told})
     options.output.with_suffix(".json").write_bytes(msgspec.json.format(text, indent=1) + b"\n")
     options.output.with_suffix(".md").write_text(document, encoding="utf-8")
     return 0

@@ -13,9 +13,9 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
-from greedw_cli.measuring.bench_kernels import medians_in_turn
+from greedw_cli.measuring.bench_kernels import interleaved_medians
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
@@ -54,7 +54,7 @@ def tell_price() -> None:
     for kind in training_kinds():
         for samples in SHARES:
             rivals = [_share(kind, reduction, samples) for reduction in Reduction]
-            runs = [medians_in_turn(rivals, STEPS) for _ in range(RUNS)]
+            runs = [interleaved_medians(rivals, STEPS) for _ in range(RUNS)]
             floats = spread((1000 * run[0] for run in runs), "ms")
             ratios = [spread(run[i] / run[0] for run in runs) for i in range(1, len(rivals))]
             rows.append([kind, f"{samples}", floats, *ratios])
@@ -75,7 +75,7 @@ def compare(sizes: list[int], plans: list[PlanStyle]) -> int:
 
 def _share(kind: str, reduction: Reduction, samples: int) -> Callable[[], None]:
     """Return what computes the gradient of the first round's first samples."""
-    order = JobOrder(kind=kind, batch=max(SHARES), reduction=reduction)
+    order = JobRequest(kind=kind, batch=max(SHARES), reduction=reduction)
     job = open_job(order.spec(JobId("job-1"), open_data(kind, "", order.data_use())))
     state = aligned_floats(job.layout.state_bytes // 4).view("uint8")
     job.initial_state(state)

@@ -19,14 +19,14 @@ from typing import Final
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.worker.crowding import CoreWaits
-from greedw_daemon.worker.programs.loaders import Loaders
+from greedw_daemon.worker.programs.loader_pool import LoaderPool
+from greedw_daemon.worker.run_queue import RunQueueWait
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.reading import Read
 from report import spread, table
 
@@ -110,25 +110,25 @@ def _spec(path: Path, batch: int) -> JobSpec:
         momentum=0.9,
         seed=1,
         payload_bytes=facts.payload_bytes,
-        grain=16,
+        micro_batch_size=16,
     )
 
 
 def _times(spec: JobSpec, rounds: int, count: int) -> list[float]:
     """Return the milliseconds of each round, once loaders have had time to start."""
-    made: list[Loaders] = []
+    made: list[LoaderPool] = []
 
-    def make(read: Read) -> Loaders:
-        made.append(Loaders(read, count))
+    def make(read: Read) -> LoaderPool:
+        made.append(LoaderPool(read, count))
         return made[-1]
 
-    HERE.make_reader = make
+    PROGRAM_HOST.make_reader = make
     job = open_job(spec)
     state = aligned_floats(job.layout.state_bytes // 4).view(np.uint8)
     job.initial_state(state)
     gradient = aligned_floats(job.layout.gradient.elements)
     compute = partial(job.compute, state, count=spec.batch, gradient=gradient, ready=lambda _: None)
-    waits, times = CoreWaits(), list[float]()
+    waits, times = RunQueueWait(), list[float]()
     for number in range(WARM_UP + rounds):
         began_ns = waits.begin()
         compute(round_number=number, start=spec.batch_range(number)[0])

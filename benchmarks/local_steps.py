@@ -27,16 +27,16 @@ import msgspec
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from greedw_cli.measuring.bench_train import describe
-from greedw_daemon.jobs.order import JobOrder
+from greedw_cli.measuring.bench_train import machine_info
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.job import WalkingJob
+from greedw_p2p.jobs.job import TrajectoryJob
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.lines import sum_line_slots
+from greedw_p2p.kernels.quantization import sum_quantized_slots
 from greedw_p2p.kernels.summation import sum_slots
 from network import peers
 from network.bed import Bed, prepare_process
@@ -205,7 +205,7 @@ def _losses(kind: str, steps: int, epochs: int, seed: int) -> tuple[float, float
 def _spec(kind: str, **order: object) -> JobSpec:
     path = kind if kind.endswith(".py") else ""
     program = {"kind": PROGRAM, "program": "0" * 32} if path else {"kind": kind}
-    parsed = JobOrder.parse(program | order)
+    parsed = JobRequest.parse(program | order)
     spec = parsed.spec(JobId("job-1"), open_data(parsed.kind, path, parsed.data_use()))
     return msgspec.structs.replace(spec, data_dir=path)
 
@@ -218,18 +218,18 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     job.initial_state(state)
     total = aligned_floats(job.layout.gradient.elements)
     parts = aligned_floats(len(jobs), 1, len(total))
-    add = sum_line_slots if spec.reduction is Reduction.INT8 else sum_slots
+    add = sum_quantized_slots if spec.reduction is Reduction.INT8 else sum_slots
     nothing: Callable[..., None] = lambda *_: None  # noqa: E731 - nobody waits
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
-        grains, done = -(-(stop - start) // spec.grain), 0
+        grains, done = -(-(stop - start) // spec.micro_batch_size), 0
         for node, speed, (own,) in zip(jobs, speeds, parts, strict=True):
             first, last = (
-                min(start + grains * part // sum(speeds) * spec.grain, stop)
+                min(start + grains * part // sum(speeds) * spec.micro_batch_size, stop)
                 for part in (done, done + speed)
             )
             done += speed
-            if isinstance(node, WalkingJob):
+            if isinstance(node, TrajectoryJob):
                 node.begin_share(last - first, nothing)
             node.compute(state, number, first, last - first, gradient=own, ready=nothing)
         add(total, parts[0, 0], parts[1:], 0, 0, len(total), np.float32(stop - start))
@@ -273,7 +273,7 @@ def main() -> int:
     ]
     sys.stdout.write(table(["method", "time per 1,000 samples", "speedup"], rows))
     if options.output:
-        whole = {"machine": describe(), "cases": found}
+        whole = {"machine": machine_info(), "cases": found}
         options.output.write_bytes(msgspec.json.format(msgspec.json.encode(whole), indent=1))
     return int(plain < case.goal * local)
 

@@ -17,7 +17,7 @@ import psutil
 
 from alone import job_times_s
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import MNIST_2NN
@@ -73,7 +73,7 @@ def lone() -> str:
 
 def loop_s() -> float:
     """Return how long the same rounds and evaluations take in this process."""
-    spec = JobOrder.parse(dict(ORDER)).spec(JobId("loop-1"), open_data(MNIST_2NN, ""))
+    spec = JobRequest.parse(dict(ORDER)).spec(JobId("loop-1"), open_data(MNIST_2NN, ""))
     job = open_job(spec)
     job.warm()
     state, other = aligned_floats(2, job.layout.state_bytes // 4).view(np.uint8)

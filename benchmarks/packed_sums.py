@@ -24,17 +24,17 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from greedw_cli.jobs.program_start import PackedProgram
-from greedw_cli.jobs.train import hand_over
+from greedw_cli.jobs.train import upload_program
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import Reduction
-from greedw_p2p.kernels import lines, summation
+from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from report import spread, table
 from support import Training
@@ -100,13 +100,17 @@ def main() -> int:
 def tell_price() -> None:
     """Time each step that a sum goes through."""
     values = np.random.default_rng(0).standard_normal(FLOATS).astype(np.float32)
-    packed = aligned_floats(lines.lines_of(FLOATS) * 16)
-    rows = [["quantize the local gradient", "-", _told(lambda: lines.pack(values, packed))]]
+    packed = aligned_floats(quantization.block_count(FLOATS) * 16)
+    rows = [
+        ["quantize the local gradient", "-", _told(lambda: quantization.quantize(values, packed))]
+    ]
     for children in CHILDREN:
         floats = _told(_adding(summation.sum_slots, values, children))
-        packs = _told(_adding(lines.sum_line_slots, packed, children))
+        packs = _told(_adding(quantization.sum_quantized_slots, packed, children))
         rows.append([f"add partial sums, {children} received", floats, packs])
-    rows.append(["dequantize the result", "-", _told(lambda: lines.unpack(packed, values))])
+    rows.append(
+        ["dequantize the result", "-", _told(lambda: quantization.dequantize(packed, values))]
+    )
     sys.stdout.write(table(["operation", *RIVALS], rows))
 
 
@@ -135,7 +139,7 @@ def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
         cluster.form()
         time.sleep(LINKS_S)
         first = cluster.first
-        order = hand_over(
+        order = upload_program(
             ControlClient(first.state_dir, START_S), PackedProgram.of(program, (), (), ())
         )
         told = first.call(
@@ -148,10 +152,10 @@ def first_round(reduction: Reduction, nodes: int, mbit: float) -> float:
 
 def held_out_loss(kind: str, reduction: Reduction, seed: int, nodes: int) -> float:
     """Return the mean loss on held-out samples after a whole training."""
-    order = JobOrder(kind=kind, reduction=reduction, seed=seed)
+    order = JobRequest(kind=kind, reduction=reduction, seed=seed)
     spec = order.spec(JobId("job-1"), open_data(kind, "", order.data_use()))
     job = open_job(spec)
-    add = lines.sum_line_slots if reduction is Reduction.INT8 else summation.sum_slots
+    add = quantization.sum_quantized_slots if reduction is Reduction.INT8 else summation.sum_slots
     state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
     job.initial_state(state)
     own, total = (aligned_floats(job.layout.gradient.elements) for _ in range(2))

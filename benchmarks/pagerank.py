@@ -57,7 +57,11 @@ def run(nodes: int, path: str, rounds: int) -> Run:
         store = CheckpointStore(first.state_dir)
         stored = cluster.wait_for(
             lambda: next(
-                (found for found in store.listed() if _round_of(found.checkpoint.entry) == rounds),
+                (
+                    found
+                    for found in store.list_checkpoints()
+                    if _round_of(found.checkpoint.entry) == rounds
+                ),
                 None,
             ),
             WRITTEN_S,

@@ -102,7 +102,7 @@ class Bench:
             partial(_rounds_since, daemon, after_s, count),
             WAIT_S,
             f"{daemon.name} to commit",
-            concerned=daemon,
+            log_source=daemon,
         )
 
 

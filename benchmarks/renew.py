@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from greedw_cli.measuring.bench_train import describe
+from greedw_cli.measuring.bench_train import machine_info
 
 ROOT: Final = Path(__file__).parent.parent
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
@@ -59,7 +59,7 @@ def renew(command: str, page: Path = PAGE) -> int:
     if not printed:
         sys.stderr.write(f"no table was printed, and none is replaced (exit {done.returncode})\n")
         return done.returncode or 1
-    here = describe()
+    here = machine_info()
     machine = f"{here['cpu']}, {here['cores']} cores"
     date = datetime.now(UTC).date().isoformat()
     # The page is read only now: somebody may have written on it meanwhile.

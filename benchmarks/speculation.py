@@ -28,9 +28,9 @@ import msgspec
 
 from greedw_cli.observation.trace import summary
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE
+from greedw_daemon.events.spans import SpanKind
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.network.tracing import NodeTrace
-from greedw_daemon.spans import Doing
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.kinds import MNIST_CNN
 from network.bed import Bed, prepare_process
@@ -119,8 +119,8 @@ def timed(cluster: BedCluster, job: str, rounds: int, *, speculates: bool) -> Ru
     wait_for_round(cluster, wait_for_round(cluster, 0) + SETTLING_ROUNDS)
     answer = first.call("trace", timeout_s=START_S, rounds=TRACED_ROUNDS)
     nodes = msgspec.convert(answer["nodes"], tuple[NodeTrace, ...])
-    speculative = {Doing.COMPUTE_EARLY, Doing.COMPUTE_IN_VAIN}
-    if any(span.doing in speculative for node in nodes for span in node.spans) != speculates:
+    speculative = {SpanKind.COMPUTE_SPECULATIVE, SpanKind.COMPUTE_DISCARDED}
+    if any(span.kind in speculative for node in nodes for span in node.spans) != speculates:
         raise CommandError(f"{job}: speculative rounds should be {'on' if speculates else 'off'}")
     all_reduce_ms = cluster.topology()["predicted_ms"]
     skipped = wait_for_round(cluster, 0)

@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.measuring.bench_train import describe
+from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network.bed import Bed, prepare_process
 from network.cluster import PORT, BedCluster, CommandError
@@ -124,7 +124,7 @@ def main() -> int:
     lost = spread((100 * (1 - turn.flooded / turn.calm) for turn in turns), "%", 1)
     verdict = "met" if slower < GOAL else "missed"
     sys.stdout.write(f"Throughput lost: {lost}. Goal: under {GOAL:.0%}, {verdict}.\n")
-    text = msgspec.json.encode({"schema": 1, "machine": describe(), "turns": turns})
+    text = msgspec.json.encode({"schema": 1, "machine": machine_info(), "turns": turns})
     options.output.write_bytes(msgspec.json.format(text, indent=1) + b"\n")
     return 0
 

@@ -25,7 +25,7 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_cli.measuring.bench_train import describe
+from greedw_cli.measuring.bench_train import machine_info
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.errors import DaemonError
@@ -283,7 +283,7 @@ def main() -> int:
         return 1
     sys.stdout.write("\n".join([HEAD, *(each.told() for each in found)]) + "\n")
     if options.output:
-        whole = {"machine": describe(), "steps": options.steps, "cases": found}
+        whole = {"machine": machine_info(), "steps": options.steps, "cases": found}
         options.output.write_bytes(msgspec.json.format(msgspec.json.encode(whole), indent=1))
     return int(any(each.times_faster < GOAL for each in found))
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Boot", "GreedwError", "Node", "SimCluster", "make_plan"]
 
-_HOMES: Final = {
+_MODULE_BY_NAME: Final = {
     "Boot": "node.context",
     "GreedwError": "errors",
     "Node": "node.core",
@@ -39,6 +39,6 @@ _HOMES: Final = {
 
 def __getattr__(name: str) -> object:
     """Import public names lazily, so that importing an error does not load the compiler."""
-    if name not in _HOMES:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_MODULE_BY_NAME[name]}"), name)

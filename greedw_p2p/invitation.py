@@ -48,13 +48,13 @@ _PORT_BYTES: Final = 2
 _TOKEN_CHARS_MAX: Final = 1024
 """Bounds the input that is parsed; a token with eight IPv6 addresses has about 300 characters."""
 
-_RUN: Final = re.compile(r"(?<![a-z0-9])gw[0-9](?:[\s>-]*[a-z0-9])+", re.IGNORECASE)
+_TOKEN_CANDIDATE: Final = re.compile(r"(?<![a-z0-9])gw[0-9](?:[\s>-]*[a-z0-9])+", re.IGNORECASE)
 """Matches a version prefix and the following characters that may belong to the token.
 
 Whitespace and ``>`` are included because mail clients wrap and quote lines.
 """
 
-_AS_TYPED: Final = {
+_NORMALIZATION_TABLE: Final = {
     **dict.fromkeys(map(ord, "\u2010\u2011\u2012\u2013\u2014\u2212"), "-"),
     **dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff")),
 }
@@ -89,7 +89,7 @@ def hash_of_secret(secret: bytes) -> bytes:
     return hashlib.blake2b(secret, digest_size=32).digest()
 
 
-def prove(
+def compute_proof(
     secret_hash: bytes,
     *,
     cluster: ClusterId,
@@ -111,8 +111,8 @@ def prove(
     """
     names = bytes.fromhex(cluster) + bytes.fromhex(inviter or "0" * 2 * CLUSTER_ID_BYTES)
     # All fields have a fixed length, so the concatenation is unambiguous.
-    said = b"greedw join" + names + challenge + nonce + public_key
-    return hmac.digest(secret_hash, said, "sha256")
+    message = b"greedw join" + names + challenge + nonce + public_key
+    return hmac.digest(secret_hash, message, "sha256")
 
 
 def format_token(invitation: Invitation) -> str:
@@ -133,22 +133,24 @@ def format_token(invitation: Invitation) -> str:
     return "-".join((_PREFIX, *groups))
 
 
-def token_in(text: str) -> str:
+def extract_token(text: str) -> str:
     """Extract the token from pasted or saved text, ignoring any surrounding text.
 
     Text without a token is returned with only its dashes and invisible characters normalized, so
     that ``parse_token`` can report the error.
     """
-    plain = text.translate(_AS_TYPED)
-    found = [_run_of(run[0]) for run in _RUN.finditer(plain)]
-    return next(filter(_holds, found), found[0] if found else plain)
+    plain = text.translate(_NORMALIZATION_TABLE)
+    found = [_trim_to_token(run[0]) for run in _TOKEN_CANDIDATE.finditer(plain)]
+    return next(filter(_is_valid, found), found[0] if found else plain)
 
 
-def _run_of(text: str) -> str:
+def _trim_to_token(text: str) -> str:
     """Cut ``text`` at the token's declared length, extended to the end of that word."""
     ends = [place.end() for place in re.finditer(r"[^\s>-]", text)]
     try:
-        wanted = len(_PREFIX) + _expected_chars(_values_of(_plain(text)[len(_PREFIX) :][:2]))
+        wanted = len(_PREFIX) + _expected_chars(
+            _decode_chars(_strip_separators(text)[len(_PREFIX) :][:2])
+        )
     except TokenError:
         return text
     if len(ends) <= wanted:
@@ -157,7 +159,7 @@ def _run_of(text: str) -> str:
     return text[:end] + re.split(r"[\s>]", text[end:], maxsplit=1)[0]
 
 
-def _holds(token: str) -> bool:
+def _is_valid(token: str) -> bool:
     try:
         parse_token(token)
     except TokenError:
@@ -165,7 +167,7 @@ def _holds(token: str) -> bool:
     return True
 
 
-def _plain(text: str) -> str:
+def _strip_separators(text: str) -> str:
     return re.sub(r"[\s>-]+", "", text).lower()
 
 
@@ -178,12 +180,12 @@ def parse_token(text: str) -> Invitation:
     """
     if len(text) > 2 * _TOKEN_CHARS_MAX:
         raise TokenError("this is not an invitation token: it is far too long", hint=_HINT)
-    body = _without_prefix(_plain(text))
-    values = _values_of(body)
+    body = _without_prefix(_strip_separators(text))
+    values = _decode_chars(body)
     expected = _expected_chars(values)
     if _polymod([*_prefix_values(), *values]) != _CHECKSUM_CONSTANT:
         if len(values) < expected:
-            raise _cut_short(len(values), expected)
+            raise _truncation_error(len(values), expected)
         raise TokenError("the token is mistyped: its checksum does not match", hint=_HINT)
     if len(values) != expected:
         raise TokenError("the token is mistyped: its length does not match", hint=_HINT)
@@ -214,7 +216,7 @@ def _without_prefix(plain: str) -> str:
     )
 
 
-def _values_of(body: str) -> list[int]:
+def _decode_chars(body: str) -> list[int]:
     """Decode the characters after the prefix to 5-bit values."""
     for position, character in enumerate(body):
         if character not in _VALUE_OF:
@@ -229,12 +231,12 @@ def _values_of(body: str) -> list[int]:
 def _expected_chars(values: list[int]) -> int:
     """Return the number of characters after the prefix, according to the length field."""
     if len(values) < _LENGTH_CHARS:
-        raise _cut_short(len(values), None)
+        raise _truncation_error(len(values), None)
     length = values[0] << 5 | values[1]
     return _LENGTH_CHARS + -(-length * 8 // 5) + _CHECKSUM_CHARS
 
 
-def _cut_short(present: int, expected: int | None) -> TokenError:
+def _truncation_error(present: int, expected: int | None) -> TokenError:
     wanted = "" if expected is None else f" of {expected}"
     return TokenError(
         f"the token is cut short or mistyped: {present}{wanted} characters after {_PREFIX}",

@@ -122,7 +122,7 @@ CLASSES_MAX: Final = 256
 CHECKPOINTS_KEPT: Final = 3
 """Default number of recent checkpoints per job that a node keeps on disk."""
 
-HANDING_OVER_S: Final = 120
+STATE_TRANSFER_TIMEOUT_S: Final = 120
 """Time that a command waits for the other members to receive a locally finished job's result.
 
 This plus the time allowed for job preparation stays below the command's daemon timeout.

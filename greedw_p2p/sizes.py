@@ -28,7 +28,7 @@ def parse_size(text: str) -> int:
     return int(size)
 
 
-def shown_size(nbytes: int) -> str:
+def format_size(nbytes: int) -> str:
     """Format a size with a decimal unit and three significant digits: ``6.65 MB``."""
     amount, power = float(nbytes), 0
     while amount >= 999.5 and power < len(_PREFIXES) - 1:

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from greedw_p2p.ids import Counter, EntryIndex, EntryIndexField, NodeId, NodeIdField
-from greedw_p2p.jobs.spec import Grain, PlanStyle, Shares
+from greedw_p2p.jobs.spec import MicroBatchSize, PlanStyle, Shares
 from greedw_p2p.limits import ENTRY_LINKS_MAX, MESSAGE_ITEMS_MAX
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.record import Record, digest
@@ -37,9 +37,9 @@ class Speed(Record, frozen=True, order=True):
         core_ns: the time per sample without run-queue wait.
         core_fixed_ns: the overhead per round without run-queue wait.
         ran_us: the CPU time on which those two estimates are based.
-        crowding: the run-queue wait in microseconds per second of CPU time.
-        least_ns: the best ``core_ns`` that the node can sustain as the solo trainer; 0 before its
-            first segment.
+        run_queue_us_per_s: the run-queue wait in microseconds per second of CPU time.
+        best_core_ns: the best ``core_ns`` that the node can sustain as the solo trainer; 0 before
+            its first segment.
     """
 
     node: NodeIdField
@@ -52,8 +52,8 @@ class Speed(Record, frozen=True, order=True):
     core_ns: Counter = 0
     core_fixed_ns: Counter = 0
     ran_us: Counter = 0
-    crowding: Counter = 0
-    least_ns: Counter = 0
+    run_queue_us_per_s: Counter = 0
+    best_core_ns: Counter = 0
 
 
 class RoundReport(Record, frozen=True, order=True):
@@ -79,7 +79,7 @@ class RoundReport(Record, frozen=True, order=True):
         allowed_percent: the CPU limit from now on, in percent of the node's speed.
         apply_us: the latest time to apply the previous round's result before computing.
         waited_us: the run-queue wait within ``compute_us``; no other field includes it.
-        lone_rounds: the number of rounds in a solo segment, else 0.
+        solo_rounds: the number of rounds in a solo segment, else 0.
         reserved: unused; it keeps its position because stored entries contain it.
         is_origin: in a job's first reports, whether the job was submitted on this node.
         fault: the error of the node's own tally. Only the root reads it; entries omit it.
@@ -98,7 +98,7 @@ class RoundReport(Record, frozen=True, order=True):
     allowed_percent: Percent = 100
     apply_us: Counter = 0
     waited_us: Counter = 0
-    lone_rounds: Counter = 0
+    solo_rounds: Counter = 0
     reserved: Counter = 0
     is_origin: bool = False
     fault: FaultText = ""
@@ -146,9 +146,9 @@ class Tree(Record, frozen=True):
 
     def children_of(self, nodes: Sequence[NodeId], node: NodeId) -> tuple[NodeId, ...]:
         """Return the children in the order in which their partial sums are added."""
-        above = nodes.index(node)
+        node_rank = nodes.index(node)
         pairs = enumerate(self.parents)
-        return tuple(nodes[rank] for rank, parent in pairs if parent == above != rank)
+        return tuple(nodes[rank] for rank, parent in pairs if parent == node_rank != rank)
 
 
 class Stripe(Record, frozen=True):
@@ -170,25 +170,25 @@ class Traffic(Record, frozen=True):
     Attributes:
         nbytes: the size of the reduced vector; 0 if no job is running.
         style: the job's plan style.
-        grain: the micro-batch size in samples.
-        most_percent: the largest share of a round that one node may compute.
+        micro_batch_size: the micro-batch size in samples.
+        max_share_percent: the largest share of a round that one node may compute.
         shares: the policy for allocating shares.
-        alone_units: the samples per round if the job permits single-node mode, else 0.
-        fewer_units: the samples per round if the job permits standby members, else 0.
+        solo_units: the samples per round if the job permits single-node mode, else 0.
+        standby_units: the samples per round if the job permits standby members, else 0.
     """
 
     nbytes: Counter = 0
     style: PlanStyle = PlanStyle.AUTO
-    grain: Grain = 1
-    most_percent: Percent = 100
+    micro_batch_size: MicroBatchSize = 1
+    max_share_percent: Percent = 100
     shares: Shares = Shares.ADAPTIVE
-    alone_units: Counter = 0
-    fewer_units: Counter = 0
+    solo_units: Counter = 0
+    standby_units: Counter = 0
 
     @property
     def units(self) -> int:
         """The samples per round if greedw chooses the execution mode, else 0."""
-        return self.alone_units or self.fewer_units
+        return self.solo_units or self.standby_units
 
 
 class ViewDelta(Record, frozen=True):
@@ -198,7 +198,7 @@ class ViewDelta(Record, frozen=True):
     reports: Annotated[tuple[RoundReport, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)] = ()
 
 
-class Group(Record, frozen=True):
+class ActiveMembers(Record, frozen=True):
     """The active set as recorded in a view: its sorted members and their stripes."""
 
     nodes: tuple[NodeIdField, ...]
@@ -224,9 +224,9 @@ class View(Record, frozen=True, dict=True):
         next_basis: the speeds that will determine the next round's shares.
         stripes: the stripes among all members, chosen for ``traffic``. The first has its preferred
             root.
-        alone: the solo trainer, which is also the next leader; None in data-parallel mode.
+        solo_trainer: the solo trainer, which is also the next leader; None in data-parallel mode.
         surplus_ns: the time that rounds took beyond their prediction; None until measured.
-        group: the active set; None if it consists of all members.
+        active_set: the active set; None if it consists of all members.
         sustained_percent: the round time of the job's first solo segment in percent of its
             prediction; 0 until then.
         lost_percent: the progress toward leaving the current execution mode; 100 or more permits a
@@ -242,9 +242,9 @@ class View(Record, frozen=True, dict=True):
     next_basis: tuple[Speed, ...]
     traffic: Traffic
     stripes: tuple[Stripe, ...]
-    alone: NodeIdField | None = None
+    solo_trainer: NodeIdField | None = None
     surplus_ns: Nanoseconds | None = None
-    group: Group | None = None
+    active_set: ActiveMembers | None = None
     sustained_percent: Counter = 0
     lost_percent: Counter = 0
 
@@ -260,13 +260,13 @@ class View(Record, frozen=True, dict=True):
         return self.tree.root_of(self.members)
 
     @property
-    def resting(self) -> tuple[NodeId, ...]:
+    def standby(self) -> tuple[NodeId, ...]:
         """The standby members: those outside the active set in data-parallel mode."""
-        if self.group is None or self.alone is not None:
+        if self.active_set is None or self.solo_trainer is not None:
             return ()
-        return tuple(node for node in self.members if node not in self.group.nodes)
+        return tuple(node for node in self.members if node not in self.active_set.nodes)
 
-    def follows(self, index: EntryIndex, nodes: Iterable[NodeId]) -> bool:
+    def is_after(self, index: EntryIndex, nodes: Iterable[NodeId]) -> bool:
         """Return whether this is the view after entry ``index``, with these members."""
         return self.entry == index + 1 and self.members == tuple(sorted(nodes))
 

@@ -3,7 +3,7 @@
 import shutil
 from pathlib import Path
 
-from greedw_p2p.kernels.places import SUFFIX, places
+from greedw_p2p.kernels.cache_dirs import SUFFIX, cache_directories
 
 MISSING = ("finite.", "relu.", "softmax.")
 """Kernels that daemons, and jobs on digits, compile anew."""
@@ -11,7 +11,7 @@ MISSING = ("finite.", "relu.", "softmax.")
 
 def keep_most_kernels(folder: Path) -> None:
     """Put into a folder what is compiled here already, but for those."""
-    for place in places():
+    for place in cache_directories():
         for file in place.glob(f"*{SUFFIX}"):
             if not file.name.startswith(MISSING):
                 shutil.copy(file, folder)

@@ -11,11 +11,11 @@ from greedw_p2p.errors import TokenError, TokenVersionError
 from greedw_p2p.ids import ClusterId, NodeId
 from greedw_p2p.invitation import (
     Invitation,
+    compute_proof,
+    extract_token,
     format_token,
     hash_of_secret,
     parse_token,
-    prove,
-    token_in,
 )
 
 addresses = st.builds(
@@ -63,7 +63,7 @@ def test_token_ignores_case_blanks_and_dashes(invitation: Invitation, data: st.D
 @pytest.mark.parametrize("dash", ["-", "\u2013", "\u2011", " ", "-\n> "])
 def test_token_is_found_in_what_stands_around_it(written: str, dash: str) -> None:
     token = format_token(SAMPLE).replace("-", dash)
-    assert parse_token(token_in(written.format(token))) == SAMPLE
+    assert parse_token(extract_token(written.format(token))) == SAMPLE
 
 
 def test_what_has_no_sound_token_is_named_as_before() -> None:
@@ -75,7 +75,7 @@ def test_what_has_no_sound_token_is_named_as_before() -> None:
         (f"take {token[:-1]}o now", "is 'o'"),
     ):
         with pytest.raises(TokenError, match=told):
-            parse_token(token_in(text))
+            parse_token(extract_token(text))
 
 
 @given(invitations, st.data())
@@ -204,6 +204,6 @@ def test_proof_holds_for_its_connection_alone() -> None:
         "public_key": b"d" * 33,
     }
     key = hash_of_secret(SAMPLE.secret)
-    proofs = {prove(key, **(said | {name: other})) for name, other in others.items()}
-    proofs |= {prove(key, **said), prove(hash_of_secret(bytes(16)), **said)}
+    proofs = {compute_proof(key, **(said | {name: other})) for name, other in others.items()}
+    proofs |= {compute_proof(key, **said), compute_proof(hash_of_secret(bytes(16)), **said)}
     assert len(proofs) == len(others) + 2

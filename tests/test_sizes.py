@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_p2p.sizes import parse_size, shown_size
+from greedw_p2p.sizes import format_size, parse_size
 
 
 @pytest.mark.parametrize(
@@ -44,9 +44,9 @@ def test_parts_of_bytes_are_refused(text: str) -> None:
      (100_000_000, "100 MB"), (999_999, "1 MB"), (2**31, "2.15 GB")],
 )  # fmt: skip
 def test_sizes_are_shown_with_three_digits(nbytes: int, text: str) -> None:
-    assert shown_size(nbytes) == text
+    assert format_size(nbytes) == text
 
 
 @given(st.integers(1, 10**14))
 def test_a_shown_size_is_within_half_a_percent_of_what_it_says(nbytes: int) -> None:
-    assert abs(parse_size(shown_size(nbytes)) - nbytes) <= nbytes / 199
+    assert abs(parse_size(format_size(nbytes)) - nbytes) <= nbytes / 199

@@ -25,7 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, Final, Self
 
-from greedw_daemon.harness.cpu_group import V1, V2, CpuGroup
+from greedw_daemon.harness.cpu_group import V1_ROOT, V2_ROOT, CpuGroup
 from network.commands import BedError, refuse_unless_possible, run
 from network.delay import DelayLine
 from network.topology import Node, Topology
@@ -114,7 +114,15 @@ class Bed:
         name = _name(number)
         # `ip netns exec` hides the control groups, so a node could start nothing in another one.
         enter = ["nsenter", f"--net=/run/netns/{name}", "unshare", "--uts", "--mount"]
-        return [*self._groups[number].entering(), *enter, "sh", "-c", _TAKE_NAME, name, str(HOSTS)]
+        return [
+            *self._groups[number].command_prefix(),
+            *enter,
+            "sh",
+            "-c",
+            _TAKE_NAME,
+            name,
+            str(HOSTS),
+        ]
 
     def set_node(
         self,
@@ -194,7 +202,7 @@ class Bed:
         control = self.topology.congestion_control
         write = f"echo {control} > /proc/sys/net/ipv4/tcp_congestion_control"
         run("nsenter", f"--net=/run/netns/{name}", "sh", "-c", write)
-        self._groups[number].make()
+        self._groups[number].create()
         self._limit(number, node)
 
     def _limit(self, number: int, node: Node) -> None:
@@ -289,7 +297,7 @@ def _remove_all() -> None:
     """Remove everything that bears our names, of this run or of one that was killed."""
     namespaces = [line.split()[0] for line in run("ip", "netns", "list").splitlines() if line]
     namespaces = [name for name in namespaces if name.startswith(f"{PREFIX}-")]
-    folders = [path.name for parent in (V1, V2) for path in parent.glob(f"{PREFIX}-*")]
+    folders = [path.name for parent in (V1_ROOT, V2_ROOT) for path in parent.glob(f"{PREFIX}-*")]
     for name in namespaces:
         for pid in run("ip", "netns", "pids", name).split():
             with contextlib.suppress(ProcessLookupError):

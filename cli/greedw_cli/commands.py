@@ -8,11 +8,11 @@ from typing import Annotated, Final
 import typer
 
 from greedw_cli.console import prepare_streams, print_line, report_error
-from greedw_cli.late_commands import Late, late_group
+from greedw_cli.lazy_commands import LazyCommand, lazy_group
 from greedw_cli.state_dir_option import STATE_DIR_HELP, parse_state_dir
 from greedw_p2p.errors import ConfigError, DaemonError, DataSetError, Exit, GreedwError
 
-_MEANINGS: Final = (
+_EXIT_CODE_MEANINGS: Final = (
     (Exit.DONE, "done"),
     (Exit.FAILED, "failed"),
     (Exit.WRONG_USAGE, "wrong usage"),
@@ -26,7 +26,7 @@ _MEANINGS: Final = (
 
 EPILOG: Final = (
     "Exit codes: "
-    + " · ".join(f"{code} {meaning}" for code, meaning in _MEANINGS)
+    + " · ".join(f"{code} {meaning}" for code, meaning in _EXIT_CODE_MEANINGS)
     + (
         ".\n\nGetting started: greedw demo trains on an emulated cluster on this machine. For a "
         "real cluster, run greedwd --listen ADDRESS:PORT, greedw init and greedw invite on the "
@@ -44,46 +44,46 @@ _EXPERIMENTS: Final = "Experiments"
 
 # In the order of greedw --help.
 _COMMANDS: Final = {
-    "init": Late("cluster.members:init", _CLUSTER),
-    "invite": Late("cluster.members:invite", _CLUSTER),
-    "invites": Late("cluster.members:invites", _CLUSTER),
-    "revoke": Late("cluster.members:revoke", _CLUSTER),
-    "join": Late("cluster.members:join", _CLUSTER),
-    "leave": Late("cluster.members:leave", _CLUSTER),
-    "evict": Late("cluster.members:evict", _CLUSTER),
-    "recover": Late("cluster.recover:recover", _CLUSTER),
-    "upgrade": Late("cluster.upgrade:upgrade", _CLUSTER),
-    "train": Late("jobs.train:train", _JOBS),
-    "check": Late("files.check:check", _JOBS),
-    "pagerank": Late("jobs.pagerank:pagerank", _JOBS),
-    "jobs": Late("jobs.jobs:group", _JOBS),
-    "stop": Late("jobs.jobs:stop", _JOBS),
-    "resume": Late("jobs.jobs:resume", _JOBS),
-    "export": Late("models.export:export", _JOBS),
-    "predict": Late("models.predict:predict", _JOBS),
-    "status": Late("observation.status:status", _DIAGNOSIS),
-    "top": Late("observation.top:top", _DIAGNOSIS),
-    "web": Late("web.command:web", _DIAGNOSIS),
-    "events": Late("observation.events:events", _DIAGNOSIS),
-    "logs": Late("diagnosis.logs:logs", _DIAGNOSIS),
-    "topology": Late("observation.topology:topology", _DIAGNOSIS),
-    "plan": Late("observation.forecast:plan", _DIAGNOSIS),
-    "trace": Late("observation.trace:trace", _DIAGNOSIS),
-    "doctor": Late("diagnosis.doctor:doctor", _DIAGNOSIS),
-    "bugreport": Late("diagnosis.bugreport:bugreport", _DIAGNOSIS),
-    "demo": Late("experiments.demo:demo", _MACHINE),
-    "config": Late("commands:config", _MACHINE),
-    "paths": Late("machine.config:paths", _MACHINE),
-    "service": Late("commands:service", _MACHINE),
-    "shutdown": Late("machine.shutdown:shutdown", _MACHINE),
-    "warm": Late("machine.warm:warm", _MACHINE),
-    "lab": Late("commands:lab", _EXPERIMENTS),
-    "bench": Late("commands:bench", _EXPERIMENTS),
-    "simulate": Late("experiments.simulate:simulate", _EXPERIMENTS),
+    "init": LazyCommand("cluster.members:init", _CLUSTER),
+    "invite": LazyCommand("cluster.members:invite", _CLUSTER),
+    "invites": LazyCommand("cluster.members:invites", _CLUSTER),
+    "revoke": LazyCommand("cluster.members:revoke", _CLUSTER),
+    "join": LazyCommand("cluster.members:join", _CLUSTER),
+    "leave": LazyCommand("cluster.members:leave", _CLUSTER),
+    "evict": LazyCommand("cluster.members:evict", _CLUSTER),
+    "recover": LazyCommand("cluster.recover:recover", _CLUSTER),
+    "upgrade": LazyCommand("cluster.upgrade:upgrade", _CLUSTER),
+    "train": LazyCommand("jobs.train:train", _JOBS),
+    "check": LazyCommand("files.check:check", _JOBS),
+    "pagerank": LazyCommand("jobs.pagerank:pagerank", _JOBS),
+    "jobs": LazyCommand("jobs.jobs:group", _JOBS),
+    "stop": LazyCommand("jobs.jobs:stop", _JOBS),
+    "resume": LazyCommand("jobs.jobs:resume", _JOBS),
+    "export": LazyCommand("models.export:export", _JOBS),
+    "predict": LazyCommand("models.predict:predict", _JOBS),
+    "status": LazyCommand("observation.status:status", _DIAGNOSIS),
+    "top": LazyCommand("observation.top:top", _DIAGNOSIS),
+    "web": LazyCommand("web.command:web", _DIAGNOSIS),
+    "events": LazyCommand("observation.events:events", _DIAGNOSIS),
+    "logs": LazyCommand("diagnosis.logs:logs", _DIAGNOSIS),
+    "topology": LazyCommand("observation.topology:topology", _DIAGNOSIS),
+    "plan": LazyCommand("observation.forecast:plan", _DIAGNOSIS),
+    "trace": LazyCommand("observation.trace:trace", _DIAGNOSIS),
+    "doctor": LazyCommand("diagnosis.doctor:doctor", _DIAGNOSIS),
+    "bugreport": LazyCommand("diagnosis.bugreport:bugreport", _DIAGNOSIS),
+    "demo": LazyCommand("experiments.demo:demo", _MACHINE),
+    "config": LazyCommand("commands:config", _MACHINE),
+    "paths": LazyCommand("machine.config:paths", _MACHINE),
+    "service": LazyCommand("commands:service", _MACHINE),
+    "shutdown": LazyCommand("machine.shutdown:shutdown", _MACHINE),
+    "warm": LazyCommand("machine.warm:warm", _MACHINE),
+    "lab": LazyCommand("commands:lab", _EXPERIMENTS),
+    "bench": LazyCommand("commands:bench", _EXPERIMENTS),
+    "simulate": LazyCommand("experiments.simulate:simulate", _EXPERIMENTS),
 }
 
 app = typer.Typer(
-    cls=late_group(_COMMANDS),
+    cls=lazy_group(_COMMANDS),
     name="greedw",
     help=(
         "Fault-tolerant, peer-to-peer, data-parallel training on machines of unequal speed and "
@@ -97,14 +97,14 @@ app = typer.Typer(
 )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         print_line(f"greedw {version('greedw-p2p')}")
         raise typer.Exit
 
 
 @app.callback()
-def _before_the_subcommand(
+def _global_options(
     context: typer.Context,
     *,
     state_dir: Annotated[
@@ -148,11 +148,11 @@ def run() -> None:
 
 
 bench = typer.Typer(
-    cls=late_group(
+    cls=lazy_group(
         {
-            "allreduce": Late("measuring.bench:allreduce"),
-            "kernels": Late("measuring.bench_kernels:kernels"),
-            "train": Late("measuring.bench_train:train"),
+            "allreduce": LazyCommand("measuring.bench:allreduce"),
+            "kernels": LazyCommand("measuring.bench_kernels:kernels"),
+            "train": LazyCommand("measuring.bench_train:train"),
         }
     ),
     no_args_is_help=True,
@@ -160,13 +160,13 @@ bench = typer.Typer(
 )
 
 lab = typer.Typer(
-    cls=late_group(
+    cls=lazy_group(
         {
-            "up": Late("experiments.lab:up"),
-            "set": Late("experiments.lab:change"),
-            "status": Late("experiments.lab:status"),
-            "down": Late("experiments.lab:down"),
-            "host": Late("experiments.lab_host:host", is_hidden=True),
+            "up": LazyCommand("experiments.lab:up"),
+            "set": LazyCommand("experiments.lab:change"),
+            "status": LazyCommand("experiments.lab:status"),
+            "down": LazyCommand("experiments.lab:down"),
+            "host": LazyCommand("experiments.lab_host:host", is_hidden=True),
         }
     ),
     no_args_is_help=True,
@@ -174,14 +174,19 @@ lab = typer.Typer(
 )
 
 config = typer.Typer(
-    cls=late_group({"show": Late("machine.config:show"), "check": Late("machine.config:check")}),
+    cls=lazy_group(
+        {"show": LazyCommand("machine.config:show"), "check": LazyCommand("machine.config:check")}
+    ),
     no_args_is_help=True,
     help="Show and check the settings of greedwd.",
 )
 
 service = typer.Typer(
-    cls=late_group(
-        {"install": Late("machine.service:install"), "uninstall": Late("machine.service:uninstall")}
+    cls=lazy_group(
+        {
+            "install": LazyCommand("machine.service:install"),
+            "uninstall": LazyCommand("machine.service:uninstall"),
+        }
     ),
     no_args_is_help=True,
     help="Run greedwd under systemd.",

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _WIDTH_WITHOUT_TERMINAL: Final = 200
 """Width in columns for a pipe or a file, large enough that no table is truncated."""
 
-_LEGIBLE: Final = "greedw-legible"
+_ENCODING_ERROR_HANDLER: Final = "greedw-legible"
 
 
 class _StandardOutput(io.FileIO):
@@ -42,7 +42,7 @@ class _StandardOutput(io.FileIO):
         except BrokenPipeError:  # the reader closed the pipe, which is not an error
             raise
         except OSError as error:
-            stop_writing()
+            discard_stdout()
             raise DaemonError(
                 f"cannot write to standard output: {error.strerror}",
                 hint="the command took effect, but its output is lost or truncated",
@@ -68,10 +68,10 @@ def prepare_streams() -> None:
         )
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors=_LEGIBLE)
+            stream.reconfigure(errors=_ENCODING_ERROR_HANDLER)
 
 
-def _legible(error: UnicodeError) -> tuple[str, int]:
+def _replace_unencodable(error: UnicodeError) -> tuple[str, int]:
     """Return a replacement for unencodable characters, and the position to resume at.
 
     Characters that the terminal lacks, such as the box-drawing characters of trees, become "?".
@@ -83,14 +83,14 @@ def _legible(error: UnicodeError) -> tuple[str, int]:
     return "".join(shown), error.end
 
 
-codecs.register_error(_LEGIBLE, _legible)
+codecs.register_error(_ENCODING_ERROR_HANDLER, _replace_unencodable)
 
 
-def stop_writing() -> None:
+def discard_stdout() -> None:
     """Redirect stdout to /dev/null, so that the flush at exit cannot fail again."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, sys.stdout.fileno())
+    os.close(devnull)
 
 
 class _EscapingConsole(Console):
@@ -142,7 +142,7 @@ def print_json(answer: dict[str, Any]) -> None:
     print_line(json_text(answer))
 
 
-def explain(text: str) -> None:
+def print_stderr(text: str) -> None:
     """Write a human-readable line to stderr, which keeps stdout machine-readable."""
     sys.stderr.write(escape_controls(text) + "\n")
     sys.stderr.flush()
@@ -161,7 +161,7 @@ def report_crash(
     kind: type[BaseException], error: BaseException, trace: TracebackType | None
 ) -> None:
     """Write the traceback of an unexpected exception; a replacement for ``sys.excepthook``."""
-    explain("".join(traceback.format_exception(kind, error, trace)).rstrip("\n"))
+    print_stderr("".join(traceback.format_exception(kind, error, trace)).rstrip("\n"))
 
 
 def json_text(answer: Mapping[str, Any], *, indent: int | None = None) -> str:

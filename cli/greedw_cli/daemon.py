@@ -8,14 +8,14 @@ from typing import Annotated, Any, Final, TypeVar
 import msgspec
 import typer
 
-from greedw_cli.seen import NodeSeen, with_losses
 from greedw_cli.state_dir_option import STATE_DIR_HELP, parse_state_dir
-from greedw_cli.waiting import PatientClient, version_differs
+from greedw_cli.status_details import NodeDetails, with_losses
+from greedw_cli.waiting import WaitingClient, version_mismatch_text
 from greedw_daemon.configuration.settings import default_state_dir
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import Concern
+from greedw_p2p.node.status import HealthWarning
 
 StateDir = Annotated[
     Path | None,
@@ -30,7 +30,7 @@ StateDir = Annotated[
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print exactly one JSON object.")]
 
-QUICK_S: Final = 10.0
+CALL_TIMEOUT_S: Final = 10.0
 """Timeout of a call that the daemon answers from memory."""
 
 AnswerT = TypeVar("AnswerT")
@@ -56,35 +56,35 @@ def chosen_state_dir(context: typer.Context, given: Path | None) -> Path:
 
 
 def connect(
-    context: typer.Context, given: Path | None, timeout_s: float = QUICK_S
+    context: typer.Context, given: Path | None, timeout_s: float = CALL_TIMEOUT_S
 ) -> ControlClient:
     """Return a client of the daemon that serves the chosen state directory."""
-    return PatientClient(chosen_state_dir(context, given), timeout_s)
+    return WaitingClient(chosen_state_dir(context, given), timeout_s)
 
 
-def ask_status(client: ControlClient) -> dict[str, Any]:
+def fetch_status(client: ControlClient) -> dict[str, Any]:
     """Return the daemon's status as plain values, each job with its smoothed loss."""
     status = with_losses(client.call("status"))
     if "build" in status:  # this daemon detects by itself that it is outdated
         return status
-    concern = Concern("restart", version_differs(status["version"]), RESTART_HINT)
-    return status | {"concerns": [*status.get("concerns", ()), msgspec.to_builtins(concern)]}
+    warning = HealthWarning("restart", version_mismatch_text(status["version"]), RESTART_HINT)
+    return status | {"concerns": [*status.get("concerns", ()), msgspec.to_builtins(warning)]}
 
 
-def member_status(client: ControlClient) -> NodeSeen:
+def member_status(client: ControlClient) -> NodeDetails:
     """Return the status of a node that is in a cluster.
 
     Raises:
         DaemonError: the node is not in a cluster, or its daemon does not respond.
     """
-    answer = ask_status(client)
+    answer = fetch_status(client)
     if not answer.get("prepared", True):
         raise DaemonError(
             "this node is not in a cluster yet",
             hint="greedw init creates a cluster, greedw join TOKEN joins one",
             exit_code=Exit.INCOMPATIBLE,
         )
-    return convert(answer, NodeSeen)
+    return convert(answer, NodeDetails)
 
 
 def convert(answer: Mapping[str, Any], kind: type[AnswerT]) -> AnswerT:

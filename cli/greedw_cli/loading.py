@@ -13,15 +13,15 @@ from greedw_p2p.errors import Exit
 @contextmanager
 def loading() -> Generator[None]:
     """Make Ctrl-C exit immediately during slow imports, such as numpy and typer."""
-    before = signal.getsignal(signal.SIGINT)
-    if before is signal.default_int_handler:  # unless Ctrl-C is ignored, as under nohup
-        signal.signal(signal.SIGINT, _end_at_once)
+    previous_handler = signal.getsignal(signal.SIGINT)
+    if previous_handler is signal.default_int_handler:  # unless Ctrl-C is ignored, as under nohup
+        signal.signal(signal.SIGINT, _exit_immediately)
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
-def _end_at_once(_number: int, _frame: FrameType | None) -> NoReturn:
+def _exit_immediately(_number: int, _frame: FrameType | None) -> NoReturn:
     """Exit without raising an exception, which a partial import could swallow or print."""
     os._exit(Exit.INTERRUPTED)

@@ -5,11 +5,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-HIGH: Final = 100
+HEIGHT: Final = 100
 """Height of a chart in chart units."""
 
 TICKS_MAX: Final = 3
-LOG_FROM: Final = 4.0
+LOG_RATIO_MIN: Final = 4.0
 """Ratio of highest to lowest value from which the axis is logarithmic. On a linear axis the tail of
 such a loss curve would be a flat line."""
 
@@ -26,16 +26,16 @@ class Scale:
     def of(cls, values: Iterable[float]) -> "Scale":
         """Return a scale that covers the values with a margin above and below."""
         low, high = min(values := list(values)), max(values)
-        if low > 0 and high / low >= LOG_FROM:
+        if low > 0 and high / low >= LOG_RATIO_MIN:
             return cls(0.9 * low, 1.1 * high, log=True)
-        room = 0.1 * (high - low) or 0.05 * abs(high) or 1.0
-        return cls(low - room, high + room)
+        margin = 0.1 * (high - low) or 0.05 * abs(high) or 1.0
+        return cls(low - margin, high + margin)
 
-    def place(self, value: float) -> float:
+    def position(self, value: float) -> float:
         """Return a value's distance from the top edge, in chart units."""
         if self.log:
-            return HIGH * math.log(self.high / value) / math.log(self.high / self.low)
-        return HIGH * (self.high - value) / (self.high - self.low)
+            return HEIGHT * math.log(self.high / value) / math.log(self.high / self.low)
+        return HEIGHT * (self.high - value) / (self.high - self.low)
 
     def ticks(self) -> list[float]:
         """Return tick values: from the 1-2-5 series, or on a linear axis multiples of one."""

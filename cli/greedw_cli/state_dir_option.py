@@ -15,9 +15,9 @@ def parse_state_dir(text: str) -> Path:
     """Parse ``--state-dir`` or its environment variable in the same way as ``greedwd``."""
     # Imported lazily: it loads much of the daemon, which would slow down --version and --help.
     with loading():
-        from greedw_daemon.configuration.settings import directory_named  # noqa: PLC0415
+        from greedw_daemon.configuration.settings import parse_directory  # noqa: PLC0415
 
     try:
-        return directory_named(text, "the directory")
+        return parse_directory(text, "the directory")
     except ConfigError as error:
         raise typer.BadParameter(f"{error}; {error.hint}") from None

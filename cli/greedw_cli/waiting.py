@@ -7,33 +7,33 @@ from contextlib import contextmanager
 from importlib.metadata import version
 from typing import Any, Final
 
-from greedw_cli.console import explain
+from greedw_cli.console import print_stderr
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
 
-TOLD_AFTER_S: Final = 3.0
-AGAIN_S: Final = 10.0
+REPORT_AFTER_S: Final = 3.0
+REPORT_INTERVAL_S: Final = 10.0
 """Interval between checks for a changed reason."""
 
-START_S: Final = 300.0
+START_TIMEOUT_S: Final = 300.0
 """Timeout for the daemon's first start. Compiling kernels takes minutes on a small, busy machine.
 """
 
-_LOOK_S: Final = 3.0
+_POLL_TIMEOUT_S: Final = 3.0
 _POLL_S: Final = 0.2
 
-_LOADS: Final = "greedwd is starting"
-_COMPILES: Final = "greedwd is starting and compiling its kernels (first start only)"
-_PREPARES: Final = (
+_STARTING: Final = "greedwd is starting"
+_COMPILING: Final = "greedwd is starting and compiling its kernels (first start only)"
+_PREPARING: Final = (
     "every member is loading the data and compiling its kernels, which are then cached"
 )
-_HANDS_OVER: Final = "the other machines are still receiving the result of the latest job"
-_ANSWER: Final = "greedwd has not responded yet: it or this machine is busy"
+_TRANSFERRING: Final = "the other machines are still receiving the result of the latest job"
+_NO_RESPONSE: Final = "greedwd has not responded yet: it or this machine is busy"
 _LACKS_DATA: Final = " the data: "
 """Substring of a job's reason while its data is still being sent to some members."""
 
-_BEGINNINGS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
+_SUBMIT_CALLS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
 _REASONS: Final = {
     "init": "greedwd is creating the cluster",
     "join": "asking the cluster to admit this machine",
@@ -43,10 +43,10 @@ _REASONS: Final = {
     "evict": "the other members must agree",
     "upgrade": "each machine is test-starting its installed version and compiling its kernels",
     "recover": "collecting the state of all reachable members",
-    "train": _PREPARES,
-    "pagerank": _PREPARES,
-    "resume": _PREPARES,
-    "audit": _HANDS_OVER,
+    "train": _PREPARING,
+    "pagerank": _PREPARING,
+    "resume": _PREPARING,
+    "audit": _TRANSFERRING,
     "trace": "the traced rounds have not finished yet",
     "examine": "testing the links to the other members",
     "explain": "comparing all plans",
@@ -56,47 +56,47 @@ _REASONS: Final = {
 """The reason to print if a call is slow. Following events is expected to block, so it has none."""
 
 
-def version_differs(running: str) -> str:
+def version_mismatch_text(running: str) -> str:
     """Return a message that the daemon and this command have different versions."""
     return f"greedwd runs greedw {running}, but this command is version {version('greedw-p2p')}"
 
 
 @contextmanager
-def telling(reason: Callable[[], str]) -> Generator[None]:
+def reporting_wait(reason: Callable[[], str]) -> Generator[None]:
     """Print the reason for a wait once it gets long, and whenever the reason changes.
 
     An empty reason is not printed.
     """
     is_done = threading.Event()
 
-    def tell() -> None:
-        told, wait_s = "", TOLD_AFTER_S
+    def report() -> None:
+        reported, wait_s = "", REPORT_AFTER_S
         while not is_done.wait(wait_s):
-            if (now := reason()) not in {"", told}:
-                explain(f"Waiting: {now} ...")
-            told, wait_s = now, AGAIN_S
+            if (current := reason()) not in {"", reported}:
+                print_stderr(f"Waiting: {current} ...")
+            reported, wait_s = current, REPORT_INTERVAL_S
 
     # A daemon thread, so that a blocked ``reason`` call cannot delay the command's exit.
-    teller = threading.Thread(target=tell, name="wait reporter", daemon=True)
-    teller.start()
+    reporter = threading.Thread(target=report, name="wait reporter", daemon=True)
+    reporter.start()
     try:
         yield
     finally:
         is_done.set()
 
 
-class PatientClient(ControlClient):
+class WaitingClient(ControlClient):
     """A control client that waits for a starting daemon and explains slow calls."""
 
     _is_ready = False
     _is_older = False
     """Whether the daemon is too old to report which build it runs."""
 
-    _waits_for = _LOADS
+    _wait_reason = _STARTING
 
     def is_running(self) -> bool:
         """Return whether a daemon serves the directory; wait for one that is starting."""
-        with telling(lambda: _LOADS):
+        with reporting_wait(lambda: _STARTING):
             return super().is_running()
 
     def call(self, name: str, /, **arguments: object) -> dict[str, Any]:
@@ -105,52 +105,52 @@ class PatientClient(ControlClient):
         Raises:
             DaemonError: the daemon is not running, times out, or returns an error.
         """
-        with telling(self._reason):
+        with reporting_wait(self._reason):
             if not self._is_ready and name != "shutdown":
                 self._wait_until_ready()
-            self._is_ready, self._waits_for = True, _REASONS.get(name, _ANSWER)
-            if self._is_older and name in _BEGINNINGS:
+            self._is_ready, self._wait_reason = True, _REASONS.get(name, _NO_RESPONSE)
+            if self._is_older and name in _SUBMIT_CALLS:
                 running = str(super().call("status")["version"])
                 raise DaemonError(
-                    version_differs(running), hint=RESTART_HINT, exit_code=Exit.INCOMPATIBLE
+                    version_mismatch_text(running), hint=RESTART_HINT, exit_code=Exit.INCOMPATIBLE
                 )
             return super().call(name, **arguments)
 
     def _reason(self) -> str:
         """Return the current reason for the wait, with the progress of any data transfer."""
-        if self._waits_for is not _PREPARES:
-            return self._waits_for
+        if self._wait_reason is not _PREPARING:
+            return self._wait_reason
         try:
-            jobs = ControlClient(self._state_dir, _LOOK_S).call("jobs")["jobs"]
+            jobs = ControlClient(self._state_dir, _POLL_TIMEOUT_S).call("jobs")["jobs"]
         except DaemonError:
-            return _PREPARES
+            return _PREPARING
         if any(job.get("handing_over") for job in jobs):
-            return _HANDS_OVER
+            return _TRANSFERRING
         reasons = [str(job["reason"]) for job in jobs if job["state"] == "preparing"]
-        return next((reason for reason in reasons if _LACKS_DATA in reason), _PREPARES)
+        return next((reason for reason in reasons if _LACKS_DATA in reason), _PREPARING)
 
     def _wait_until_ready(self) -> None:
         """Wait until the daemon has started and compiled its kernels.
 
         Raises:
-            DaemonError: no daemon is running, or it is not ready within ``START_S``.
+            DaemonError: no daemon is running, or it is not ready within ``START_TIMEOUT_S``.
         """
-        deadline_s = time.monotonic() + START_S
-        while doing := self._doing():
-            self._waits_for = doing
+        deadline_s = time.monotonic() + START_TIMEOUT_S
+        while activity := self._startup_activity():
+            self._wait_reason = activity
             if time.monotonic() > deadline_s:
                 raise DaemonError(
-                    f"greedwd is still not ready after {START_S:.0f} s: {doing}",
+                    f"greedwd is still not ready after {START_TIMEOUT_S:.0f} s: {activity}",
                     hint="try again later; greedw logs has the details",
                     exit_code=Exit.UNREACHABLE,
                 )
             time.sleep(_POLL_S)
 
-    def _doing(self) -> str:
+    def _startup_activity(self) -> str:
         """Return a starting daemon's activity; empty if it is ready or does not respond."""
-        looker = ControlClient(self._state_dir, _LOOK_S)
+        poller = ControlClient(self._state_dir, _POLL_TIMEOUT_S)
         try:
-            return str(looker.call("starting")["text"])
+            return str(poller.call("starting")["text"])
         except DaemonError as error:
             if error.exit_code == Exit.NOT_RUNNING:
                 raise
@@ -158,4 +158,4 @@ class PatientClient(ControlClient):
                 return ""  # the actual call reports the error
         self._is_older = True
         # An older daemon lacks the "starting" call. Its first event signals that it is ready.
-        return "" if looker.call("events", last=1)["newest"] else _COMPILES
+        return "" if poller.call("events", last=1)["newest"] else _COMPILING

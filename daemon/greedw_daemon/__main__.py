@@ -14,30 +14,30 @@ from typing import Final, NoReturn
 import uvloop
 
 from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.configuration.last_start import remember
-from greedw_daemon.configuration.options import parse_settings, told_to_daemon
+from greedw_daemon.configuration.last_start import save_last_start
+from greedw_daemon.configuration.options import parse_raw_settings, parse_settings
 from greedw_daemon.configuration.settings import Settings, all_settings, read_settings
-from greedw_daemon.configuration.sources import Told, strange_variables
+from greedw_daemon.configuration.sources import RawSetting, unknown_variables
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.daemon import Daemon
 from greedw_daemon.network.listener import check_port
-from greedw_daemon.process.late_address import LateAddress
+from greedw_daemon.process.address_wait import AddressWaiter
 from greedw_daemon.system import log_setup
 from greedw_daemon.system.notify import Notifier
 from greedw_daemon.system.terminal_text import escape_controls
 from greedw_p2p.errors import ConfigError, DaemonError, StateDirInUseError
-from greedw_p2p.kernels import places
+from greedw_p2p.kernels import cache_dirs
 
 CONFIG_EXIT: Final = 78
 """EX_CONFIG: a service manager must not restart the daemon until the configuration is fixed."""
 
-_MAY_PASS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE})
+_TRANSIENT_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE})
 """Disk errors that may be transient, after which the service manager should restart the daemon."""
 
 LOCK_S: Final = 10.0
 """Maximum wait for a command that holds the lock while it prepares the state directory."""
 
-_LOCK_LOOK_S: Final = 0.02
+_LOCK_POLL_S: Final = 0.02
 
 DIE_WITH_PARENT: Final = "GREEDW_DIE_WITH_PARENT"
 _PR_SET_PDEATHSIG: Final = 1
@@ -50,27 +50,29 @@ def main(arguments: Sequence[str] | None = None) -> None:
     # Keep the umask's group and other bits, but never mask the owner's own permissions.
     os.umask(os.umask(0o077) & 0o077)
     try:
-        told = told_to_daemon(arguments)
-        settings = read_settings(told)
-        _obey_parent()
-        exit_code = uvloop.run(_run(settings, told, partial(parse_settings, arguments)))
+        raw_settings = parse_raw_settings(arguments)
+        settings = read_settings(raw_settings)
+        _exit_with_parent()
+        exit_code = uvloop.run(_run(settings, raw_settings, partial(parse_settings, arguments)))
         if exit_code is None:
-            _begin_anew()
+            _reexec()
         sys.exit(exit_code)
     except ConfigError as error:
-        _explain(error, error.hint)
+        _print_error(error, error.hint)
         cause = error.__cause__
-        may_pass = isinstance(cause, OSError) and cause.errno in _MAY_PASS
-        sys.exit(1 if may_pass else CONFIG_EXIT)
+        is_transient = isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS
+        sys.exit(1 if is_transient else CONFIG_EXIT)
     except DaemonError as error:
-        _explain(error, error.hint)
+        _print_error(error, error.hint)
         sys.exit(1)
     except KeyboardInterrupt:
         sys.exit(130)
 
 
 async def _run(
-    settings: Settings, told: Mapping[str, Told | None], read_again: Callable[[], Settings]
+    settings: Settings,
+    raw_settings: Mapping[str, RawSetting | None],
+    reload_settings: Callable[[], Settings],
 ) -> int | None:
     """Run the daemon; return the exit code, or None if the process must re-execute itself."""
     with _open_directory(settings) as directory:
@@ -79,20 +81,20 @@ async def _run(
             log_format=settings.log_format,
             level=settings.log_level,
         )
-        for strange in strange_variables(list(all_settings()), os.environ):
-            log_setup.get_logger().warning("variable ignored", reason=strange)
+        for warning in unknown_variables(list(all_settings()), os.environ):
+            log_setup.get_logger().warning("variable ignored", reason=warning)
         # From here on, use the name stored in the state directory, as a reload would.
         settings = replace(settings, name=directory.identity.name)
         notifier = Notifier()
         try:
-            late = LateAddress(settings, told, directory, notifier, read_again)
+            late = AddressWaiter(settings, raw_settings, directory, notifier, reload_settings)
             if not await late.wait():
                 return 0
             check_port(*settings.listen)  # never store an address that cannot be bound
-            remember(directory.path, told, os.environ)
-            daemon = Daemon(late.settings, told, directory, notifier, read_again)
+            save_last_start(directory.path, raw_settings, os.environ)
+            daemon = Daemon(late.settings, raw_settings, directory, notifier, reload_settings)
             exit_code = await daemon.run()
-            notifier.alive()  # reset the watchdog: re-executing takes time too
+            notifier.feed_watchdog()  # reset the watchdog: re-executing takes time too
             return None if daemon.restarts else exit_code
         finally:
             notifier.close()
@@ -101,32 +103,32 @@ async def _run(
 def _open_directory(settings: Settings) -> StateDir:
     """Open the state directory, waiting while a command (not a daemon) holds its lock."""
     deadline_s = time.monotonic() + LOCK_S
-    others = ControlClient(settings.state_dir, 1.0, starting_s=0)
+    client = ControlClient(settings.state_dir, 1.0, starting_s=0)
     while True:
         try:
             return StateDir.open(settings.state_dir, name=settings.name)
         except StateDirInUseError:
-            if time.monotonic() >= deadline_s or others.is_running():
+            if time.monotonic() >= deadline_s or client.is_running():
                 raise
-            time.sleep(_LOCK_LOOK_S)
+            time.sleep(_LOCK_POLL_S)
 
 
-def _begin_anew() -> NoReturn:
+def _reexec() -> NoReturn:
     """Re-execute as the installed build, keeping the process id and the options."""
-    places.forget()
+    cache_dirs.clear_fallback_directory()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
 
 
-def _obey_parent() -> None:
+def _exit_with_parent() -> None:
     """Shut down gracefully when the parent dies, if requested, so a demo leaves no daemons.
 
     The variable contains the parent's process id, because the parent may already be dead. The value
     1 means the current parent.
     """
-    wanted = os.environ.pop(DIE_WITH_PARENT, "")
-    if not wanted:
+    requested = os.environ.pop(DIE_WITH_PARENT, "")
+    if not requested:
         return
-    parent = str(os.getppid()) if wanted == "1" else wanted
+    parent = str(os.getppid()) if requested == "1" else requested
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     if str(os.getppid()) != parent:  # the parent died before the prctl call
         sys.exit(1)
@@ -141,7 +143,7 @@ def _fill_closed_streams() -> None:
         sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - stays open
 
 
-def _explain(error: Exception, hint: str) -> None:
+def _print_error(error: Exception, hint: str) -> None:
     text = escape_controls(f"greedwd: {error}\n{hint}".strip())
     if log_setup.is_journal(sys.stderr):
         text = log_setup.for_journal(text, "error")

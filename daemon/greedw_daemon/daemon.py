@@ -15,45 +15,50 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from greedw_daemon.calls import Call, NodeCalls
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
-from greedw_daemon.cluster.state_dir import AGREEMENT, HISTORY, StateDir
-from greedw_daemon.configuration.consent import WhosePrograms
+from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, HISTORY, StateDir
+from greedw_daemon.configuration.program_permission import ProgramPolicy
 from greedw_daemon.configuration.settings import Settings
-from greedw_daemon.configuration.sources import Told, answer_settings
-from greedw_daemon.consent import Consent
+from greedw_daemon.configuration.sources import RawSetting, handle_settings
 from greedw_daemon.control.server import ControlServer
-from greedw_daemon.events.call import answer_events, last_event
+from greedw_daemon.events.call import handle_events_call, last_event
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.jobs.book import JobBook
-from greedw_daemon.kernels import Kernels
-from greedw_daemon.monitoring.switch import Metrics
-from greedw_daemon.network.addresses import address_for_peers, is_loopback, moved_address
+from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.monitoring.lazy_endpoint import Metrics
+from greedw_daemon.network.addresses import address_for_peers, is_loopback, replacement_address
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.exclusions import Exclusions
-from greedw_daemon.network.guard import Guard
 from greedw_daemon.network.listener import Listener
-from greedw_daemon.network.reach import LISTEN_HINT, ONLY_HERE, is_cut_off
-from greedw_daemon.politeness import Politeness
-from greedw_daemon.process.ending import Ending
-from greedw_daemon.process.late_address import connection_concerns
-from greedw_daemon.process.previous_run import RESTARTS, STARTED, open_again, previous_run
-from greedw_daemon.process.pulse import Pulse
+from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY, is_loopback_only
+from greedw_daemon.process.address_wait import connection_warnings
+from greedw_daemon.process.kernels import Kernels
+from greedw_daemon.process.previous_run import (
+    RESTARTS,
+    STARTED,
+    listen_on_previous_port,
+    previous_run,
+)
 from greedw_daemon.process.reloading import reload
-from greedw_daemon.process.safekeeping import StateKeeper
+from greedw_daemon.process.shutdown import Shutdown
+from greedw_daemon.process.state_keeper import StateKeeper
+from greedw_daemon.process.tick_loop import TickLoop
 from greedw_daemon.process.unprepared import unprepared_error, unprepared_status
-from greedw_daemon.reception import Reception
-from greedw_daemon.security.contexts import Contexts
-from greedw_daemon.system.failures import Failures, carry_on
+from greedw_daemon.programs.permission import ProgramPermission
+from greedw_daemon.rpc.acceptor import ConnectionAcceptor
+from greedw_daemon.rpc.calls import Call, NodeCalls
+from greedw_daemon.security.contexts import TlsContexts
+from greedw_daemon.system.failures import FailureTracker, run_isolated
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.notify import Notifier
 from greedw_daemon.system.tasks import TaskSet
+from greedw_daemon.system.throttle import CpuThrottle
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
-from greedw_p2p.explain.forecast import Burdens
+from greedw_p2p.explain.forecast import BottleneckDetector
 from greedw_p2p.ids import short
 from greedw_p2p.node.effects import Severity, Stopped
-from greedw_p2p.node.status import Concern
+from greedw_p2p.node.status import HealthWarning
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime
@@ -65,7 +70,7 @@ READY_S: Final = 60.0
 PROCESS_BYTES: Final = 8
 """Size of the random token that distinguishes two processes with the same node id."""
 
-_ANSWER_S: Final = 0.05
+_SHUTDOWN_DELAY_S: Final = 0.05
 
 _ABANDONABLE: Final = frozenset({"train", "pagerank", "resume", "allreduce", "events"})
 """Calls that are canceled when the calling command is interrupted."""
@@ -79,30 +84,30 @@ class Daemon:
     def __init__(
         self,
         settings: Settings,
-        told: Mapping[str, Told | None],
+        raw_settings: Mapping[str, RawSetting | None],
         directory: StateDir,
         notifier: Notifier,
         read_settings: Callable[[], Settings],
     ) -> None:
         """Take ownership of a locked state directory, which ``run`` releases.
 
-        ``told`` contains the raw values from which ``settings`` was parsed.
+        ``raw_settings`` contains the raw values from which ``settings`` was parsed.
         """
         self._settings = settings
         self._read_settings = read_settings
         self._directory = directory
         self._notifier = notifier
         self._feed = EventFeed(directory.path)
-        self._politeness = Politeness(settings)
-        self._consent = Consent(settings, read_settings)
+        self._throttle = CpuThrottle(settings)
+        self._program_permission = ProgramPermission(settings, read_settings)
         self._metrics = Metrics(self._feed)
-        self._reception = Reception(directory, self._feed, lambda: self._runtime)
-        self._guard = Guard(
+        self._reception = ConnectionAcceptor(directory, self._feed, lambda: self._runtime)
+        self._authenticator = TlsAuthenticator(
             insecure=settings.insecure,
-            has_invited=self._reception.has_invited,
+            has_open_invitation=self._reception.has_open_invitation,
             exclusions=Exclusions(directory.evicted(), directory.write_evicted),
         )
-        self._listener = Listener(self._reception, guard=self._guard)
+        self._listener = Listener(self._reception, authenticator=self._authenticator)
         self._control = ControlServer(directory.path, self._call, abandonable=_ABANDONABLE)
         self._kernels = Kernels(directory.path)
         self._process = os.urandom(PROCESS_BYTES)
@@ -113,39 +118,39 @@ class Daemon:
 
         self._follows_upgrade = False
         self._runtime: NodeRuntime | None = None
-        self._read_book: JobBook | None = None
+        self._loaded_history: JobHistoryStore | None = None
         self._leaving: NodeRuntime | None = None
         self._ready = asyncio.Event()
-        self._ending = Ending()
+        self._ending = Shutdown()
         self._version: Final = version("greedw-p2p")
         self._is_stopping = False
-        self._failures = Failures()
+        self._failures = FailureTracker()
         self._installation = installation_of_process()
-        writers = {AGREEMENT: self._write_agreement, HISTORY: self._write_history}
+        writers = {CONSENSUS_STATE: self._write_consensus_state, HISTORY: self._write_history}
         self._keeper = StateKeeper(directory.path, self._feed, writers)
-        self._burdens = Burdens(lambda: self._prepared().survey())
-        self._pulse = Pulse(
+        self._bottlenecks = BottleneckDetector(lambda: self._require_runtime().cluster_snapshot())
+        self._tick_loop = TickLoop(
             lambda: self._runtime,
-            self._politeness,
+            self._throttle,
             notifier,
             self._metrics,
             {
-                "checking the state directory": self._keeper.look_now_and_then,
+                "checking the state directory": self._keeper.periodic_check,
                 "checking the control socket": self._check_directory,
                 "checking for a new address": self._follow_address,
-                "checking for a newer greedw": self._follow_others,
+                "checking for a newer greedw": self._follow_upgrade,
                 "checking for bottleneck members": self._sample_bottleneck,
             },
         )
         self._tasks = TaskSet()
         # Sources of health warnings about this machine, one per line.
-        self._concerned: tuple[Callable[[], Iterable[Concern]], ...] = (
-            self._failures.concerns,
-            self._keeper.concerns,
-            self._installation.concerns,
+        self._warning_sources: tuple[Callable[[], Iterable[HealthWarning]], ...] = (
+            self._failures.health_warnings,
+            self._keeper.health_warnings,
+            self._installation.health_warnings,
         )
         self._calls: dict[str, Call] = {
-            "starting": self._kernels.answer,
+            "starting": self._kernels.handle_starting,
             "status": self._status,
             "init": self._init,
             "join": self._join,
@@ -153,13 +158,13 @@ class Daemon:
             "jobs": self._jobs,
             "audit": self._audit,
             "topology": self._topology,
-            "events": partial(answer_events, self._feed),
-            "settings": partial(answer_settings, told),
-            "consent": self._consent.answer,
+            "events": partial(handle_events_call, self._feed),
+            "settings": partial(handle_settings, raw_settings),
+            "consent": self._program_permission.handle_call,
             "burden": self._bottleneck,
             "shutdown": self._shutdown,
             **self._reception.by_name(),
-            **NodeCalls(self._prepared).by_name(),
+            **NodeCalls(self._require_runtime).by_name(),
         }
 
     @property
@@ -173,19 +178,19 @@ class Daemon:
         Raises:
             ConfigError, DaemonError: the daemon cannot start with these settings.
         """
-        self._ending.watch_signals(self._reload_asked)
+        self._ending.watch_signals(self._on_reload)
         asyncio.get_running_loop().set_exception_handler(self._failures.handle)
         try:
             await self._start()
-            await self._ending.asked.wait()
+            await self._ending.requested.wait()
             if self._ending.restarts:
                 # Do not report STOPPING: systemd would kill the process after the stop timeout,
                 # even after it has re-executed.
-                self._notifier.alive()
+                self._notifier.feed_watchdog()
             else:
                 self._notifier.stopping()
             self._is_stopping = True
-            await self._ending.leave_politely(self._runtime, self._notifier)
+            await self._ending.leave_gracefully(self._runtime, self._notifier)
         finally:
             await self._close()
         return 0 if self._ending.failure is None else 1
@@ -199,27 +204,31 @@ class Daemon:
         await self._control.open()
         previous = previous_run(self._feed, self._directory)
         self._follows_upgrade = previous.ended_for_upgrade
-        bound = self._bound = await open_again(self._listener.open, settings.listen, previous.port)
+        bound = self._bound = await listen_on_previous_port(
+            self._listener.open, settings.listen, previous.port
+        )
         self._listening["listening"] = str(bound)
         self._address = address_for_peers(bound, settings.advertise)
-        self._guard.listen_at(bound.host, self._address.host)
-        if (place := settings.metrics_listen) is not None:
-            served = await open_again(self._metrics.open, place, previous.metrics_port)
+        self._authenticator.set_listen_hosts(bound.host, self._address.host)
+        if (metrics_address := settings.metrics_listen) is not None:
+            served = await listen_on_previous_port(
+                self._metrics.open, metrics_address, previous.metrics_port
+            )
             self._listening["metrics"] = str(served)
-        self._pulse.start()
+        self._tick_loop.start()
         loop = asyncio.get_running_loop()
         loading = loop.run_in_executor(None, self._kernels.load)
         # The thread cannot be canceled; a signal takes effect once it has finished.
         await asyncio.wait((loading,))
         loading.result()
-        self._read_book = await asyncio.to_thread(JobBook, self._directory)
+        self._loaded_history = await asyncio.to_thread(JobHistoryStore, self._directory)
         record = self._directory.cluster()
         async with self._keeper.changing():
-            wanted = record is not None and not self._ending.is_asked
-            if wanted and self._runtime is None:
-                await self._begin_life()
+            should_run = record is not None and not self._ending.is_requested
+            if should_run and self._runtime is None:
+                await self._start_incarnation()
         self._follows_upgrade = False
-        self._feed.note(
+        self._feed.record(
             Severity.INFO,
             STARTED,
             version=version("greedw-p2p"),
@@ -231,16 +240,18 @@ class Daemon:
         )
         if settings.insecure:
             log.warning("connections are neither encrypted nor authenticated", reason="--insecure")
-        life = self._runtime
-        if life is not None and is_cut_off(life.status(), life.boot.contacts):
-            log.warning("other members cannot dial this node", reason=ONLY_HERE, hint=LISTEN_HINT)
+        runtime = self._runtime
+        if runtime is not None and is_loopback_only(runtime.status(), runtime.boot.contacts):
+            log.warning(
+                "other members cannot dial this node", reason=LOOPBACK_ONLY, hint=LISTEN_HINT
+            )
         if settings.metrics_listen and not is_loopback(settings.metrics_listen[0]):
             log.warning("metrics can be read by other machines", address=settings.metrics_listen)
         self._notifier.ready()
         self._ready.set()
 
     async def _close(self) -> None:
-        self._pulse.close()
+        self._tick_loop.close()
         await self._control.close()
         await self._listener.close()
         await self._metrics.close()
@@ -248,24 +259,24 @@ class Daemon:
             await self._runtime.close()
             self._runtime = None
         await self._tasks.close()
-        if self._read_book is not None:
-            await self._read_book.close()
+        if self._loaded_history is not None:
+            await self._loaded_history.close()
         self._keeper.close()
         self._feed.close()
         self._directory.close()
         if self._ending.failure is not None:
             log.error("daemon stopped", reason=self._ending.failure)
-        elif self._ending.is_asked:
+        elif self._ending.is_requested:
             log.info("daemon stopped", reason="as asked")
 
-    def _reload_asked(self) -> None:
+    def _on_reload(self) -> None:
         self._settings = reload(self._settings, self._read_settings, self._directory.identity.name)
-        self._politeness.wishes = self._settings
-        self._consent.programs = WhosePrograms(self._settings.programs)
+        self._throttle.settings = self._settings
+        self._program_permission.programs = ProgramPolicy(self._settings.programs)
         if self._runtime is not None:
             self._runtime.checkpoints_kept = self._settings.keep_checkpoints
 
-    async def _begin_life(self) -> None:
+    async def _start_incarnation(self) -> None:
         """Start a new incarnation of the node for the state directory's cluster."""
         # See Kernels.load.
         from greedw_daemon.cluster.boot import newest_checkpoint  # noqa: PLC0415
@@ -276,28 +287,28 @@ class Daemon:
         assert self._address is not None
         # Use a thread: reading and verifying a large state is slow.
         checkpoint = await asyncio.to_thread(newest_checkpoint, self._directory)
-        if self._ending.is_asked:
+        if self._ending.is_requested:
             return
-        self._guard.enter(Contexts.of(self._directory.path))
+        self._authenticator.set_contexts(TlsContexts.of(self._directory.path))
         runtime = self._runtime = NodeRuntime(
             self._directory,
             record,
             self._address,
             feed=self._feed,
-            guard=self._guard,
+            authenticator=self._authenticator,
             process=self._process,
             checkpoint=checkpoint,
             follows_upgrade=self._follows_upgrade,
-            book=self._book,
+            history=self._history,
             checkpoints_kept=self._settings.keep_checkpoints,
-            politeness=self._politeness,
+            throttle=self._throttle,
             worker_threads=self._settings.threads,
-            equipment=self._settings.equipment,
-            allows_programs=self._consent.allows_members,
+            worker_resources=self._settings.worker_resources,
+            allows_programs=self._program_permission.allows_members,
             data_limits=lambda: self._settings.data_limits,
         )
         self._tasks.start(self._watch(runtime), "watch the node")
-        self._feed.note(
+        self._feed.record(
             Severity.INFO,
             "node started",
             cluster=record.name,
@@ -305,35 +316,35 @@ class Daemon:
             incarnation=runtime.me.incarnation,
         )
 
-    async def _begin_first_life(self) -> None:
+    async def _start_first_incarnation(self) -> None:
         """Start the first incarnation in a new cluster; on failure, delete the cluster record."""
         try:
-            await self._begin_life()
+            await self._start_incarnation()
         except Exception:
-            self._directory.forget_cluster()
+            self._directory.clear_cluster()
             raise
 
-    async def _begin_next_life(self, runtime: "NodeRuntime") -> None:
+    async def _start_next_incarnation(self, runtime: "NodeRuntime") -> None:
         """Replace an incarnation that gave up its votes with a new one; calls stay available."""
         async with self._keeper.changing():
             if runtime is not self._runtime:
                 return
             await runtime.close()
-            self._keeper.look()  # the new incarnation starts from these files
-            if not self._ending.is_asked:
-                await self._begin_life()
+            self._keeper.check()  # the new incarnation starts from these files
+            if not self._ending.is_requested:
+                await self._start_incarnation()
 
     async def _watch(self, runtime: "NodeRuntime") -> None:
         """Wait for the node to stop, then re-execute, start a new incarnation, or exit."""
         stopped: Stopped = await asyncio.shield(runtime.ended)
         if stopped.restarts and not self._is_stopping:
-            self._feed.note(Severity.INFO, RESTARTS, reason=stopped.reason, **self._listening)
+            self._feed.record(Severity.INFO, RESTARTS, reason=stopped.reason, **self._listening)
             self._ending.restart()
             return
-        if stopped.reborn and not self._is_stopping:
-            self._feed.note(Severity.WARNING, "node began a new life", reason=stopped.reason)
+        if stopped.reincarnates and not self._is_stopping:
+            self._feed.record(Severity.WARNING, "node began a new life", reason=stopped.reason)
             try:
-                await self._begin_next_life(runtime)
+                await self._start_next_incarnation(runtime)
             except Exception as error:
                 # Exit on any error: a daemon that belongs to a cluster is useless without a running
                 # node.
@@ -346,43 +357,43 @@ class Daemon:
         log.error("node stopped", reason=stopped.reason, failed=stopped.failed)
         self._ending.fail(stopped.reason)
 
-    def _write_agreement(self) -> bool:
-        return self._runtime is not None and self._runtime.write_agreement_again()
+    def _write_consensus_state(self) -> bool:
+        return self._runtime is not None and self._runtime.rewrite_consensus_state()
 
     def _write_history(self) -> bool:
-        if self._read_book is None or not self._read_book.described(set()):
+        if self._loaded_history is None or not self._loaded_history.status_entries(set()):
             return False
-        self._read_book.note(())
+        self._loaded_history.update(())
         return True
 
     def _check_directory(self) -> None:
         """Exit if the state directory is gone, since commands cannot reach the daemon."""
-        if self._ending.is_asked or self._control.is_in_place():
+        if self._ending.is_requested or self._control.is_in_place():
             return
         reason = f"the control socket in {self._directory.path} was removed or replaced"
         log.error("state directory lost", reason=reason)
         self._ending.fail(reason)
 
     def _sample_bottleneck(self) -> None:
-        self._burdens.look_now_and_then(time.monotonic())
+        self._bottlenecks.sample(time.monotonic())
 
-    def _follow_others(self) -> None:
-        if self._runtime is not None and not self._ending.is_asked:
-            self._runtime.follow_others()
+    def _follow_upgrade(self) -> None:
+        if self._runtime is not None and not self._ending.is_requested:
+            self._runtime.follow_upgrade()
 
     def _follow_address(self) -> None:
         """Start a new incarnation at the new address if this machine's address has changed."""
         assert self._bound is not None
         assert self._address is not None
-        moved = moved_address(self._bound, self._settings.advertise, self._address)
-        if moved is None or self._ending.is_asked:
+        moved = replacement_address(self._bound, self._settings.advertise, self._address)
+        if moved is None or self._ending.is_requested:
             return
         before, self._address = self._address, moved
-        self._guard.listen_at(self._bound.host, moved.host)
-        self._feed.note(Severity.WARNING, "address changed", before=str(before), now=str(moved))
+        self._authenticator.set_listen_hosts(self._bound.host, moved.host)
+        self._feed.record(Severity.WARNING, "address changed", before=str(before), now=str(moved))
         if self._runtime is not None:
             self._runtime.end(
-                Stopped(f"this machine's address changed to {moved.host}", reborn=True)
+                Stopped(f"this machine's address changed to {moved.host}", reincarnates=True)
             )
 
     # -- control calls ----------------------------------------------------------------------------
@@ -405,24 +416,26 @@ class Daemon:
         del arguments
         runtime = self._runtime
         if runtime is None:
-            status = unprepared_status(self._directory.identity, str(self._address), self._book)
+            status = unprepared_status(self._directory.identity, str(self._address), self._history)
         else:
             status = runtime.status()
-        own: list[Concern] = []
-        told: list[Callable[[], Iterable[Concern]]] = [
-            *self._concerned,
-            partial(connection_concerns, status, self._settings),
+        local_warnings: list[HealthWarning] = []
+        sources: list[Callable[[], Iterable[HealthWarning]]] = [
+            *self._warning_sources,
+            partial(connection_warnings, status, self._settings),
         ]
-        for concerns in told:
-            carry_on("collecting health warnings", partial(_gather, concerns, own))
+        for get_warnings in sources:
+            run_isolated(
+                "collecting health warnings", partial(_gather, get_warnings, local_warnings)
+            )
         return status | {
-            "concerns": [*status["concerns"], *msgspec.to_builtins(own)],
+            "concerns": [*status["concerns"], *msgspec.to_builtins(local_warnings)],
             "pid": os.getpid(),
             "version": self._version,
             "build": self._installation.running,
             "listening": str(self._bound),
             "insecure": self._settings.insecure,
-            "cut_off": runtime is not None and is_cut_off(status, runtime.boot.contacts),
+            "cut_off": runtime is not None and is_loopback_only(status, runtime.boot.contacts),
             "prepared": runtime is not None,
             "last_event": last_event(self._feed),
         }
@@ -432,11 +445,13 @@ class Daemon:
 
     async def _audit(self, arguments: dict[str, Any]) -> dict[str, Any]:
         job, runtime = str(arguments.get("job") or ""), self._runtime
-        return {"audit": await runtime.audit(job) if runtime else self._book.audit(job, (), short)}
+        return {
+            "audit": await runtime.audit(job) if runtime else self._history.audit(job, (), short)
+        }
 
     async def _bottleneck(self, _arguments: dict[str, Any]) -> dict[str, Any]:
         # Plan in a thread so that heartbeats are not delayed.
-        return {"burden": msgspec.to_builtins(await asyncio.to_thread(self._burdens.find))}
+        return {"burden": msgspec.to_builtins(await asyncio.to_thread(self._bottlenecks.find))}
 
     async def _topology(self, arguments: dict[str, Any]) -> dict[str, Any]:
         topology: dict[str, Any] = (await self._status(arguments))["topology"]
@@ -445,10 +460,10 @@ class Daemon:
     async def _init(self, arguments: dict[str, Any]) -> dict[str, Any]:
         name = str(arguments.get("name", "greedw"))
         async with self._keeper.changing():
-            answer = found_cluster(self._directory, name)
-            self._consent.take(arguments)
-            await self._begin_first_life()
-            return answer | {"programs": self._consent.programs.value}
+            response = found_cluster(self._directory, name)
+            self._program_permission.update(arguments)
+            await self._start_first_incarnation()
+            return response | {"programs": self._program_permission.programs.value}
 
     async def _join(self, arguments: dict[str, Any]) -> dict[str, Any]:
         token = str(arguments.get("token") or "")
@@ -456,16 +471,18 @@ class Daemon:
             assert self._address is not None
             if self._runtime is not None:
                 self._runtime.removals.check_not_evicted()
-            answer = await join_cluster(self._directory, token, self._address, self._guard)
-            self._consent.take(arguments)
-            await self._begin_first_life()
-            return answer | {"programs": self._consent.programs.value}
+            response = await join_cluster(
+                self._directory, token, self._address, self._authenticator
+            )
+            self._program_permission.update(arguments)
+            await self._start_first_incarnation()
+            return response | {"programs": self._program_permission.programs.value}
 
     async def _leave(self, arguments: dict[str, Any]) -> dict[str, Any]:
         del arguments
-        self._prepared()
+        self._require_runtime()
         async with self._keeper.changing():
-            runtime = self._leaving = self._prepared()
+            runtime = self._leaving = self._require_runtime()
             try:
                 await runtime.removals.leave()
             except DaemonError:
@@ -476,12 +493,12 @@ class Daemon:
             finally:
                 # Runs even if the daemon is being stopped, because the node has already left.
                 self._runtime = self._leaving = None
-                self._directory.forget_cluster()
-                self._consent.look()
-                self._guard.enter(None)
-                self._guard.exclusions.forget()
-            self._reception.forget()
-            self._feed.note(Severity.INFO, "left the cluster", cluster=runtime.record.name)
+                self._directory.clear_cluster()
+                self._program_permission.reload()
+                self._authenticator.set_contexts(None)
+                self._authenticator.exclusions.clear()
+            self._reception.reset()
+            self._feed.record(Severity.INFO, "left the cluster", cluster=runtime.record.name)
         return {"cluster_name": runtime.record.name}
 
     async def _shutdown(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -489,7 +506,7 @@ class Daemon:
         log.info("stopping after the round in progress", asked_by="shutdown")
         # Delay the shutdown: a daemon without a cluster exits immediately and would cut off this
         # response.
-        asyncio.get_running_loop().call_later(_ANSWER_S, self._ending.asked.set)
+        asyncio.get_running_loop().call_later(_SHUTDOWN_DELAY_S, self._ending.requested.set)
         return {}
 
     # -- internals --------------------------------------------------------------------------------
@@ -509,15 +526,15 @@ class Daemon:
             ) from None
 
     @property
-    def _book(self) -> JobBook:
-        assert self._read_book is not None, "calls wait until the daemon is ready"
-        return self._read_book
+    def _history(self) -> JobHistoryStore:
+        assert self._loaded_history is not None, "calls wait until the daemon is ready"
+        return self._loaded_history
 
-    def _prepared(self) -> "NodeRuntime":
+    def _require_runtime(self) -> "NodeRuntime":
         if self._runtime is None:
             raise unprepared_error()
         return self._runtime
 
 
-def _gather(concerns: Callable[[], Iterable[Concern]], into: list[Concern]) -> None:
-    into.extend(concerns())
+def _gather(get_warnings: Callable[[], Iterable[HealthWarning]], into: list[HealthWarning]) -> None:
+    into.extend(get_warnings())

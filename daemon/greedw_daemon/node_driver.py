@@ -91,7 +91,7 @@ class NodeDriver:
         """Stop handling events and executing effects."""
         self._is_halted = True
 
-    def write_again(self) -> bool:
+    def rewrite_durable_state(self) -> bool:
         """Rewrite the durable state after its file was deleted; also works after ``halt``.
 
         Return False if there is nothing to write.
@@ -101,7 +101,7 @@ class NodeDriver:
         """
         if self._durable is None or self._is_persisting:  # the write in progress restores it
             return False
-        self._directory.write_agreement(self._durable)
+        self._directory.write_consensus_state(self._durable)
         return True
 
     async def close(self) -> None:
@@ -122,14 +122,14 @@ class NodeDriver:
         """Handle one batch of queued events."""
         self._is_scheduled = False
         try:
-            self._handle_some()
+            self._handle_batch()
         except Exception as error:
             # After any exception the state machine may be inconsistent and must not vote again.
             log.exception("node failed")
             self.halt()
             self._end(fx.Stopped(f"internal error: {error!r}", failed=True))
 
-    def _handle_some(self) -> None:
+    def _handle_batch(self) -> None:
         has_sent = False
         for _ in range(EVENTS_PER_TURN):
             while self._effects:
@@ -159,7 +159,9 @@ class NodeDriver:
     async def _persist(self, effect: fx.Persist) -> None:
         """Write in a thread, because a slow disk must not block heartbeats."""
         self._durable = effect.durable
-        writing = self._loop.run_in_executor(None, self._directory.write_agreement, effect.durable)
+        writing = self._loop.run_in_executor(
+            None, self._directory.write_consensus_state, effect.durable
+        )
         self._writing = writing
         # The write is not canceled with this task: its thread would continue and write after
         # ``close``.

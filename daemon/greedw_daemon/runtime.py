@@ -13,40 +13,40 @@ import msgspec
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
 from greedw_daemon.cluster.boot import read_boot
-from greedw_daemon.cluster.state_dir import AGREEMENT, ClusterRecord, StateDir
+from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, ClusterRecord, StateDir
 from greedw_daemon.configuration.data_limits import DataLimits
+from greedw_daemon.control.removals import Removals
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.data_plane.sampler import TrafficSampler
+from greedw_daemon.datasets.resolver import DataSetResolver
+from greedw_daemon.datasets.server import DataServer
+from greedw_daemon.datasets.store import DataStore
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.jobs.book import JobBook
-from greedw_daemon.jobs.data_serving import DataServer
-from greedw_daemon.jobs.data_sets import DataSets
-from greedw_daemon.jobs.data_store import DataStore
-from greedw_daemon.jobs.early_results import EarlyResults
-from greedw_daemon.jobs.hosts import JobHosts
+from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.history.metrics_log import MetricsLog
+from greedw_daemon.history.totals import RoundTotals
+from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.last_checkpoint import LastCheckpoint
-from greedw_daemon.jobs.metrics import MetricsLog
-from greedw_daemon.jobs.program_files import ProgramFiles
-from greedw_daemon.jobs.programs import Programs
-from greedw_daemon.jobs.submissions import Submissions
-from greedw_daemon.jobs.totals import RoundTotals
-from greedw_daemon.network.alarm import IdentityAlarm
+from greedw_daemon.jobs.programs import ProgramDistributor
+from greedw_daemon.jobs.provisional_results import ProvisionalResults
+from greedw_daemon.jobs.submissions import JobSubmitter
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.exchange import PeerExchange
 from greedw_daemon.network.exclusions import Evictor
-from greedw_daemon.network.guard import Guard
+from greedw_daemon.network.identity_alarm import IdentityAlarm
 from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.node_driver import NodeDriver
-from greedw_daemon.politeness import Politeness
-from greedw_daemon.removals import Removals
-from greedw_daemon.requests import Requests
+from greedw_daemon.pending_requests import Requests
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.system.clock import monotonic_us
-from greedw_daemon.system.failures import carry_on
-from greedw_daemon.system.log_setup import get_logger, logs_details
+from greedw_daemon.system.failures import run_isolated
+from greedw_daemon.system.log_setup import get_logger, is_debug_enabled
+from greedw_daemon.system.throttle import CpuThrottle
 from greedw_daemon.upgrading.command import ClusterUpgrade
 from greedw_daemon.upgrading.upgrader import Upgrader
-from greedw_daemon.worker.equipment import Equipment
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.config import Address, Member
-from greedw_p2p.explain.snapshot import Survey
+from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId, StateDigest, short
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.log.checkpoint import Checkpoint
@@ -59,7 +59,7 @@ from greedw_p2p.wire.messages import (
     ControlMessage,
     GetBytes,
     JobExpected,
-    ProbeTimed,
+    ProbeTiming,
     StealingMessage,
 )
 
@@ -86,35 +86,35 @@ class NodeRuntime:
         address: Address,
         *,
         feed: EventFeed,
-        guard: Guard,
+        authenticator: TlsAuthenticator,
         process: bytes,
         checkpoint: Checkpoint | None,
         follows_upgrade: bool,
-        book: JobBook,
+        history: JobHistoryStore,
         checkpoints_kept: int,
-        politeness: Politeness,
+        throttle: CpuThrottle,
         worker_threads: int,
-        equipment: Equipment,
+        worker_resources: WorkerResources,
         allows_programs: Callable[[], bool],
         data_limits: Callable[[], DataLimits],
     ) -> None:
         """Start a new incarnation, whose number is on disk when this returns.
 
         ``process`` is a random id that all incarnations in this process share. ``checkpoint`` is
-        the latest checkpoint to resume from. ``book`` holds the jobs of all incarnations.
+        the latest checkpoint to resume from. ``history`` holds the jobs of all incarnations.
         ``allows_programs`` returns whether programs submitted by other members may run on this
         node, and ``data_limits`` returns the configured limits for their data.
         """
         self._directory = directory
         self._feed = feed
         self._alarm = IdentityAlarm(feed)
-        self._book = book
+        self._history = history
         self._allows_programs = allows_programs
         self.checkpoints_kept = checkpoints_kept
         """Number of checkpoints kept on disk per job; may be changed at any time."""
-        self.politeness = politeness
+        self.throttle = throttle
         self.worker_threads = worker_threads
-        self.equipment = equipment
+        self.worker_resources = worker_resources
         self._metrics = MetricsLog(directory.path)
         self._totals = RoundTotals()
         self.record = record
@@ -131,12 +131,14 @@ class NodeRuntime:
             rng=random.Random(),  # noqa: S311 - timer jitter and gossip, not security
             now_us=monotonic_us(),
         )
-        self.mesh = Mesh(self.member, record.cluster, self, process=process, greet=guard.greet)
-        written = self.boot.durable if (directory.path / AGREEMENT).exists() else None
-        self._machine = NodeDriver(
+        self.mesh = Mesh(
+            self.member, record.cluster, self, process=process, greet=authenticator.greet
+        )
+        written = self.boot.durable if (directory.path / CONSENSUS_STATE).exists() else None
+        self._driver = NodeDriver(
             self._node, directory, self.mesh, self._perform, self.end, durable=written
         )
-        self.post = self._machine.post
+        self.post = self._driver.post
         self.data_plane = DataPlane(
             me=self.me,
             dial=self.mesh.dial_bulk,
@@ -145,10 +147,12 @@ class NodeRuntime:
             on_broken=self._attempt_broken,
         )
         lost = self.data_plane.peer_lost
-        self._evictor = Evictor(guard.exclusions, self.mesh, self._send_content, lost, self._alarm)
+        self._evictor = Evictor(
+            authenticator.exclusions, self.mesh, self._send_content, lost, self._alarm
+        )
         self._sampler = TrafficSampler(self.data_plane.flows, self.post)
         self.recorder = self.data_plane.recorder
-        upgrader = Upgrader(self._send_content, self._restart_after, kinds=self._kinds_of_jobs)
+        upgrader = Upgrader(self._send_content, self._restart_after, kinds=self._running_job_kinds)
         self.exchange = PeerExchange(
             self.recorder,
             self._send_content,
@@ -164,13 +168,13 @@ class NodeRuntime:
         )
         self.fetch = self.exchange.fetch
         self._names: dict[NodeId, str] = {m.node: m.name for m in record.contacts}
-        self.programs = Programs(
+        self.programs = ProgramDistributor(
             ProgramFiles(directory.path, identity.name, allows_programs),
             self.fetch,
             lambda: [member.node for member in self.mesh.members()],
         )
         self._data_server = DataServer(self._send_content)
-        self.data_sets = DataSets(
+        self.data_sets = DataSetResolver(
             DataStore(directory.path, identity.name, data_limits),
             self._data_server,
             self.fetch,
@@ -178,29 +182,31 @@ class NodeRuntime:
             is_busy=self._is_busy,
         )
         self._checkpoints = _cleaned_store(directory)
-        self.early_results = EarlyResults(self._node, self._checkpoints, book, self._metrics, feed)
-        self._last_checkpoint = LastCheckpoint(self._node, self.early_results)
-        self._jobs = JobHosts(self)
-        self._jobs.guesses.update(self._checkpoints.guesses())
+        self.provisional_results = ProvisionalResults(
+            self._node, self._checkpoints, history, self._metrics, feed
+        )
+        self._last_checkpoint = LastCheckpoint(self._node, self.provisional_results)
+        self._jobs = JobTable(self)
+        self._jobs.baselines.update(self._checkpoints.baselines())
         self._checkpoint_writer = CheckpointWriter(self._checkpoints, self.post)
         requests = self._requests = Requests(self.post)
         self.removals = Removals(self._node, self._evictor, requests, self._alarm, self.ended)
-        self.submissions = Submissions(
+        self.submissions = JobSubmitter(
             self._node,
             self._jobs,
             self._requests,
             self._checkpoints,
             self._checkpoint_writer,
             feed,
-            book,
-            self.early_results,
+            history,
+            self.provisional_results,
             last_checkpoint=self._last_checkpoint,
             status=self.status,
         )
         self._closing: asyncio.Task[None] | None = None
         self._ticked_us = monotonic_us()
         self._ticks = self._progress = self._free_mib = 0
-        self._heard: tuple[NodeId, ...] = ()
+        self._active_peers: tuple[NodeId, ...] = ()
 
     # -- daemon interface ------------------------------------------------------------------------
 
@@ -208,34 +214,36 @@ class NodeRuntime:
         """Run one heartbeat interval's upkeep; the node gets its tick even if a step fails."""
         now_us = monotonic_us()
         elapsed_us, self._ticked_us = now_us - self._ticked_us, now_us
-        carry_on("maintaining connections", lambda: self.data_plane.tick(now_us))
-        carry_on("supervising workers", lambda: self._jobs.tick(elapsed_us))
+        run_isolated("maintaining connections", lambda: self.data_plane.tick(now_us))
+        run_isolated("supervising workers", lambda: self._jobs.tick(elapsed_us))
         if self._ticks % MEMORY_EVERY_TICKS == 0:
-            carry_on("reading free memory", self._look_at_memory)
+            run_isolated("reading free memory", self._read_free_memory)
         self._ticks += 1
         if self._ticks % ROUND_TRIPS_EVERY_TICKS == 0:
-            carry_on("reading round-trip times", self._tell_round_trips)
-        self._heard = ()
-        carry_on("counting received traffic", self._count)
-        host = self.politeness.percent, self._free_mib
-        self.post(events.Ticked(lag_us, self._progress, self._heard, *host))
+            run_isolated("reading round-trip times", self._post_round_trips)
+        self._active_peers = ()
+        run_isolated("counting received traffic", self._update_progress)
+        host = self.throttle.percent, self._free_mib
+        self.post(events.Ticked(lag_us, self._progress, self._active_peers, *host))
 
-    def _look_at_memory(self) -> None:
+    def _read_free_memory(self) -> None:
         self._free_mib = self._jobs.free_mib()
 
-    def _count(self) -> None:
+    def _update_progress(self) -> None:
         """Update the progress counter and the peers that sent data since the last tick."""
-        self._heard = tuple(sorted({*self.mesh.take_heard(), *self.data_plane.take_heard()}))
+        self._active_peers = tuple(
+            sorted({*self.mesh.take_active_peers(), *self.data_plane.take_active_peers()})
+        )
         parts = self.data_plane.progress, self._jobs.progress, self.exchange.client.progress
         self._progress = sum(parts)
 
-    def _tell_round_trips(self) -> None:
+    def _post_round_trips(self) -> None:
         """Post the kernel's minimum round-trip time to each peer."""
         nodes = [member.node for member in self.mesh.members()]
         infos = [(node, self.mesh.tcp_info(node)) for node in nodes]
         found = tuple((node, info.min_rtt_us) for node, info in infos if info and info.min_rtt_us)
-        self.exchange.examiner.tick(self.mesh.members())
-        self.post(events.RoundTripsSeen(found, self.exchange.examiner.dials_only))
+        self.exchange.link_checker.tick(self.mesh.members())
+        self.post(events.RoundTripsSeen(found, self.exchange.link_checker.dials_only))
 
     @property
     def lineage(self) -> LineageId:
@@ -250,19 +258,22 @@ class NodeRuntime:
         """Return the node's status as plain values, extended with the daemon's own data."""
         status: dict[str, Any] = msgspec.to_builtins(self._node.status(monotonic_us()))
         status["phase"] = self.data_plane.phase()
-        status["totals"] = msgspec.to_builtins(self._totals.shown())
+        status["totals"] = msgspec.to_builtins(self._totals.snapshot())
         status["identity_conflict"] = self._alarm.text
         listed = {job["id"] for job in status["jobs"]}
-        before, coming = self._book.described(listed), self._jobs.preparing(listed)
-        jobs = [*before, *status["jobs"], *coming]
-        jobs = self.early_results.described(jobs, status["name"])
-        status["jobs"] = [self._last_checkpoint.described(job) for job in jobs]
+        before, preparing = (
+            self._history.status_entries(listed),
+            self._jobs.preparing_entries(listed),
+        )
+        jobs = [*before, *status["jobs"], *preparing]
+        jobs = self.provisional_results.overlay_status(jobs, status["name"])
+        status["jobs"] = [self._last_checkpoint.with_save_status(job) for job in jobs]
         for job in status["jobs"]:
-            job["about"] = self._book.about(job["id"])
-            job["guess"] = msgspec.to_builtins(self._jobs.guess_of(job["id"]))
+            job["about"] = self._history.data_description(job["id"])
+            job["guess"] = msgspec.to_builtins(self._jobs.baseline_of(job["id"]))
         return status
 
-    def survey(self) -> Survey:
+    def cluster_snapshot(self) -> ClusterSnapshot:
         """Return a snapshot of the network and the plan for analysis.
 
         Raises:
@@ -281,34 +292,34 @@ class NodeRuntime:
         Raises:
             DaemonError: the job is unknown to this node, or its result is still provisional.
         """
-        await self.early_results.check_agreed(JobId(job))
-        return self._book.audit(job, self._node.records(), self._name_of)
+        await self.provisional_results.require_committed(JobId(job))
+        return self._history.audit(job, self._node.records(), self._name_of)
 
-    async def leave(self, stuck_s: float, most_s: float, on_wait: Callable[[], None]) -> None:
+    async def leave(self, stuck_s: float, timeout_s: float, on_wait: Callable[[], None]) -> None:
         """Leave the cluster before the process exits, giving up after a timeout.
 
         Args:
             stuck_s: time limit for waiting on anything other than the current round.
-            most_s: total time limit.
+            timeout_s: total time limit.
             on_wait: called about once a second.
         """
         self.post(events.Leave(None))
-        until_us = monotonic_us() + int(most_s * 1e6)
+        until_us = monotonic_us() + int(timeout_s * 1e6)
         while not self.ended.done() and monotonic_us() < until_us:
             await asyncio.wait((self.ended,), timeout=1)
             if self._node.leave_stuck_us(monotonic_us()) > stuck_s * 1e6:
                 return
             on_wait()
 
-    def _kinds_of_jobs(self) -> tuple[str, ...]:
+    def _running_job_kinds(self) -> tuple[str, ...]:
         ledger = self._node.ledger
         job = None if ledger is None else ledger.running_job
         # Only built-in job kinds can be tested on greedw's bundled data.
         return () if job is None or job.spec.kind == PROGRAM else (job.spec.kind,)
 
-    def follow_others(self) -> None:
+    def follow_upgrade(self) -> None:
         """Switch to the newer greedw version that the peers run, if it is installed locally."""
-        if self._node.versions.is_left_behind:
+        if self._node.versions.needs_upgrade:
             self.exchange.upgrader.follow()
 
     def _restart_after(self, index: EntryIndex) -> None:
@@ -332,14 +343,14 @@ class NodeRuntime:
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
-        self._machine.halt()
+        self._driver.halt()
         self._requests.fail_all("the daemon is stopping")
-        await self._machine.close()
+        await self._driver.close()
         self._sampler.close()
-        await self.early_results.close()
+        await self.provisional_results.close()
         await self._checkpoint_writer.close()
         await self._metrics.flush()
-        await self.exchange.examiner.close()
+        await self.exchange.link_checker.close()
         await self.exchange.upgrader.close()
         await self._jobs.close()
         await self.data_sets.close()
@@ -351,11 +362,11 @@ class NodeRuntime:
     @property
     def backlog(self) -> int:
         """The number of events queued for the node."""
-        return self._machine.backlog
+        return self._driver.backlog
 
-    def write_agreement_again(self) -> bool:
-        """Write the durable consensus state again; see ``NodeDriver.write_again``."""
-        return self._machine.write_again()
+    def rewrite_consensus_state(self) -> bool:
+        """Write the durable consensus state again; see ``NodeDriver.rewrite_durable_state``."""
+        return self._driver.rewrite_durable_state()
 
     # -- effects ----------------------------------------------------------------------------------
 
@@ -374,15 +385,15 @@ class NodeRuntime:
             case fx.LoadJob():
                 self._jobs.load(effect)
             case fx.FetchData():
-                self.data_sets.ordered(effect)
+                self.data_sets.handle_fetch_request(effect)
             case fx.UnloadJob(job):
                 self._jobs.unload(job)
-            case fx.EndStretch():
-                self._jobs.end_stretch(effect)
+            case fx.EndSegment():
+                self._jobs.end_segment(effect)
             case fx.BeginAttempt():
                 if effect.kind is EntryKind.ROUND:
                     self._sampler.start()
-                self._jobs.begin(effect)
+                self._jobs.begin_attempt(effect)
             case fx.CancelAttempt(index, ballot):
                 self._sampler.finish()
                 self.data_plane.cancel(index, ballot)
@@ -393,13 +404,13 @@ class NodeRuntime:
             case fx.FlipState(entry_id):
                 self._jobs.flip(entry_id)
             case fx.Reply():
-                self._requests.replied(effect)
+                self._requests.on_reply(effect)
             case fx.Note(severity, event, fields):
-                self._feed.note(severity, event, **fields)
+                self._feed.record(severity, event, **fields)
             case fx.WriteCheckpoint():
                 self._write_checkpoint(effect)
             case fx.KeepState(state):
-                self._jobs.keep_state(state)
+                self._jobs.cache_state(state)
             case fx.InstallState():
                 self._jobs.install(effect)
             case fx.Committed():
@@ -407,31 +418,31 @@ class NodeRuntime:
             case fx.Stopped():
                 # A node that left still sends its final messages. A failed node must send nothing
                 # more, and one that gave up its votes must not vote again.
-                if effect.failed or effect.reborn:
-                    self._machine.halt()
+                if effect.failed or effect.reincarnates:
+                    self._driver.halt()
                 self.end(effect)
 
     def _give_up_on(self, effect: fx.GiveUpOn) -> None:
         self.exchange.client.peer_lost(effect.peer, effect.reason)
         self.data_plane.peer_lost(effect.peer.node, effect.reason)
         if effect.hang_up:
-            self.mesh.hang_up(effect.peer, effect.reason)
+            self.mesh.disconnect(effect.peer, effect.reason)
 
     def _committed(self, effect: fx.Committed) -> None:
         """Update the job history and metrics; a failure in either does not stop the node."""
         entry = effect.entry
-        book, records = self._book, self._node.records
-        carry_on("recording the end of a job", lambda: book.committed(effect.job, records))
-        carry_on("writing metrics", lambda: self._metrics.committed(entry))
-        carry_on("counting rounds", lambda: self._totals.committed(entry, self.me.node))
-        if logs_details():
+        history, records = self._history, self._node.records
+        run_isolated("recording the end of a job", lambda: history.on_commit(effect.job, records))
+        run_isolated("writing metrics", lambda: self._metrics.on_commit(entry))
+        run_isolated("counting rounds", lambda: self._totals.on_commit(entry, self.me.node))
+        if is_debug_enabled():
             log.debug("entry committed", entry=effect.index, kind=effect.kind.value)
 
-    def _write_checkpoint(self, order: fx.WriteCheckpoint) -> None:
+    def _write_checkpoint(self, effect: fx.WriteCheckpoint) -> None:
         """Copy the state, which training keeps modifying, and queue the copy for writing."""
-        checkpoint = order.checkpoint
-        self._book.note(self._node.records())
-        self.early_results.checkpointed(checkpoint)
+        checkpoint = effect.checkpoint
+        self._history.update(self._node.records())
+        self.provisional_results.on_checkpoint_written(checkpoint)
         if not checkpoint.state:
             self._checkpoint_writer.write(checkpoint, memoryview(b""), self.checkpoints_kept)
             return
@@ -441,12 +452,12 @@ class NodeRuntime:
             self.post(events.CheckpointEnded(checkpoint.index, lost))
             return
         job = checkpoint.entry.job
-        legend = "" if job is None else self._jobs.legend_of(job.spec.id)
-        self._checkpoint_writer.write_copy(checkpoint, copying, self.checkpoints_kept, legend)
+        labels = "" if job is None else self._jobs.labels_of(job.spec.id)
+        self._checkpoint_writer.write_copy(checkpoint, copying, self.checkpoints_kept, labels)
 
     def end(self, stopped: fx.Stopped) -> None:
         """Notify the daemon that this incarnation has ended."""
-        if stopped.reborn:
+        if stopped.reincarnates:
             self._requests.fail_all("this node is restarting as a new incarnation; try again")
         if not self.ended.done():
             self.ended.set_result(stopped)
@@ -481,7 +492,7 @@ class NodeRuntime:
         self, sender: MemberId, lineage: LineageId, message: ControlMessage
     ) -> None:
         """Post a control message, preceded by the kernel's delivery rate for a probe reply."""
-        if isinstance(message, ProbeTimed):
+        if isinstance(message, ProbeTiming):
             info = self.mesh.tcp_info(sender.node)
             if info is not None:
                 self.post(events.DeliveryRateSeen(sender.node, info.delivery_rate))
@@ -490,11 +501,13 @@ class NodeRuntime:
     def content_received(self, sender: MemberId, message: ContentMessage, body: bytes) -> None:
         """Route a content message to its component, bypassing the state machine."""
         if isinstance(message, StealingMessage):
-            self._jobs.received(sender, message)
+            self._jobs.handle_stealing_message(sender, message)
         elif isinstance(message, JobExpected):
             if message.kind != PROGRAM or self._allows_programs():
-                self._jobs.expect(message)
-        elif not (isinstance(message, GetBytes) and self._data_server.requested(sender, message)):
+                self._jobs.prestart(message)
+        elif not (
+            isinstance(message, GetBytes) and self._data_server.handle_request(sender, message)
+        ):
             self.exchange.received(sender, message, body)
 
     def bulk_accepted(self, member: MemberId, tree: int, transport: asyncio.Transport) -> None:
@@ -503,7 +516,7 @@ class NodeRuntime:
 
     # -- job interface -----------------------------------------------------------------------------
 
-    def tell(self, to: MemberId, message: StealingMessage) -> None:
+    def send_stealing_message(self, to: MemberId, message: StealingMessage) -> None:
         """Send a work-stealing message."""
         self._send_content(to, message, b"")
 
@@ -531,7 +544,7 @@ class NodeRuntime:
 
     def _attempt_finished(self, finished: events.AttemptFinished) -> None:
         self._sampler.finish()
-        self._jobs.note_result(finished)
+        self._jobs.on_attempt_finished(finished)
         self.post(finished)
 
     def _attempt_broken(self, broken: events.AttemptBroken) -> None:

@@ -28,11 +28,11 @@ def main() -> None:
     os.nice(NICENESS)
     for module in ("__main__", "runtime", "worker.main"):
         importlib.import_module(f"greedw_daemon.{module}")
-    from greedw_daemon.warming import warm  # noqa: PLC0415 - importing it is part of the trial
+    from greedw_daemon.process.warming import warm  # noqa: PLC0415 - importing it is part of the trial
 
     warm(sys.argv[1:])
-    told = {"build": installed_build(), "protocol": PROTOCOL_VERSION}
-    sys.stdout.write(f"{json.dumps(told)}\n")
+    result = {"build": installed_build(), "protocol": PROTOCOL_VERSION}
+    sys.stdout.write(f"{json.dumps(result)}\n")
 
 
 if __name__ == "__main__":

@@ -17,8 +17,8 @@ _SAVE_TABLE: Final = "write it as CSV or as tab-separated text"
 _FETCH: Final = "open it to read the server's response, and download the data file itself"
 
 _KINDS: Final = tuple(
-    (re.compile(pattern, re.DOTALL), what, hint)
-    for pattern, what, hint in (
+    (re.compile(pattern, re.DOTALL), description, hint)
+    for pattern, description, hint in (
         (rb"PK\x03\x04.*(?:\[Content_Types\]|xl/|opendocument)", "a workbook", _SAVE_SHEET),
         (rb"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a workbook in the old Excel format", _SAVE_SHEET),
         (rb"PK(?:\x03\x04|\x05\x06|\x07\x08)", "a ZIP archive", _UNPACK),
@@ -53,13 +53,13 @@ _KINDS: Final = tuple(
 )
 
 
-def refuse_kind(file: Traversable, head: bytes) -> None:
+def reject_unsupported_type(file: Traversable, head: bytes) -> None:
     """Reject a file whose header shows that it must be unpacked, converted or downloaded.
 
     Raises:
         DataSetError: with the file's name, its type, and what to do.
     """
     head = head[:HEAD_BYTES]
-    for pattern, what, hint in _KINDS:
+    for pattern, description, hint in _KINDS:
         if pattern.match(head):
-            raise DataSetError(f"{path_text(file)} is {what}", hint=hint)
+            raise DataSetError(f"{path_text(file)} is {description}", hint=hint)

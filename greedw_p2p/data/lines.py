@@ -14,13 +14,13 @@ from string import ascii_letters
 from typing import Final
 
 from greedw_p2p.data.paths import path_text
-from greedw_p2p.data.stored_text import Notes, lines_in, pieces_in, pieces_of
+from greedw_p2p.data.stored_text import Notes, count_lines, pieces_in, pieces_of
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB
 
 _PIECE_BYTES: Final = MIB
 
-_FOREIGN_PART: Final = 5
+_IMPLAUSIBLE_ONE_IN: Final = 5
 """A file is not Windows-1252 if one in this many letters is non-ASCII, or if one in this many
 non-UTF-8 lines matches ``_NOT_WINDOWS``."""
 
@@ -42,13 +42,13 @@ def texts_of(file: Traversable, notes: Notes) -> Iterator[str]:
     Raises:
         DataSetError: the file is unreadable, truncated or not text; the message names the line.
     """
-    decoding = _Decoding(file)
+    decoder = _LineDecoder(file)
     for piece in pieces_of(file, notes, piece_bytes=_PIECE_BYTES):
-        text = decoding.text_of(piece)
+        text = decoder.decode(piece)
         if "\r" in text:
             text = text.replace("\r\n", "\n")
         yield text if text.endswith("\n") else text + "\n"
-    notes += decoding.notes()
+    notes += decoder.notes()
 
 
 def text_in(content: bytes, file: Path, notes: Notes) -> str:
@@ -57,9 +57,9 @@ def text_in(content: bytes, file: Path, notes: Notes) -> str:
     Raises:
         DataSetError: the content is truncated or not text; the message names the file and line.
     """
-    decoding = _Decoding(file)
-    text = "".join(map(decoding.text_of, pieces_in(file, io.BytesIO(content).read, notes)))
-    notes += decoding.notes()
+    decoder = _LineDecoder(file)
+    text = "".join(map(decoder.decode, pieces_in(file, io.BytesIO(content).read, notes)))
+    notes += decoder.notes()
     return text.replace("\r\n", "\n")
 
 
@@ -76,67 +76,67 @@ def lines_of(file: Traversable, notes: Notes) -> Iterator[tuple[int, str]]:
         number += len(lines)
 
 
-def malformed(file: Traversable, line: int, what: str, hint: str = "") -> DataSetError:
+def malformed(file: Traversable, line: int, reason: str, hint: str = "") -> DataSetError:
     """Return the error for a malformed line."""
     return DataSetError(
-        f"{path_text(file)}, line {line:,}: {what}",
+        f"{path_text(file)}, line {line:,}: {reason}",
         hint=hint or "correct the file, or fetch it again",
     )
 
 
-class _Decoding:
+class _LineDecoder:
     """Incremental decoder of one file, with statistics for rejecting unknown encodings."""
 
     def __init__(self, file: Traversable) -> None:
         self._file = file
         self._lines = 0
-        self._first = 0
-        self._count = 0
-        self._odd = 0
+        self._first_fallback_line = 0
+        self._fallback_lines = 0
+        self._implausible_lines = 0
         self._letters = 0
-        self._foreign = 0
+        self._non_ascii = 0
 
-    def text_of(self, piece: bytes) -> str:
+    def decode(self, piece: bytes) -> str:
         """Decode a piece that consists of whole lines."""
         before = self._lines
-        self._lines += lines_in(piece)
+        self._lines += count_lines(piece)
         try:
             return piece.decode()
         except UnicodeDecodeError:
             lines = enumerate(piece.split(b"\n"), before + 1)
             text = "\n".join([self._line(number, line) for number, line in lines])
-        are_odd = _FOREIGN_PART * self._odd >= self._count
-        if are_odd or _FOREIGN_PART * self._foreign >= self._letters:
-            raise self._unknown(self._first)
+        is_implausible = _IMPLAUSIBLE_ONE_IN * self._implausible_lines >= self._fallback_lines
+        if is_implausible or _IMPLAUSIBLE_ONE_IN * self._non_ascii >= self._letters:
+            raise self._unknown_encoding_error(self._first_fallback_line)
         return text
 
     def notes(self) -> Notes:
         """Return a note about the lines that were decoded as Windows-1252, if any."""
-        if not self._count:
+        if not self._fallback_lines:
             return []
-        if self._count == 1:
-            return [f"line {self._first:,} is not UTF-8 and was read as Windows-1252"]
-        which = f"{self._count:,} lines are not UTF-8 and were read as Windows-1252"
-        return [f"{which}; the first is line {self._first:,}"]
+        if self._fallback_lines == 1:
+            return [f"line {self._first_fallback_line:,} is not UTF-8 and was read as Windows-1252"]
+        summary = f"{self._fallback_lines:,} lines are not UTF-8 and were read as Windows-1252"
+        return [f"{summary}; the first is line {self._first_fallback_line:,}"]
 
     def _line(self, number: int, line: bytes) -> str:
         try:
             text = line.decode()
         except UnicodeDecodeError:
-            self._first = self._first or number
-            self._count += 1
-            self._odd += _NOT_WINDOWS.search(line) is not None
+            self._first_fallback_line = self._first_fallback_line or number
+            self._fallback_lines += 1
+            self._implausible_lines += _NOT_WINDOWS.search(line) is not None
             text = line.decode("cp1252", errors="replace")
-            foreign = len(line.translate(None, _ASCII))
+            non_ascii = len(line.translate(None, _ASCII))
         else:
             if not text.isascii():
                 return text
-            foreign = 0
-        self._foreign += foreign
-        self._letters += foreign + len(line) - len(line.translate(None, _ASCII_LETTERS))
+            non_ascii = 0
+        self._non_ascii += non_ascii
+        self._letters += non_ascii + len(line) - len(line.translate(None, _ASCII_LETTERS))
         return text
 
-    def _unknown(self, line: int) -> DataSetError:
+    def _unknown_encoding_error(self, line: int) -> DataSetError:
         return DataSetError(
             f"{path_text(self._file)}, line {line:,} is neither UTF-8 nor Windows-1252 text",
             hint=(

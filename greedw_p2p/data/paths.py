@@ -13,7 +13,7 @@ from urllib.parse import unquote_to_bytes
 from greedw_p2p.errors import DataSetError
 
 _URL: Final = "file:///"
-_HERE: Final = Path()
+_WORKING_DIR: Final = Path()
 
 
 def path_text(path: str | Traversable) -> str:
@@ -48,13 +48,13 @@ def path_of(text: str) -> Path:
     return Path(os.fsdecode(name))
 
 
-def absolute_text(given: str, beside: Path = _HERE) -> str:
-    """Return the text form of a user's path made absolute, relative to ``beside``.
+def absolute_text(given: str, base: Path = _WORKING_DIR) -> str:
+    """Return the text form of a user's path made absolute, relative to ``base``.
 
     Raises:
         DataSetError: the name is invalid, or the working directory was deleted.
     """
-    return path_text(_absolute(beside / path_of(path_text(given))))
+    return path_text(_absolute(base / path_of(path_text(given))))
 
 
 def _absolute(path: Path) -> Path:

@@ -32,8 +32,8 @@ def epoch_permutation(seed: int, epoch: int, samples: int) -> NDArray[np.int64]:
     return np.argsort(keys, kind="stable")
 
 
-def permuted(seed: int, epoch: int, samples: int, places: range) -> NDArray[np.int64]:
-    """Return the samples at ``places`` of an epoch, in memory independent of ``samples``.
+def permuted(seed: int, epoch: int, samples: int, positions: range) -> NDArray[np.int64]:
+    """Return the samples at ``positions`` of an epoch, in memory independent of ``samples``.
 
     The order differs from that of ``epoch_permutation``. A Feistel network permutes the integers
     below the next power of four. It is applied again to out-of-range results until they are in
@@ -43,8 +43,11 @@ def permuted(seed: int, epoch: int, samples: int, places: range) -> NDArray[np.i
     """
     bits = np.uint64(max(-(-(samples - 1).bit_length() // 2), 1))
     mask = (np.uint64(1) << bits) - np.uint64(1)
-    keys = [_mixed(_stream(seed, epoch) ^ turn) for turn in range(_FEISTEL_ROUNDS)]
-    numbers = np.arange(places.start, places.stop, dtype=np.uint64)
+    keys = [
+        _splitmix64(_stream(seed, epoch) ^ feistel_round)
+        for feistel_round in range(_FEISTEL_ROUNDS)
+    ]
+    numbers = np.arange(positions.start, positions.stop, dtype=np.uint64)
     outside = np.ones(len(numbers), np.bool_)
     while outside.any():
         left, right = numbers[outside] >> bits, numbers[outside] & mask
@@ -77,11 +80,11 @@ class EpochOrders:
         """Return the orders for a program, whose data set may have billions of samples."""
         return cls(seed, samples, is_sorted=samples <= SORTED_SAMPLES_MAX)
 
-    def at(self, epoch: int, places: range) -> list[int]:
+    def at(self, epoch: int, positions: range) -> list[int]:
         """Return the samples at the given positions of an epoch."""
         if self._is_sorted:
-            return list(self.of(epoch)[places.start : places.stop].tolist())
-        return list(permuted(self._seed, epoch, self._samples, places).tolist())
+            return list(self.of(epoch)[positions.start : positions.stop].tolist())
+        return list(permuted(self._seed, epoch, self._samples, positions).tolist())
 
     def of(self, epoch: int) -> NDArray[np.int64]:
         """Return the epoch's permutation."""
@@ -93,10 +96,10 @@ class EpochOrders:
 
 
 def _stream(seed: int, epoch: int) -> int:
-    return _mixed(_mixed(seed & _WORD) ^ (epoch & _WORD))
+    return _splitmix64(_splitmix64(seed & _WORD) ^ (epoch & _WORD))
 
 
-def _mixed(word: int) -> int:
+def _splitmix64(word: int) -> int:
     """Return the first output of SplitMix64 seeded with ``word``."""
     word = (word + _GAMMA) & _WORD
     word = ((word ^ (word >> 30)) * _FIRST_FACTOR) & _WORD

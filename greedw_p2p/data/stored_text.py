@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from importlib.resources.abc import Traversable
 from typing import IO, Final, cast
 
-from greedw_p2p.data.file_kinds import refuse_kind
+from greedw_p2p.data.file_kinds import reject_unsupported_type
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import KIB, MIB
@@ -36,7 +36,7 @@ nesting is malicious."""
 
 _Read = Callable[[int], bytes]
 
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is a prefix
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -45,7 +45,7 @@ _MARKS: Final = (
 )
 
 
-class _Begun:
+class _PeekableStream:
     """A stream with lookahead, which also works on pipes that cannot seek."""
 
     def __init__(self, read: _Read) -> None:
@@ -66,8 +66,8 @@ class _Begun:
         return piece
 
 
-_Unpack = Callable[[IO[bytes]], gzip.GzipFile | bz2.BZ2File | lzma.LZMAFile]
-_PACKED: Final[tuple[tuple[re.Pattern[bytes], str, _Unpack], ...]] = (
+_Decompressor = Callable[[IO[bytes]], gzip.GzipFile | bz2.BZ2File | lzma.LZMAFile]
+_COMPRESSIONS: Final[tuple[tuple[re.Pattern[bytes], str, _Decompressor], ...]] = (
     (re.compile(rb"\x1f\x8b"), "gzip", gzip.open),
     (re.compile(rb"BZh[1-9](?:1AY&SY|\x17rE8P\x90)"), "bzip2", bz2.open),
     (re.compile(rb"\xfd7zXZ\0"), "xz", lzma.open),
@@ -117,69 +117,71 @@ def pieces_in(
         OSError: the file cannot be read.
         DataSetError: the file is truncated or not text; the message names its last intact line.
     """
-    lines, rest, packed = 0, b"", "compressed"
+    lines, rest, compression = 0, b"", "compressed"
     try:
-        stream, packed = _unpacked(read)
+        stream, compression = _decompressed(read)
         for piece in _decoded(file, stream, piece_bytes, notes):
             text = rest + piece
             end = text.rfind(b"\n") + 1
             whole, rest = text[:end], text[end:]
             if len(rest) > line_bytes_max:
-                line = lines + lines_in(whole) + 1
+                line = lines + count_lines(whole) + 1
                 raise DataSetError(
                     f"{path_text(file)}, line {line:,} is too long: this is not a text file",
                     hint="pass a text file with one line per item",
                 )
             if whole:
                 yield whole
-                lines += lines_in(whole)
+                lines += count_lines(whole)
         if rest:
             yield rest
     except (EOFError, zlib.error, lzma.LZMAError) as error:
-        raise _broken(file, packed, lines, error) from error
+        raise _corrupt_stream_error(file, compression, lines, error) from error
     except OSError as error:
-        if packed and error.errno is None:  # how gzip and bz2 report corrupt data
-            raise _broken(file, packed, lines, error) from error
+        if compression and error.errno is None:  # how gzip and bz2 report corrupt data
+            raise _corrupt_stream_error(file, compression, lines, error) from error
         raise
 
 
-def lines_in(text: bytes) -> int:
+def count_lines(text: bytes) -> int:
     """Return the number of newlines in ``text``."""
     return text.count(b"\n")
 
 
-def _unpacked(read: _Read) -> tuple[_Begun, str]:
+def _decompressed(read: _Read) -> tuple[_PeekableStream, str]:
     """Return the decompressed stream and the compression's name, empty if there is none."""
-    stream, name = _Begun(read), ""
+    stream, name = _PeekableStream(read), ""
     for _ in range(_LAYERS_MAX):
         head = stream.peek(16)
-        found = next((kind for kind in _PACKED if kind[0].match(head)), None)
+        found = next((kind for kind in _COMPRESSIONS if kind[0].match(head)), None)
         if found is None:
             break
-        _, name, unpack = found
+        _, name, decompress = found
         # Use read1, because read would discard the data that precedes a corrupt part of the stream.
-        stream = _Begun(unpack(cast("IO[bytes]", stream)).read1)
+        stream = _PeekableStream(decompress(cast("IO[bytes]", stream)).read1)
     return stream, name
 
 
-def _decoded(file: Traversable, stream: _Begun, piece_bytes: int, notes: Notes) -> Iterator[bytes]:
+def _decoded(
+    file: Traversable, stream: _PeekableStream, piece_bytes: int, notes: Notes
+) -> Iterator[bytes]:
     r"""Yield the content as UTF-8, without a byte order mark and with CR endings as ``\n``."""
     head = stream.peek(_HEAD_BYTES)
-    mark, encoding = next((one for one in _MARKS if head.startswith(one[0])), (b"", ""))
-    if not mark and (encoding := _unmarked(head)):
+    mark, encoding = next((one for one in _BYTE_ORDER_MARKS if head.startswith(one[0])), (b"", ""))
+    if not mark and (encoding := _detect_utf16(head)):
         notes.append(f"read as {encoding[:6].upper()}, although it has no byte order mark")
     stream.read(len(mark))
-    head, pieces = head[len(mark) :], _full(stream.read, piece_bytes)
+    head, pieces = head[len(mark) :], _fixed_size_pieces(stream.read, piece_bytes)
     if encoding.startswith(("utf-16", "utf-32")):
         head = head.decode(encoding, errors="ignore").encode()
-        pieces = _recoded(file, pieces, encoding)
-    refuse_kind(file, head)
+        pieces = _transcoded(file, pieces, encoding)
+    reject_unsupported_type(file, head)
     if b"\r" in head and b"\n" not in head:
         pieces = (piece.replace(b"\r", b"\n") for piece in pieces)
     yield from pieces
 
 
-def _unmarked(head: bytes) -> str:
+def _detect_utf16(head: bytes) -> str:
     """Detect UTF-16 without a byte order mark, in which every other byte is mostly 0.
 
     Return the encoding's name, or an empty string for other content.
@@ -190,13 +192,13 @@ def _unmarked(head: bytes) -> str:
     return "utf-16-be" if zeros[0] > zeros[1] else "utf-16-le"
 
 
-def _recoded(file: Traversable, pieces: Iterator[bytes], encoding: str) -> Iterator[bytes]:
+def _transcoded(file: Traversable, pieces: Iterator[bytes], encoding: str) -> Iterator[bytes]:
     decoder = codecs.getincrementaldecoder(encoding)()
     lines = 0
     try:
         for piece in pieces:
             text = decoder.decode(piece).encode()
-            lines += lines_in(text)
+            lines += count_lines(text)
             yield text
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
@@ -207,7 +209,7 @@ def _recoded(file: Traversable, pieces: Iterator[bytes], encoding: str) -> Itera
         ) from error
 
 
-def _full(read: _Read, size: int) -> Iterator[bytes]:
+def _fixed_size_pieces(read: _Read, size: int) -> Iterator[bytes]:
     """Yield pieces of ``size`` bytes and then the remainder, even if the stream is corrupt."""
     parts: list[bytes] = []
     missing = size
@@ -224,9 +226,11 @@ def _full(read: _Read, size: int) -> Iterator[bytes]:
     yield b"".join(parts)
 
 
-def _broken(file: Traversable, packed: str, lines: int, error: Exception) -> DataSetError:
+def _corrupt_stream_error(
+    file: Traversable, compression: str, lines: int, error: Exception
+) -> DataSetError:
     return DataSetError(
-        f"{path_text(file)} is truncated or damaged: its {packed} stream fails after line "
+        f"{path_text(file)} is truncated or damaged: its {compression} stream fails after line "
         f"{lines:,} ({error})",
         hint="fetch the file again",
     )

@@ -16,22 +16,22 @@ from typing import Final
 from unicodedata import normalize
 
 from greedw_p2p.data.lines import malformed, texts_of
-from greedw_p2p.data.stored_text import LINE_BYTES_MAX, Notes, lines_in
+from greedw_p2p.data.stored_text import LINE_BYTES_MAX, Notes, count_lines
 
 TAB: Final = "\t"
 ONE_COLUMN: Final = "\x1f"
 """Placeholder separator for a single-column file; this character does not occur in texts."""
 
-_OTHERS: Final = ",;|"
-_TOLD: Final = re.compile(rb"\"?sep=([\t,;|])\"?\n", re.IGNORECASE)
-_SPOKEN: Final = re.compile(rb'(?<!")"[,;|] |[,;|] "(?!")')
+_OTHER_SEPARATORS: Final = ",;|"
+_SEPARATOR_DIRECTIVE: Final = re.compile(rb"\"?sep=([\t,;|])\"?\n", re.IGNORECASE)
+_PROSE_QUOTE: Final = re.compile(rb'(?<!")"[,;|] |[,;|] "(?!")')
 _ESCAPED: Final = re.compile(rb'\\([\\"])')
 """Backslash escapes, as written by MySQL, Spark and others. Spreadsheets double a quote instead."""
 
-_MOST: Final = 0.5
+_SPLIT_FRACTION_MIN: Final = 0.5
 """A separator must split more than this fraction of the lines into columns."""
 
-_MARK: Final = codecs.BOM_UTF8
+_BOM: Final = codecs.BOM_UTF8
 _ACCENTS: Final = (b"\xcc", b"\xcd")
 """First UTF-8 bytes of combining accents, which macOS writes as separate characters."""
 
@@ -51,27 +51,27 @@ class Table:
             DataSetError: the file is unreadable, truncated or not text; the message names the line.
         """
         self.file = file
-        self._pieces = [_plain(text.encode()) for text in texts_of(file, notes)]
-        self.lines = sum(map(lines_in, self._pieces))
+        self._pieces = [_normalized(text.encode()) for text in texts_of(file, notes)]
+        self.lines = sum(map(count_lines, self._pieces))
         self._has_quotes = any(b'"' in piece for piece in self._pieces)
-        told = _TOLD.match(self._pieces[0]) if self._pieces else None
-        if told:  # a "sep=" line, which Excel reads and hides
-            self._pieces[0] = b"\n" + self._pieces[0][told.end() :]
-        self.read_as(told[1].decode() if told else self._found())
+        declared = _SEPARATOR_DIRECTIVE.match(self._pieces[0]) if self._pieces else None
+        if declared:  # a "sep=" line, which Excel reads and hides
+            self._pieces[0] = b"\n" + self._pieces[0][declared.end() :]
+        self.set_separator(declared[1].decode() if declared else self._detect_separator())
         if self._has_quotes and not self.is_quoted:
-            self._try_escapes(told[1].decode() if told else None)
+            self._try_escapes(declared[1].decode() if declared else None)
 
     @property
-    def is_quoted_closely(self) -> bool:
+    def is_quoted_like_csv(self) -> bool:
         """Whether fields are quoted as in generated CSV; prose has spaces next to the quotes."""
-        return self.is_quoted and not any(map(_SPOKEN.search, self._pieces))
+        return self.is_quoted and not any(map(_PROSE_QUOTE.search, self._pieces))
 
-    def read_as(self, separator: str) -> None:
+    def set_separator(self, separator: str) -> None:
         """Override the detected separator."""
         self.separator = separator
-        self.is_quoted = self._has_format_of(separator)
+        self.is_quoted = self._has_valid_quoting(separator)
 
-    def _try_escapes(self, told: str | None) -> None:
+    def _try_escapes(self, declared: str | None) -> None:
         """Treat backslash-escaped quotes as doubled quotes, if that makes the quoting valid."""
         if not any(b'\\"' in piece for piece in self._pieces):
             return
@@ -79,11 +79,13 @@ class Table:
         self._pieces = [
             _ESCAPED.sub(lambda found: found[1].replace(b'"', b'""'), piece) for piece in written
         ]
-        if any(map(self._has_format_of, TAB + _OTHERS + ONE_COLUMN)):  # fast if none matches
-            self.read_as(told or self._found())
+        if any(
+            map(self._has_valid_quoting, TAB + _OTHER_SEPARATORS + ONE_COLUMN)
+        ):  # fast if none matches
+            self.set_separator(declared or self._detect_separator())
         if not self.is_quoted:
             self._pieces = written
-            self.read_as(separator)
+            self.set_separator(separator)
 
     def rows(self) -> Iterator[Row]:
         """Yield the rows that are not blank.
@@ -105,21 +107,23 @@ class Table:
     def _texts(self) -> Iterator[str]:
         return (piece.decode() for piece in self._pieces)
 
-    def _found(self) -> str:
+    def _detect_separator(self) -> str:
         """Return the separator that splits the most lines into columns, preferring a tab."""
-        if self._part_with(TAB, has_one=True) >= _MOST:
+        if self._split_fraction(TAB, any_width=True) >= _SPLIT_FRACTION_MIN:
             return TAB
-        parts = {separator: self._part_with(separator) for separator in TAB + _OTHERS}
-        best = max(parts, key=lambda separator: parts[separator])
-        return best if parts[best] > _MOST else ONE_COLUMN
+        fractions = {
+            separator: self._split_fraction(separator) for separator in TAB + _OTHER_SEPARATORS
+        }
+        best = max(fractions, key=lambda separator: fractions[separator])
+        return best if fractions[best] > _SPLIT_FRACTION_MIN else ONE_COLUMN
 
-    def _part_with(self, separator: str, *, has_one: bool = False) -> float:
+    def _split_fraction(self, separator: str, *, any_width: bool = False) -> float:
         """Return the fraction of rows with the most common column count above 1.
 
-        With ``has_one``, return the fraction of rows that contain the separator at all.
+        With ``any_width``, return the fraction of rows that contain the separator at all.
         """
         widths: Counter[int]
-        if self._has_quotes and not has_one and self._has_format_of(separator):
+        if self._has_quotes and not any_width and self._has_valid_quoting(separator):
             rows = csv.reader(self._lines(), delimiter=separator, skipinitialspace=True)
             widths = Counter(len(row) - 1 for row in rows if row)
         else:
@@ -128,9 +132,9 @@ class Table:
                 lines = text.split("\n")
                 widths.update([line.count(separator) for line in lines if line])
         split = [times for width, times in widths.items() if width]
-        return (sum(split) if has_one else max(split, default=0)) / max(1, widths.total())
+        return (sum(split) if any_width else max(split, default=0)) / max(1, widths.total())
 
-    def _has_format_of(self, separator: str) -> bool:
+    def _has_valid_quoting(self, separator: str) -> bool:
         """Return whether each field with a quote is entirely quoted, with inner quotes doubled."""
         if not self._has_quotes:
             return False
@@ -167,13 +171,13 @@ class Table:
             raise malformed(self.file, before + 1, str(error)) from error
 
 
-def _plain(piece: bytes) -> bytes:
+def _normalized(piece: bytes) -> bytes:
     """Remove the byte order marks of concatenated files, and compose accented letters (NFC).
 
     These compositions are the same in every Unicode version, so all nodes get the same text.
     """
-    if _MARK in piece:
-        piece = piece.removeprefix(_MARK).replace(b"\n" + _MARK, b"\n")
+    if _BOM in piece:
+        piece = piece.removeprefix(_BOM).replace(b"\n" + _BOM, b"\n")
     if any(accent in piece for accent in _ACCENTS):
         piece = _ACCENTED.sub(lambda found: normalize("NFC", found[0]), piece.decode()).encode()
     return piece

@@ -25,18 +25,19 @@ class NetworkPart(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Strain:
+class LinkLoad:
     """The load on one network resource under a plan.
 
-    For a pair, ``one`` and ``other`` are the sender's and receiver's ranks; for a cut, the two site
-    numbers; for an uplink or downlink, both are the node's rank. The resource carries ``parts /
-    total`` of the payload at ``cost_ns`` per MiB, so it is busy for ``busy_ns`` per MiB of payload.
+    For a pair, ``source`` and ``target`` are the sender's and receiver's ranks; for a cut, the two
+    site numbers; for an uplink or downlink, both are the node's rank. The resource carries ``parts
+    / total`` of the payload at ``cost_ns`` per MiB, so it is busy for ``busy_ns`` per MiB of
+    payload.
     """
 
     busy_ns: int
     part: NetworkPart
-    one: int
-    other: int
+    source: int
+    target: int
     cost_ns: int
     parts: int
     total: int
@@ -55,7 +56,7 @@ class Hop:
     stripes: tuple[int, ...]
 
 
-def strains_of(stripes: Sequence[Stripe], network: Network) -> tuple[Strain, ...]:
+def link_loads(stripes: Sequence[Stripe], network: Network) -> tuple[LinkLoad, ...]:
     """Return the load on every network resource that the stripes use, busiest first."""
     loads = loads_of(stripes, network)
     costs, slow = network.cuts.costs, network.slow_rows
@@ -74,17 +75,17 @@ def strains_of(stripes: Sequence[Stripe], network: Network) -> tuple[Strain, ...
             for one, other, parts in loads.pairs
         ),
     ]
-    strains = [
-        Strain(cost * parts // loads.total, part, one, other, cost, parts, loads.total)
+    result = [
+        LinkLoad(cost * parts // loads.total, part, one, other, cost, parts, loads.total)
         for part, one, other, cost, parts in used
         if parts and cost
     ]
-    return tuple(sorted(strains, key=lambda strain: (-strain.busy_ns, strain)))
+    return tuple(sorted(result, key=lambda load: (-load.busy_ns, load)))
 
 
-def is_deep(predicted_ns: int, strain: Strain, nbytes: int) -> bool:
+def is_deep(predicted_ns: int, load: LinkLoad, nbytes: int) -> bool:
     """Return whether a plan takes over twice the busy time of its busiest resource."""
-    return predicted_ns > 2 * (strain.busy_ns * nbytes // MIB)
+    return predicted_ns > 2 * (load.busy_ns * nbytes // MIB)
 
 
 def hops_of(stripes: Sequence[Stripe]) -> tuple[Hop, ...]:

@@ -4,7 +4,7 @@ import msgspec
 
 from greedw_p2p.explain.link_load import BoundBy, NetworkPart
 from greedw_p2p.jobs.spec import PlanStyle
-from greedw_p2p.plan.trees.shape import Form
+from greedw_p2p.plan.trees.shape import TreeShape
 
 
 class RateStatus(msgspec.Struct, frozen=True):
@@ -67,7 +67,7 @@ class PlanStatus(msgspec.Struct, frozen=True):
     the members' throughput; it is 0 if no job is running or throughput is not measured yet.
     """
 
-    form: Form
+    form: TreeShape
     stripes: tuple[StripeStatus, ...]
     predicted_ms: float
     bound_ms: float
@@ -171,7 +171,7 @@ class ForecastStatus(msgspec.Struct, frozen=True):
     """Round time in single-node mode for each member that is eligible for it."""
 
 
-class BurdenStatus(msgspec.Struct, frozen=True):
+class BottleneckStatus(msgspec.Struct, frozen=True):
     """A bottleneck member and the predicted round time with and without it."""
 
     node: str

@@ -6,25 +6,25 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.explain.link_load import NetworkPart, Strain, bound_by, is_deep, strains_of
+from greedw_p2p.explain.link_load import LinkLoad, NetworkPart, bound_by, is_deep, link_loads
 from greedw_p2p.explain.responses import LimitStatus, PlanStatus, StripeStatus
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.scale import mbit_of_ns
 from greedw_p2p.links.table import LinkKey
-from greedw_p2p.plan.active_set import view_in_force
-from greedw_p2p.plan.choice import IDLE_BYTES, led_by, predict
+from greedw_p2p.plan.active_set import active_view
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.plan.shares.allocation import compute_ns
-from greedw_p2p.plan.trees.shape import form_of
+from greedw_p2p.plan.stripe_selection import IDLE_BYTES, predict, with_root
+from greedw_p2p.plan.trees.shape import shape_of
 from greedw_p2p.view import Stripe, View
 
-GROUPS_NAMED = 8
+GROUPS_LISTED_MAX = 8
 
 
 @dataclass(frozen=True)
-class Survey:
+class ClusterSnapshot:
     """The agreed view at one point in time, with member names and measurement ages."""
 
     view: View
@@ -34,7 +34,7 @@ class Survey:
     units: int = 0
     """Samples in a full round of the running job, or 0 if no job is running."""
 
-    left_out: tuple[NodeId, ...] = ()
+    non_participants: tuple[NodeId, ...] = ()
     """Members that are excluded from the running job or on standby."""
 
     sample_ns: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
@@ -64,7 +64,7 @@ class Survey:
         view = self.view
         if self.leader not in view.members:
             return view.stripes
-        return led_by(view.stripes, view.members.index(self.leader))
+        return with_root(view.stripes, view.members.index(self.leader))
 
     def keeps_plan(self, view: View) -> bool:
         """Return whether ``view`` has the same members and stripes as the snapshot."""
@@ -78,29 +78,29 @@ class Survey:
         """Return a member's name by rank."""
         return self.names[self.view.members[rank]]
 
-    def find(self, who: str) -> NodeId:
+    def find(self, name_or_id: str) -> NodeId:
         """Return the member with the given name or id.
 
         Raises:
             DaemonError: no member, or more than one, matches.
         """
-        found = [node for node in self.view.members if who in (node, self.names[node])]
+        found = [node for node in self.view.members if name_or_id in (node, self.names[node])]
         if len(found) != 1:
             members = ", ".join(self.names[node] for node in self.view.members)
             raise DaemonError(
-                f"no member is named {who!r}",
+                f"no member is named {name_or_id!r}",
                 hint=f"the members are {members}",
                 exit_code=Exit.WRONG_USAGE,
             )
         return found[0]
 
 
-def in_force(survey: Survey) -> Survey:
+def without_standby(snapshot: ClusterSnapshot) -> ClusterSnapshot:
     """Return the snapshot restricted to the active set, without standby members."""
-    return replace(survey, view=view_in_force(survey.view)) if survey.view.resting else survey
+    return replace(snapshot, view=active_view(snapshot.view)) if snapshot.view.standby else snapshot
 
 
-def check_that_a_tree_joins_all(survey: Survey, view: View) -> None:
+def check_connected(snapshot: ClusterSnapshot, view: View) -> None:
     """Check that the view's members form one connected group.
 
     Raises:
@@ -109,9 +109,9 @@ def check_that_a_tree_joins_all(survey: Survey, view: View) -> None:
     groups = network_of(view).groups
     if len(groups) < 2:
         return
-    names = [[survey.names[view.members[node]] for node in group] for group in groups]
+    names = [[snapshot.names[view.members[node]] for node in group] for group in groups]
     raise DaemonError(
-        f"no tree connects {_in_groups(names)}: these groups cannot reach each other",
+        f"no tree connects {_format_groups(names)}: these groups cannot reach each other",
         hint=(
             "make one of these machines accept connections (greedw doctor on it explains how), or "
             "add a machine that all of them can connect to"
@@ -119,80 +119,80 @@ def check_that_a_tree_joins_all(survey: Survey, view: View) -> None:
     )
 
 
-def _in_groups(groups: Sequence[Sequence[str]]) -> str:
+def _format_groups(groups: Sequence[Sequence[str]]) -> str:
     """Format connected groups, for example "hub + pi-1, pi-2, pi-3"."""
-    named = [" + ".join(group) for group in groups[:GROUPS_NAMED]]
-    more = [f"{len(groups) - GROUPS_NAMED} more"] if len(groups) > GROUPS_NAMED else []
+    named = [" + ".join(group) for group in groups[:GROUPS_LISTED_MAX]]
+    more = [f"{len(groups) - GROUPS_LISTED_MAX} more"] if len(groups) > GROUPS_LISTED_MAX else []
     return ", ".join([*named, *more])
 
 
-def plan_status(survey: Survey, view: View) -> PlanStatus:
+def plan_status(snapshot: ClusterSnapshot, view: View) -> PlanStatus:
     """Predict a round under ``view``, which is the snapshot's view or a hypothetical one.
 
     The all-reduce time is infinite if no tree connects the members.
     """
-    network, stripes = network_of(view), survey.stripes_in(view)
-    names = [survey.names[node] for node in view.members]
+    network, stripes = network_of(view), snapshot.stripes_in(view)
+    names = [snapshot.names[node] for node in view.members]
     total = sum(stripe.weight for stripe in stripes)
     predicted_ns = predict(stripes, network, view.traffic)
     return PlanStatus(
-        form=form_of(stripes),
+        form=shape_of(stripes),
         stripes=tuple(_stripe_status(stripe, total, names) for stripe in stripes),
         predicted_ms=predicted_ns / 1e6 if len(network.groups) == 1 else math.inf,
-        bound_ms=bound_ns_per_mib(network) * survey.nbytes / MIB / 1e6,
+        bound_ms=bound_ns_per_mib(network) * snapshot.nbytes / MIB / 1e6,
         bound_by=bound_by(network),
-        limit=limit_status(survey, stripes, view, predicted_ns),
-        compute_ms=compute_ns(view, survey.units) / 1e6,
+        limit=limit_status(snapshot, stripes, view, predicted_ns),
+        compute_ms=compute_ns(view, snapshot.units) / 1e6,
     )
 
 
 def limit_status(
-    survey: Survey, stripes: tuple[Stripe, ...], view: View, predicted_ns: int
+    snapshot: ClusterSnapshot, stripes: tuple[Stripe, ...], view: View, predicted_ns: int
 ) -> LimitStatus | None:
     """Return the resource that limits ``stripes`` under ``view``; None for a single node."""
     network = network_of(view)
-    strains = strains_of(stripes, network)
-    if not strains:
+    loads = link_loads(stripes, network)
+    if not loads:
         return None
-    strain = strains[0]
-    tied = [_place(other) for other in strains if other.busy_ns == strain.busy_ns]
-    nodes, beyond = _ends(strain, network, [survey.names[node] for node in view.members])
+    load = loads[0]
+    tied = [_resource_key(other) for other in loads if other.busy_ns == load.busy_ns]
+    nodes, beyond = _endpoint_names(load, network, [snapshot.names[node] for node in view.members])
     return LimitStatus(
-        part=strain.part,
+        part=load.part,
         nodes=nodes,
         beyond=beyond,
-        both_ways=tied.count(_place(strain)) > 1,
+        both_ways=tied.count(_resource_key(load)) > 1,
         alike=len(set(tied)) - 1,
-        mbit=mbit_of_ns(strain.cost_ns),
-        carries=strain.parts / strain.total,
-        busy_ms=strain.busy_ns * survey.nbytes / MIB / 1e6,
-        is_deep=is_deep(predicted_ns, strain, survey.nbytes),
+        mbit=mbit_of_ns(load.cost_ns),
+        carries=load.parts / load.total,
+        busy_ms=load.busy_ns * snapshot.nbytes / MIB / 1e6,
+        is_deep=is_deep(predicted_ns, load, snapshot.nbytes),
     )
 
 
-def _place(strain: Strain) -> tuple[bool, int, int]:
+def _resource_key(load: LinkLoad) -> tuple[bool, int, int]:
     """Return a direction-independent key for a node, a pair of nodes or a pair of sites."""
-    ends = min(strain.one, strain.other), max(strain.one, strain.other)
-    return strain.part is NetworkPart.CUT, *ends
+    ends = min(load.source, load.target), max(load.source, load.target)
+    return load.part is NetworkPart.CUT, *ends
 
 
-def _ends(
-    strain: Strain, network: Network, names: list[str]
+def _endpoint_names(
+    load: LinkLoad, network: Network, names: list[str]
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    match strain.part:
+    match load.part:
         case NetworkPart.CUT:
-            sites = (network.cuts.members[strain.one], network.cuts.members[strain.other])
+            sites = (network.cuts.members[load.source], network.cuts.members[load.target])
             one, other = (tuple(names[node] for node in site) for site in sites)
             return one, other
         case NetworkPart.PAIR:
-            return (names[strain.one], names[strain.other]), ()
+            return (names[load.source], names[load.target]), ()
         case _:
-            return (names[strain.one],), ()
+            return (names[load.source],), ()
 
 
 def _stripe_status(stripe: Stripe, total: int, names: list[str]) -> StripeStatus:
     up, down = (
-        {names[n]: names[above] for n, above in enumerate(tree.parents) if n != above}
+        {names[n]: names[parent] for n, parent in enumerate(tree.parents) if n != parent}
         for tree in (stripe.up, stripe.down)
     )
     root = next(rank for rank, parent in enumerate(stripe.up.parents) if rank == parent)

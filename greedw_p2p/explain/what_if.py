@@ -14,28 +14,33 @@ from greedw_p2p.ids import EntryIndex, Incarnation, NodeId
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.scale import code_of_cost, cost_ns_per_mib
-from greedw_p2p.plan.choice import Option, choose, options, predict
 from greedw_p2p.plan.costs.cuts import SLOW_PAIR_TENTHS
 from greedw_p2p.plan.costs.network import Network, network_of
-from greedw_p2p.plan.costs.rooted import Parents, rerooted
-from greedw_p2p.plan.trees.candidates import uses_shut_pairs
+from greedw_p2p.plan.costs.rooted_trees import Parents, rerooted
+from greedw_p2p.plan.stripe_selection import (
+    ScoredCandidate,
+    predict,
+    scored_candidates,
+    select_for_network,
+)
+from greedw_p2p.plan.trees.candidates import uses_unreachable_pairs
 from greedw_p2p.view import Speed, Stripe, Traffic, Tree, View
 
 PARENTS_MAX: Final = 32
 """Maximum number of alternative parents to try for a node, least loaded first."""
 
 
-def alternatives(network: Network, traffic: Traffic) -> list[tuple[Option, list[str]]]:
+def alternatives(network: Network, traffic: Traffic) -> list[tuple[ScoredCandidate, list[str]]]:
     """Return the distinct plans of every style with all their names, fastest first."""
-    found: list[tuple[Option, list[str]]] = []
+    found: list[tuple[ScoredCandidate, list[str]]] = []
     for style in PlanStyle:
         if style is not PlanStyle.AUTO:
-            for option in options(network, Traffic(traffic.nbytes, style)):
-                _add(found, option)
+            for option in scored_candidates(network, Traffic(traffic.nbytes, style)):
+                _add_distinct(found, option)
     return sorted(found, key=lambda one: one[0].predicted_ns)
 
 
-def _add(found: list[tuple[Option, list[str]]], option: Option) -> None:
+def _add_distinct(found: list[tuple[ScoredCandidate, list[str]]], option: ScoredCandidate) -> None:
     for known, names in found:
         if known.stripes == option.stripes:
             if option.name not in names:
@@ -48,7 +53,7 @@ def _add(found: list[tuple[Option, list[str]]], option: Option) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class TreePlace:
+class TreePlacement:
     """A plan with one node moved below ``parent``, either as a leaf or with its subtree."""
 
     parent: int
@@ -57,9 +62,9 @@ class TreePlace:
     predicted_ns: int
 
 
-def places(
+def placements(
     stripes: Sequence[Stripe], node: int, parents: Sequence[int], network: Network, traffic: Traffic
-) -> list[TreePlace]:
+) -> list[TreePlacement]:
     """Return the alternative tree positions of a node, fastest first.
 
     Args:
@@ -70,23 +75,25 @@ def places(
         traffic: the payload of a round.
     """
     seen = [tuple(stripes)]
-    found: list[TreePlace] = []
+    found: list[TreePlacement] = []
     for parent in parents[:PARENTS_MAX]:
-        for is_leaf, moved in _moved(stripes, node, parent):
-            if moved not in seen and not uses_shut_pairs(moved, network):
+        for is_leaf, moved in _moves(stripes, node, parent):
+            if moved not in seen and not uses_unreachable_pairs(moved, network):
                 seen.append(moved)
-                found.append(TreePlace(parent, is_leaf, moved, predict(moved, network, traffic)))
+                found.append(
+                    TreePlacement(parent, is_leaf, moved, predict(moved, network, traffic))
+                )
     return sorted(found, key=lambda place: place.predicted_ns)
 
 
-def _moved(
+def _moves(
     stripes: Sequence[Stripe], node: int, parent: int
 ) -> Iterator[tuple[bool, tuple[Stripe, ...]]]:
     if parent == node:
         return
     yield True, _with_trees(stripes, lambda tree: _leaf_below(tree, node, parent))
     trees = [tree.parents for stripe in stripes for tree in (stripe.up, stripe.down)]
-    if not any(tree[node] == node or node in _path(tree, parent) for tree in trees):
+    if not any(tree[node] == node or node in _path_to_root(tree, parent) for tree in trees):
         yield False, _with_trees(stripes, lambda tree: (*tree[:node], parent, *tree[node + 1 :]))
 
 
@@ -106,13 +113,13 @@ def _leaf_below(tree: Parents, node: int, parent: int) -> Parents:
     rerooted at ``parent``.
     """
     rooted = rerooted(tree, parent) if tree[node] == node else tree
-    above = rooted[node]
-    joined = [above if up == node else up for up in rooted]
+    old_parent = rooted[node]
+    joined = [old_parent if up == node else up for up in rooted]
     joined[node] = parent
     return tuple(joined)
 
 
-def _path(tree: Parents, node: int) -> list[int]:
+def _path_to_root(tree: Parents, node: int) -> list[int]:
     """Return the path from ``node`` to the root, inclusive."""
     path = [node]
     while tree[path[-1]] != path[-1]:
@@ -124,7 +131,7 @@ def _path(tree: Parents, node: int) -> list[int]:
 
 
 @dataclass(frozen=True, slots=True)
-class Newcomer:
+class AddedMachine:
     """A hypothetical member: its cost per MiB in each direction and per sample, in ns.
 
     ``unit_ns`` is 0 if no member's throughput is known to scale from.
@@ -135,11 +142,11 @@ class Newcomer:
     unit_ns: int
 
 
-def foreseen(
+def hypothetical_view(
     view: View,
     dropped: Collection[NodeId],
-    rates: Mapping[NodeId, int],
-    added: Sequence[Newcomer] = (),
+    node_costs: Mapping[NodeId, int],
+    added: Sequence[AddedMachine] = (),
 ) -> View:
     """Return the view after removing members, adding members and changing bandwidths.
 
@@ -149,41 +156,41 @@ def foreseen(
     Args:
         view: the current view.
         dropped: the members to remove; at least one must remain.
-        rates: new costs by node, in nanoseconds per MiB in each direction.
+        node_costs: new costs by node, in nanoseconds per MiB in each direction.
         added: the machines to add.
     """
     members = tuple(
         sorted({node for node in view.members if node not in dropped} | {new.node for new in added})
     )
     present = frozenset(members)
-    links, since = _with_rates(view, rates)
+    links, since = _with_node_costs(view, node_costs)
     kept = [
         (cell, entry)
         for cell, entry in zip(links, since, strict=True)
         if cell.writer in present and cell.peer in present
     ]
     for new in added:
-        word = _own_word(None, new.node, code_of_cost(new.mib_ns))
-        kept.append((word, view.entry))
-    kept += [(cell, view.entry) for cell in _shut_to(added, closed_members(view))]
-    kept.sort(key=lambda told: (told[0].writer, told[0].peer))
+        node_cell = _node_cell(None, new.node, code_of_cost(new.mib_ns))
+        kept.append((node_cell, view.entry))
+    kept += [(cell, view.entry) for cell in _unreachable_cells(added, outbound_only_members(view))]
+    kept.sort(key=lambda item: (item[0].writer, item[0].peer))
     before = view.stripes if members == view.members else ()
     links, since = tuple(cell for cell, _ in kept), tuple(entry for _, entry in kept)
-    stripes = choose(Network.of(members, links, since), view.traffic, before, view.root)
+    stripes = select_for_network(Network.of(members, links, since), view.traffic, before, view.root)
     return msgspec.structs.replace(
         view,
         members=members,
         links=links,
         since=since,
-        speeds=_speeds_then(view, present, added),
+        speeds=_speeds_after(view, present, added),
         basis=(),
         next_basis=(),
         stripes=stripes,
-        group=None,
+        active_set=None,
     )
 
 
-def closed_members(view: View) -> tuple[NodeId, ...]:
+def outbound_only_members(view: View) -> tuple[NodeId, ...]:
     """Return the members that accept no inbound connections.
 
     Whether an added machine will accept connections is unknown. If some members do not, it is
@@ -193,30 +200,36 @@ def closed_members(view: View) -> tuple[NodeId, ...]:
     network = network_of(view)
     if not network.open_nodes:
         return ()
-    barred = {view.members[node] for node in np.flatnonzero(network.shut.any(axis=1)).tolist()}
-    barred |= {cell.writer for cell in view.links if cell.is_of_node and cell.is_shut}
-    return tuple(node for node in view.members if node in barred)
+    outbound_only = {
+        view.members[node] for node in np.flatnonzero(network.unreachable.any(axis=1)).tolist()
+    }
+    outbound_only |= {
+        cell.writer for cell in view.links if cell.is_node_cell and cell.is_unreachable
+    }
+    return tuple(node for node in view.members if node in outbound_only)
 
 
-def _shut_to(added: Sequence[Newcomer], closed: Sequence[NodeId]) -> Iterator[LinkCell]:
-    """Yield cells that mark added machines unreachable from ``closed`` and each other."""
-    nodes = [new.node for new in added] if closed else []
+def _unreachable_cells(
+    added: Sequence[AddedMachine], outbound_only: Sequence[NodeId]
+) -> Iterator[LinkCell]:
+    """Yield cells that mark added machines unreachable from ``outbound_only`` and each other."""
+    nodes = [new.node for new in added] if outbound_only else []
     for place, node in enumerate(nodes):
-        for peer in (*closed, *nodes[:place]):
+        for peer in (*outbound_only, *nodes[:place]):
             unknown = CODE_UNKNOWN, CODE_UNKNOWN
-            yield LinkCell(node, peer, Incarnation(1), 0, *unknown, is_shut=True)
+            yield LinkCell(node, peer, Incarnation(1), 0, *unknown, is_unreachable=True)
 
 
-def _speeds_then(
-    view: View, present: frozenset[NodeId], added: Sequence[Newcomer]
+def _speeds_after(
+    view: View, present: frozenset[NodeId], added: Sequence[AddedMachine]
 ) -> tuple[Speed, ...]:
     speeds = [speed for speed in view.speeds if speed.node in present]
     speeds += [Speed(new.node, new.unit_ns, 0, 0, 0) for new in added if new.unit_ns]
     return tuple(sorted(speeds))
 
 
-def _with_rates(
-    view: View, rates: Mapping[NodeId, int]
+def _with_node_costs(
+    view: View, node_costs: Mapping[NodeId, int]
 ) -> tuple[tuple[LinkCell, ...], tuple[EntryIndex, ...]]:
     """Return the view's cells with new costs for some nodes, and each cell's entry index.
 
@@ -226,36 +239,43 @@ def _with_rates(
     network = network_of(view)
     rank = {node: place for place, node in enumerate(view.members)}
     upload, download = list(network.upload), list(network.download)
-    for node, cost in rates.items():
+    for node, cost in node_costs.items():
         upload[rank[node]] = download[rank[node]] = cost
-    told = {(c.writer, c.peer): (c, e) for c, e in zip(view.links, view.since, strict=True)}
-    for key, (cell, entry) in told.items():
-        if cell.is_of_node or cell.cost == CODE_UNKNOWN or not (key[0] in rates or key[1] in rates):
+    cells = {(c.writer, c.peer): (c, e) for c, e in zip(view.links, view.since, strict=True)}
+    for key, (cell, entry) in cells.items():
+        if (
+            cell.is_node_cell
+            or cell.cost == CODE_UNKNOWN
+            or not (key[0] in node_costs or key[1] in node_costs)
+        ):
             continue
         sender, receiver = rank[cell.peer], rank[cell.writer]
-        if not _is_slow_itself(network, sender, receiver, cost_ns_per_mib(cell.cost)):
+        if not _is_link_limited(network, sender, receiver, cost_ns_per_mib(cell.cost)):
             cost = max(upload[sender], download[receiver])
-            told[key] = msgspec.structs.replace(cell, cost=code_of_cost(cost)), entry
-    for node, cost in rates.items():
-        told[node, node] = _own_word(told.get((node, node)), node, code_of_cost(cost)), view.entry
+            cells[key] = msgspec.structs.replace(cell, cost=code_of_cost(cost)), entry
+    for node, cost in node_costs.items():
+        cells[node, node] = (
+            _node_cell(cells.get((node, node)), node, code_of_cost(cost)),
+            view.entry,
+        )
     return (
-        tuple(told[key][0] for key in sorted(told)),
-        tuple(told[key][1] for key in sorted(told)),
+        tuple(cells[key][0] for key in sorted(cells)),
+        tuple(cells[key][1] for key in sorted(cells)),
     )
 
 
-def _is_slow_itself(network: Network, sender: int, receiver: int, cost: int) -> bool:
+def _is_link_limited(network: Network, sender: int, receiver: int, cost: int) -> bool:
     if network.cuts.site_of[sender] != network.cuts.site_of[receiver]:
         return True
     return cost * 10 >= max(network.upload[sender], network.download[receiver]) * SLOW_PAIR_TENTHS
 
 
-def _own_word(before: tuple[LinkCell, EntryIndex] | None, node: NodeId, code: int) -> LinkCell:
+def _node_cell(before: tuple[LinkCell, EntryIndex] | None, node: NodeId, code: int) -> LinkCell:
     if before is None:
-        word = LinkCell(node, node, Incarnation(1), 0, CODE_UNKNOWN, CODE_UNKNOWN)
+        node_cell = LinkCell(node, node, Incarnation(1), 0, CODE_UNKNOWN, CODE_UNKNOWN)
     else:
-        word = before[0]
+        node_cell = before[0]
     source = Source.TRAFFIC
     return msgspec.structs.replace(
-        word, cost=code, sent_cost=code, source=source, sent_source=source
+        node_cell, cost=code, sent_cost=code, source=source, sent_source=source
     )

@@ -18,8 +18,8 @@ import numpy as np
 
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import (
-    DataSetFacts,
-    DataUse,
+    DataOptions,
+    DataSetInfo,
     Gradient,
     Job,
     JobLayout,
@@ -28,7 +28,7 @@ from greedw_p2p.jobs.job import (
 )
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats, padded
-from greedw_p2p.kernels.pattern import PERIOD, fill, first_wrong, mark
+from greedw_p2p.kernels.pattern import PERIOD, fill, first_mismatch, mark
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
 from greedw_p2p.reduction.parts import Tally
 
@@ -40,7 +40,7 @@ UNITS_MAX: Final = 256
 
 STATE_BYTES: Final = 64
 
-ENDS_MIN: Final = 2
+REUSE_ELEMENTS_MIN: Final = 2
 """Minimum vector length for reuse. A shorter vector is all markers and is always rewritten."""
 
 assert PERIOD * UNITS_MAX * (UNITS_MAX + 1) // 2 <= 2**24
@@ -76,7 +76,7 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     return (StateArray("rounds", (1,), 0),)
 
 
-def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
+def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
     """Reject the call, because an all-reduce job has no data set.
 
     Raises:
@@ -96,7 +96,7 @@ def open_job(spec: JobSpec) -> Job:
 
 
 @dataclass(slots=True)
-class _Filled:
+class _FillRecord:
     """The factor and the two probe elements that this job last wrote into a vector."""
 
     factor: int
@@ -125,7 +125,7 @@ class AllReduceJob:
         self._layout = allreduce_layout(spec.payload_bytes)
         self._elements = _elements(spec.payload_bytes)
         self._units = spec.samples
-        self._filled: dict[int, _Filled] = {}
+        self._filled: dict[int, _FillRecord] = {}
         self._applied: tuple[int, Gradient] | None = None
         self._verdict: tuple[int, bool] | None = None
 
@@ -139,7 +139,7 @@ class AllReduceJob:
         vector = aligned_floats(1)
         fill(vector, 1, np.float32(1), 0)
         mark(vector, 1, np.float32(1), 0)
-        assert first_wrong(vector, 1, np.float32(1), 0) < 0
+        assert first_mismatch(vector, 1, np.float32(1), 0) < 0
 
     def initial_state(self, state: StateBytes) -> None:
         """Set the round counter to zero."""
@@ -159,11 +159,11 @@ class AllReduceJob:
         del state
         assert 0 <= start <= start + count <= self._units
         factor = count * start + count * (count + 1) // 2
-        if self._holds(gradient, factor):
+        if self._is_filled_with(gradient, factor):
             mark(gradient, self._elements, np.float32(factor), round_number)
         else:
             fill(gradient, self._elements, np.float32(factor), round_number)
-        self._note(gradient, factor)
+        self._record_fill(gradient, factor)
         ready(0)
         return Tally(count, 0.0, 0)
 
@@ -198,23 +198,23 @@ class AllReduceJob:
             return False
         # The mean of 1 to n is a multiple of 0.5, so it is exact.
         mean = np.float32((self._units + 1) / 2)
-        return first_wrong(self._applied[1], self._elements, mean, round_number) < 0
+        return first_mismatch(self._applied[1], self._elements, mean, round_number) < 0
 
-    def _holds(self, gradient: Gradient, factor: int) -> bool:
+    def _is_filled_with(self, gradient: Gradient, factor: int) -> bool:
         """Return whether a vector still holds ``factor`` times the pattern, markers aside.
 
         Adding to a filled vector changes every element, so two probe elements are enough to detect
         a change: the one after the first marker, and the last one.
         """
         filled = self._filled.get(gradient.ctypes.data)
-        if filled is None or filled.factor != factor or self._elements < ENDS_MIN:
+        if filled is None or filled.factor != factor or self._elements < REUSE_ELEMENTS_MIN:
             return False
-        return (filled.first, filled.last) == self._ends(gradient)
+        return (filled.first, filled.last) == self._probe_elements(gradient)
 
-    def _note(self, gradient: Gradient, factor: int) -> None:
-        self._filled[gradient.ctypes.data] = _Filled(factor, *self._ends(gradient))
+    def _record_fill(self, gradient: Gradient, factor: int) -> None:
+        self._filled[gradient.ctypes.data] = _FillRecord(factor, *self._probe_elements(gradient))
 
-    def _ends(self, gradient: Gradient) -> tuple[float, float]:
+    def _probe_elements(self, gradient: Gradient) -> tuple[float, float]:
         """Return the element after the first marker and the last element."""
         return float(gradient[min(1, self._elements - 1)]), float(gradient[self._elements - 1])
 

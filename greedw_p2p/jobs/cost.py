@@ -15,7 +15,7 @@ class JobCost:
     apply_ns: float = 0.0
     """Time to apply a result and compute the digest of the new state."""
 
-    def of(self, samples: int) -> float:
+    def duration_ns(self, samples: int) -> float:
         """Return the duration of a computation over ``samples`` samples, in nanoseconds."""
         return self.fixed_ns + samples * self.sample_ns
 

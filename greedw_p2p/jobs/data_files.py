@@ -15,7 +15,7 @@ import msgspec
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.ids import ContentDigest, Counter
-from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM, TEXT_CNN, ranks_nodes
+from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM, TEXT_CNN, is_pagerank
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import DIGEST_BYTES, Record, pack, unpack
@@ -25,30 +25,33 @@ NAME_CHARS_MAX: Final = 100
 LISTING_BYTES: Final = 4 * KIB
 """Fixed size of an encoded listing, so that it can be requested without knowing its size."""
 
-SINGLE: Final = "data"
+SINGLE_FILE_NAME: Final = "data"
 """File name for the copy of a single-file data set. Readers detect the format from the content."""
 
-_IMAGES: Final = re.compile(
+_IMAGE_FILE_PATTERN: Final = re.compile(
     r"(emnist-(digits|mnist)-)?(train|test|t10k|t2k)-(images|labels)[-.]idx[13]-ubyte(\.\w+)?",
     re.ASCII,
 )
-_TEXTS: Final = re.compile(r"(train|test)\.\w+(\.\w+)?", re.ASCII)
+_TEXT_FILE_PATTERN: Final = re.compile(r"(train|test)\.\w+(\.\w+)?", re.ASCII)
 """File names that the data readers look for in a directory."""
 
 _LENGTH_BYTES: Final = 2
 
 
 class DataFile(Record, frozen=True):
-    """One file of a data set. The name is ``SINGLE`` if the data set is not a directory."""
+    """One file of a data set.
+
+    The name is ``SINGLE_FILE_NAME`` if the data set is not a directory.
+    """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
     nbytes: Counter
 
 
 class DataListing(Record, frozen=True):
-    """A data set's files, sorted by name. ``is_folder``: the reader expects a directory."""
+    """A data set's files, sorted by name. ``is_directory``: the reader expects a directory."""
 
-    is_folder: bool
+    is_directory: bool
     files: Annotated[tuple[DataFile, ...], msgspec.Meta(min_length=1, max_length=FILES_MAX)]
 
     @property
@@ -57,7 +60,7 @@ class DataListing(Record, frozen=True):
         return sum(file.nbytes for file in self.files)
 
 
-def travels(spec: JobSpec) -> bool:
+def has_transferable_data(spec: JobSpec) -> bool:
     """Return whether a job has data that members can transfer to each other.
 
     Every node has the embedded data set, and a program reads its own data.
@@ -65,7 +68,7 @@ def travels(spec: JobSpec) -> bool:
     return bool(spec.data_dir) and spec.kind not in {PROGRAM, ALLREDUCE}
 
 
-def files_at(kind: str, data_dir: str) -> tuple[DataListing, dict[str, Path]]:
+def list_data_files(kind: str, data_dir: str) -> tuple[DataListing, dict[str, Path]]:
     """List the files that a job kind reads at ``data_dir``, with the path of each.
 
     Raises:
@@ -73,42 +76,45 @@ def files_at(kind: str, data_dir: str) -> tuple[DataListing, dict[str, Path]]:
     """
     path = path_of(data_dir)
     try:
-        is_folder = path.is_dir()
-        found = {SINGLE: path}
-        if is_folder:
+        is_directory = path.is_dir()
+        found = {SINGLE_FILE_NAME: path}
+        if is_directory:
             found = _files_in(kind, path)
-            for folder in sorted(path.iterdir()):
+            for directory in sorted(path.iterdir()):
                 # Some archive tools extract each file into a directory that is named like the file.
-                if folder.is_dir() and _is_name(kind, folder.name):
-                    found = _files_in(kind, folder) | found
+                if directory.is_dir() and _is_data_file_name(kind, directory.name):
+                    found = _files_in(kind, directory) | found
         sizes = {name: found[name].stat().st_size for name in sorted(found)}
     except OSError as error:
         raise DataSetError(f"cannot list the files of {data_dir}: {error}") from error
     if not 0 < len(sizes) <= FILES_MAX:
         raise DataSetError(f"{data_dir} has {len(sizes)} data files; expected 1 to {FILES_MAX}")
     files = tuple(DataFile(name, nbytes) for name, nbytes in sizes.items())
-    return DataListing(is_folder, files), found
+    return DataListing(is_directory, files), found
 
 
 def pack_listing(listing: DataListing) -> bytes:
     """Encode a listing, padded to ``LISTING_BYTES``."""
     packed = pack(listing)
-    told = len(packed).to_bytes(_LENGTH_BYTES, "big") + packed
-    assert len(told) <= LISTING_BYTES
-    return told.ljust(LISTING_BYTES, b"\0")
+    encoded = len(packed).to_bytes(_LENGTH_BYTES, "big") + packed
+    assert len(encoded) <= LISTING_BYTES
+    return encoded.ljust(LISTING_BYTES, b"\0")
 
 
-def unpack_listing(kind: str, told: bytes) -> DataListing:
+def unpack_listing(kind: str, encoded: bytes) -> DataListing:
     """Decode and validate a listing received from a peer or read from disk.
 
     Raises:
         MalformedMessageError: the listing is malformed, or has a file name that the job kind's
             reader does not look for.
     """
-    stop = _LENGTH_BYTES + int.from_bytes(told[:_LENGTH_BYTES], "big")
-    listing = unpack(told[_LENGTH_BYTES:stop], DataListing)
+    stop = _LENGTH_BYTES + int.from_bytes(encoded[:_LENGTH_BYTES], "big")
+    listing = unpack(encoded[_LENGTH_BYTES:stop], DataListing)
     names = [file.name for file in listing.files]
-    is_known = all(_is_name(kind, name) if listing.is_folder else name == SINGLE for name in names)
+    is_known = all(
+        _is_data_file_name(kind, name) if listing.is_directory else name == SINGLE_FILE_NAME
+        for name in names
+    )
     if not is_known or len(set(names)) != len(names):
         raise MalformedMessageError(f"unexpected file names for the data of a {kind} job: {names}")
     return listing
@@ -128,18 +134,22 @@ def file_key(data: ContentDigest, file: DataFile) -> bytes:
     return _key(b"greedw data file 1\0", data + pack(file))
 
 
-def _files_in(kind: str, folder: Path) -> dict[str, Path]:
+def _files_in(kind: str, directory: Path) -> dict[str, Path]:
     """Return the files in a directory that the job kind's reader looks for."""
-    files = sorted(folder.iterdir())
-    return {file.name: file for file in files if _is_name(kind, file.name) and file.is_file()}
+    files = sorted(directory.iterdir())
+    return {
+        file.name: file for file in files if _is_data_file_name(kind, file.name) and file.is_file()
+    }
 
 
-def _is_name(kind: str, name: str) -> bool:
+def _is_data_file_name(kind: str, name: str) -> bool:
     """Return whether the job kind's reader looks for this name in a directory."""
-    if ranks_nodes(kind) or len(name) > NAME_CHARS_MAX:
+    if is_pagerank(kind) or len(name) > NAME_CHARS_MAX:
         return False
-    return (_TEXTS if kind == TEXT_CNN else _IMAGES).fullmatch(name) is not None
+    return (_TEXT_FILE_PATTERN if kind == TEXT_CNN else _IMAGE_FILE_PATTERN).fullmatch(
+        name
+    ) is not None
 
 
-def _key(what: bytes, of: bytes) -> bytes:
-    return hashlib.blake2b(what + of, digest_size=DIGEST_BYTES).digest()
+def _key(prefix: bytes, content: bytes) -> bytes:
+    return hashlib.blake2b(prefix + content, digest_size=DIGEST_BYTES).digest()

@@ -13,13 +13,13 @@ from greedw_p2p.ids import ContentDigest, short
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
 from greedw_p2p.models.text_settings import TextSettings, TextUse
-from greedw_p2p.programs.settings import Findings, ProgramUse
+from greedw_p2p.programs.settings import ProgramFindings, ProgramOptions
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Tally
 
 
-class GraphUse(Record, frozen=True, tag="graph"):
+class GraphOptions(Record, frozen=True, tag="graph"):
     """Options for reading a graph. With ``undirected``, each edge counts in both directions."""
 
     undirected: bool = False
@@ -36,7 +36,7 @@ with ``view``.
 """
 
 
-DataUse = TextUse | GraphUse | ProgramUse
+DataOptions = TextUse | GraphOptions | ProgramOptions
 """The user's job options that affect how the data is read and prepared."""
 
 STATE_RESULT_BYTES_MAX: Final = 64 * MIB
@@ -49,7 +49,7 @@ class JobLayout:
 
     gradient: BucketLayout
     state_bytes: int
-    has_room: bool = False
+    reserves_state_results: bool = False
     """Whether the job's spec reserves memory for a state of any size to be sent as a result."""
 
     applies_in_place: bool = False
@@ -59,7 +59,7 @@ class JobLayout:
     @property
     def holds_states(self) -> bool:
         """Whether the result buffers are also large enough for a state."""
-        return self.has_room or self.state_bytes <= STATE_RESULT_BYTES_MAX
+        return self.reserves_state_results or self.state_bytes <= STATE_RESULT_BYTES_MAX
 
     @property
     def result_bytes(self) -> int:
@@ -87,12 +87,12 @@ class StateArray:
 
 
 @dataclass(frozen=True, slots=True)
-class DataSetFacts:
+class DataSetInfo:
     """A data set's identity: the digest of its decoded content and the sizes of its splits.
 
     ``payload_bytes`` is the size of the reduced vector, if that depends on the data. ``text`` holds
-    the dimensions of a text model, and is None for other data. ``about`` describes the files to the
-    user. Machines do not compare ``about`` or a program's ``findings``.
+    the dimensions of a text model, and is None for other data. ``description`` describes the files
+    to the user. Machines do not compare ``description`` or a program's ``findings``.
     """
 
     digest: ContentDigest
@@ -100,8 +100,8 @@ class DataSetFacts:
     held_out: int
     payload_bytes: int = 0
     text: TextSettings | None = None
-    about: tuple[str, ...] = field(default=(), compare=False)
-    findings: Findings | None = field(default=None, compare=False)
+    description: tuple[str, ...] = field(default=(), compare=False)
+    findings: ProgramFindings | None = field(default=None, compare=False)
 
 
 class Job(Protocol):
@@ -139,7 +139,7 @@ class Job(Protocol):
     ) -> Tally:
         """Write the SUM of the gradients over a share of the round into ``gradient``.
 
-        An int64 sum that overflows reaches ``apply`` as ``kernels.summation.OVERFLOWN``.
+        An int64 sum that overflows reaches ``apply`` as ``kernels.summation.OVERFLOWED``.
 
         Args:
             state: the state before the round; not modified.
@@ -171,7 +171,7 @@ class Job(Protocol):
 
 
 @runtime_checkable
-class EarlyJob(Job, Protocol):
+class SpeculativeJob(Job, Protocol):
     """A job that can start a speculative round while the previous result is still arriving.
 
     The new state is written bucket by bucket, and a computation announces each bucket before
@@ -214,7 +214,7 @@ class EarlyJob(Job, Protocol):
 
 
 @runtime_checkable
-class WalkingJob(Job, Protocol):
+class TrajectoryJob(Job, Protocol):
     """A job whose computations within one share form a single trajectory, as in local SGD.
 
     The outputs of a share's computations add up to the share's sum, but one output alone is not the
@@ -231,7 +231,7 @@ class WalkingJob(Job, Protocol):
         ...
 
 
-class Family(Protocol):
+class JobFamily(Protocol):
     """The interface of a module that implements a group of related job kinds."""
 
     def layout_of(self, spec: JobSpec) -> JobLayout:
@@ -242,7 +242,7 @@ class Family(Protocol):
         """Return the arrays that a job's state consists of."""
         ...
 
-    def open_data(self, kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
+    def open_data(self, kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
         """Read the data set that a job of this kind would use."""
         ...
 
@@ -251,25 +251,25 @@ class Family(Protocol):
         ...
 
 
-def check_data(spec: JobSpec, found: DataSetFacts) -> None:
+def check_data(spec: JobSpec, found: DataSetInfo) -> None:
     """Check that the data set that was read is the one that the spec names.
 
     Raises:
         DataSetError: the data sets differ.
     """
     payload_bytes = spec.payload_bytes
-    wanted = DataSetFacts(spec.data_digest, spec.samples, spec.held_out, payload_bytes)
-    if found == wanted:
+    expected = DataSetInfo(spec.data_digest, spec.samples, spec.held_out, payload_bytes)
+    if found == expected:
         return
     place = f"the data in {spec.data_dir}" if spec.data_dir else "the embedded data set"
     raise DataSetError(
-        f"{place} is not the job's: this machine has {_described(found)}, the job needs "
-        f"{_described(wanted)}",
+        f"{place} is not the job's: this machine has {_describe(found)}, the job needs "
+        f"{_describe(expected)}",
         hint="put the same data files on every node, at the same path, or start the job again",
     )
 
 
-def _described(facts: DataSetFacts) -> str:
+def _describe(facts: DataSetInfo) -> str:
     sizes = f"{facts.samples} samples, {facts.held_out} held out"
     if facts.payload_bytes:
         sizes = f"{facts.payload_bytes // 8} nodes, {facts.samples} blocks of edges"

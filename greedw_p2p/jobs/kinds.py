@@ -82,7 +82,7 @@ def defaults_of(kind: str) -> TrainingDefaults:
     return PROGRAM_DEFAULTS if kind == PROGRAM else DEFAULTS[kind]
 
 
-def only_measures(kind: str) -> bool:
+def is_benchmark(kind: str) -> bool:
     """Return whether this job kind is only a benchmark.
 
     A benchmark's state is not worth saving, and its throughput does not reflect a node's compute
@@ -91,7 +91,7 @@ def only_measures(kind: str) -> bool:
     return kind == ALLREDUCE
 
 
-def ranks_nodes(kind: str) -> bool:
+def is_pagerank(kind: str) -> bool:
     """Return whether this job kind is a PageRank variant.
 
     PageRank's work units are blocks of edges, and its loss is the change in the ranks over a round.

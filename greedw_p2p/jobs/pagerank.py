@@ -18,10 +18,10 @@ import numpy as np
 from greedw_p2p.data.graphs.graph import Graph, load_graph
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import (
-    DataSetFacts,
-    DataUse,
+    DataOptions,
+    DataSetInfo,
     Gradient,
-    GraphUse,
+    GraphOptions,
     Job,
     JobLayout,
     StateArray,
@@ -31,8 +31,8 @@ from greedw_p2p.jobs.job import (
 from greedw_p2p.jobs.kinds import WEIGHTED_PAGERANK
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import pagerank as kernels
-from greedw_p2p.kernels.pagerank import WHOLE, Numbers, Sources
-from greedw_p2p.kernels.team import HERE, cut, cut_elements
+from greedw_p2p.kernels.pagerank import FIXED_ONE, Int64s, Sources
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements, split_range
 from greedw_p2p.reduction.layout import ALIGNMENT, ELEMENT_BYTES, BucketLayout, ElementKind
 from greedw_p2p.reduction.parts import Tally
 
@@ -47,13 +47,13 @@ BUCKET_RANKS_MIN: Final = 32 * 1024
 BUCKETS_MAX: Final = 256
 """Maximum buckets for a large graph, because each bucket is announced separately."""
 
-_EDGES_MIN: Final = 50_000
+_EDGES_PER_THREAD_MIN: Final = 50_000
 """Minimum edges per thread, about 100 us of work."""
 
-_RUNS: Final = 4
+_TASKS_PER_THREAD: Final = 4
 """Tasks per thread, for load balancing: a few graph nodes have most of the edges."""
 
-_LINE_RANKS: Final = ALIGNMENT * ELEMENT_BYTES // RANK_BYTES
+_RANKS_PER_CACHE_LINE: Final = ALIGNMENT * ELEMENT_BYTES // RANK_BYTES
 
 CHANGE_MAX: Final = 2.0
 """Maximum L1 distance of two distributions. It is reported as the change before the first round."""
@@ -79,14 +79,14 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     )
 
 
-def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
+def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
     """Read the graph.
 
     Raises:
         DataSetError: the file is missing, truncated or malformed. The message names the line.
     """
-    undirected = isinstance(use, GraphUse) and use.undirected
-    return facts_of(_graph_of(kind, data_dir, undirected=undirected))
+    undirected = isinstance(use, GraphOptions) and use.undirected
+    return graph_info(_graph_of(kind, data_dir, undirected=undirected))
 
 
 def open_job(spec: JobSpec) -> Job:
@@ -96,7 +96,7 @@ def open_job(spec: JobSpec) -> Job:
         DataSetError: the graph cannot be read, or is not the one that the spec names.
     """
     graph = _graph_of(spec.kind, spec.data_dir, undirected=spec.undirected)
-    check_data(spec, facts_of(graph))
+    check_data(spec, graph_info(graph))
     return PageRankJob(spec, graph)
 
 
@@ -104,11 +104,11 @@ def _graph_of(kind: str, path: str, *, undirected: bool) -> Graph:
     return load_graph(path, weighted=kind == WEIGHTED_PAGERANK, undirected=undirected)
 
 
-def facts_of(graph: Graph) -> DataSetFacts:
+def graph_info(graph: Graph) -> DataSetInfo:
     """Return a graph's digest and sizes. Its blocks of edges count as samples."""
     blocks = -(-len(graph.sources) // BLOCK_EDGES)
-    about = (graph.facts.line, *graph.facts.notes)
-    return DataSetFacts(graph.digest, blocks, 0, RANK_BYTES * len(graph.ids), about=about)
+    about = (graph.facts.summary, *graph.facts.notes)
+    return DataSetInfo(graph.digest, blocks, 0, RANK_BYTES * len(graph.ids), description=about)
 
 
 def pagerank_layout(nodes: int) -> JobLayout:
@@ -117,7 +117,7 @@ def pagerank_layout(nodes: int) -> JobLayout:
     ranks = [min(bucket, _padded(nodes - first)) for first in range(0, nodes, bucket)]
     words = RANK_BYTES // ELEMENT_BYTES
     sums = BucketLayout(tuple(words * own for own in ranks), ElementKind.INT64)
-    return JobLayout(sums, RANK_BYTES * (2 * _padded(nodes) + _LINE_RANKS))
+    return JobLayout(sums, RANK_BYTES * (2 * _padded(nodes) + _RANKS_PER_CACHE_LINE))
 
 
 class PageRankJob:
@@ -129,7 +129,7 @@ class PageRankJob:
         Raises:
             JobError: the spec's batch does not cover all edges.
         """
-        assert spec.samples == facts_of(graph).samples
+        assert spec.samples == graph_info(graph).samples
         if spec.batch != spec.samples:
             raise JobError(
                 f"a round of PageRank takes all {spec.samples} blocks of edges, not {spec.batch}"
@@ -139,9 +139,9 @@ class PageRankJob:
         self._nodes = len(graph.ids)
         self._layout = pagerank_layout(self._nodes)
         # Scaling by a power of two is exact; int() drops only a fraction of one unit.
-        self._damping = int(spec.damping * WHOLE)
-        self._carried: Numbers = np.empty(self._nodes, np.int64)
-        self._team = HERE.team
+        self._damping = int(spec.damping * FIXED_ONE)
+        self._contributions: Int64s = np.empty(self._nodes, np.int64)
+        self._thread_pool = PROCESS_DEFAULTS.thread_pool
 
     @property
     def layout(self) -> JobLayout:
@@ -156,14 +156,14 @@ class PageRankJob:
         self.apply(state, 0, sums, new_state)
 
     def initial_state(self, state: StateBytes) -> None:
-        """Write uniform ranks that add up to ``WHOLE``."""
-        ranks, ids, gained = self._views(state)
+        """Write uniform ranks that add up to ``FIXED_ONE``."""
+        ranks, ids, half_change = self._views(state)
         state[...] = 0
-        each, over = divmod(WHOLE, self._nodes)
+        each, remainder = divmod(FIXED_ONE, self._nodes)
         ranks[...] = each
-        ranks[:over] += 1
+        ranks[:remainder] += 1
         ids[...] = self._graph.ids
-        gained[0] = WHOLE
+        half_change[0] = FIXED_ONE
 
     def compute(
         self,
@@ -178,26 +178,28 @@ class PageRankJob:
         """Write the contribution of edge blocks [start, start + count) to each node."""
         del round_number
         assert 0 <= start <= start + count <= self._units
-        ranks, _, gained = self._views(state)
+        ranks, _, half_change = self._views(state)
         sums, graph = gradient.view(np.int64), self._graph
         edges = start * BLOCK_EDGES, min((start + count) * BLOCK_EDGES, len(graph.sources))
-        self._carry(ranks, graph.sources[slice(*edges)])
-        runs = self._runs(edges)
+        self._compute_contributions(ranks, graph.sources[slice(*edges)])
+        runs = self._split_ranges(edges)
 
-        def collect(_who: int, number: int) -> None:
+        def collect(_thread: int, number: int) -> None:
             first, stop, _ = runs[number]
             self._collect(ranks, first, edges, sums[first:stop])
 
-        def told(number: int) -> None:
+        def on_task_done(number: int) -> None:
             _, _, bucket = runs[number]
             if bucket is not None:
                 ready(bucket)
 
-        self._team.each(len(runs), collect, told, max((edges[1] - edges[0]) // _EDGES_MIN, 1))
+        self._thread_pool.run(
+            len(runs), collect, on_task_done, max((edges[1] - edges[0]) // _EDGES_PER_THREAD_MIN, 1)
+        )
         # Only the share with block 0 reports the loss, so no float sum depends on the shares.
-        speaks = start == 0 and count > 0
-        change = CHANGE_MAX * int(gained[0]) / WHOLE
-        return Tally(count, change * self._units if speaks else 0.0, 0)
+        reports_loss = start == 0 and count > 0
+        change = CHANGE_MAX * int(half_change[0]) / FIXED_ONE
+        return Tally(count, change * self._units if reports_loss else 0.0, 0)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -205,10 +207,10 @@ class PageRankJob:
         """Write the ranks that follow from the sums over all edges."""
         del round_number
         new_state[RANK_BYTES * self._nodes :] = state[RANK_BYTES * self._nodes :]
-        new_ranks, _, new_gained = self._views(new_state)
+        new_ranks, _, new_half_change = self._views(new_state)
         sums = result.view(np.int64)[: self._nodes]
         ranks = self._views(state)[0]
-        new_gained[0] = kernels.apply(ranks, sums, self._damping, new_ranks, self._team)
+        new_half_change[0] = kernels.apply(ranks, sums, self._damping, new_ranks, self._thread_pool)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
         """Return an empty tally, because no edges are held out."""
@@ -216,32 +218,35 @@ class PageRankJob:
         assert count == 0
         return Tally(0, 0.0, 0)
 
-    def _carry(self, ranks: Numbers, sources: Sources) -> None:
+    def _compute_contributions(self, ranks: Int64s, sources: Sources) -> None:
         """Compute each source's rank contribution per edge. Weighted graphs skip this step."""
         graph = self._graph
         if graph.is_weighted:
             return
-        runs = cut_elements(self._team, self._nodes, 3 * RANK_BYTES)
+        runs = split_elements(self._thread_pool, self._nodes, 3 * RANK_BYTES)
         if len(runs) * len(sources) < self._nodes:
             # Keep the cost of a small share proportional to its size, not to the graph's.
-            kernels.parts_of(sources, ranks, graph.fractions, self._carried)
+            kernels.fixed_products_at(sources, ranks, graph.fractions, self._contributions)
             return
 
-        def carry(_who: int, number: int) -> None:
+        def compute_range(_thread: int, number: int) -> None:
             run = runs[number]
-            kernels.parts(ranks[run], graph.fractions[run], self._carried[run])
+            kernels.fixed_products(ranks[run], graph.fractions[run], self._contributions[run])
 
-        self._team.each(len(runs), carry)
+        self._thread_pool.run(len(runs), compute_range)
 
-    def _runs(self, edges: tuple[int, int]) -> list[tuple[int, int, int | None]]:
+    def _split_ranges(self, edges: tuple[int, int]) -> list[tuple[int, int, int | None]]:
         """Split the vector of sums into node ranges [first, stop) of about equal edge count.
 
         The third value is the bucket index for a bucket's last range, and None otherwise.
         """
-        threads = min(self._team.threads, (edges[1] - edges[0]) // _EDGES_MIN)
+        threads = min(self._thread_pool.threads, (edges[1] - edges[0]) // _EDGES_PER_THREAD_MIN)
         ends: list[int] = []
         if threads > 1:
-            at = [edges[0] + part.stop for part in cut(edges[1] - edges[0], _RUNS * threads)]
+            at = [
+                edges[0] + part.stop
+                for part in split_range(edges[1] - edges[0], _TASKS_PER_THREAD * threads)
+            ]
             found = np.searchsorted(self._graph.bounds, at[:-1])
             ends = [_padded(int(node)) for node in found]
         runs: list[tuple[int, int, int | None]] = []
@@ -255,7 +260,7 @@ class PageRankJob:
             first = stop
         return runs
 
-    def _collect(self, ranks: Numbers, first: int, edges: tuple[int, int], sums: Numbers) -> None:
+    def _collect(self, ranks: Int64s, first: int, edges: tuple[int, int], sums: Int64s) -> None:
         """Write the sums of the nodes from ``first`` on, and zeros after the last node."""
         graph = self._graph
         # Edges are sorted by target, so they reach only a contiguous range of nodes.
@@ -268,9 +273,9 @@ class PageRankJob:
         if graph.is_weighted:
             kernels.collect_weighted(ranks, graph.fractions, bounds, graph.sources, edges, own)
         else:
-            kernels.collect(self._carried, bounds, graph.sources, edges, own)
+            kernels.collect(self._contributions, bounds, graph.sources, edges, own)
 
-    def _views(self, state: StateBytes) -> tuple[Numbers, Numbers, Numbers]:
+    def _views(self, state: StateBytes) -> tuple[Int64s, Int64s, Int64s]:
         """Return views of a state's ranks, node IDs and half of the L1 change."""
         numbers = state.view(np.int64)
         row = _padded(self._nodes)
@@ -295,4 +300,4 @@ def _nodes_of(spec: JobSpec) -> int:
 
 def _padded(ranks: int) -> int:
     """Round a number of ranks up to whole cache lines."""
-    return -(-ranks // _LINE_RANKS) * _LINE_RANKS
+    return -(-ranks // _RANKS_PER_CACHE_LINE) * _RANKS_PER_CACHE_LINE

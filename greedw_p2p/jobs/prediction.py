@@ -18,14 +18,14 @@ from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.jobs.built_in.trained import TrainedModel, trained_by
+from greedw_p2p.jobs.built_in.trained import TrainedModel, model_from_state
 from greedw_p2p.jobs.kinds import TEXT_CNN
-from greedw_p2p.jobs.legend import Legend
+from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.registry import open_model
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
-from greedw_p2p.kernels.over_time import Spans
 from greedw_p2p.kernels.texts import pack
+from greedw_p2p.kernels.time_pooling import Spans
 from greedw_p2p.limits import TEXT_WORDS_MAX
 from greedw_p2p.models.text_cnn import BORDER, Texts
 from greedw_p2p.record import DIGEST_BYTES
@@ -37,7 +37,7 @@ _NO_KEYS: Final = np.empty(0, np.uint64)
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class SamplePrediction:
     """A sample's most likely class, its probability, and the true label if known.
 
     For a picture, ``file`` is its path and ``changes`` lists the preprocessing steps that converted
@@ -46,32 +46,37 @@ class Answer:
 
     label: str
     probability: float
-    right: str | None
+    true_label: str | None
     file: str = ""
     changes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class _Images:
-    """Digits of shape (n, 784). ``right`` is None if unlabeled; only pictures have ``files``."""
+    """Digits of shape (n, 784).
+
+    ``true_labels`` is None if unlabeled; only pictures have ``files``.
+    """
 
     pixels: NDArray[np.uint8]
-    right: Sequence[str] | None
+    true_labels: Sequence[str] | None
     files: Sequence[str] = ()
     changes: Sequence[tuple[str, ...]] = ()
 
 
-def predict(spec: JobSpec, state: bytearray, source: str, labels: str) -> Iterator[Answer]:
+def predict(
+    spec: JobSpec, state: bytearray, source: str, labels: str
+) -> Iterator[SamplePrediction]:
     """Yield the predictions of a job's model. The job's data must be at its original path.
 
-    See ``trained_by`` and ``answers_to`` for the arguments and exceptions.
+    See ``model_from_state`` and ``predict_files`` for the arguments and exceptions.
     """
-    return answers_to(trained_by(spec, state, None), (source,), labels)
+    return predict_files(model_from_state(spec, state, None), (source,), labels)
 
 
-def answers_to(
+def predict_files(
     trained: TrainedModel, sources: Iterable[str], labels: str = "", notes: Notes | None = None
-) -> Iterator[Answer]:
+) -> Iterator[SamplePrediction]:
     """Yield a prediction for each sample in ``sources``.
 
     Args:
@@ -87,26 +92,28 @@ def answers_to(
     """
     if trained.kind != TEXT_CNN:
         for source in sources:
-            yield from _classified(trained, _images(source, labels, trained.legend.labels))
+            yield from _classify_images(
+                trained, _read_images(source, labels, trained.model_labels.labels)
+            )
         return
     if labels:
         raise DataSetError(
             "a label file cannot be used with texts",
             hint="put each label before its text, separated by a tab",
         )
-    known = _without_texts(trained.legend)
+    known = _empty_text_set(trained.model_labels)
     for source in sources:
         corpus, has_labels = read_new_texts(_path_of(source), known, notes)
-        yield from _read(trained, corpus, has_labels=has_labels)
+        yield from _classify_texts(trained, corpus, has_labels=has_labels)
 
 
-def answers_to_texts(trained: TrainedModel, texts: Sequence[str]) -> Iterator[Answer]:
+def predict_texts(trained: TrainedModel, texts: Sequence[str]) -> Iterator[SamplePrediction]:
     """Yield a prediction for each of ``texts``.
 
     Raises:
         DataSetError: a text contains no word.
     """
-    numbers = {word: n for n, word in enumerate(trained.legend.words, start=FIRST_WORD)}
+    numbers = {word: n for n, word in enumerate(trained.model_labels.words, start=FIRST_WORD)}
     found = [
         [numbers.get(word, UNKNOWN) for word in words_of(text)[:TEXT_WORDS_MAX]] for text in texts
     ]
@@ -116,16 +123,21 @@ def answers_to_texts(trained: TrainedModel, texts: Sequence[str]) -> Iterator[An
     starts = np.cumsum([0, *map(len, found)])
     tokens = np.fromiter((token for text in found for token in text), np.int32, int(starts[-1]))
     corpus = Corpus(tokens, starts, np.zeros(len(found), np.uint8))
-    return _read(trained, corpus, has_labels=False)
+    return _classify_texts(trained, corpus, has_labels=False)
 
 
-def _read(trained: TrainedModel, corpus: Corpus, *, has_labels: bool) -> Iterator[Answer]:
+def _classify_texts(
+    trained: TrainedModel, corpus: Corpus, *, has_labels: bool
+) -> Iterator[SamplePrediction]:
     """Yield predictions for texts, one batch at a time."""
     assert trained.text is not None, "a text model has dimensions"
     longest = max(1, int(np.diff(corpus.starts).max()))
     settings = msgspec.structs.replace(trained.text, longest=longest, touched=0)
     model = open_model(TEXT_CNN, settings)
-    parameters, labels = _in_place(trained.parameters, model.elements), trained.legend.labels
+    parameters, labels = (
+        _aligned_parameters(trained.parameters, model.elements),
+        trained.model_labels.labels,
+    )
     for block in _blocks(len(corpus), model.samples_max):
         packed = np.empty(len(block) * (longest + BORDER) + BORDER, np.int32)
         firsts, stops = np.empty((2, len(block)), np.int32)
@@ -133,48 +145,48 @@ def _read(trained: TrainedModel, corpus: Corpus, *, has_labels: bool) -> Iterato
         inputs = Texts(packed[:count], Spans(firsts, stops), _NO_ROWS, _NO_KEYS)
         probabilities = model.classify(parameters, inputs, len(block))
         for row, label in zip(probabilities, corpus.labels[block], strict=True):
-            best, right = int(row.argmax()), labels[int(label)] if has_labels else None
-            yield Answer(labels[best], float(row[best]), right)
+            best, true_label = int(row.argmax()), labels[int(label)] if has_labels else None
+            yield SamplePrediction(labels[best], float(row[best]), true_label)
 
 
-def _classified(trained: TrainedModel, images: _Images) -> Iterator[Answer]:
+def _classify_images(trained: TrainedModel, images: _Images) -> Iterator[SamplePrediction]:
     """Yield predictions for digits, one batch at a time."""
     model = open_model(trained.kind)
-    parameters = _in_place(trained.parameters, model.elements)
+    parameters = _aligned_parameters(trained.parameters, model.elements)
     for block in _blocks(len(images.pixels), model.samples_max):
         inputs = aligned_floats(len(block), PIXELS)
         np.divide(images.pixels[block], np.float32(255), out=inputs)
         for place, row in zip(block, model.classify(parameters, inputs, len(block)), strict=True):
             number, best = int(place), int(row.argmax())
-            yield Answer(
-                trained.legend.labels[best],
+            yield SamplePrediction(
+                trained.model_labels.labels[best],
                 float(row[best]),
-                None if images.right is None else images.right[number],
+                None if images.true_labels is None else images.true_labels[number],
                 images.files[number] if images.files else "",
                 images.changes[number] if images.changes else (),
             )
 
 
-def _images(source: str, labels: str, classes: Sequence[str]) -> _Images:
+def _read_images(source: str, labels: str, classes: Sequence[str]) -> _Images:
     """Read images from a picture, a directory of pictures, or an IDX file."""
     path = _path_of(source)
     if path.is_dir():
-        return _pictures_of(path, labels, classes)
+        return _read_picture_directory(path, labels, classes)
     picture = read_picture(path) if path.exists() else None
     if picture is None:
-        return _idx(path, labels)
-    _refuse(labels)
+        return _read_idx_images(path, labels)
+    _reject_label_file(labels)
     return _Images(
         picture.pixels.reshape(1, PIXELS), None, (path_text(source),), (picture.changes,)
     )
 
 
-def _pictures_of(folder: Path, labels: str, classes: Sequence[str]) -> _Images:
+def _read_picture_directory(directory: Path, labels: str, classes: Sequence[str]) -> _Images:
     """Read a directory of pictures, or one with a subdirectory named after each class."""
-    _refuse(labels)
-    found = [(path, "") for path in pictures_in(folder)]
+    _reject_label_file(labels)
+    found = [(path, "") for path in pictures_in(directory)]
     if not found:
-        of_class = [(name, folder / name) for name in classes if (folder / name).is_dir()]
+        of_class = [(name, directory / name) for name in classes if (directory / name).is_dir()]
         found = [(path, name) for name, inner in of_class for path in pictures_in(inner)]
     pictures: list[Picture] = []
     for path, _ in found:
@@ -183,7 +195,7 @@ def _pictures_of(folder: Path, labels: str, classes: Sequence[str]) -> _Images:
         pictures.append(picture)
     if not pictures:
         raise DataSetError(
-            f"{path_text(folder)} has no pictures",
+            f"{path_text(directory)} has no pictures",
             hint="put PNG or JPEG files there, or into subdirectories 0 to 9 by digit",
         )
     return _Images(
@@ -194,7 +206,7 @@ def _pictures_of(folder: Path, labels: str, classes: Sequence[str]) -> _Images:
     )
 
 
-def _idx(path: Path, labels: str) -> _Images:
+def _read_idx_images(path: Path, labels: str) -> _Images:
     images = read_idx(path, dimensions=3)
     given: NDArray[np.uint8] = np.zeros(len(images), np.uint8)
     if labels:
@@ -206,11 +218,11 @@ def _idx(path: Path, labels: str) -> _Images:
             f"{path_text(labels) or 'no file'} {len(given)} labels up to {given.max()}",
             hint=f"digits are {SIDE} x {SIDE} pixels, with a label from 0 to 9 for each",
         )
-    right = [str(label) for label in given.tolist()] if labels else None
-    return _Images(images.reshape(len(images), PIXELS), right)
+    true_labels = [str(label) for label in given.tolist()] if labels else None
+    return _Images(images.reshape(len(images), PIXELS), true_labels)
 
 
-def _refuse(labels: str) -> None:
+def _reject_label_file(labels: str) -> None:
     if labels:
         raise DataSetError(
             "a label file cannot be used with pictures",
@@ -221,23 +233,25 @@ def _refuse(labels: str) -> None:
         )
 
 
-def _without_texts(legend: Legend) -> TextSet:
+def _empty_text_set(model_labels: ModelLabels) -> TextSet:
     """Return a text set with only the vocabulary and labels, for reading new texts."""
     none = Corpus(np.empty(0, np.int32), np.zeros(1, np.int64), np.empty(0, np.uint8))
-    return TextSet(none, none, legend.words, legend.labels, ContentDigest(bytes(DIGEST_BYTES)))
+    return TextSet(
+        none, none, model_labels.words, model_labels.labels, ContentDigest(bytes(DIGEST_BYTES))
+    )
 
 
 def _path_of(source: str) -> Path:
     return Path("/dev/stdin" if source == STANDARD_INPUT else source)
 
 
-def _in_place(parameters: Floats, elements: int) -> Floats:
+def _aligned_parameters(parameters: Floats, elements: int) -> Floats:
     """Copy the parameters into aligned memory, dropping any optimizer state after them."""
     placed = aligned_floats(elements)
     placed[...] = parameters[:elements]
     return placed
 
 
-def _blocks(count: int, most: int) -> Iterator[NDArray[np.int64]]:
+def _blocks(count: int, block_size: int) -> Iterator[NDArray[np.int64]]:
     order: NDArray[Any] = np.arange(count, dtype=np.int64)
-    return (order[first : first + most] for first in range(0, count, most))
+    return (order[first : first + block_size] for first in range(0, count, block_size))

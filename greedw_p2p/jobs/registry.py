@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.job import DataSetFacts, DataUse, Family, Job, JobLayout, StateArray
+from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobFamily, JobLayout, StateArray
 from greedw_p2p.jobs.kinds import (
     ALLREDUCE,
     PROGRAM,
     TEXT_CNN,
+    is_benchmark,
+    is_pagerank,
     job_kinds,
-    only_measures,
-    ranks_nodes,
 )
 from greedw_p2p.jobs.spec import JobSpec, PlanStyle, Reduction, Shares
 from greedw_p2p.models.text_settings import TextSettings
@@ -27,28 +27,28 @@ if TYPE_CHECKING:
     from greedw_p2p.models.model import Model
 
 
-def may_rest(spec: JobSpec) -> bool:
+def allows_standby(spec: JobSpec) -> bool:
     """Return whether members may be put on standby if the job is faster without them.
 
     Local SGD rules this out: its result depends on the participants, so all members take part.
     """
-    return _chooses_freely(spec) and not spec.without and spec.local is None
+    return _is_mode_automatic(spec) and not spec.excluded_nodes and spec.local is None
 
 
-def may_train_alone(spec: JobSpec) -> bool:
+def allows_solo(spec: JobSpec) -> bool:
     """Return whether the job may run in single-node mode when that is faster.
 
     Raises:
         JobError: this version of greedw does not support the job kind or the spec.
     """
-    return _chooses_freely(spec) and spec.local is None and layout_of(spec).holds_states
+    return _is_mode_automatic(spec) and spec.local is None and layout_of(spec).holds_states
 
 
-def _chooses_freely(spec: JobSpec) -> bool:
+def _is_mode_automatic(spec: JobSpec) -> bool:
     """Return whether the user's options leave the execution mode to greedw."""
-    is_free = spec.plan is PlanStyle.AUTO and spec.shares is Shares.ADAPTIVE
+    is_automatic = spec.plan is PlanStyle.AUTO and spec.shares is Shares.ADAPTIVE
     is_bounded = spec.max_share_percent < 100
-    return spec.trains_alone and is_free and not is_bounded and not only_measures(spec.kind)
+    return spec.solo_enabled and is_automatic and not is_bounded and not is_benchmark(spec.kind)
 
 
 @lru_cache(16)  # called several times per round, and by every simulated node
@@ -58,18 +58,18 @@ def layout_of(spec: JobSpec) -> JobLayout:
     Raises:
         JobError: this version of greedw does not support the job kind or the spec.
     """
-    return replace(_sizes_of(spec), has_room=spec.has_room)
+    return replace(_sizes_of(spec), reserves_state_results=spec.reserves_state_results)
 
 
 def _sizes_of(spec: JobSpec) -> JobLayout:
-    layout = _family_of(spec.kind).layout_of(_computed(spec))
+    layout = _family_of(spec.kind).layout_of(_unquantized_spec(spec))
     if spec.reduction == Reduction.FLOAT32:
         return layout
     if spec.reduction == Reduction.INT8:
-        from greedw_p2p.jobs.around.packed import packed_layout  # noqa: PLC0415
+        from greedw_p2p.jobs.wrappers.quantized_sums import quantized_layout  # noqa: PLC0415
 
-        return packed_layout(layout)
-    from greedw_p2p.jobs.around.exact import exact_layout  # noqa: PLC0415
+        return quantized_layout(layout)
+    from greedw_p2p.jobs.wrappers.exact_sums import exact_layout  # noqa: PLC0415
 
     return exact_layout(layout)
 
@@ -85,11 +85,11 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
 
 def parameter_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     """Return the model's arrays in a training job's state. They precede the optimizer's."""
-    nothing_kept = OptimizerSettings(OptimizerKind.SGD)
-    return state_arrays(msgspec.structs.replace(spec, optimizer=nothing_kept))
+    stateless = OptimizerSettings(OptimizerKind.SGD)
+    return state_arrays(msgspec.structs.replace(spec, optimizer=stateless))
 
 
-def open_data(kind: str, data_dir: str, use: DataUse | None = None) -> DataSetFacts:
+def open_data(kind: str, data_dir: str, use: DataOptions | None = None) -> DataSetInfo:
     """Read the data set for a job kind. An empty ``data_dir`` selects the embedded one.
 
     ``use`` holds options that affect the result, such as a text model's size. None selects the
@@ -110,18 +110,18 @@ def open_job(spec: JobSpec) -> Job:
         DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
     if spec.local is None:
-        job = _family_of(spec.kind).open_job(_computed(spec))
+        job = _family_of(spec.kind).open_job(_unquantized_spec(spec))
     else:
-        from greedw_p2p.jobs.around.local import open_local  # noqa: PLC0415
+        from greedw_p2p.jobs.wrappers.local_sgd import open_local_sgd  # noqa: PLC0415
 
-        job = open_local(spec, _family_of(spec.kind))
+        job = open_local_sgd(spec, _family_of(spec.kind))
     if spec.reduction == Reduction.FLOAT32:
         return job
     if spec.reduction == Reduction.INT8:
-        from greedw_p2p.jobs.around.packed import packed  # noqa: PLC0415
+        from greedw_p2p.jobs.wrappers.quantized_sums import with_quantization  # noqa: PLC0415
 
-        return packed(job)
-    from greedw_p2p.jobs.around.exact import ExactJob  # noqa: PLC0415
+        return with_quantization(job)
+    from greedw_p2p.jobs.wrappers.exact_sums import ExactJob  # noqa: PLC0415
 
     return ExactJob(spec, job)
 
@@ -142,13 +142,13 @@ def open_model(kind: str, text: TextSettings | None = None) -> "Model[Any]":
     return image_training.open_model(kind)
 
 
-def _computed(spec: JobSpec) -> JobSpec:
+def _unquantized_spec(spec: JobSpec) -> JobSpec:
     """Return the spec of the inner job. With int8 reduction, that job computes float32."""
-    is_packed = spec.reduction == Reduction.INT8
-    return msgspec.structs.replace(spec, reduction=Reduction.FLOAT32) if is_packed else spec
+    is_quantized = spec.reduction == Reduction.INT8
+    return msgspec.structs.replace(spec, reduction=Reduction.FLOAT32) if is_quantized else spec
 
 
-def _family_of(kind: str) -> Family:
+def _family_of(kind: str) -> JobFamily:
     # Imported lazily: the command line imports this module and must not wait for numba.
     if kind == PROGRAM:
         from greedw_p2p.jobs.programs import program  # noqa: PLC0415
@@ -160,7 +160,7 @@ def _family_of(kind: str) -> Family:
         from greedw_p2p.jobs import allreduce  # noqa: PLC0415
 
         return allreduce
-    if ranks_nodes(kind):
+    if is_pagerank(kind):
         from greedw_p2p.jobs import pagerank  # noqa: PLC0415
 
         return pagerank

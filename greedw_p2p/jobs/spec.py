@@ -16,30 +16,30 @@ from greedw_p2p.record import Record
 from greedw_p2p.reduction.faults import Fault, grouped
 from greedw_p2p.reduction.parts import Evaluation
 
-OUTER: Final = OptimizerSettings(OptimizerKind.SGD)
+OUTER_OPTIMIZER: Final = OptimizerSettings(OptimizerKind.SGD)
 """The outer optimizer of local SGD: a stateless step by the mean parameter delta."""
 
 
-class LocalSettings(Record, frozen=True):
+class LocalSgdSettings(Record, frozen=True):
     """The inner optimizer of local SGD, whose state is local to each node.
 
-    ``JobSpec.optimizer`` is then the outer optimizer, and ``JobSpec.grain`` is the number of
-    samples per local step. ``together`` is the micro-batch size within a local step. ``members`` is
-    the expected number of nodes that take local steps in parallel.
+    ``JobSpec.optimizer`` is then the outer optimizer, and ``JobSpec.micro_batch_size`` is the
+    number of samples per local step. ``micro_batch_size`` is the micro-batch size within a local
+    step. ``members`` is the expected number of nodes that take local steps in parallel.
     """
 
     optimizer: OptimizerSettings
     momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
-    together: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 1
+    micro_batch_size: Annotated[int, msgspec.Meta(ge=1, le=65_536)] = 1
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
 
 
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
-Grain = Annotated[int, msgspec.Meta(ge=1, le=65_536)]
+MicroBatchSize = Annotated[int, msgspec.Meta(ge=1, le=65_536)]
 EvaluateEvery = Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
 
 
-PASSED_OVER_MAX = 3
+CONSECUTIVE_SKIPS_MAX = 3
 """Consecutive skipped rounds after which the job pauses. A bad sample can cause one; several point
 to the model or the program."""
 
@@ -113,16 +113,17 @@ class JobSpec(Record, frozen=True):
     ``target_accuracy``, a fraction of 1. If nothing is held out, it ends as soon as a round's loss
     is at most ``target_loss``. A target of 0 is disabled.
 
-    ``grain`` is the micro-batch size. Every share starts at a multiple of it, counted from the
-    first sample of the round or of the held-out set. If ``divides`` is false, no part of a gradient
-    is sent until all of it is computed. ``stealing`` enables work stealing: nodes that finish a
-    round early take samples from a straggler.
+    ``micro_batch_size`` is the micro-batch size. Every share starts at a multiple of it, counted
+    from the first sample of the round or of the held-out set. If ``streams_buckets`` is false, no
+    part of a gradient is sent until all of it is computed. ``stealing`` enables work stealing:
+    nodes that finish a round early take samples from a straggler.
 
     No node computes more than ``max_share_percent`` of a round, provided that enough nodes take
-    part. ``without`` is the sorted list of nodes that the user excluded; they never take part, even
-    if the others fail. ``trains_alone`` allows single-node mode where it is faster than
+    part. ``excluded_nodes`` is the sorted list of nodes that the user excluded; they never take
+    part, even if the others fail. ``solo_enabled`` allows single-node mode where it is faster than
     data-parallel mode. For a large state this needs a lot of memory, so it also requires
-    ``has_room``, which means that every member has enough. ``local`` enables local SGD.
+    ``reserves_state_results``, which means that every member has enough. ``local`` enables local
+    SGD.
 
     ``text`` holds the dimensions of a text model, derived from the data. ``program`` identifies the
     program of a program job. ``damping`` is PageRank's damping factor. With ``undirected``,
@@ -149,7 +150,7 @@ class JobSpec(Record, frozen=True):
     evaluate_every: EvaluateEvery = 1
     target_accuracy: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     reduction: Reduction = Reduction.FLOAT32
-    grain: Grain = 1
+    micro_batch_size: MicroBatchSize = 1
     target_loss: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     damping: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     text: TextSettings | None = None
@@ -157,13 +158,13 @@ class JobSpec(Record, frozen=True):
     stealing: bool = True
     max_share_percent: Annotated[int, msgspec.Meta(ge=1, le=100)] = 100
     shares: Shares = Shares.ADAPTIVE
-    divides: bool = True
+    streams_buckets: bool = True
     program: ProgramSettings | None = None
-    without: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
-    trains_alone: bool = False
-    local: LocalSettings | None = None
+    excluded_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    solo_enabled: bool = False
+    local: LocalSgdSettings | None = None
     undirected: bool = False
-    has_room: bool = False
+    reserves_state_results: bool = False
 
     def __post_init__(self) -> None:
         if self.first_round > self.rounds:
@@ -189,14 +190,14 @@ class JobSpec(Record, frozen=True):
         """Rounds from one evaluation to the next."""
         return self.evaluate_rounds or self.rounds_per_epoch * self.evaluate_every
 
-    def goes_on_after(self, rounds_done: int) -> bool:
+    def continues_after(self, rounds_done: int) -> bool:
         """Return whether another round directly follows ``rounds_done``, with no evaluation."""
         is_measured = self.held_out > 0 and rounds_done % self.rounds_between_evaluations == 0
         return rounds_done < self.rounds and not is_measured
 
     def is_evaluated_after(self, rounds_done: int) -> bool:
         """Return whether an evaluation is scheduled after ``rounds_done`` rounds."""
-        return self.held_out > 0 and not self.goes_on_after(rounds_done)
+        return self.held_out > 0 and not self.continues_after(rounds_done)
 
     def samples_between(self, first: int, stop: int) -> int:
         """Return how many samples the rounds [first, stop) consume."""
@@ -241,9 +242,9 @@ class JobState(Record, frozen=True):
     that the latest entry trained on, each measured before its round's update. The floats are not
     used for planning.
 
-    ``passed_over`` counts the latest consecutive skipped rounds, whose results were not applied.
-    ``skipped_rounds`` is the total for the job, and ``skipped_samples`` counts the samples of
-    skipped local steps in the other rounds. ``skips`` holds the latest causes. ``held_out_loss``
+    ``consecutive_skips`` counts the latest consecutive skipped rounds, whose results were not
+    applied. ``skipped_rounds`` is the total for the job, and ``skipped_samples`` counts the samples
+    of skipped local steps in the other rounds. ``skips`` holds the latest causes. ``held_out_loss``
     omits ``held_out_skipped`` samples, which ``held_out_fault`` names.
     """
 
@@ -255,7 +256,7 @@ class JobState(Record, frozen=True):
     accuracy: float | None
     initial_state: StateDigestField
     reason: Text
-    passed_over: Counter = 0
+    consecutive_skips: Counter = 0
     held_out_loss: float | None = None
     skipped_rounds: Counter = 0
     skipped_samples: Counter = 0
@@ -280,12 +281,12 @@ class JobState(Record, frozen=True):
         within it.
         """
         after = msgspec.structs.replace(
-            self, next_round=self.next_round + rounds, loss=loss, passed_over=0, reason=""
+            self, next_round=self.next_round + rounds, loss=loss, consecutive_skips=0, reason=""
         )
         if evaluations:
             done, tally = evaluations[-1].rounds_done, evaluations[-1].tally
             after = msgspec.structs.replace(
-                after.without_held_out(tally.skipped, [tally.fault]),
+                after.with_skipped_held_out(tally.skipped, [tally.fault]),
                 evaluated=done,
                 accuracy=tally.correct / tally.samples,
                 held_out_loss=tally.mean_loss,
@@ -294,23 +295,25 @@ class JobState(Record, frozen=True):
         is_done = after.has_no_round_left or after.has_reached_target or is_scored
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
 
-    def without_round(self, faults: Sequence[Fault], failures: Sequence[Fault] = ()) -> "JobState":
+    def after_skipped_round(
+        self, faults: Sequence[Fault], failures: Sequence[Fault] = ()
+    ) -> "JobState":
         """Return the state after a skipped round, whose result was not applied.
 
         Args:
             faults: why the round's result is unusable.
             failures: why members have stopped computing the job.
         """
-        done, in_row = self.next_round + 1, self.passed_over + 1
+        done, consecutive = self.next_round + 1, self.consecutive_skips + 1
         after = msgspec.structs.replace(
             self,
             next_round=done,
-            passed_over=in_row,
+            consecutive_skips=consecutive,
             reason=f"round {done} was skipped: {'; '.join(map(str, faults))}"[:TEXT_CHARS_MAX],
             skipped_rounds=self.skipped_rounds + 1,
             skips=self._skips_with(faults, is_whole_round=True),
         )
-        if in_row < PASSED_OVER_MAX:
+        if consecutive < CONSECUTIVE_SKIPS_MAX:
             is_done = after.has_no_round_left
             return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
         resume = f"greedw resume {self.spec.id}"
@@ -320,7 +323,7 @@ class JobState(Record, frozen=True):
                 "To continue from the newest checkpoint with a smaller learning rate:"
                 f" {resume} --lr {self.spec.learning_rate / 10:g}"
             )
-        ending = f"{in_row} rounds in a row were skipped. {advice}"
+        ending = f"{consecutive} rounds in a row were skipped. {advice}"
         causes = "\n".join(map(str, self.with_earlier_machines((*faults, *failures))))
         causes = causes[: TEXT_CHARS_MAX - len(ending) - 2]
         return after.ended(JobPhase.PAUSED, causes + ("\n" if "\n" in causes else ". ") + ending)
@@ -330,7 +333,7 @@ class JobState(Record, frozen=True):
         causes = {fault.cause for fault in faults}
         return grouped((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
 
-    def without_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
+    def with_skipped_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
         """Return the state with skipped local steps recorded for the next round."""
         return msgspec.structs.replace(
             self,
@@ -338,7 +341,7 @@ class JobState(Record, frozen=True):
             skips=self._skips_with(faults, is_whole_round=False),
         )
 
-    def without_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
+    def with_skipped_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
         """Return the state with the samples that the latest evaluation skipped recorded."""
         fault = "; ".join(sorted(set(faults) - {""}))[:TEXT_CHARS_MAX] if samples else ""
         return msgspec.structs.replace(self, held_out_skipped=samples, held_out_fault=fault)
@@ -388,5 +391,5 @@ class JobState(Record, frozen=True):
             self.phase is JobPhase.RUNNING
             and self.spec.held_out > 0
             and self.next_round > self.evaluated
-            and not self.spec.goes_on_after(self.next_round)
+            and not self.spec.continues_after(self.next_round)
         )

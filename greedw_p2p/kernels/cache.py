@@ -21,16 +21,22 @@ import numba
 from numba.core import caching, compiler, serialize, sigutils
 from numba.core.runtime.nrt import rtsys
 
-from greedw_p2p.kernels.places import SUFFIX, open_trusted, places, writable_place, write
+from greedw_p2p.kernels.cache_dirs import (
+    SUFFIX,
+    cache_directories,
+    open_trusted,
+    writable_directory,
+    write,
+)
 
 # Without the lock, daemons that start together (four in a demo) would each compile everything.
-PATIENCE_S: Final = 120.0
+LOCK_WAIT_MAX_S: Final = 120.0
 """Total time that a process waits for the compile lock, because the holder may be suspended."""
 
-_LOOK_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
 
 
-class Turns:
+class CompileLock:
     """Reentrant inter-process lock that lets one process compile at a time.
 
     - The lock is an ``flock`` on the cache directory. The operating system releases it when the
@@ -44,31 +50,31 @@ class Turns:
         """Start with the lock not held."""
         self._depth = 0
         self._lock: int | None = None
-        self._patience_s = PATIENCE_S
+        self._wait_left_s = LOCK_WAIT_MAX_S
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Acquire the lock, or continue without it once the wait budget is exhausted."""
         self._depth += 1
-        place = writable_place() if self._depth == 1 else None
-        if place is None:
+        directory = writable_directory() if self._depth == 1 else None
+        if directory is None:
             return
         try:
-            self._lock = os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            while not _is_locked(self._lock) and self._patience_s > 0:
-                time.sleep(_LOOK_S)
-                self._patience_s -= _LOOK_S
+            self._lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            while not _try_lock(self._lock) and self._wait_left_s > 0:
+                time.sleep(_POLL_INTERVAL_S)
+                self._wait_left_s -= _POLL_INTERVAL_S
         except OSError:
             return
 
-    def give(self) -> None:
-        """Undo one call of ``take``; the outermost call releases the lock."""
+    def release(self) -> None:
+        """Undo one call of ``acquire``; the outermost call releases the lock."""
         self._depth -= 1
         if self._depth == 0 and self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
 
-def _is_locked(descriptor: int) -> bool:
+def _try_lock(descriptor: int) -> bool:
     """Try to acquire the lock without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -77,7 +83,7 @@ def _is_locked(descriptor: int) -> bool:
     return True
 
 
-_SEAL_BYTES: Final = hashlib.sha256().digest_size
+_DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
 _caching: Final = cast("Any", caching)
 _compiler: Final = cast("Any", compiler)
@@ -85,11 +91,11 @@ _runtime: Final = cast("Any", rtsys)
 _serialize: Final = cast("Any", serialize)
 _sigutils: Final = cast("Any", sigutils)
 
-_turns: Final = Turns()
+_compile_lock: Final = CompileLock()
 
 logger = logging.getLogger(__name__)
 
-notices: Final[list[Callable[[bool], None]]] = []
+lookup_callbacks: Final[list[Callable[[bool], None]]] = []
 """Callbacks invoked for each kernel specialization with whether the cache had it. After a miss,
 this process compiles the kernel or waits for another process that is already compiling."""
 
@@ -112,12 +118,14 @@ class KernelCache:
         )
         source = Path(function.__code__.co_filename)
         self._name = f"{source.stem}.{function.__qualname__}".replace("<locals>", "local")
-        self._origin = b"".join((_toolchain(), _digest_of(source), function.__code__.co_code))
+        self._source_fingerprint = b"".join(
+            (_toolchain(), _digest_of(source), function.__code__.co_code)
+        )
 
     @property
     def cache_path(self) -> str:
         """The first directory that is searched; numba shows it in its statistics."""
-        return str(places()[0])
+        return str(cache_directories()[0])
 
     def load_overload(self, signature: object, target: Any) -> Any:  # noqa: ANN401 - numba has no types
         """Return the cached specialization for ``signature``, or None on a cache miss.
@@ -128,46 +136,46 @@ class KernelCache:
         # import, and numba imports them itself before it compiles.
         _runtime.initialize(target)
         key = _key(signature, target)
-        found = self._found(key, target)
-        for notice in notices:
-            notice(found is not None)
+        found = self._load(key, target)
+        for callback in lookup_callbacks:
+            callback(found is not None)
         if found is None:
-            _turns.take()
-            found = self._found(key, target)  # another process may have compiled it meanwhile
+            _compile_lock.acquire()
+            found = self._load(key, target)  # another process may have compiled it meanwhile
             if found is not None:
-                _turns.give()
+                _compile_lock.release()
         return found
 
     def save_overload(self, signature: object, result: Any) -> None:  # noqa: ANN401
         """Store a specialization in the first writable directory and release the lock."""
         try:
             if not result.library.has_dynamic_globals:  # addresses valid only in this process
-                self._keep(_key(signature, result.target_context), result)
+                self._store(_key(signature, result.target_context), result)
         finally:
-            _turns.give()
+            _compile_lock.release()
 
     def flush(self) -> None:
         """Do nothing: changed sources have a different digest, so stale files are misses."""
 
-    def _keep(self, key: bytes, result: Any) -> None:  # noqa: ANN401
+    def _store(self, key: bytes, result: Any) -> None:  # noqa: ANN401
         body = cast("bytes", _serialize.dumps(result._reduce()))  # noqa: SLF001 - as numba's cache does
-        troubles: list[str] = []
-        for place in places():
+        errors: list[str] = []
+        for directory in cache_directories():
             try:
-                write(place / self._file_name(key), body + self._seal(key, body))
+                write(directory / self._file_name(key), body + self._digest(key, body))
             except OSError as error:
-                troubles.append(f"{place}: {error.strerror}")
+                errors.append(f"{directory}: {error.strerror}")
             else:
                 return
-        _warn_once("; ".join(troubles))
+        _warn_once("; ".join(errors))
 
-    def _found(self, key: bytes, target: Any) -> Any:  # noqa: ANN401
-        for place in places():
+    def _load(self, key: bytes, target: Any) -> Any:  # noqa: ANN401
+        for directory in cache_directories():
             try:
-                with open_trusted(place / self._file_name(key)) as file:
+                with open_trusted(directory / self._file_name(key)) as file:
                     content = file.read()
-                    if content[-_SEAL_BYTES:] == self._seal(key, content[:-_SEAL_BYTES]):
-                        return _rebuilt(file, target)
+                    if content[-_DIGEST_BYTES:] == self._digest(key, content[:-_DIGEST_BYTES]):
+                        return _deserialize(file, target)
             except OSError:
                 continue
             except Exception as error:  # noqa: BLE001 - after any error, recompiling helps
@@ -177,11 +185,11 @@ class KernelCache:
     def _file_name(self, key: bytes) -> str:
         return f"{self._name}-{hashlib.sha256(key).hexdigest()[:16]}{SUFFIX}"
 
-    def _seal(self, key: bytes, body: bytes) -> bytes:
-        return hashlib.sha256(b"".join((self._origin, key, body))).digest()
+    def _digest(self, key: bytes, body: bytes) -> bytes:
+        return hashlib.sha256(b"".join((self._source_fingerprint, key, body))).digest()
 
 
-def _rebuilt(file: BinaryIO, target: Any) -> Any:  # noqa: ANN401
+def _deserialize(file: BinaryIO, target: Any) -> Any:  # noqa: ANN401
     """Deserialize a kernel from the open descriptor, so the path cannot be swapped."""
     reader = _caching.IndexDataCacheFile("/proc/self/fd", "", None)
     reduced = reader._load_data(str(file.fileno()))  # noqa: SLF001 - as in numba's own cache
@@ -189,9 +197,9 @@ def _rebuilt(file: BinaryIO, target: Any) -> Any:  # noqa: ANN401
 
 
 @cache
-def _warn_once(troubles: str) -> None:
+def _warn_once(errors: str) -> None:
     logger.warning(
-        "compiled kernels cannot be cached, so every start compiles them again: %s", troubles
+        "compiled kernels cannot be cached, so every start compiles them again: %s", errors
     )
 
 

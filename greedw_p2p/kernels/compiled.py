@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar, cast
 import numba
 
 from greedw_p2p.kernels.cache import KernelCache
-from greedw_p2p.kernels.places import writable_place
+from greedw_p2p.kernels.cache_dirs import writable_directory
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
 
@@ -27,14 +27,14 @@ class KernelCount:
     folder: str
 
 
-def tally() -> KernelCount:
+def count_kernels() -> KernelCount:
     """Count the kernels compiled or loaded so far, once for each signature."""
     stats = [dispatcher.stats for dispatcher in _dispatchers]
-    kept_in = writable_place()
+    cache_directory = writable_directory()
     return KernelCount(
         compiled=sum(sum(one.cache_misses.values()) for one in stats),
         loaded=sum(sum(one.cache_hits.values()) for one in stats),
-        folder=str(kept_in) if kept_in else "",
+        folder=str(cache_directory) if cache_directory else "",
     )
 
 

@@ -15,13 +15,13 @@ import numpy as np
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.compiled import compiled
-from greedw_p2p.kernels.pooling import NOBODY, Winners, unpool_reference
+from greedw_p2p.kernels.pooling import INACTIVE, ArgmaxIndices, unpool_reference
+from greedw_p2p.kernels.simd import LANES
 from greedw_p2p.kernels.sparse_rows import Offsets, add_rows_at
-from greedw_p2p.kernels.vectors import LANES
 
 
 @dataclass(frozen=True, slots=True)
-class Lists:
+class SparseLists:
     """Scratch memory for sparse lists of positions or channels.
 
     Each list element is a byte offset and a factor, such as a gradient. ``offsets`` and ``factors``
@@ -33,55 +33,55 @@ class Lists:
     counts: Offsets
 
     @classmethod
-    def of(cls, lists: int, members: int) -> Self:
-        """Allocate ``lists`` lists of up to ``members`` elements each."""
+    def allocate(cls, lists: int, capacity: int) -> Self:
+        """Allocate ``lists`` lists of up to ``capacity`` elements each."""
         return cls(
-            np.zeros((lists, members), np.int32),
-            aligned_floats(lists, members),
+            np.zeros((lists, capacity), np.int32),
+            aligned_floats(lists, capacity),
             np.zeros(lists, np.int32),
         )
 
 
 def weight_gradient_reference(
-    images: Floats, gradient: Floats, winners: Winners, weights_gradient: Floats
+    images: Floats, gradient: Floats, argmax: ArgmaxIndices, weights_gradient: Floats
 ) -> None:
     """Compute :func:`add_weight_gradient` with numpy only."""
-    spread = _spread(gradient, winners)
-    _, height, width, _ = spread.shape
+    unpooled = _unpooled(gradient, argmax)
+    _, height, width, _ = unpooled.shape
     channels, rows, _ = weights_gradient.shape
     by_column = weights_gradient.reshape(channels, rows, rows, -1)
     for y in range(rows):
         for x in range(rows):
             window = images[:, y : y + height, x : x + width]
-            by_column[:, y, x] += np.tensordot(spread, window, axes=([0, 1, 2], [0, 1, 2]))
+            by_column[:, y, x] += np.tensordot(unpooled, window, axes=([0, 1, 2], [0, 1, 2]))
 
 
 def image_gradient_reference(
-    weights: Floats, gradient: Floats, winners: Winners, images_gradient: Floats
+    weights: Floats, gradient: Floats, argmax: ArgmaxIndices, images_gradient: Floats
 ) -> None:
     """Compute :func:`write_image_gradient` with numpy only."""
-    spread = _spread(gradient, winners)
-    _, height, width, _ = spread.shape
+    unpooled = _unpooled(gradient, argmax)
+    _, height, width, _ = unpooled.shape
     channels, rows, _ = weights.shape
     by_column = weights.reshape(channels, rows, rows, -1)
     images_gradient[...] = 0
     for y in range(rows):
         for x in range(rows):
             window = images_gradient[:, y : y + height, x : x + width]
-            window += np.tensordot(spread, by_column[:, y, x], axes=1)
+            window += np.tensordot(unpooled, by_column[:, y, x], axes=1)
 
 
-def _spread(gradient: Floats, winners: Winners) -> Floats:
+def _unpooled(gradient: Floats, argmax: ArgmaxIndices) -> Floats:
     images, height, width, channels = gradient.shape
-    spread = np.empty((images, 2 * height, 2 * width, channels), np.float32)
-    unpool_reference(gradient, winners, spread)
-    return spread
+    unpooled = np.empty((images, 2 * height, 2 * width, channels), np.float32)
+    unpool_reference(gradient, argmax, unpooled)
+    return unpooled
 
 
 def _add_weight_gradient(
     images: Floats,
     gradient: Floats,
-    winners: Winners,
+    argmax: ArgmaxIndices,
     weights_gradient: Floats,
     first: int,
     stop: int,
@@ -93,24 +93,24 @@ def _add_weight_gradient(
     image_bytes, line_bytes, pixel_bytes, _ = images.strides
     for image in range(count):
         for channel in range(first, stop):
-            places = np.uint64(0)
+            positions = np.uint64(0)
             for y in range(height):
                 for x in range(width):
                     # Branchless, to avoid mispredictions: the next element overwrites an inactive
                     # one.
-                    winner = np.int64(winners[image, y, x, channel])
+                    winner = np.int64(argmax[image, y, x, channel])
                     line, column = 2 * y + (winner >> 1), 2 * x + (winner & 1)
-                    offsets[places] = line * line_bytes + column * pixel_bytes
-                    factors[places] = gradient[image, y, x, channel]
-                    places += np.uint64(winner != NOBODY)
-            if places:
+                    offsets[positions] = line * line_bytes + column * pixel_bytes
+                    factors[positions] = gradient[image, y, x, channel]
+                    positions += np.uint64(winner != INACTIVE)
+            if positions:
                 for row in range(rows):
                     add_rows_at(
                         weights_gradient.ctypes.data + (channel * rows + row) * run * 4,
                         images.ctypes.data + image * image_bytes + row * line_bytes,
                         offsets.ctypes.data,
                         factors.ctypes.data,
-                        np.int64(places),
+                        np.int64(positions),
                         run,
                     )
 
@@ -121,9 +121,9 @@ _compiled_weight_gradient: Final = compiled(_add_weight_gradient)
 def add_weight_gradient(
     images: Floats,
     gradient: Floats,
-    winners: Winners,
+    argmax: ArgmaxIndices,
     weights_gradient: Floats,
-    lists: Lists,
+    lists: SparseLists,
     channels: slice | None = None,
 ) -> None:
     """Add the gradient of a convolution's weights, summed over images.
@@ -131,12 +131,12 @@ def add_weight_gradient(
     Args:
         images: padded input, shape (n, 2 * height + rows - 1, 2 * width + rows - 1, in).
         gradient: gradient of the pooled output, shape (n, height, width, out).
-        winners: argmax indices from :func:`greedw_p2p.kernels.pooling.pool`, same shape.
+        argmax: argmax indices from :func:`greedw_p2p.kernels.pooling.pool`, same shape.
         weights_gradient: shape (out, rows, rows * in).
         lists: scratch memory for one list of height * width elements.
         channels: the output channels whose gradient is accumulated; None for all.
     """
-    _check(images, gradient, winners, weights_gradient)
+    _check(images, gradient, argmax, weights_gradient)
     height, width, out = gradient.shape[1:]
     first, stop = (0, out) if channels is None else (channels.start, channels.stop)
     assert 0 <= first <= stop <= out
@@ -145,19 +145,19 @@ def add_weight_gradient(
         offsets, factors = lists.offsets.reshape(-1), lists.factors.reshape(-1)
         span = first, stop
         _compiled_weight_gradient(
-            images, gradient, winners, weights_gradient, *span, offsets, factors
+            images, gradient, argmax, weights_gradient, *span, offsets, factors
         )
     else:
         own = slice(first, stop)
         weight_gradient_reference(
-            images, gradient[..., own], winners[..., own], weights_gradient[own]
+            images, gradient[..., own], argmax[..., own], weights_gradient[own]
         )
 
 
 def _write_image_gradient(
     weights: Floats,
     gradient: Floats,
-    winners: Winners,
+    argmax: ArgmaxIndices,
     images_gradient: Floats,
     offsets: Offsets,
     factors: Floats,
@@ -166,7 +166,7 @@ def _write_image_gradient(
     images, height, width, channels = gradient.shape
     rows, run = weights.shape[1:]
     image_bytes, line_bytes, pixel_bytes, _ = images_gradient.strides
-    members = offsets.shape[1]
+    capacity = offsets.shape[1]
     images_gradient[...] = np.float32(0)
     for image in range(images):
         counts[:] = 0
@@ -174,27 +174,27 @@ def _write_image_gradient(
             for x in range(width):
                 first = 4 * (y * width + x)
                 for channel in range(channels):
-                    winner = np.int64(winners[image, y, x, channel])
+                    winner = np.int64(argmax[image, y, x, channel])
                     own = np.uint64(first + (winner & 3))
                     listed = np.uint32(counts[own])
                     offsets[own, listed] = channel * rows * run * 4
                     factors[own, listed] = gradient[image, y, x, channel]
-                    counts[own] = listed + (winner != NOBODY)
+                    counts[own] = listed + (winner != INACTIVE)
         # Process one kernel row at a time, so its weights (a fifth for 5x5) stay in the L1 cache.
         for row in range(rows):
             for y in range(height):
                 for x in range(width):
                     for corner in range(4):
-                        place = 4 * (y * width + x) + corner
+                        position = 4 * (y * width + x) + corner
                         line, column = 2 * y + (corner >> 1) + row, 2 * x + (corner & 1)
-                        if counts[place]:
+                        if counts[position]:
                             add_rows_at(
                                 images_gradient.ctypes.data
                                 + image * image_bytes + line * line_bytes + column * pixel_bytes,
                                 weights.ctypes.data + row * run * 4,
-                                offsets.ctypes.data + place * members * 4,
-                                factors.ctypes.data + place * members * 4,
-                                np.int64(counts[place]),
+                                offsets.ctypes.data + position * capacity * 4,
+                                factors.ctypes.data + position * capacity * 4,
+                                np.int64(counts[position]),
                                 run,
                             )  # fmt: skip
 
@@ -203,14 +203,18 @@ _compiled_image_gradient: Final = compiled(_write_image_gradient)
 
 
 def write_image_gradient(
-    weights: Floats, gradient: Floats, winners: Winners, images_gradient: Floats, lists: Lists
+    weights: Floats,
+    gradient: Floats,
+    argmax: ArgmaxIndices,
+    images_gradient: Floats,
+    lists: SparseLists,
 ) -> None:
     """Write the gradient of a convolution's input; values in the padding must be ignored.
 
     Shapes are as for :func:`add_weight_gradient`. ``lists`` needs one list of up to ``out``
     elements for each of the 4 * height * width positions.
     """
-    _check(images_gradient, gradient, winners, weights)
+    _check(images_gradient, gradient, argmax, weights)
     _, height, width, channels = gradient.shape
     assert lists.offsets.shape[0] >= 4 * height * width
     assert lists.offsets.shape[1] >= channels
@@ -218,22 +222,22 @@ def write_image_gradient(
         _compiled_image_gradient(
             weights,
             gradient,
-            winners,
+            argmax,
             images_gradient,
             lists.offsets,
             lists.factors,
             lists.counts,
         )
     else:
-        image_gradient_reference(weights, gradient, winners, images_gradient)
+        image_gradient_reference(weights, gradient, argmax, images_gradient)
 
 
-def _check(images: Floats, gradient: Floats, winners: Winners, weights: Floats) -> None:
+def _check(images: Floats, gradient: Floats, argmax: ArgmaxIndices, weights: Floats) -> None:
     """Assert the shapes, types and contiguity that the compiled loops rely on."""
     count, height, width, channels = gradient.shape
     rows, run = weights.shape[1:]
     assert images.shape == (count, 2 * height + rows - 1, 2 * width + rows - 1, run // rows)
-    assert winners.shape == gradient.shape
+    assert argmax.shape == gradient.shape
     assert weights.shape[0] == channels
     assert images.dtype == gradient.dtype == weights.dtype == np.float32
-    assert all(array.flags.c_contiguous for array in (images, gradient, winners, weights))
+    assert all(array.flags.c_contiguous for array in (images, gradient, argmax, weights))

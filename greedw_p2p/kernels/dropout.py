@@ -24,7 +24,7 @@ _SECOND_FACTOR: Final = np.uint64(0x94D049BB133111EB)
 _WORD_BITS: Final = 64
 
 
-def mixed(words: Keys) -> Keys:
+def splitmix64(words: Keys) -> Keys:
     """Return the first output of SplitMix64 seeded with each word."""
     words = words + _GAMMA
     words = (words ^ (words >> np.uint64(30))) * _FIRST_FACTOR
@@ -34,8 +34,8 @@ def mixed(words: Keys) -> Keys:
 
 def sample_keys(seed: int, round_number: int, samples: NDArray[np.int64]) -> Keys:
     """Return the dropout key of each sample, shape (n,), for a job's seed and round."""
-    stream = mixed(mixed(np.array([seed], np.uint64)) ^ np.uint64(round_number))
-    return mixed(stream ^ samples.astype(np.uint64))
+    stream = splitmix64(splitmix64(np.array([seed], np.uint64)) ^ np.uint64(round_number))
+    return splitmix64(stream ^ samples.astype(np.uint64))
 
 
 def drop_half_reference(values: Floats, keys: Keys) -> None:
@@ -45,10 +45,10 @@ def drop_half_reference(values: Floats, keys: Keys) -> None:
     """
     samples, units = values.shape
     steps: Keys = np.arange(-(-units // _WORD_BITS), dtype=np.uint64) * _GAMMA
-    bits = mixed(np.add.outer(keys, steps))
-    places = np.arange(_WORD_BITS, dtype=np.uint64)
-    stays = (bits[:, :, None] >> places) & np.uint64(1)
-    values *= 2 * stays.reshape(samples, -1)[:, :units].astype(np.float32)
+    bits = splitmix64(np.add.outer(keys, steps))
+    bit_indices = np.arange(_WORD_BITS, dtype=np.uint64)
+    keep_mask = (bits[:, :, None] >> bit_indices) & np.uint64(1)
+    values *= 2 * keep_mask.reshape(samples, -1)[:, :units].astype(np.float32)
 
 
 def _drop_half(values: Floats, keys: Keys) -> None:
@@ -61,10 +61,10 @@ def _drop_half(values: Floats, keys: Keys) -> None:
             bits = (bits ^ (bits >> np.uint64(27))) * _SECOND_FACTOR
             bits = bits ^ (bits >> np.uint64(31))
             count = min(_WORD_BITS, values.shape[1] - first)
-            for place in range(_WORD_BITS):
-                factors[place] = np.float32(2 * ((bits >> np.uint64(place)) & np.uint64(1)))
-            for place in range(count):
-                values[sample, first + place] *= factors[place]
+            for bit in range(_WORD_BITS):
+                factors[bit] = np.float32(2 * ((bits >> np.uint64(bit)) & np.uint64(1)))
+            for bit in range(count):
+                values[sample, first + bit] *= factors[bit]
 
 
 drop_half: Final = compiled(_drop_half)

@@ -1,4 +1,4 @@
-"""The line layout of an edge list, as passed to the parser in ``edge_text.py``.
+"""The line layout of an edge list, as passed to the parser in ``edge_parser.py``.
 
 This module compiles no kernels, so commands can detect a file's format without that delay.
 """
@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 ID_MAX: Final = 2**63 - 1
 """The largest valid node id."""
 
-NOTHING: Final = -1
+NO_BYTE: Final = -1
 """Marks a special character that the format does not use."""
 
 
 class LineLayout(NamedTuple):
-    """The column indices and special characters of a line. A character may be ``NOTHING``.
+    """The column indices and special characters of a line. A character may be ``NO_BYTE``.
 
     Without a ``separator``, any run of spaces and tabs separates fields. ``quote`` may enclose a
     field, ``point`` is the decimal point, and ``group`` is the thousands separator.
@@ -22,7 +22,7 @@ class LineLayout(NamedTuple):
     source: int = 0
     target: int = 1
     weight: int = 2
-    separator: int = NOTHING
-    quote: int = NOTHING
+    separator: int = NO_BYTE
+    quote: int = NO_BYTE
     point: int = ord(".")
-    group: int = NOTHING
+    group: int = NO_BYTE

@@ -8,42 +8,42 @@ from numpy.typing import NDArray
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
 
-Numbers = NDArray[np.int32]
+Indices = NDArray[np.int32]
 """Indices of tokens, rows or positions. Kernels do not check their bounds."""
 
-NOWHERE: Final = -1
+NO_INDEX: Final = -1
 """Sentinel row index for which nothing is added."""
 
 
-def take_rows_reference(table: Floats, numbers: Numbers, out: Floats) -> None:
+def take_rows_reference(table: Floats, indices: Indices, out: Floats) -> None:
     """Write table[indices] to ``out``; shapes (rows, dimension), (n,), (n, dimension)."""
-    out[...] = table[numbers]
+    out[...] = table[indices]
 
 
-def _take_rows(table: Floats, numbers: Numbers, out: Floats) -> None:
-    for place in range(numbers.shape[0]):
-        row = table[numbers[place]]
+def _take_rows(table: Floats, indices: Indices, out: Floats) -> None:
+    for position in range(indices.shape[0]):
+        row = table[indices[position]]
         for column in range(table.shape[1]):
-            out[place, column] = row[column]
+            out[position, column] = row[column]
 
 
 take_rows: Final = compiled(_take_rows)
 """Compiled version of :func:`take_rows_reference`; bit-identical."""
 
 
-def add_to_rows_reference(values: Floats, numbers: Numbers, table: Floats) -> None:
-    """Add values[i] to table[indices[i]] in order of i, skipping ``NOWHERE`` indices."""
-    for row, number in zip(values, numbers, strict=True):
-        if number != NOWHERE:
-            table[number] += row
+def add_to_rows_reference(values: Floats, indices: Indices, table: Floats) -> None:
+    """Add values[i] to table[indices[i]] in order of i, skipping ``NO_INDEX`` indices."""
+    for row, index in zip(values, indices, strict=True):
+        if index != NO_INDEX:
+            table[index] += row
 
 
-def _add_to_rows(values: Floats, numbers: Numbers, table: Floats) -> None:
-    for place in range(numbers.shape[0]):
-        if numbers[place] != NOWHERE:
-            row = table[numbers[place]]
+def _add_to_rows(values: Floats, indices: Indices, table: Floats) -> None:
+    for position in range(indices.shape[0]):
+        if indices[position] != NO_INDEX:
+            row = table[indices[position]]
             for column in range(table.shape[1]):
-                row[column] += values[place, column]
+                row[column] += values[position, column]
 
 
 add_to_rows: Final = compiled(_add_to_rows)

@@ -17,12 +17,12 @@ def add_fixed_reference(
     values: Floats,
     scale: np.float32,
     limit: np.float32,
-    adds: bool,  # noqa: FBT001 - numba takes no keywords
+    accumulate: bool,  # noqa: FBT001 - numba takes no keywords
 ) -> bool:
     """Add ``values * scale`` to ``total``, rounded to integers with ties to even.
 
-    If ``adds`` is false, ``total`` is overwritten. ``scale`` is a power of two, so the product is
-    exact.
+    If ``accumulate`` is false, ``total`` is overwritten. ``scale`` is a power of two, so the
+    product is exact.
 
     Returns:
         Whether all scaled values were within ``limit``. NaN and values beyond it count as 0.
@@ -30,8 +30,8 @@ def add_fixed_reference(
     with np.errstate(over="ignore"):
         scaled = values * scale
     fits = np.abs(scaled) <= limit
-    whole = np.rint(np.where(fits, scaled, np.float32(0))).astype(np.int64)
-    total[:] = total + whole if adds else whole
+    rounded = np.rint(np.where(fits, scaled, np.float32(0))).astype(np.int64)
+    total[:] = total + rounded if accumulate else rounded
     return bool(fits.all())
 
 
@@ -40,22 +40,22 @@ def _add_fixed(
     values: Floats,
     scale: np.float32,
     limit: np.float32,
-    adds: bool,  # noqa: FBT001 - numba takes no keywords
+    accumulate: bool,  # noqa: FBT001 - numba takes no keywords
 ) -> bool:
-    lost = 0
-    if adds:
+    overflowed = 0
+    if accumulate:
         for i in range(values.shape[0]):
             scaled = values[i] * scale
             fits = abs(scaled) <= limit
             total[i] += np.int64(np.rint(scaled if fits else np.float32(0)))
-            lost |= not fits
+            overflowed |= not fits
     else:
         for i in range(values.shape[0]):
             scaled = values[i] * scale
             fits = abs(scaled) <= limit
             total[i] = np.int64(np.rint(scaled if fits else np.float32(0)))
-            lost |= not fits
-    return lost == 0
+            overflowed |= not fits
+    return overflowed == 0
 
 
 add_fixed: Final = compiled(_add_fixed)
@@ -75,11 +75,11 @@ def divide_fixed_reference(
 
 
 def _divide_fixed(total: Integers, divisor: np.float64, limit: np.int64, result: Floats) -> bool:
-    lost = 0
+    overflowed = 0
     for i in range(total.shape[0]):
         result[i] = np.float64(total[i]) / divisor
-        lost |= (total[i] < -limit) | (total[i] > limit)
-    return lost == 0
+        overflowed |= (total[i] < -limit) | (total[i] > limit)
+    return overflowed == 0
 
 
 divide_fixed: Final = compiled(_divide_fixed)

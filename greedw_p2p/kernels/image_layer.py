@@ -10,19 +10,24 @@ import numpy as np
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
-from greedw_p2p.kernels.contraction import contract_by_place
-from greedw_p2p.kernels.convolution import Lists
-from greedw_p2p.kernels.pooling import Winners, add_bias_gradient, pool, unpool
+from greedw_p2p.kernels.contraction import contract_unchecked
+from greedw_p2p.kernels.convolution import SparseLists
+from greedw_p2p.kernels.pooling import ArgmaxIndices, add_bias_gradient, pool, unpool
+from greedw_p2p.kernels.simd import LANES
 from greedw_p2p.kernels.sparse_inputs import convolve_sparse
 from greedw_p2p.kernels.sparse_rows import Offsets
-from greedw_p2p.kernels.vectors import LANES
 
 
 def _convolve(
-    windows: Floats, weights: Floats, bias: Floats, values: Floats, pooled: Floats, winners: Winners
+    windows: Floats,
+    weights: Floats,
+    bias: Floats,
+    values: Floats,
+    pooled: Floats,
+    argmax: ArgmaxIndices,
 ) -> None:
-    contract_by_place(windows, weights, values, False)  # noqa: FBT003 - numba takes no keywords
-    pool(values, bias, pooled, winners)
+    contract_unchecked(windows, weights, values, False)  # noqa: FBT003 - numba takes no keywords
+    pool(values, bias, pooled, argmax)
 
 
 def _convolve_pooled(
@@ -31,28 +36,28 @@ def _convolve_pooled(
     bias: Floats,
     values: Floats,
     pooled: Floats,
-    winners: Winners,
+    argmax: ArgmaxIndices,
     offsets: Offsets,
     factors: Floats,
 ) -> None:
     convolve_sparse(images, weights, values, offsets, factors)
-    pool(values, bias, pooled, winners)
+    pool(values, bias, pooled, argmax)
 
 
 def _write_gradients(
     windows: Floats,
     gradient: Floats,
-    winners: Winners,
+    argmax: ArgmaxIndices,
     values: Floats,
     weights_gradients: Floats,
     bias_gradients: Floats,
 ) -> None:
-    unpool(gradient, winners, values)
+    unpool(gradient, argmax, values)
     for image in range(values.shape[0]):
         one = slice(image, image + 1)
         bias_gradients[image] = np.float32(0)
-        add_bias_gradient(gradient[one], winners[one], bias_gradients[image])
-        contract_by_place(windows[one], values[image], weights_gradients[one], False)  # noqa: FBT003
+        add_bias_gradient(gradient[one], argmax[one], bias_gradients[image])
+        contract_unchecked(windows[one], values[image], weights_gradients[one], False)  # noqa: FBT003
 
 
 _compiled_convolve: Final = compiled(_convolve) if LANES else _convolve
@@ -61,7 +66,12 @@ _compiled_write_gradients: Final = compiled(_write_gradients) if LANES else _wri
 
 
 def convolve(
-    windows: Floats, weights: Floats, bias: Floats, values: Floats, pooled: Floats, winners: Winners
+    windows: Floats,
+    weights: Floats,
+    bias: Floats,
+    values: Floats,
+    pooled: Floats,
+    argmax: ArgmaxIndices,
 ) -> None:
     """Apply a convolution, ReLU and 2x2 max-pooling to images.
 
@@ -71,12 +81,12 @@ def convolve(
         bias: see :func:`greedw_p2p.kernels.pooling.pool_reference`, also for the shapes below.
         values: scratch memory for the convolution's output before pooling.
         pooled: overwritten with the output.
-        winners: overwritten with the argmax indices.
+        argmax: overwritten with the argmax indices.
     """
     assert windows.shape[3:] == weights.shape[:2]
     assert windows.shape[:3] + weights.shape[2:] == values.shape
-    assert len(values) == len(pooled) == len(winners)
-    _compiled_convolve(windows, weights, bias, values, pooled, winners)
+    assert len(values) == len(pooled) == len(argmax)
+    _compiled_convolve(windows, weights, bias, values, pooled, argmax)
 
 
 def convolve_pooled(
@@ -85,23 +95,23 @@ def convolve_pooled(
     bias: Floats,
     values: Floats,
     pooled: Floats,
-    winners: Winners,
-    lists: Lists,
+    argmax: ArgmaxIndices,
+    lists: SparseLists,
 ) -> None:
     """Like :func:`convolve`, for the padded and largely zero output of a previous layer."""
     (count, height, width, out), (rows, run, _) = values.shape, weights.shape
     assert images.shape == (count, height + rows - 1, width + rows - 1, run // rows)
-    assert (count, count, out) == (len(pooled), len(winners), weights.shape[2])
+    assert (count, count, out) == (len(pooled), len(argmax), weights.shape[2])
     assert all(array.flags.c_contiguous for array in (images, weights, values))
     assert lists.offsets.size >= images[0].size
     listed = lists.offsets.reshape(-1), lists.factors.reshape(-1)
-    _compiled_convolve_pooled(images, weights, bias, values, pooled, winners, *listed)
+    _compiled_convolve_pooled(images, weights, bias, values, pooled, argmax, *listed)
 
 
 def write_gradients(
     windows: Floats,
     gradient: Floats,
-    winners: Winners,
+    argmax: ArgmaxIndices,
     values: Floats,
     weights_gradients: Floats,
     bias_gradients: Floats,
@@ -111,12 +121,12 @@ def write_gradients(
     Args:
         windows: the input patch that each weight multiplies, shape (n, rows, rows, height, width).
         gradient: gradient of the pooled output, shaped like ``pooled`` in :func:`convolve`.
-        winners: argmax indices from the forward pass.
+        argmax: argmax indices from the forward pass.
         values: scratch memory for the gradient before pooling, shape (n, height, width, out).
         weights_gradients: shape (n, rows, rows, out).
         bias_gradients: shape (n, out).
     """
     assert windows.shape[3:] == values.shape[1:3]
     assert windows.shape[:3] + values.shape[3:] == weights_gradients.shape
-    assert len(values) == len(gradient) == len(winners) == len(bias_gradients)
-    _compiled_write_gradients(windows, gradient, winners, values, weights_gradients, bias_gradients)
+    assert len(values) == len(gradient) == len(argmax) == len(bias_gradients)
+    _compiled_write_gradients(windows, gradient, argmax, values, weights_gradients, bias_gradients)

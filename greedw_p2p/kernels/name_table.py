@@ -2,8 +2,8 @@
 
 An edge list has millions of names, most of them repeats, and a Python ``dict`` needs an object for
 each. On 2 million edges, reading with ``numpy.loadtxt``, ``csv`` and a ``dict`` takes about 1.4 to
-1.5 times as long as with this table and ``edge_text.py``. In addition, ``loadtxt`` rounds 17-digit
-weights differently, which would change graph digests.
+1.5 times as long as with this table and ``edge_parser.py``. In addition, ``loadtxt`` rounds
+17-digit weights differently, which would change graph digests.
 """
 
 from itertools import pairwise
@@ -13,84 +13,84 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.kernels.compiled import compiled
-from greedw_p2p.kernels.edge_text import Text
+from greedw_p2p.kernels.edge_parser import Text
 
 Numbers = NDArray[np.int64]
 ElementT = TypeVar("ElementT", bound=np.generic)
 
-_NAMES: Final = 1024
-_LETTERS: Final = 16 * _NAMES
+_INITIAL_NAMES: Final = 1024
+_INITIAL_BYTES: Final = 16 * _INITIAL_NAMES
 """Initial capacities, in names and in bytes."""
 
 _FREE: Final = -1
-_SEED: Final = -3750763034362895579
-_FACTOR: Final = 1099511628211
+_FNV_OFFSET_BASIS: Final = -3750763034362895579
+_FNV_PRIME: Final = 1099511628211
 """The offset basis and prime of 64-bit FNV-1a, as signed integers."""
 
 
-def _place(slots: Numbers, hashes: Numbers, number: int) -> None:
+def _insert(slots: Numbers, hashes: Numbers, name_id: int) -> None:
     """Insert the id of a name that is not in the table yet, using linear probing."""
-    at = hashes[number] & (slots.shape[0] - 1)
-    while slots[at] != _FREE:
-        at = (at + 1) & (slots.shape[0] - 1)
-    slots[at] = number
+    slot = hashes[name_id] & (slots.shape[0] - 1)
+    while slots[slot] != _FREE:
+        slot = (slot + 1) & (slots.shape[0] - 1)
+    slots[slot] = name_id
 
 
-_place = compiled(_place)
+_insert = compiled(_insert)
 
 
-def _place_all(slots: Numbers, hashes: Numbers, count: int) -> None:
-    for number in range(count):
-        _place(slots, hashes, number)
+def _insert_all(slots: Numbers, hashes: Numbers, count: int) -> None:
+    for name_id in range(count):
+        _insert(slots, hashes, name_id)
 
 
-_compiled_place_all = compiled(_place_all)
+_compiled_insert_all = compiled(_insert_all)
 
 
-def _number_names(
+def _intern_names(
     text: Text,
-    ends: Numbers,
-    stops: Numbers,
+    endpoints: Numbers,
+    name_ends: Numbers,
     slots: Numbers,
     hashes: Numbers,
-    begins: Numbers,
-    letters: NDArray[np.uint8],
+    offsets: Numbers,
+    name_bytes: NDArray[np.uint8],
     count: int,
 ) -> tuple[int, int]:
     """Intern names until the table is full; return the rows processed and the name count."""
-    for row in range(ends.shape[0]):
-        size = stops[row, 0] - ends[row, 0] + stops[row, 1] - ends[row, 1]
-        if count + 2 > hashes.shape[0] or begins[count] + size > letters.shape[0]:
+    for row in range(endpoints.shape[0]):
+        size = name_ends[row, 0] - endpoints[row, 0] + name_ends[row, 1] - endpoints[row, 1]
+        if count + 2 > hashes.shape[0] or offsets[count] + size > name_bytes.shape[0]:
             return row, count
         for side in range(2):
-            first, stop = ends[row, side], stops[row, side]
-            value = np.int64(_SEED)
+            first, stop = endpoints[row, side], name_ends[row, side]
+            value = np.int64(_FNV_OFFSET_BASIS)
             for i in range(first, stop):
-                value = (value ^ np.int64(text[i])) * _FACTOR
+                value = (value ^ np.int64(text[i])) * _FNV_PRIME
             value ^= value >> 32  # the slot index uses the low bits, which FNV mixes poorly
-            at = value & (slots.shape[0] - 1)
-            while slots[at] != _FREE:
-                number = slots[at]
-                begin = begins[number]
-                if hashes[number] == value and begins[number + 1] - begin == stop - first:
+            slot = value & (slots.shape[0] - 1)
+            while slots[slot] != _FREE:
+                name_id = slots[slot]
+                begin = offsets[name_id]
+                if hashes[name_id] == value and offsets[name_id + 1] - begin == stop - first:
                     same = 0
-                    while same < stop - first and letters[begin + same] == text[first + same]:
+                    while same < stop - first and name_bytes[begin + same] == text[first + same]:
                         same += 1
                     if same == stop - first:
                         break
-                at = (at + 1) & (slots.shape[0] - 1)
-            if slots[at] == _FREE:
-                slots[at], hashes[count] = count, value
-                begin = begins[count]
+                slot = (slot + 1) & (slots.shape[0] - 1)
+            if slots[slot] == _FREE:
+                slots[slot], hashes[count] = count, value
+                begin = offsets[count]
                 for i in range(first, stop):
-                    letters[begin + i - first] = text[i]
+                    name_bytes[begin + i - first] = text[i]
                 count += 1
-                begins[count] = begin + stop - first
-            ends[row, side] = slots[at]
-    return ends.shape[0], count
+                offsets[count] = begin + stop - first
+            endpoints[row, side] = slots[slot]
+    return endpoints.shape[0], count
 
 
-_compiled_number_names = compiled(_number_names)
+_compiled_intern_names = compiled(_intern_names)
 
 
 class NameTable:
@@ -99,47 +99,47 @@ class NameTable:
     def __init__(self) -> None:
         self._count = 0
         # A load factor of at most 0.5, so that most lookups succeed on the first probe.
-        self._slots = np.full(2 * _NAMES, _FREE, np.int64)
-        self._hashes = np.empty(_NAMES, np.int64)
-        self._begins = np.zeros(_NAMES + 1, np.int64)
-        self._letters = np.empty(_LETTERS, np.uint8)
+        self._slots = np.full(2 * _INITIAL_NAMES, _FREE, np.int64)
+        self._hashes = np.empty(_INITIAL_NAMES, np.int64)
+        self._offsets = np.zeros(_INITIAL_NAMES + 1, np.int64)
+        self._name_bytes = np.empty(_INITIAL_BYTES, np.uint8)
 
-    def number(self, text: Text, ends: Numbers, stops: Numbers) -> None:
-        """Intern names, replacing their start offsets in ``ends`` with their ids.
+    def intern(self, text: Text, endpoints: Numbers, name_ends: Numbers) -> None:
+        """Intern names, replacing their start offsets in ``endpoints`` with their ids.
 
         Args:
             text: the bytes that contain the names.
-            ends: shape (n, 2), the start offset of each name; overwritten.
-            stops: shape (n, 2), the end offset of each name.
+            endpoints: shape (n, 2), the start offset of each name; overwritten.
+            name_ends: shape (n, 2), the end offset of each name.
         """
-        assert ends.shape == stops.shape
+        assert endpoints.shape == name_ends.shape
         done = 0
-        while done < len(ends):
-            known = self._slots, self._hashes, self._begins, self._letters
-            rows, self._count = _compiled_number_names(
-                text, ends[done:], stops[done:], *known, self._count
+        while done < len(endpoints):
+            arrays = self._slots, self._hashes, self._offsets, self._name_bytes
+            rows, self._count = _compiled_intern_names(
+                text, endpoints[done:], name_ends[done:], *arrays, self._count
             )
             done += rows
-            if done < len(ends):
-                self._grow(int((stops[done] - ends[done]).sum()))
+            if done < len(endpoints):
+                self._grow(int((name_ends[done] - endpoints[done]).sum()))
 
     def names(self) -> list[bytes]:
         """Return all names, indexed by id."""
-        begins = self._begins[: self._count + 1].tolist()
-        letters = self._letters[: begins[-1]].tobytes()
-        return [letters[first:stop] for first, stop in pairwise(begins)]
+        offsets = self._offsets[: self._count + 1].tolist()
+        name_bytes = self._name_bytes[: offsets[-1]].tobytes()
+        return [name_bytes[first:stop] for first, stop in pairwise(offsets)]
 
-    def _grow(self, letters: int) -> None:
-        """Grow the table to fit two more names with a total of ``letters`` bytes."""
-        used = int(self._begins[self._count])
-        if used + letters > len(self._letters):
-            self._letters = _grown(self._letters, used, 2 * (used + letters))
+    def _grow(self, extra_bytes: int) -> None:
+        """Grow the table to fit two more names with a total of ``extra_bytes`` bytes."""
+        used = int(self._offsets[self._count])
+        if used + extra_bytes > len(self._name_bytes):
+            self._name_bytes = _grown(self._name_bytes, used, 2 * (used + extra_bytes))
         if self._count + 2 > len(self._hashes):
             size = 2 * len(self._hashes)
             self._hashes = _grown(self._hashes, self._count, size)
-            self._begins = _grown(self._begins, self._count + 1, size + 1)
+            self._offsets = _grown(self._offsets, self._count + 1, size + 1)
             self._slots = np.full(2 * size, _FREE, np.int64)
-            _compiled_place_all(self._slots, self._hashes, self._count)
+            _compiled_insert_all(self._slots, self._hashes, self._count)
 
 
 def _grown(array: NDArray[ElementT], used: int, size: int) -> NDArray[ElementT]:

@@ -47,14 +47,14 @@ def mark_reference(vector: Vector, elements: int, factor: np.float32, round_numb
     vector[:elements:ROW] = pattern_reference(elements, round_number)[::ROW] * factor
 
 
-def first_wrong_reference(
+def first_mismatch_reference(
     vector: Vector, elements: int, factor: np.float32, round_number: int
 ) -> int:
     """Return the index of the first element that differs from ``fill``'s output, or -1."""
-    wanted = np.empty_like(vector)
-    fill_reference(wanted, elements, factor, round_number)
-    wrong = np.flatnonzero(vector != wanted)
-    return int(wrong[0]) if wrong.size else -1
+    expected = np.empty_like(vector)
+    fill_reference(expected, elements, factor, round_number)
+    mismatches = np.flatnonzero(vector != expected)
+    return int(mismatches[0]) if mismatches.size else -1
 
 
 def _marker(row: int, round_number: int) -> int:
@@ -64,7 +64,7 @@ def _marker(row: int, round_number: int) -> int:
 _marker = compiled(_marker)
 
 
-def _numbers(factor: np.float32) -> Vector:
+def _cycle(factor: np.float32) -> Vector:
     """Return ``factor`` times the cycle 1 to ``PERIOD``, repeated; each row is a slice."""
     numbers = np.empty(PERIOD + ROW, np.float32)
     for i in range(PERIOD + ROW):
@@ -72,11 +72,11 @@ def _numbers(factor: np.float32) -> Vector:
     return numbers
 
 
-_numbers = compiled(_numbers)
+_cycle = compiled(_cycle)
 
 
 def _fill(vector: Vector, elements: int, factor: np.float32, round_number: int) -> None:
-    numbers = _numbers(factor)
+    numbers = _cycle(factor)
     for row in range(-(-elements // ROW)):
         start = row * ROW
         count = min(ROW, elements - start)
@@ -93,8 +93,8 @@ def _mark(vector: Vector, elements: int, factor: np.float32, round_number: int) 
         vector[row * ROW] = np.float32(_marker(row, round_number)) * factor
 
 
-def _first_wrong(vector: Vector, elements: int, factor: np.float32, round_number: int) -> int:
-    numbers = _numbers(factor)
+def _first_mismatch(vector: Vector, elements: int, factor: np.float32, round_number: int) -> int:
+    numbers = _cycle(factor)
     for row in range(-(-elements // ROW)):
         start = row * ROW
         count = min(ROW, elements - start)
@@ -102,11 +102,11 @@ def _first_wrong(vector: Vector, elements: int, factor: np.float32, round_number
         if vector[start] != np.float32(_marker(row, round_number)) * factor:
             return start
         # Count mismatches instead of exiting early, so that the loop compares eight at a time.
-        wrong = 0
+        mismatches = 0
         for i in range(1, count):
             if vector[start + i] != numbers[first + i]:
-                wrong += 1
-        if wrong:
+                mismatches += 1
+        if mismatches:
             for i in range(1, count):
                 if vector[start + i] != numbers[first + i]:
                     return start + i
@@ -122,5 +122,5 @@ fill: Final = compiled(_fill)
 mark: Final = compiled(_mark)
 """Compiled version of :func:`mark_reference`; bit-identical."""
 
-first_wrong: Final = compiled(_first_wrong)
-"""Compiled version of :func:`first_wrong_reference`."""
+first_mismatch: Final = compiled(_first_mismatch)
+"""Compiled version of :func:`first_mismatch_reference`."""

@@ -1,7 +1,7 @@
 """Fused bias, ReLU and 2x2 max-pooling, and their backward pass.
 
 The backward pass needs only the position of each maximum. Each pooled element therefore has an
-argmax index: 0 to 3 for its position in the 2x2 window in row-major order, or ``NOBODY`` if ReLU
+argmax index: 0 to 3 for its position in the 2x2 window in row-major order, or ``INACTIVE`` if ReLU
 made it zero.
 """
 
@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
 
-Winners = NDArray[np.uint8]
+ArgmaxIndices = NDArray[np.uint8]
 
-NOBODY: Final = 4
+INACTIVE: Final = 4
 
 
-def pool_reference(values: Floats, bias: Floats, pooled: Floats, winners: Winners) -> None:
+def pool_reference(values: Floats, bias: Floats, pooled: Floats, argmax: ArgmaxIndices) -> None:
     """Write relu(maximum of each 2x2 window + bias) and the argmax indices.
 
     Ties go to the first value, and NaN counts as larger than any number. The bias does not affect
@@ -29,21 +29,21 @@ def pool_reference(values: Floats, bias: Floats, pooled: Floats, winners: Winner
         bias: shape (channels,).
         pooled: shape (n, height + 2 * border, width + 2 * border, channels). The border is the
             padding for the next convolution and is not written.
-        winners: shape (n, height, width, channels).
+        argmax: shape (n, height, width, channels).
     """
-    squares = np.stack([values[:, i::2, j::2] for i in (0, 1) for j in (0, 1)])
+    windows = np.stack([values[:, i::2, j::2] for i in (0, 1) for j in (0, 1)])
     # argmax returns the first NaN, if there is one.
-    winners[...] = squares.argmax(axis=0)
-    best = np.take_along_axis(squares, winners[None].astype(np.intp), axis=0)[0] + bias
+    argmax[...] = windows.argmax(axis=0)
+    best = np.take_along_axis(windows, argmax[None].astype(np.intp), axis=0)[0] + bias
     is_zero = best <= 0
     best[is_zero] = 0
-    winners[is_zero] = NOBODY
-    _inside(pooled, winners)[...] = best
+    argmax[is_zero] = INACTIVE
+    _interior(pooled, argmax)[...] = best
 
 
-def _pool(values: Floats, bias: Floats, pooled: Floats, winners: Winners) -> None:
+def _pool(values: Floats, bias: Floats, pooled: Floats, argmax: ArgmaxIndices) -> None:
     zero = np.float32(0)
-    images, height, width, channels = winners.shape
+    images, height, width, channels = argmax.shape
     border = (pooled.shape[1] - height) // 2
     for image in range(images):
         for y in range(height):
@@ -53,85 +53,91 @@ def _pool(values: Floats, bias: Floats, pooled: Floats, winners: Winners) -> Non
                 third = values[image, 2 * y + 1, 2 * x]
                 fourth = values[image, 2 * y + 1, 2 * x + 1]
                 out = pooled[image, y + border, x + border]
-                winner = winners[image, y, x]
+                pixel_argmax = argmax[image, y, x]
                 for channel in range(channels):
                     best = first[channel]
-                    place = 0
+                    position = 0
                     # "not <=" instead of ">", so that the first NaN becomes and stays the maximum.
                     if best == best and not second[channel] <= best:  # noqa: PLR0124
                         best = second[channel]
-                        place = 1
+                        position = 1
                     if best == best and not third[channel] <= best:  # noqa: PLR0124
                         best = third[channel]
-                        place = 2
+                        position = 2
                     if best == best and not fourth[channel] <= best:  # noqa: PLR0124
                         best = fourth[channel]
-                        place = 3
+                        position = 3
                     best += bias[channel]
                     out[channel] = zero if best <= zero else best
-                    winner[channel] = NOBODY if best <= zero else place
+                    pixel_argmax[channel] = INACTIVE if best <= zero else position
 
 
 pool: Final = compiled(_pool)
 """Compiled version of :func:`pool_reference`; bit-identical."""
 
 
-def unpool_reference(gradient: Floats, winners: Winners, spread: Floats) -> None:
+def unpool_reference(gradient: Floats, argmax: ArgmaxIndices, unpooled: Floats) -> None:
     """Route each pooled gradient to the position of its maximum; write zeros elsewhere.
 
-    Shapes are as for :func:`pool_reference`: ``gradient`` like ``pooled``, and ``spread`` like
+    Shapes are as for :func:`pool_reference`: ``gradient`` like ``pooled``, and ``unpooled`` like
     ``values``.
     """
-    inside = _inside(gradient, winners)
-    for place in range(4):
-        spread[:, place // 2 :: 2, place % 2 :: 2] = np.where(winners == place, inside, 0)
+    inside = _interior(gradient, argmax)
+    for position in range(4):
+        unpooled[:, position // 2 :: 2, position % 2 :: 2] = np.where(argmax == position, inside, 0)
 
 
-def _unpool(gradient: Floats, winners: Winners, spread: Floats) -> None:
+def _unpool(gradient: Floats, argmax: ArgmaxIndices, unpooled: Floats) -> None:
     zero = np.float32(0)
-    images, height, width, channels = winners.shape
+    images, height, width, channels = argmax.shape
     border = (gradient.shape[1] - height) // 2
     for image in range(images):
         for y in range(height):
             for x in range(width):
-                given = gradient[image, y + border, x + border]
-                winner = winners[image, y, x]
-                for place in range(4):
-                    out = spread[image, 2 * y + place // 2, 2 * x + place % 2]
+                pixel_gradient = gradient[image, y + border, x + border]
+                pixel_argmax = argmax[image, y, x]
+                for position in range(4):
+                    out = unpooled[image, 2 * y + position // 2, 2 * x + position % 2]
                     for channel in range(channels):
-                        out[channel] = given[channel] if winner[channel] == place else zero
+                        out[channel] = (
+                            pixel_gradient[channel] if pixel_argmax[channel] == position else zero
+                        )
 
 
 unpool: Final = compiled(_unpool)
 """Compiled version of :func:`unpool_reference`; bit-identical."""
 
 
-def add_bias_gradient_reference(gradient: Floats, winners: Winners, bias_gradient: Floats) -> None:
+def add_bias_gradient_reference(
+    gradient: Floats, argmax: ArgmaxIndices, bias_gradient: Floats
+) -> None:
     """Add the bias gradient, shape (channels,), summed in order over active elements."""
-    living = np.where(winners == NOBODY, np.float32(0), _inside(gradient, winners))
-    for row in living.reshape(-1, len(bias_gradient)):
+    active = np.where(argmax == INACTIVE, np.float32(0), _interior(gradient, argmax))
+    for row in active.reshape(-1, len(bias_gradient)):
         bias_gradient += row
 
 
-def _add_bias_gradient(gradient: Floats, winners: Winners, bias_gradient: Floats) -> None:
+def _add_bias_gradient(gradient: Floats, argmax: ArgmaxIndices, bias_gradient: Floats) -> None:
     zero = np.float32(0)
-    images, height, width, channels = winners.shape
+    images, height, width, channels = argmax.shape
     border = (gradient.shape[1] - height) // 2
     for image in range(images):
         for y in range(height):
             for x in range(width):
-                given = gradient[image, y + border, x + border]
-                winner = winners[image, y, x]
+                pixel_gradient = gradient[image, y + border, x + border]
+                pixel_argmax = argmax[image, y, x]
                 for channel in range(channels):
-                    bias_gradient[channel] += zero if winner[channel] == NOBODY else given[channel]
+                    bias_gradient[channel] += (
+                        zero if pixel_argmax[channel] == INACTIVE else pixel_gradient[channel]
+                    )
 
 
 add_bias_gradient: Final = compiled(_add_bias_gradient)
 """Compiled version of :func:`add_bias_gradient_reference`; bit-identical."""
 
 
-def _inside(padded: Floats, winners: Winners) -> Floats:
+def _interior(padded: Floats, argmax: ArgmaxIndices) -> Floats:
     """Return a view of ``padded`` without its padding."""
-    height, width = winners.shape[1:3]
+    height, width = argmax.shape[1:3]
     border = (padded.shape[1] - height) // 2
     return padded[:, border : border + height, border : border + width]

@@ -107,10 +107,10 @@ def _exponential(x: float) -> float:
     if x < _SMALLEST:
         return 0.0
     power = math.floor(x * _LOG2_E + 0.5)
-    rest = (x - power * _LN2_HIGH) - power * _LN2_LOW
+    remainder = (x - power * _LN2_HIGH) - power * _LN2_LOW
     total = 0.0
     for factor in _FACTORIALS:
-        total = total * rest + factor
+        total = total * remainder + factor
     return math.ldexp(total, int(power))
 
 
@@ -121,11 +121,11 @@ def _logarithm(x: float) -> float:
     """Return the natural logarithm of a finite positive number, or NaN for NaN."""
     if math.isnan(x):
         return x
-    part, power = math.frexp(x)
-    if part < math.sqrt(0.5):
-        part, power = 2 * part, power - 1
+    mantissa, power = math.frexp(x)
+    if mantissa < math.sqrt(0.5):
+        mantissa, power = 2 * mantissa, power - 1
     # ln(part) = 2 * artanh(ratio), and the ratio is below 0.172.
-    ratio = (part - 1) / (part + 1)
+    ratio = (mantissa - 1) / (mantissa + 1)
     square = ratio * ratio
     total = 0.0
     for factor in _ODD:

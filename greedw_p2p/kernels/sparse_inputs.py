@@ -16,14 +16,14 @@ from typing import Final
 
 import numpy as np
 
-from greedw_p2p.kernels import vectors
+from greedw_p2p.kernels import simd
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled, compiled_for
+from greedw_p2p.kernels.simd import LANES, SHORT_LANES, Builder, Value
 from greedw_p2p.kernels.sparse_rows import Offsets, add_rows_at
-from greedw_p2p.kernels.transposition import BAND, transpose_by_place
-from greedw_p2p.kernels.vectors import LANES, SHORT_LANES, Builder, Value
+from greedw_p2p.kernels.transposition import BAND, transpose_unchecked
 
-FILLED_MAX: Final = 0.35
+DENSITY_MAX: Final = 0.35
 """Maximum fraction of nonzero elements for the sparse product. Above it, dense tiles are faster
 because they load each weight once for several rows. Digit images have a density of 0.2, trained
 features of Mnist-CNN 0.3."""
@@ -33,7 +33,7 @@ PANEL_BYTES: Final = 96 << 10
 this size were both 10% slower: smaller panels store and reload the sums more often, and larger ones
 are read from a slower cache level."""
 
-_LOOKED_AT: Final = 8
+_SAMPLED_ROWS: Final = 8
 """Number of leading rows from which the density is estimated."""
 
 _ANY_MATRICES: Final = "void(float32[:,:], float32[:,:], float32[:,:], boolean)"
@@ -44,80 +44,82 @@ _SET_BITS: Final = np.array(
 """For each byte value, its bit indices, with the set bits first."""
 
 
-def _count_filled(matrix: Floats) -> int:
-    filled = 0
+def _count_nonzero(matrix: Floats) -> int:
+    nonzero = 0
     for row in range(matrix.shape[0]):
         for column in range(matrix.shape[1]):
-            filled += matrix[row, column] != 0
-    return filled
+            nonzero += matrix[row, column] != 0
+    return nonzero
 
 
-_compiled_count: Final = compiled(_count_filled)
+_compiled_count: Final = compiled(_count_nonzero)
 
 
 def is_sparse(matrix: Floats) -> bool:
     """Return whether ``matrix`` is sparse enough for :func:`multiply_sparse` to be faster."""
-    some = matrix[:_LOOKED_AT]
-    return LANES > 0 and _compiled_count(some) <= FILLED_MAX * some.size
+    sample = matrix[:_SAMPLED_ROWS]
+    return LANES > 0 and _compiled_count(sample) <= DENSITY_MAX * sample.size
 
 
-def _write_listing(builder: Builder, arguments: Sequence[Value]) -> Value:
+def _emit_compaction(builder: Builder, arguments: Sequence[Value]) -> Value:
     """Emit code that compacts the nonzero values among eight inputs and yields their count."""
-    *places, first, step = arguments
-    inputs, table, offsets, factors = (vectors.pointer(builder, place) for place in places)
-    values = vectors.load_short(builder, inputs)
-    lanes, count = vectors.filled_lanes(builder, values, table)
-    vectors.store(builder, vectors.scaled(builder, lanes, step, first), offsets, None)
-    vectors.store(builder, vectors.permuted(builder, values, lanes), factors, None)
+    *addresses, first, step = arguments
+    inputs, table, offsets, factors = (simd.pointer(builder, address) for address in addresses)
+    values = simd.load_short(builder, inputs)
+    lanes, count = simd.nonzero_lanes(builder, values, table)
+    simd.store(builder, simd.scaled(builder, lanes, step, first), offsets, None)
+    simd.store(builder, simd.permuted(builder, values, lanes), factors, None)
     return count
 
 
-_list_eight: Final = vectors.instruction(6, _write_listing)
+_compact_eight: Final = simd.intrinsic(6, _emit_compaction)
 
 
-def _list_filled(
-    inputs: Floats, first: int, step: int, offsets: Offsets, factors: Floats, listed: int
+def _compact_nonzero(
+    inputs: Floats, first: int, step: int, offsets: Offsets, factors: Floats, length: int
 ) -> int:
-    """Append the nonzero inputs to lists of length ``listed``, and return the new length.
+    """Append the nonzero inputs to lists of length ``length``, and return the new length.
 
     ``inputs`` is contiguous, and input i gets the offset first + i * step. The lists must have room
     for all inputs.
     """
     whole = len(inputs) - len(inputs) % SHORT_LANES
     for at in range(0, whole, SHORT_LANES):
-        listed += _list_eight(
+        length += _compact_eight(
             inputs.ctypes.data + 4 * at,
             _SET_BITS.ctypes.data,
-            offsets.ctypes.data + 4 * listed,
-            factors.ctypes.data + 4 * listed,
+            offsets.ctypes.data + 4 * length,
+            factors.ctypes.data + 4 * length,
             first + at * step,
             step,
         )
     for at in range(whole, len(inputs)):
-        offsets[listed], factors[listed] = first + at * step, inputs[at]
-        listed += int(inputs[at] != 0)
-    return listed
+        offsets[length], factors[length] = first + at * step, inputs[at]
+        length += int(inputs[at] != 0)
+    return length
 
 
-_compiled_list: Final = compiled(_list_filled)
+_compiled_compact: Final = compiled(_compact_nonzero)
 
 
-def _multiply(left: Floats, right: Floats, out: Floats, adds: bool) -> None:  # noqa: FBT001
+def _multiply(left: Floats, right: Floats, out: Floats, accumulate: bool) -> None:  # noqa: FBT001
     (rows, steps), columns, row_bytes = left.shape, out.shape[1], right.strides[0]
     panels = -(-steps * columns * 4 // PANEL_BYTES)
     panel = -(-steps // (panels * SHORT_LANES)) * SHORT_LANES
     # A raw address does not keep an array alive, but these arrays outlive the loop that reads them.
     offsets, factors = np.empty(panel, np.int32), np.empty(panel, np.float32)
-    turned = np.empty((BAND, panel), np.float32)
+    transposed = np.empty((BAND, panel), np.float32)
     for first in range(0, steps, panel):
         for top in range(0, rows, BAND):
             band = left[top : top + BAND, first : first + panel]
             if left.strides[1] != 4:
-                transpose_by_place(band.T, turned)
-                band = turned[: band.shape[0], : band.shape[1]]
+                transpose_unchecked(band.T, transposed)
+                band = transposed[: band.shape[0], : band.shape[1]]
             for row in range(len(band)):
-                count = _compiled_list(band[row], first * row_bytes, row_bytes, offsets, factors, 0)
-                if count or not (adds or first):
+                count = _compiled_compact(
+                    band[row], first * row_bytes, row_bytes, offsets, factors, 0
+                )
+                if count or not (accumulate or first):
                     add_rows_at(
                         out.ctypes.data + (top + row) * out.strides[0],
                         right.ctypes.data,
@@ -125,7 +127,7 @@ def _multiply(left: Floats, right: Floats, out: Floats, adds: bool) -> None:  # 
                         factors.ctypes.data,
                         count,
                         columns,
-                        adds or first > 0,
+                        accumulate or first > 0,
                     )
 
 
@@ -134,7 +136,7 @@ def _compiled_multiply() -> Callable[[Floats, Floats, Floats, bool], None]:
     return compiled_for(_ANY_MATRICES, _multiply)
 
 
-def multiply_sparse(left: Floats, right: Floats, out: Floats, *, adds: bool = False) -> None:
+def multiply_sparse(left: Floats, right: Floats, out: Floats, *, accumulate: bool = False) -> None:
     """Compute :func:`greedw_p2p.kernels.contraction.multiply` for a sparse ``left``.
 
     Either the rows or the columns of ``left`` must be contiguous.
@@ -144,7 +146,7 @@ def multiply_sparse(left: Floats, right: Floats, out: Floats, *, adds: bool = Fa
     assert (len(left), len(right), right.shape[1]) == (len(out), left.shape[1], out.shape[1])
     assert right.strides[1] == out.strides[1] == out.itemsize
     assert 0 <= len(right) * right.strides[0] < 2**31
-    _compiled_multiply()(left, right, out, adds)
+    _compiled_multiply()(left, right, out, accumulate)
 
 
 def warm() -> None:
@@ -172,7 +174,7 @@ def convolve_sparse_reference(images: Floats, weights: Floats, out: Floats) -> N
             out += images[:, y : y + height, x : x + width] @ by_column[y, x]
 
 
-def _convolve_plainly(
+def _convolve_numpy(
     images: Floats, weights: Floats, out: Floats, offsets: Offsets, factors: Floats
 ) -> None:
     del offsets, factors
@@ -189,13 +191,15 @@ def _convolve(
     starts = np.empty((lines, pixels + 1), np.int64)
     for image in range(count):
         # Offsets are relative to the start of an image row, so each window is a range of one list.
-        listed = 0
+        length = 0
         for line in range(lines):
             for pixel in range(pixels):
-                starts[line, pixel] = listed
-                given, offset = images[image, line, pixel], pixel * inputs * input_bytes
-                listed = _compiled_list(given, offset, input_bytes, offsets, factors, listed)
-            starts[line, pixels] = listed
+                starts[line, pixel] = length
+                pixel_inputs, offset = images[image, line, pixel], pixel * inputs * input_bytes
+                length = _compiled_compact(
+                    pixel_inputs, offset, input_bytes, offsets, factors, length
+                )
+            starts[line, pixels] = length
         # Process one kernel row at a time, so that its weights stay in the L1 cache.
         for row in range(rows):
             for y in range(height):
@@ -212,7 +216,7 @@ def _convolve(
                     )
 
 
-convolve_sparse: Final = compiled(_convolve) if LANES else _convolve_plainly
+convolve_sparse: Final = compiled(_convolve) if LANES else _convolve_numpy
 """Compiled, unchecked version of :func:`convolve_sparse_reference`, for other kernels.
 
 ``offsets`` and ``factors`` are flat scratch arrays with at least as many elements as an image.

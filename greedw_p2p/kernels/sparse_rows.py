@@ -13,10 +13,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.kernels import vectors
+from greedw_p2p.kernels import simd
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled
-from greedw_p2p.kernels.vectors import LANES, Builder, Value, number, shifted
+from greedw_p2p.kernels.simd import LANES, Builder, Value, number, shifted
 
 Offsets = NDArray[np.int32]
 """Byte offsets from the start of an array, each a multiple of 4. Kernels do not check them."""
@@ -35,55 +35,53 @@ def add_rows_reference(out: Floats, source: Floats, offsets: Offsets, factors: F
         out += factor * source[first : first + len(out)]
 
 
-def _write_run(builder: Builder, arguments: Sequence[Value]) -> None:
+def _emit_run(builder: Builder, arguments: Sequence[Value]) -> None:
     """Emit a sum for a partial vector and for each count of whole ones, and the dispatch."""
     *rest, floats = arguments
-    part = partial(_write_sum, builder, rest, 1, vectors.first_lanes(builder, floats))
-    whole = [partial(_write_sum, builder, rest, 1 + more, None) for more in range(RUN_VECTORS)]
-    vectors.choose(builder, builder.udiv(floats, number(LANES)), [part, *whole])
+    part = partial(_emit_sum, builder, rest, 1, simd.first_lanes(builder, floats))
+    whole = [partial(_emit_sum, builder, rest, 1 + more, None) for more in range(RUN_VECTORS)]
+    simd.emit_switch(builder, builder.udiv(floats, number(LANES)), [part, *whole])
 
 
-def _write_sum(
-    builder: Builder, arguments: Sequence[Value], width: int, mask: Value | None
-) -> None:
-    out, source, offsets, factors, count, adds = arguments
+def _emit_sum(builder: Builder, arguments: Sequence[Value], width: int, mask: Value | None) -> None:
+    out, source, offsets, factors, count, accumulate = arguments
     out, source, offsets, factors = (
-        vectors.pointer(builder, address) for address in (out, source, offsets, factors)
+        simd.pointer(builder, address) for address in (out, source, offsets, factors)
     )
 
     def add_row(values: Sequence[Value]) -> Sequence[Value]:
-        offset_place, factor_place, *sums = values
-        row = shifted(builder, source, vectors.load_offset(builder, offset_place))
-        factor = vectors.broadcast(builder, factor_place)
+        offset_pointer, factor_pointer, *sums = values
+        row = shifted(builder, source, simd.load_offset(builder, offset_pointer))
+        factor = simd.broadcast(builder, factor_pointer)
         return [
-            shifted(builder, offset_place, number(4)),
-            shifted(builder, factor_place, number(4)),
+            shifted(builder, offset_pointer, number(4)),
+            shifted(builder, factor_pointer, number(4)),
             *(
-                vectors.fused(
+                simd.fma(
                     builder,
                     factor,
-                    vectors.load(builder, vectors.vector_at(builder, row, position), mask),
+                    simd.load(builder, simd.vector_at(builder, row, position), mask),
                     total,
                 )
                 for position, total in enumerate(sums)
             ),
         ]
 
-    cells = [vectors.vector_at(builder, out, position) for position in range(width)]
+    cells = [simd.vector_at(builder, out, position) for position in range(width)]
 
     def store(sums: Sequence[Value]) -> None:
         for cell, total in zip(cells, sums, strict=True):
-            vectors.store(builder, total, cell, mask)
+            simd.store(builder, total, cell, mask)
 
-    first = vectors.load_if(builder, adds, cells, mask)
+    first = simd.load_if(builder, accumulate, cells, mask)
     with builder.if_else(builder.icmp_signed(">", count, number(0))) as (some, none):
         with some:
-            store(vectors.repeat(builder, count, [offsets, factors, *first], add_row)[2:])
+            store(simd.emit_loop(builder, count, [offsets, factors, *first], add_row)[2:])
         with none:
             store(first)
 
 
-_add_run: Final = vectors.instruction(7, _write_run)
+_add_run: Final = simd.intrinsic(7, _emit_run)
 
 
 def _add_rows_at(
@@ -93,21 +91,23 @@ def _add_rows_at(
     factors: int,
     count: int | np.int64,
     floats: int,
-    adds: bool = True,  # noqa: FBT001, FBT002 - numba takes no keywords
+    accumulate: bool = True,  # noqa: FBT001, FBT002 - numba takes no keywords
 ) -> None:
     """Add ``count`` scaled rows of ``floats`` elements to ``out``.
 
-    If ``adds`` is false, the sum starts at zero. The first four arguments are raw addresses.
+    If ``accumulate`` is false, the sum starts at zero. The first four arguments are raw addresses.
     """
     first = 0
     while first < floats:
         whole = (floats - first) // LANES
         if whole > RUN_VECTORS:  # avoid a short last run
             whole = min(RUN_VECTORS, whole // 2)
-        taken = whole * LANES if whole else floats - first
-        place = first * _FLOAT_BYTES
-        _add_run(out + place, source + place, offsets, factors, count, adds, taken)
-        first += taken
+        run_floats = whole * LANES if whole else floats - first
+        byte_offset = first * _FLOAT_BYTES
+        _add_run(
+            out + byte_offset, source + byte_offset, offsets, factors, count, accumulate, run_floats
+        )
+        first += run_floats
 
 
 add_rows_at: Final = compiled(_add_rows_at)

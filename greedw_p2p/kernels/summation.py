@@ -1,6 +1,6 @@
 """Gradient reduction: one pass over the local and the received parts, in a fixed order.
 
-An integer sum that does not fit in 64 bits becomes ``OVERFLOWN`` instead of silently wrapping.
+An integer sum that does not fit in 64 bits becomes ``OVERFLOWED`` instead of silently wrapping.
 
 Each reference function specifies its compiled version and is the oracle in its tests.
 """
@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.kernels.compiled import compiled
-from greedw_p2p.kernels.lines import warm_sums
+from greedw_p2p.kernels.quantization import warm_sums
 
 Vector = NDArray[np.float32]
 """Shape (n,), float32, contiguous."""
@@ -23,7 +23,7 @@ Slots = NDArray[np.float32]
 Integers = NDArray[np.uint64]
 """Shape (n,), contiguous. Holds two's complement int64 as unsigned, so wraparound is defined."""
 
-OVERFLOWN: Final = -(2**63)
+OVERFLOWED: Final = -(2**63)
 """Sentinel for a sum that overflowed 64 bits. Like NaN, it propagates through additions."""
 
 BLOCK: Final = 4096
@@ -51,18 +51,18 @@ def _sum_slots(
         last = min(first + BLOCK, stop)
         size = last - first
         result = total[first:last]
-        mine = own[first:last]
+        local = own[first:last]
         if count == 0:
             for i in range(size):
-                result[i] = mine[i]
+                result[i] = local[i]
         else:
-            theirs = parts[0, slot, first - start : last - start]
+            remote = parts[0, slot, first - start : last - start]
             for i in range(size):
-                result[i] = mine[i] + theirs[i]
-        for number in range(1, count):
-            theirs = parts[number, slot, first - start : last - start]
+                result[i] = local[i] + remote[i]
+        for index in range(1, count):
+            remote = parts[index, slot, first - start : last - start]
             for i in range(size):
-                result[i] = result[i] + theirs[i]
+                result[i] = result[i] + remote[i]
         # Multiplying by the reciprocal would round twice.
         if divisor != np.float32(1):
             for i in range(size):
@@ -94,31 +94,31 @@ def sum_integer_slots_reference(
     result = total[start:stop].view(np.int64)
     result[:] = own[start:stop].view(np.int64)
     for part in parts:
-        more = part[slot, : stop - start].view(np.int64)
-        added = result + more
-        is_lost = ((result ^ added) & (more ^ added)) < 0
-        is_lost |= (result == OVERFLOWN) | (more == OVERFLOWN)
-        result[:] = np.where(is_lost, OVERFLOWN, added)
+        addend = part[slot, : stop - start].view(np.int64)
+        added = result + addend
+        is_overflow = ((result ^ added) & (addend ^ added)) < 0
+        is_overflow |= (result == OVERFLOWED) | (addend == OVERFLOWED)
+        result[:] = np.where(is_overflow, OVERFLOWED, added)
 
 
 def _sum_integer_slots(
     total: Integers, own: Integers, parts: NDArray[np.uint64], slot: int, start: int, stop: int
 ) -> None:
-    lost = np.uint64(1 << 63)
+    sentinel = np.uint64(1 << 63)
     for first in range(start, stop, BLOCK):
         last = min(first + BLOCK, stop)
         result = total[first:last]
-        mine = own[first:last]
+        local = own[first:last]
         for i in range(last - first):
-            result[i] = mine[i]
-        for number in range(parts.shape[0]):
-            theirs = parts[number, slot, first - start : last - start]
+            result[i] = local[i]
+        for index in range(parts.shape[0]):
+            remote = parts[index, slot, first - start : last - start]
             for i in range(last - first):
-                one, other = result[i], theirs[i]
+                one, other = result[i], remote[i]
                 added = one + other
                 # The sum has wrapped exactly if its sign differs from the signs of both operands.
-                is_lost = (((one ^ added) & (other ^ added)) >= lost) | (one == lost)
-                result[i] = lost if is_lost | (other == lost) else added
+                is_overflow = (((one ^ added) & (other ^ added)) >= sentinel) | (one == sentinel)
+                result[i] = sentinel if is_overflow | (other == sentinel) else added
 
 
 _compiled_integer_sum: Final = compiled(_sum_integer_slots)
@@ -130,7 +130,7 @@ def sum_integer_slots(
     """Compute ``sum_slots``, without the division, on buffers that hold int64.
 
     Offsets are still in float32 elements and must be even. A sum that overflows becomes
-    ``OVERFLOWN``.
+    ``OVERFLOWED``.
     """
     assert 0 <= start <= stop <= min(total.size, own.size)
     assert 0 <= slot < parts.shape[1]
@@ -156,7 +156,7 @@ def sum_parts(total: Vector, own: Vector, parts: Sequence[Vector]) -> None:
 
 
 def sum_integer_parts(total: Vector, own: Vector, parts: Sequence[Vector]) -> None:
-    """Compute ``sum_parts`` on int64 vectors; a sum that overflows becomes ``OVERFLOWN``."""
+    """Compute ``sum_parts`` on int64 vectors; a sum that overflows becomes ``OVERFLOWED``."""
     assert all(part.shape == total.shape for part in parts)
     assert own.shape == total.shape
     np.copyto(total, own)

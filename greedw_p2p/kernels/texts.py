@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.kernels.compiled import compiled
-from greedw_p2p.kernels.embedding import NOWHERE, Numbers
+from greedw_p2p.kernels.embedding import NO_INDEX, Indices
 from greedw_p2p.kernels.pixels import Order
 
 PADDING: Final = 0
@@ -13,13 +13,13 @@ PADDING: Final = 0
 
 
 def pack_reference(
-    tokens: Numbers,
+    tokens: Indices,
     starts: Order,
     order: Order,
     border: int,
-    packed: Numbers,
-    firsts: Numbers,
-    stops: Numbers,
+    packed: Indices,
+    firsts: Indices,
+    stops: Indices,
 ) -> int:
     """Concatenate texts, with padding before, between and after them.
 
@@ -36,60 +36,60 @@ def pack_reference(
         The number of tokens written.
     """
     packed[:border] = PADDING
-    place = border
+    position = border
     for number, text in enumerate(order):
         words = tokens[starts[text] : starts[text + 1]]
-        firsts[number] = place - border
-        packed[place : place + len(words)] = words
-        place += len(words)
-        packed[place : place + border] = PADDING
-        place += border
-        stops[number] = place
-    return place
+        firsts[number] = position - border
+        packed[position : position + len(words)] = words
+        position += len(words)
+        packed[position : position + border] = PADDING
+        position += border
+        stops[number] = position
+    return position
 
 
 def _pack(
-    tokens: Numbers,
+    tokens: Indices,
     starts: Order,
     order: Order,
     border: int,
-    packed: Numbers,
-    firsts: Numbers,
-    stops: Numbers,
+    packed: Indices,
+    firsts: Indices,
+    stops: Indices,
 ) -> int:
-    for place in range(border):
-        packed[place] = PADDING
-    place = border
+    for position in range(border):
+        packed[position] = PADDING
+    position = border
     for number in range(order.shape[0]):
-        firsts[number] = place - border
+        firsts[number] = position - border
         for source in range(starts[order[number]], starts[order[number] + 1]):
-            packed[place] = tokens[source]
-            place += 1
+            packed[position] = tokens[source]
+            position += 1
         for _ in range(border):
-            packed[place] = PADDING
-            place += 1
-        stops[number] = place
-    return place
+            packed[position] = PADDING
+            position += 1
+        stops[number] = position
+    return position
 
 
 pack: Final = compiled(_pack)
 """Compiled version of :func:`pack_reference`, with identical results."""
 
 
-def find_rows_reference(row_of: Numbers, tokens: Numbers, rows: Numbers) -> int:
+def find_rows_reference(row_of: Indices, tokens: Indices, rows: Indices) -> int:
     """Write row_of[tokens] to ``rows``, and return the number of mapping errors.
 
     An error is a word without a row, or a padding token with one.
     """
     rows[...] = row_of[tokens]
-    return int(((rows == NOWHERE) != (tokens == PADDING)).sum())
+    return int(((rows == NO_INDEX) != (tokens == PADDING)).sum())
 
 
-def _find_rows(row_of: Numbers, tokens: Numbers, rows: Numbers) -> int:
+def _find_rows(row_of: Indices, tokens: Indices, rows: Indices) -> int:
     missing = 0
-    for place in range(tokens.shape[0]):
-        rows[place] = row_of[tokens[place]]
-        if (rows[place] == NOWHERE) != (tokens[place] == PADDING):
+    for position in range(tokens.shape[0]):
+        rows[position] = row_of[tokens[position]]
+        if (rows[position] == NO_INDEX) != (tokens[position] == PADDING):
             missing += 1
     return missing
 
@@ -98,8 +98,8 @@ find_rows: Final = compiled(_find_rows)
 """Compiled version of :func:`find_rows_reference`, with identical results."""
 
 
-def most_distinct_reference(
-    tokens: Numbers, starts: Order, order: Order, batch: int, seen: Order
+def max_distinct_reference(
+    tokens: Indices, starts: Order, order: Order, batch: int, seen: Order
 ) -> int:
     """Return the maximum number of distinct tokens in any batch of an epoch.
 
@@ -111,26 +111,26 @@ def most_distinct_reference(
         seen: scratch memory with one element per token of the vocabulary.
     """
     del seen
-    most = 0
+    largest = 0
     for first in range(0, len(order), batch):
         texts = [tokens[starts[text] : starts[text + 1]] for text in order[first : first + batch]]
-        most = max(most, len(np.unique(np.concatenate(texts))))
-    return most
+        largest = max(largest, len(np.unique(np.concatenate(texts))))
+    return largest
 
 
-def _most_distinct(tokens: Numbers, starts: Order, order: Order, batch: int, seen: Order) -> int:
-    most = 0
+def _max_distinct(tokens: Indices, starts: Order, order: Order, batch: int, seen: Order) -> int:
+    largest = 0
     seen[:] = -1
     for first in range(0, order.shape[0], batch):
         distinct = 0
         for number in range(first, min(first + batch, order.shape[0])):
-            for place in range(starts[order[number]], starts[order[number] + 1]):
-                if seen[tokens[place]] != first:
-                    seen[tokens[place]] = first
+            for position in range(starts[order[number]], starts[order[number] + 1]):
+                if seen[tokens[position]] != first:
+                    seen[tokens[position]] = first
                     distinct += 1
-        most = max(most, distinct)
-    return most
+        largest = max(largest, distinct)
+    return largest
 
 
-most_distinct: Final = compiled(_most_distinct)
-"""Compiled version of :func:`most_distinct_reference`, with identical results."""
+max_distinct: Final = compiled(_max_distinct)
+"""Compiled version of :func:`max_distinct_reference`, with identical results."""

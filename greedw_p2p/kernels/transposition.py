@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final
 
-from greedw_p2p.kernels import vectors
+from greedw_p2p.kernels import simd
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.compiled import compiled, compiled_for
-from greedw_p2p.kernels.vectors import SHORT_LANES, Builder, Value, number, shifted
+from greedw_p2p.kernels.simd import SHORT_LANES, Builder, Value, number, shifted
 
 _ANY_MATRICES: Final = "void(float32[:,:], float32[:,:])"
 
@@ -18,28 +18,28 @@ BAND: Final = 2 * SHORT_LANES
 """Number of rows processed together, so that whole cache lines of the output are written."""
 
 
-def _write_square(builder: Builder, arguments: Sequence[Value]) -> None:
+def _emit_block(builder: Builder, arguments: Sequence[Value]) -> None:
     """Emit the transposition of one block: three stages interleave rows 4, 2 and 1 apart."""
     source, source_bytes, out, out_bytes = arguments
 
     def row_at(address: Value, nbytes: Value, row: int) -> Value:
-        return shifted(builder, vectors.pointer(builder, address), builder.mul(nbytes, number(row)))
+        return shifted(builder, simd.pointer(builder, address), builder.mul(nbytes, number(row)))
 
     lanes = range(SHORT_LANES)
-    rows = [vectors.load_short(builder, row_at(source, source_bytes, row)) for row in lanes]
+    rows = [simd.load_short(builder, row_at(source, source_bytes, row)) for row in lanes]
     for bit in (4, 2, 1):
         # Swap this bit of an element's row index with the same bit of its column index.
         low = [SHORT_LANES + lane - bit if lane & bit else lane for lane in lanes]
         high = [lane + bit for lane in low]
         rows = [
-            vectors.shuffled(builder, rows[row & ~bit], rows[row | bit], high if row & bit else low)
+            simd.shuffled(builder, rows[row & ~bit], rows[row | bit], high if row & bit else low)
             for row in lanes
         ]
     for row, values in enumerate(rows):
-        vectors.store(builder, values, row_at(out, out_bytes, row), None)
+        simd.store(builder, values, row_at(out, out_bytes, row), None)
 
 
-_turn_square: Final = vectors.instruction(4, _write_square)
+_transpose_block: Final = simd.intrinsic(4, _emit_block)
 
 
 def _transpose(source: Floats, out: Floats) -> None:
@@ -56,7 +56,7 @@ def _transpose(source: Floats, out: Floats) -> None:
                 # The last blocks overlap the preceding ones.
                 row = min(next_row, rows - SHORT_LANES)
                 column = min(next_column, columns - SHORT_LANES)
-                _turn_square(
+                _transpose_block(
                     source.ctypes.data + row * source_bytes + column * 4,
                     source_bytes,
                     out.ctypes.data + column * out_bytes + row * 4,
@@ -64,7 +64,7 @@ def _transpose(source: Floats, out: Floats) -> None:
                 )
 
 
-transpose_by_place: Final = compiled(_transpose)
+transpose_unchecked: Final = compiled(_transpose)
 """Unchecked version of :func:`transpose`, for calls from other compiled functions."""
 
 

@@ -15,19 +15,19 @@ much lower limits are ignored for ``REFUTED_FOR_US``.
 from typing import Final
 
 from greedw_p2p.links.cell import CODE_UNKNOWN, Source
-from greedw_p2p.links.episode import Level
-from greedw_p2p.links.positions import NEAR_CODES, NOISE_CODES, codes_between
-from greedw_p2p.links.probe import CHECK_AFTER_US, CLEARLY_CODES
+from greedw_p2p.links.fractional_codes import NEAR_CODES, NOISE_CODES, codes_between
+from greedw_p2p.links.probe import CHECK_AFTER_US, CONTRADICTION_CODES
+from greedw_p2p.links.traffic_summary import BandwidthLevel
 
 SMOOTHING: Final = 0.3
 
 SAME_CODES: Final = codes_between(1.04)
 """An ambiguous limit refines the estimate only if it is within this distance (4 %)."""
 
-WRONG_CODES: Final = codes_between(1.5)
+REFUTATION_CODES: Final = codes_between(1.5)
 """Bandwidth that exceeds a limit by this much (1.5 times) refutes it; less only adjusts it."""
 
-ALARM_WINDOWS: Final = 3
+CONFIRMATION_WINDOWS: Final = 3
 """Windows needed to accept a much lower limit, from one attempt or consecutive attempts."""
 
 FASTEST_LIMIT_CODES: Final = 54.0
@@ -38,7 +38,7 @@ REFUTED_WITHIN_US: Final = 20_000_000
 
 REFUTED_FOR_US: Final = 60_000_000
 
-FORGET_AFTER_US: Final = 600_000_000
+EXPIRE_AFTER_US: Final = 600_000_000
 """Observations that are not confirmed for this long are discarded."""
 
 
@@ -46,7 +46,7 @@ class Capacity:
     """The capacity estimate for one direction (upload or download) of one node."""
 
     def __init__(self) -> None:
-        self.pairs: float | None = None
+        self.best_link_codes: float | None = None
         """The cost code of the node's fastest link in this direction."""
 
         self._codes: float | None = None
@@ -55,15 +55,15 @@ class Capacity:
         self._lowered_us = -REFUTED_WITHIN_US
         self._refuted_us: int | None = None
         self._checked_us: int | None = None
-        self._once_reached: float | None = None
-        self._alarm: Level | None = None
+        self._single_window_codes: float | None = None
+        self._candidate_limit: BandwidthLevel | None = None
 
     @property
     def codes(self) -> float | None:
         """The estimated capacity as a cost code, or None if unknown."""
-        if self._codes is None or self.pairs is None:
-            return self.pairs if self._codes is None else self._codes
-        return self._codes if self._is_limit else min(self._codes, self.pairs)
+        if self._codes is None or self.best_link_codes is None:
+            return self.best_link_codes if self._codes is None else self._codes
+        return self._codes if self._is_limit else min(self._codes, self.best_link_codes)
 
     @property
     def source(self) -> Source:
@@ -75,17 +75,17 @@ class Capacity:
             return Source.PROBE
         return Source.TRAFFIC if self._is_limit else Source.AT_LEAST
 
-    def is_used_up_by(self, codes: float) -> bool:
+    def is_saturated_by(self, codes: float) -> bool:
         """Return whether a load with this cost code saturates the estimated capacity."""
         return self.codes is not None and codes <= self.codes + NEAR_CODES
 
-    def reached(self, level: Level, now_us: int) -> None:
+    def record_lower_bound(self, level: BandwidthLevel, now_us: int) -> None:
         """Record a bandwidth that was reached, as a lower bound of the capacity."""
         codes = level.codes
         if level.windows < 2:
             # A single window may be a burst, so wait for a second one and use the slower of the
             # two.
-            once, self._once_reached = self._once_reached, codes
+            once, self._single_window_codes = self._single_window_codes, codes
             if once is None:
                 return
             codes = max(codes, once)
@@ -93,70 +93,72 @@ class Capacity:
         if known is None or codes < known - NOISE_CODES:
             self._raise(codes, now_us)
         if known is not None and codes < known + NEAR_CODES:
-            self._alarm = None
+            self._candidate_limit = None
         if self._codes is not None and codes < self._codes + NEAR_CODES:
             self._confirmed_us = now_us
 
-    def limited(self, level: Level, now_us: int, *, perhaps: bool = False) -> bool:
+    def record_limit(
+        self, level: BandwidthLevel, now_us: int, *, is_ambiguous: bool = False
+    ) -> bool:
         """Record a bandwidth at which this node was the bottleneck; return whether it is credible.
 
-        ``perhaps`` means that another bottleneck explains the observation equally well. The
+        ``is_ambiguous`` means that another bottleneck explains the observation equally well. The
         estimate then moves by very little at most; otherwise it would follow other nodes' limits
         down step by step.
         """
         codes, known = level.codes, self.codes
-        if codes < FASTEST_LIMIT_CODES or (perhaps and not self._is_same(codes)):
-            self.reached(level, now_us)
+        if codes < FASTEST_LIMIT_CODES or (is_ambiguous and not self._is_same(codes)):
+            self.record_lower_bound(level, now_us)
             return True
         if known is None or abs(codes - known) <= NEAR_CODES:
-            self._alarm = None
+            self._candidate_limit = None
             moved = codes if known is None else known + SMOOTHING * (codes - known)
             self._set_limit(moved, now_us)
             return True
         if codes < known:
-            self._alarm = None
-            self.reached(level, now_us)
+            self._candidate_limit = None
+            self.record_lower_bound(level, now_us)
             return True
         return self._lower(level, now_us)
 
-    def check_is_due(self, now_us: int) -> bool:
+    def needs_check(self, now_us: int) -> bool:
         """Return whether a probe should verify a limit that is far below the fastest link."""
-        if not self._is_limit or self._codes is None or self.pairs is None:
+        if not self._is_limit or self._codes is None or self.best_link_codes is None:
             return False
-        if self._codes < self.pairs + CLEARLY_CODES:
+        if self._codes < self.best_link_codes + CONTRADICTION_CODES:
             return False
         return self._checked_us is None or now_us - self._checked_us >= CHECK_AFTER_US
 
-    def checked(self, now_us: int) -> None:
+    def record_check(self, now_us: int) -> None:
         """Record that a verification probe was sent."""
         self._checked_us = now_us
 
-    def age(self, now_us: int) -> None:
-        """Discard a traffic-based estimate that was not confirmed for ``FORGET_AFTER_US``."""
-        if self._codes is not None and now_us - self._confirmed_us >= FORGET_AFTER_US:
+    def expire(self, now_us: int) -> None:
+        """Discard a traffic-based estimate that was not confirmed for ``EXPIRE_AFTER_US``."""
+        if self._codes is not None and now_us - self._confirmed_us >= EXPIRE_AFTER_US:
             self._codes, self._is_limit = None, False
 
     def _is_same(self, codes: float) -> bool:
         return self.codes is not None and abs(codes - self.codes) <= SAME_CODES
 
     def _raise(self, codes: float, now_us: int) -> None:
-        if self._is_limit and self._codes is not None and codes > self._codes - WRONG_CODES:
+        if self._is_limit and self._codes is not None and codes > self._codes - REFUTATION_CODES:
             self._codes = codes
             return
         if self._is_limit and now_us - self._lowered_us < REFUTED_WITHIN_US:
             self._refuted_us = now_us
         self._codes, self._is_limit, self._confirmed_us = codes, False, now_us
 
-    def _lower(self, level: Level, now_us: int) -> bool:
+    def _lower(self, level: BandwidthLevel, now_us: int) -> bool:
         """Accept a much lower limit once enough consecutive windows support it."""
         if self._refuted_us is not None and now_us - self._refuted_us < REFUTED_FOR_US:
             return False
-        before = self._alarm
+        before = self._candidate_limit
         if before is not None:
-            level = Level(min(level.codes, before.codes), level.windows + before.windows)
-        self._alarm = level
-        if level.windows >= ALARM_WINDOWS:
-            self._alarm = None
+            level = BandwidthLevel(min(level.codes, before.codes), level.windows + before.windows)
+        self._candidate_limit = level
+        if level.windows >= CONFIRMATION_WINDOWS:
+            self._candidate_limit = None
             self._set_limit(level.codes, now_us)
             self._lowered_us, self._checked_us = now_us, None
         return True

@@ -47,9 +47,9 @@ class LinkCell(Record, frozen=True, order=True):
     capacity, ``sent_cost`` is its total upload capacity, and there is no latency. Cells of links
     have no ``sent_cost``. ``source`` and ``sent_source`` give the source of each cost.
 
-    ``is_shut`` marks an unreachable pair: both nodes are up, but they cannot connect. The costs
-    then date from when they last could. In a node's own cell, the flag means that the node can dial
-    out but cannot be dialed.
+    ``is_unreachable`` marks an unreachable pair: both nodes are up, but they cannot connect. The
+    costs then date from when they last could. In a node's own cell, the flag means that the node
+    can dial out but cannot be dialed.
     """
 
     writer: NodeIdField
@@ -61,9 +61,9 @@ class LinkCell(Record, frozen=True, order=True):
     sent_cost: CostCode = CODE_UNKNOWN
     source: Source = Source.NONE
     sent_source: Source = Source.NONE
-    is_shut: bool = False
+    is_unreachable: bool = False
 
     @property
-    def is_of_node(self) -> bool:
+    def is_node_cell(self) -> bool:
         """Whether the cell describes the writer's own capacity rather than a link."""
         return self.writer == self.peer

@@ -20,14 +20,13 @@ from typing import Final
 
 from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.links.capacity import (
-    ALARM_WINDOWS,
+    CONFIRMATION_WINDOWS,
     FASTEST_LIMIT_CODES,
     Capacity,
     code_to_publish,
 )
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
-from greedw_p2p.links.episode import Level
-from greedw_p2p.links.positions import (
+from greedw_p2p.links.fractional_codes import (
     NEAR_CODES,
     NOISE_CODES,
     codes_between,
@@ -36,6 +35,7 @@ from greedw_p2p.links.positions import (
 )
 from greedw_p2p.links.probe import PROBE_BYTES_MAX, PROBES_OF_LAST_SIZE, TRUSTED_US
 from greedw_p2p.links.table import LinkTable
+from greedw_p2p.links.traffic_summary import BandwidthLevel
 
 RTT_WINDOW_US: Final = 30_000_000
 """Window of the minimum round-trip time filter.
@@ -76,7 +76,7 @@ Even the minimum round-trip time varies with machine load, which does not justif
 
 
 @dataclass(slots=True)
-class _RoundTrip:
+class _RoundTripMinimum:
     """The minimum round-trip time over the current and the previous window."""
 
     window_start_us: int
@@ -107,7 +107,7 @@ class _RoundTrip:
 
 
 @dataclass(slots=True)
-class _Rate:
+class _BandwidthEstimate:
     """A link's estimated cost code (lower is faster), from ``samples`` samples of ``nbytes``."""
 
     codes: float
@@ -115,7 +115,7 @@ class _Rate:
     firm: bool
     samples: int = 1
     outlier_side: int = 0
-    held_windows: int = 0
+    limited_windows: int = 0
     source: Source = Source.PROBE
 
     def add(self, codes: float, nbytes: int, *, firm: bool) -> None:
@@ -133,31 +133,31 @@ class _Rate:
         elif nbytes >= self.nbytes and (codes < self.codes or not self.firm):
             self._smooth(codes, SMOOTHING if codes < self.codes else DECAY)
 
-    def reached(self, codes: float) -> None:
+    def record_lower_bound(self, codes: float) -> None:
         """Record a lower bound of the link's bandwidth."""
         if codes < self.codes - NOISE_CODES:
             self.codes, self.outlier_side, self.source = codes, 0, Source.AT_LEAST
         if codes < self.codes + NEAR_CODES:
-            self.held_windows = 0
+            self.limited_windows = 0
 
-    def limited(self, level: Level) -> None:
+    def record_limit(self, level: BandwidthLevel) -> None:
         """Record a bandwidth at which the link was the bottleneck.
 
         A much lower value is accepted only once enough windows support it.
         """
         if level.codes < FASTEST_LIMIT_CODES:
-            self.reached(level.codes)
+            self.record_lower_bound(level.codes)
             return
-        self.held_windows += level.windows
+        self.limited_windows += level.windows
         if abs(level.codes - self.codes) <= NEAR_CODES:
             self.codes += SMOOTHING * (level.codes - self.codes)
-            self.held_windows = 0
+            self.limited_windows = 0
         elif level.codes < self.codes:
-            self.reached(level.codes)
-        elif self.held_windows >= ALARM_WINDOWS:
+            self.record_lower_bound(level.codes)
+        elif self.limited_windows >= CONFIRMATION_WINDOWS:
             # Zero the sample size, so that any probe replaces this estimate.
             self.codes, self.nbytes, self.firm, self.samples = level.codes, 0, False, 1
-            self.held_windows = 0
+            self.limited_windows = 0
         else:
             return
         self.source = Source.TRAFFIC
@@ -176,9 +176,9 @@ class _Rate:
 
 
 @dataclass(slots=True)
-class _Link:
-    round_trip: _RoundTrip | None = None
-    rate: _Rate | None = None
+class _LinkState:
+    round_trip: _RoundTripMinimum | None = None
+    rate: _BandwidthEstimate | None = None
     published: LinkCell | None = None
 
 
@@ -190,21 +190,21 @@ class LinkEstimator:
         self.down: Final = Capacity()
         self._me = me
         self._incarnation = incarnation
-        self._links: dict[NodeId, _Link] = {}
-        self._about_me: LinkCell | None = None
+        self._links: dict[NodeId, _LinkState] = {}
+        self._node_cell: LinkCell | None = None
         self._version = 0
 
     def add_rtt(self, peer: NodeId, rtt_us: int, now_us: int) -> None:
         """Record a round-trip time to ``peer``; the latency is half the windowed minimum."""
         link = self._links.get(peer)
         if link is None:
-            link = self._links[peer] = _Link()
+            link = self._links[peer] = _LinkState()
         if link.round_trip is None:
-            link.round_trip = _RoundTrip(now_us, rtt_us)
+            link.round_trip = _RoundTripMinimum(now_us, rtt_us)
         else:
             link.round_trip.add(rtt_us, now_us)
 
-    def saw_rtt(self, peer: NodeId, rtt_us: int) -> None:
+    def record_kernel_rtt(self, peer: NodeId, rtt_us: int) -> None:
         """Record the kernel's minimum round-trip time to ``peer``.
 
         It is more accurate than that of heartbeats, which includes a process wake-up at each end.
@@ -216,35 +216,37 @@ class LinkEstimator:
 
     def add_transfer(self, peer: NodeId, nbytes: int, elapsed_us: int) -> None:
         """Record a transfer from ``peer`` to this node that only the link limited."""
-        link = self._links.setdefault(peer, _Link())
+        link = self._links.setdefault(peer, _LinkState())
         codes = rate_codes(nbytes, elapsed_us)
         firm = elapsed_us >= TRUSTED_US
         if link.rate is None:
-            link.rate = _Rate(codes, nbytes, firm)
+            link.rate = _BandwidthEstimate(codes, nbytes, firm)
         else:
             link.rate.add(codes, nbytes, firm=firm)
 
-    def looked(self, peer: NodeId, codes: float) -> None:
+    def record_preliminary(self, peer: NodeId, codes: float) -> None:
         """Record a preliminary measurement of the link from ``peer``; it may be far too fast."""
-        link = self._links.setdefault(peer, _Link())
+        link = self._links.setdefault(peer, _LinkState())
         if link.rate is None or (link.rate.source is Source.AT_LEAST and not link.rate.nbytes):
-            self._links[peer].rate = _Rate(codes, 0, firm=False, source=Source.AT_LEAST)
+            self._links[peer].rate = _BandwidthEstimate(
+                codes, 0, firm=False, source=Source.AT_LEAST
+            )
 
-    def reached(self, peer: NodeId, codes: float) -> None:
+    def record_lower_bound(self, peer: NodeId, codes: float) -> None:
         """Record a bandwidth observed from ``peer`` as a lower bound for the link."""
-        link = self._links.setdefault(peer, _Link())
+        link = self._links.setdefault(peer, _LinkState())
         if link.rate is None:
             # Zero the sample size, so that any probe replaces this estimate.
-            link.rate = _Rate(codes, 0, firm=False, source=Source.AT_LEAST)
+            link.rate = _BandwidthEstimate(codes, 0, firm=False, source=Source.AT_LEAST)
         else:
-            link.rate.reached(codes)
+            link.rate.record_lower_bound(codes)
 
-    def limited(self, peer: NodeId, level: Level) -> None:
+    def record_limit(self, peer: NodeId, level: BandwidthLevel) -> None:
         """Record the bandwidth of a flow from ``peer`` whose bottleneck was the link."""
-        self.reached(peer, level.codes)
+        self.record_lower_bound(peer, level.codes)
         rate = self._links[peer].rate
         assert rate is not None
-        rate.limited(level)
+        rate.record_limit(level)
 
     def pair_codes(self, peer: NodeId) -> float | None:
         """Return the estimated cost code of the link from ``peer``, or None if unknown."""
@@ -252,40 +254,42 @@ class LinkEstimator:
         return None if link is None or link.rate is None else link.rate.codes
 
     def cells(
-        self, table: LinkTable, shut: Collection[NodeId] = (), *, dials_only: bool = False
+        self, table: LinkTable, unreachable: Collection[NodeId] = (), *, dials_only: bool = False
     ) -> tuple[LinkCell, ...]:
         """Return this node's cells, sorted by peer; only changed cells get a new version.
 
         Args:
             table: the link table, with the peers' measurements of this node's outgoing links.
-            shut: the peers with which no connection can be established.
+            unreachable: the peers with which no connection can be established.
             dials_only: whether this node can dial out but cannot be dialed.
         """
-        for peer in shut:
-            self._links.setdefault(peer, _Link())
-        self._compare_pairs(table)
+        for peer in unreachable:
+            self._links.setdefault(peer, _LinkState())
+        self._update_best_links(table)
         cells = [
-            self._publish(peer, self._links[peer], is_shut=peer in shut)
+            self._publish(peer, self._links[peer], is_unreachable=peer in unreachable)
             for peer in sorted(self._links)
         ]
         found = [
-            cell for cell in (*cells, self._publish_me(dials_only=dials_only)) if cell is not None
+            cell
+            for cell in (*cells, self._publish_node_cell(dials_only=dials_only))
+            if cell is not None
         ]
         return tuple(sorted(found, key=lambda cell: cell.peer))
 
-    def forget(self, peer: NodeId) -> None:
+    def discard(self, peer: NodeId) -> None:
         """Discard the estimates for a node that has left the cluster."""
         self._links.pop(peer, None)
 
-    def _compare_pairs(self, table: LinkTable) -> None:
+    def _update_best_links(self, table: LinkTable) -> None:
         """Update the fastest link of the download and of the upload capacity."""
         rates = [link.rate for link in self._links.values() if link.rate is not None]
-        told = (table.get(writer=peer, peer=self._me) for peer in sorted(self._links))
-        cells = [cell for cell in told if cell is not None and cell.cost != CODE_UNKNOWN]
-        self.down.pairs = _best([(rate.codes, rate.source) for rate in rates])
-        self.up.pairs = _best([(float(cell.cost), cell.source) for cell in cells])
+        outgoing = (table.get(writer=peer, peer=self._me) for peer in sorted(self._links))
+        cells = [cell for cell in outgoing if cell is not None and cell.cost != CODE_UNKNOWN]
+        self.down.best_link_codes = _fastest_link([(rate.codes, rate.source) for rate in rates])
+        self.up.best_link_codes = _fastest_link([(float(cell.cost), cell.source) for cell in cells])
 
-    def _publish(self, peer: NodeId, link: _Link, *, is_shut: bool) -> LinkCell | None:
+    def _publish(self, peer: NodeId, link: _LinkState, *, is_unreachable: bool) -> LinkCell | None:
         before = link.published
         latency = code_to_publish(
             CODE_UNKNOWN if before is None else before.latency,
@@ -297,10 +301,10 @@ class LinkEstimator:
             None if link.rate is None else link.rate.codes,
             DEAD_BAND_CODES,
         )
-        if before is None and latency == cost == CODE_UNKNOWN and not is_shut:
+        if before is None and latency == cost == CODE_UNKNOWN and not is_unreachable:
             return None
-        said = None if before is None else (before.latency, before.cost, before.is_shut)
-        if (latency, cost, is_shut) != said:
+        published = None if before is None else (before.latency, before.cost, before.is_unreachable)
+        if (latency, cost, is_unreachable) != published:
             source = Source.NONE if link.rate is None else link.rate.source
             link.published = LinkCell(
                 self._me,
@@ -310,18 +314,18 @@ class LinkEstimator:
                 latency,
                 cost,
                 source=source,
-                is_shut=is_shut,
+                is_unreachable=is_unreachable,
             )
         return link.published
 
-    def _publish_me(self, *, dials_only: bool) -> LinkCell | None:
-        before = self._about_me
+    def _publish_node_cell(self, *, dials_only: bool) -> LinkCell | None:
+        before = self._node_cell
         known = (CODE_UNKNOWN, CODE_UNKNOWN) if before is None else (before.cost, before.sent_cost)
         cost = code_to_publish(known[0], self.down.codes, DEAD_BAND_CODES)
         sent_cost = code_to_publish(known[1], self.up.codes, DEAD_BAND_CODES)
-        told = False if before is None else before.is_shut
-        if (cost, sent_cost, dials_only) != (*known, told):
-            self._about_me = LinkCell(
+        was_dials_only = False if before is None else before.is_unreachable
+        if (cost, sent_cost, dials_only) != (*known, was_dials_only):
+            self._node_cell = LinkCell(
                 self._me,
                 self._me,
                 self._incarnation,
@@ -331,9 +335,9 @@ class LinkEstimator:
                 sent_cost,
                 self.down.source,
                 self.up.source,
-                is_shut=dials_only,
+                is_unreachable=dials_only,
             )
-        return self._about_me
+        return self._node_cell
 
     def _next_version(self) -> int:
         """Return the next version from a counter shared by all cells.
@@ -345,11 +349,11 @@ class LinkEstimator:
         return self._version
 
 
-def _best(pairs: Sequence[tuple[float, Source]]) -> float | None:
+def _fastest_link(pairs: Sequence[tuple[float, Source]]) -> float | None:
     """Return the cost code of the fastest link, using lower bounds only as a fallback.
 
     A preliminary measurement may be far too fast, and lower bounds from traffic enter the node's
     capacity estimate separately.
     """
-    sure = [codes for codes, source in pairs if source is not Source.AT_LEAST]
-    return min(sure or [codes for codes, _ in pairs], default=None)
+    measured = [codes for codes, source in pairs if source is not Source.AT_LEAST]
+    return min(measured or [codes for codes, _ in pairs], default=None)

@@ -19,7 +19,7 @@ WINDOW_US: Final = 100_000
 WINDOW_US_MIN: Final = 50_000
 """A shorter final window of an attempt is discarded."""
 
-HELD_PERCENT: Final = 90
+BUSY_PERCENT: Final = 90
 """Percentage of a window with data in flight, not receive-window-limited, for a limited flow."""
 
 WAITING_PERCENT: Final = 50
@@ -38,7 +38,7 @@ SERIES_PAUSE_US: Final = 2_000_000
 """A longer pause ends a series, because its windows may be out of date."""
 
 
-class Reading(NamedTuple):
+class ConnectionReading(NamedTuple):
     """One sample of a connection's kernel counters, which are cumulative since it was opened.
 
     ``waiting_bytes`` is the number of bytes that this node has written but not yet sent.
@@ -57,13 +57,13 @@ class Reading(NamedTuple):
 class FlowWindow:
     """The traffic with one peer in one window, summed over all connections to that peer.
 
-    ``held_us`` is the time for which the outgoing flow was network-limited, or 0 if it was not.
+    ``limited_us`` is the time for which the outgoing flow was network-limited, or 0 if it was not.
     """
 
     peer: NodeId
     sent_bytes: int
     received_bytes: int
-    held_us: int
+    limited_us: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +84,13 @@ class Window:
         return sum(flow.received_bytes for flow in self.flows)
 
     @property
-    def held_us(self) -> int:
+    def limited_us(self) -> int:
         """The longest time for which any flow was network-limited."""
-        return max((flow.held_us for flow in self.flows), default=0)
+        return max((flow.limited_us for flow in self.flows), default=0)
 
 
 @dataclass(slots=True)
-class _Tally:
+class _ConnectionCounters:
     """One connection's counters in the current window."""
 
     sent_bytes: int = 0
@@ -99,20 +99,20 @@ class _Tally:
     readings: int = 0
     waited: int = 0
 
-    def held_us(self, elapsed_us: int) -> int:
-        was_busy = 100 * self.busy_us >= HELD_PERCENT * elapsed_us
+    def limited_us(self, elapsed_us: int) -> int:
+        was_busy = 100 * self.busy_us >= BUSY_PERCENT * elapsed_us
         had_more = 100 * self.waited >= WAITING_PERCENT * self.readings
         return min(self.busy_us, elapsed_us) if self.sent_bytes and was_busy and had_more else 0
 
 
 @dataclass(slots=True)
-class _Open:
+class _OpenWindow:
     """The current, incomplete window."""
 
     start_us: int
-    moved_us: int
-    tallies: dict[tuple[NodeId, int], _Tally] = field(
-        default_factory=dict[tuple[NodeId, int], _Tally]
+    last_traffic_us: int
+    counters_by_connection: dict[tuple[NodeId, int], _ConnectionCounters] = field(
+        default_factory=dict[tuple[NodeId, int], _ConnectionCounters]
     )
 
 
@@ -120,25 +120,25 @@ class FlowMeter:
     """Aggregates connection readings into measurement windows."""
 
     def __init__(self) -> None:
-        self._last: dict[tuple[NodeId, int], Reading] = {}
-        self._open: _Open | None = None
+        self._last: dict[tuple[NodeId, int], ConnectionReading] = {}
+        self._open: _OpenWindow | None = None
         self._windows: list[Window] = []
 
-    def read(self, readings: Iterable[Reading], now_us: int) -> None:
+    def read(self, readings: Iterable[ConnectionReading], now_us: int) -> None:
         """Record simultaneous readings of all connections."""
         if self._open is None:
-            self._open = _Open(now_us, now_us)
-        moved = False
-        last: dict[tuple[NodeId, int], Reading] = {}
+            self._open = _OpenWindow(now_us, now_us)
+        has_traffic = False
+        last: dict[tuple[NodeId, int], ConnectionReading] = {}
         for reading in readings:
             key = reading.peer, reading.stripe
             last[key] = reading
-            moved |= self._count(self._open, self._last.get(key), reading)
+            has_traffic |= self._count(self._open, self._last.get(key), reading)
         self._last = last
-        if moved:
-            self._open.moved_us = now_us
-        elif self._open.moved_us == self._open.start_us:
-            self._open = _Open(now_us, now_us)
+        if has_traffic:
+            self._open.last_traffic_us = now_us
+        elif self._open.last_traffic_us == self._open.start_us:
+            self._open = _OpenWindow(now_us, now_us)
         if now_us - self._open.start_us >= WINDOW_US:
             self._close(now_us)
 
@@ -150,45 +150,49 @@ class FlowMeter:
     def take(self, *, ended: bool) -> tuple[Window, ...]:
         """Remove and return the buffered windows; ``ended`` first closes the current window."""
         if ended and self._open is not None:
-            if self._open.moved_us - self._open.start_us >= WINDOW_US_MIN:
-                self._close(self._open.moved_us)
+            if self._open.last_traffic_us - self._open.start_us >= WINDOW_US_MIN:
+                self._close(self._open.last_traffic_us)
             self._open = None
             self._last = {}
         windows, self._windows = tuple(self._windows), []
         return windows
 
-    def _count(self, window: _Open, before: Reading | None, now: Reading) -> bool:
+    def _count(
+        self, window: _OpenWindow, before: ConnectionReading | None, now: ConnectionReading
+    ) -> bool:
         """Add a connection's change since its last reading; return whether it had traffic."""
-        if before is None or _is_another(before, now):
+        if before is None or _is_new_connection(before, now):
             return False
-        tally = window.tallies.setdefault((now.peer, now.stripe), _Tally())
+        counters = window.counters_by_connection.setdefault(
+            (now.peer, now.stripe), _ConnectionCounters()
+        )
         sent = now.acked_bytes - before.acked_bytes
         received = now.received_bytes - before.received_bytes
-        limited_us = now.window_limited_us - before.window_limited_us
-        tally.sent_bytes += sent
-        tally.received_bytes += received
-        tally.busy_us += now.busy_us - before.busy_us - limited_us
-        tally.readings += 1
-        tally.waited += now.waiting_bytes > 0
+        window_limited_us = now.window_limited_us - before.window_limited_us
+        counters.sent_bytes += sent
+        counters.received_bytes += received
+        counters.busy_us += now.busy_us - before.busy_us - window_limited_us
+        counters.readings += 1
+        counters.waited += now.waiting_bytes > 0
         return sent > 0 or received > 0
 
     def _close(self, end_us: int) -> None:
         assert self._open is not None
         elapsed_us = end_us - self._open.start_us
         flows: dict[NodeId, FlowWindow] = {}
-        for (peer, _), tally in sorted(self._open.tallies.items()):
+        for (peer, _), counters in sorted(self._open.counters_by_connection.items()):
             flow = flows.get(peer, FlowWindow(peer, 0, 0, 0))
             flows[peer] = FlowWindow(
                 peer,
-                flow.sent_bytes + tally.sent_bytes,
-                flow.received_bytes + tally.received_bytes,
+                flow.sent_bytes + counters.sent_bytes,
+                flow.received_bytes + counters.received_bytes,
                 # If one stripe's connection is limited, all stripes together saturate the path.
-                max(flow.held_us, tally.held_us(elapsed_us)),
+                max(flow.limited_us, counters.limited_us(elapsed_us)),
             )
         if any(flow.sent_bytes or flow.received_bytes for flow in flows.values()):
             self._windows.append(Window(elapsed_us, tuple(flows.values())))
             del self._windows[:-WINDOWS_MAX]
-        self._open = _Open(end_us, end_us)
+        self._open = _OpenWindow(end_us, end_us)
 
 
 class SeriesMeter:
@@ -208,7 +212,7 @@ class SeriesMeter:
         """Return whether the current window is complete and a reading should be taken."""
         return now_us >= self._due_us
 
-    def read(self, readings: Iterable[Reading], now_us: int) -> tuple[Window, ...]:
+    def read(self, readings: Iterable[ConnectionReading], now_us: int) -> tuple[Window, ...]:
         """Record readings of all connections; return the windows once there are enough."""
         if now_us - self._due_us > SERIES_PAUSE_US:
             self._meter, self._windows = FlowMeter(), ()
@@ -220,7 +224,7 @@ class SeriesMeter:
         return windows if is_enough else ()
 
 
-def _is_another(before: Reading, now: Reading) -> bool:
+def _is_new_connection(before: ConnectionReading, now: ConnectionReading) -> bool:
     """Return whether the counters were reset, which indicates a new connection."""
     return (
         now.acked_bytes < before.acked_bytes

@@ -40,14 +40,14 @@ PAIR_INTERVAL_US: Final = 1_000_000
 STALE_AFTER_US: Final = 600_000_000
 """Maximum time between probes of a link while no rounds run: 10 minutes."""
 
-LOOK_AGAIN_AFTER_US: Final = 10_000_000
+REPROBE_AFTER_US: Final = 10_000_000
 """Delay before a link's first repeat probe; it doubles with each repeat.
 
 A link's initial probes are close together, often right after the daemons start, so one disturbance
 may have slowed all of them.
 """
 
-BAD_LOOK_AGAIN_AFTER_US: Final = 5_000_000
+BAD_REPROBE_AFTER_US: Final = 5_000_000
 """The initial repeat delay for a *bad* link: one that is clearly slower than both its ends.
 
 Plans avoid such a link, so a wrong estimate must be corrected soon, while the backoff leaves a
@@ -55,29 +55,29 @@ truly slow link alone. The backoff restarts when the link becomes bad, because o
 have used it at that time.
 """
 
-CLEARLY_CODES: Final = 24
+CONTRADICTION_CODES: Final = 24
 """Two estimates that differ by this much (1.7 times) contradict each other."""
 
 CHECK_AFTER_US: Final = 30_000_000
 """Time between two verification probes of the same capacity limit."""
 
-VOID_US_MAX: Final = 100_000
+INCONCLUSIVE_US_MAX: Final = 100_000
 """If a probe's second half took this long without a kernel rate, a larger one gets none either."""
 
-VOIDS_MAX: Final = 6
+INCONCLUSIVE_PROBES_MAX: Final = 6
 """Probes of a link without a kernel rate that are retried before the receiver's timing is used."""
 
 KERNEL_FASTER_PERCENT: Final = 15
 """A kernel rate that exceeds the receiver's by more than this percentage is a burst."""
 
-SPARING_INTERVAL_US: Final = 2_000_000
+THROTTLED_INTERVAL_US: Final = 2_000_000
 BAD_INTERVAL_US: Final = 10_000_000
 """Minimum time since a node's last probe before it probes a bad link while rounds run.
 
-``SPARING_INTERVAL_US`` applies to other links. Capacity checks are rare and exempt from both.
+``THROTTLED_INTERVAL_US`` applies to other links. Capacity checks are rare and exempt from both.
 """
 
-SPARING_TIMES: Final = 20
+THROTTLED_IDLE_FACTOR: Final = 20
 """While rounds run, probes from all peers occupy at most 1/20 of a slow node's time.
 
 The node may be catching up over the same link.
@@ -86,7 +86,7 @@ The node may be catching up over the same link.
 UNKNOWN, CHECK, BAD, UNTRUSTED, STALE = range(5)
 """The reasons for a probe, most urgent first."""
 
-TURN_US: Final = 1_000_000
+CHECK_SLOT_US: Final = 1_000_000
 """Length of the time slot in which one node may check another node's download capacity."""
 
 PROBES_OF_LAST_SIZE: Final = 3
@@ -112,20 +112,20 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
-class Checks:
+class CapacityChecks:
     """The capacity checks that a node requests from the probe schedule.
 
     ``sender`` requests a check of this node's upload capacity. ``avoid`` lists the peers whose
-    traffic established the limit, so probing them would add no information. ``sparing`` is whether
-    rounds are running, in which case other probes are throttled.
+    traffic established the limit, so probing them would add no information. ``is_throttled`` is
+    whether rounds are running, in which case other probes are throttled.
     """
 
     sender: bool = False
     avoid: tuple[NodeId, ...] = ()
-    sparing: bool = False
+    is_throttled: bool = False
 
 
-NO_CHECKS: Final = Checks()
+NO_CHECKS: Final = CapacityChecks()
 
 
 class ProbePiece(Protocol):
@@ -164,10 +164,10 @@ ELAPSED_US_MAX: Final = 2**32 - 1
 """Maximum elapsed time in a message; more than an hour is not a valid measurement."""
 
 
-class Trust(IntEnum):
+class ProbeConfidence(IntEnum):
     """The confidence level of a probe sample, which determines how it is used."""
 
-    FIRST_LOOK = 0
+    PRELIMINARY = 0
     """Receiver timing only, although a kernel rate was expected. Used if nothing else is known."""
     UNCHECKED = 1
     """Receiver timing only, because kernel statistics are unavailable. Used for the link."""
@@ -180,7 +180,7 @@ def is_trusted(sample: Sample) -> bool:
     return sample.elapsed_us >= TRUSTED_US or sample.nbytes >= PROBE_BYTES_MAX // 2
 
 
-def rated(sample: Sample, kernel_bytes_per_s: int) -> Sample:
+def combine_with_kernel_rate(sample: Sample, kernel_bytes_per_s: int) -> Sample:
     """Combine the receiver's sample with the sender's kernel rate; roughly, take the slower.
 
     Each is rarely too fast, and in measurements they were never both too fast. A result that is too
@@ -193,27 +193,27 @@ def rated(sample: Sample, kernel_bytes_per_s: int) -> Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class _Probed:
+class _ProbeHistory:
     """The probe history of one peer: time and size of the last probe, and counters.
 
-    ``times`` counts the probes at this size, and ``voids`` those without a kernel rate. ``looks``
-    counts the repeat probes since the link last changed between bad and not bad. ``is_short`` is
-    whether the last probe was too short to be trusted. ``is_further`` is whether the initial probes
-    had finished before it.
+    ``times`` counts the probes at this size, and ``inconclusive`` those without a kernel rate.
+    ``reprobes`` counts the repeat probes since the link last changed between bad and not bad.
+    ``is_short`` is whether the last probe was too short to be trusted. ``is_reprobe`` is whether
+    the initial probes had finished before it.
     """
 
     at_us: int
     nbytes: int
     times: int
-    voids: int
-    looks: int = 0
+    inconclusive: int
+    reprobes: int = 0
     was_bad: bool = False
-    is_further: bool = False
+    is_reprobe: bool = False
     is_short: bool = False
 
-    def looks_at(self, *, is_bad: bool) -> int:
+    def reprobes_in_state(self, *, is_bad: bool) -> int:
         """Return the number of repeat probes since the link entered the state ``is_bad``."""
-        return self.looks if is_bad == self.was_bad else 0
+        return self.reprobes if is_bad == self.was_bad else 0
 
 
 class ProbeSchedule:
@@ -221,18 +221,18 @@ class ProbeSchedule:
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
-        self._probed: dict[NodeId, _Probed] = {}
+        self._probed: dict[NodeId, _ProbeHistory] = {}
         self._checked: dict[NodeId, tuple[int, int]] = {}
         self._last: NodeId = me
         self._last_us: int | None = None
         self._sent = 0
 
-    def due(
+    def next_probe(
         self,
         peers: Collection[NodeId],
         table: LinkTable,
         now_us: int,
-        checks: Checks = NO_CHECKS,
+        checks: CapacityChecks = NO_CHECKS,
     ) -> Probe | None:
         """Return the probe to send now, if any, and record it as sent.
 
@@ -244,19 +244,23 @@ class ProbeSchedule:
         """
         if self._probed_within(PROBE_INTERVAL_US, now_us):
             return None
-        rested = [peer for peer in peers if peer != self._me and self._rested(peer, now_us)]
-        checkers = _checkers(rested, checks)
+        eligible = [
+            peer for peer in peers if peer != self._me and self._is_interval_over(peer, now_us)
+        ]
+        check_targets = _upload_check_targets(eligible, checks)
         ring = sorted({*peers, self._me})
         found: list[tuple[int, bool, NodeId]] = []
-        only_checks = checks.sparing and self._probed_within(SPARING_INTERVAL_US, now_us)
-        for peer in rested:
-            is_check = peer in checkers or self._owes_check(peer, ring, table, now_us)
+        only_checks = checks.is_throttled and self._probed_within(THROTTLED_INTERVAL_US, now_us)
+        for peer in eligible:
+            is_check = peer in check_targets or self._should_check_download(
+                peer, ring, table, now_us
+            )
             if only_checks and not is_check:
                 continue
             urgency = self._urgency(peer, table, now_us, is_check=is_check)
-            if checks.sparing and not is_check:
+            if checks.is_throttled and not is_check:
                 took_us = len(peers) * self._took_us(peer, table)
-                if not self._spares(peer, urgency, now_us, took_us):
+                if not self._is_allowed_during_rounds(peer, urgency, now_us, took_us):
                     continue
             if urgency is not None:
                 found.append((urgency, peer <= self._last, peer))
@@ -265,18 +269,18 @@ class ProbeSchedule:
         # Take the peer after the last probed one in id order, so that nodes that start together
         # begin with different receivers.
         _, _, peer = min(found)
-        about = table.get(writer=peer, peer=peer)
-        if about is not None:
-            self._checked[peer] = about.version, now_us
-        return self._send(peer, table, now_us, is_check_of_sender=peer in checkers)
+        node_cell = table.get(writer=peer, peer=peer)
+        if node_cell is not None:
+            self._checked[peer] = node_cell.version, now_us
+        return self._send(peer, table, now_us, is_check_of_sender=peer in check_targets)
 
-    def at_once(self, peer: NodeId, table: LinkTable, now_us: int) -> Probe | None:
+    def probe_now(self, peer: NodeId, table: LinkTable, now_us: int) -> Probe | None:
         """Return an unscheduled probe of ``peer``, or None within ``PAIR_INTERVAL_US``."""
-        if not self._rested(peer, now_us):
+        if not self._is_interval_over(peer, now_us):
             return None
         return self._send(peer, table, now_us, is_check_of_sender=False)
 
-    def is_rough(self, peer: NodeId, table: LinkTable, now_us: int) -> bool:
+    def is_provisional(self, peer: NodeId, table: LinkTable, now_us: int) -> bool:
         """Return whether a peer's initial probes, or their last result, are still pending.
 
         Until they finish, the link's estimate may be too slow, or many times too fast because of a
@@ -285,11 +289,11 @@ class ProbeSchedule:
         probed, cell = self._probed.get(peer), table.get(writer=peer, peer=self._me)
         if probed is None or cell is None or cell.cost == CODE_UNKNOWN:
             return True
-        if probed.is_further:
+        if probed.is_reprobe:
             return False
-        return not (_is_trusted(probed, cell.cost) and self._rested(peer, now_us))
+        return not (_is_trusted(probed, cell.cost) and self._is_interval_over(peer, now_us))
 
-    def was_short(self, peer: NodeId) -> None:
+    def record_too_short(self, peer: NodeId) -> None:
         """Record that the last probe was too short to be trusted, so that the next is larger.
 
         The receiver may publish nothing about that probe if round traffic has already established
@@ -299,16 +303,18 @@ class ProbeSchedule:
         if probed is not None:
             self._probed[peer] = replace(probed, is_short=True)
 
-    def void(self, peer: NodeId) -> None:
+    def record_inconclusive(self, peer: NodeId) -> None:
         """Discount the last probe, which had no kernel rate, so that the next is larger.
 
-        After ``VOIDS_MAX`` such probes, they count like any other.
+        After ``INCONCLUSIVE_PROBES_MAX`` such probes, they count like any other.
         """
         probed = self._probed.get(peer)
-        if probed is not None and probed.voids < VOIDS_MAX:
-            self._probed[peer] = replace(probed, times=probed.times - 1, voids=probed.voids + 1)
+        if probed is not None and probed.inconclusive < INCONCLUSIVE_PROBES_MAX:
+            self._probed[peer] = replace(
+                probed, times=probed.times - 1, inconclusive=probed.inconclusive + 1
+            )
 
-    def forget(self, peer: NodeId) -> None:
+    def discard(self, peer: NodeId) -> None:
         """Discard a lost peer's history, so that probing starts over when it returns."""
         self._probed.pop(peer, None)
         self._checked.pop(peer, None)
@@ -317,7 +323,7 @@ class ProbeSchedule:
         """Return whether this node has sent any probe within the last ``time_us``."""
         return self._last_us is not None and now_us - self._last_us < time_us
 
-    def _rested(self, peer: NodeId, now_us: int) -> bool:
+    def _is_interval_over(self, peer: NodeId, now_us: int) -> bool:
         probed = self._probed.get(peer)
         return probed is None or now_us - probed.at_us >= PAIR_INTERVAL_US
 
@@ -345,13 +351,15 @@ class ProbeSchedule:
         if probed is None or not _is_trusted(probed, cell.cost):
             return UNTRUSTED
         is_bad = self._is_bad(cell, table)
-        more = min(probed.looks_at(is_bad=is_bad), 10)
-        pause_us = (BAD_LOOK_AGAIN_AFTER_US if is_bad else LOOK_AGAIN_AFTER_US) << more
+        more = min(probed.reprobes_in_state(is_bad=is_bad), 10)
+        pause_us = (BAD_REPROBE_AFTER_US if is_bad else REPROBE_AFTER_US) << more
         if now_us - probed.at_us < min(pause_us, STALE_AFTER_US):
             return None
         return BAD if is_bad else STALE
 
-    def _spares(self, peer: NodeId, urgency: int | None, now_us: int, took_us: int) -> bool:
+    def _is_allowed_during_rounds(
+        self, peer: NodeId, urgency: int | None, now_us: int, took_us: int
+    ) -> bool:
         """Return whether the probe is allowed while rounds run.
 
         ``took_us`` is the total duration if every node sent the peer a probe like the last one.
@@ -359,9 +367,9 @@ class ProbeSchedule:
         if urgency is None or urgency == STALE:
             return False
         probed = self._probed.get(peer)
-        if probed is not None and now_us - probed.at_us < SPARING_TIMES * took_us:
+        if probed is not None and now_us - probed.at_us < THROTTLED_IDLE_FACTOR * took_us:
             return False
-        pause_us = BAD_INTERVAL_US if urgency == BAD else SPARING_INTERVAL_US
+        pause_us = BAD_INTERVAL_US if urgency == BAD else THROTTLED_INTERVAL_US
         return not self._probed_within(pause_us, now_us)
 
     def _is_bad(self, cell: LinkCell, table: LinkTable) -> bool:
@@ -370,9 +378,9 @@ class ProbeSchedule:
         theirs = table.get(writer=cell.writer, peer=cell.writer)
         if mine is None or theirs is None or CODE_UNKNOWN in (mine.sent_cost, theirs.cost):
             return False
-        return cell.cost >= max(mine.sent_cost, theirs.cost) + CLEARLY_CODES
+        return cell.cost >= max(mine.sent_cost, theirs.cost) + CONTRADICTION_CODES
 
-    def _owes_check(
+    def _should_check_download(
         self, peer: NodeId, ring: Sequence[NodeId], table: LinkTable, now_us: int
     ) -> bool:
         """Return whether it is this node's turn to verify a peer's published download limit.
@@ -380,64 +388,68 @@ class ProbeSchedule:
         Nodes take turns, as far as their clocks agree: some may be behind the true bottleneck, and
         two simultaneous probes would slow each other down.
         """
-        about = table.get(writer=peer, peer=peer)
+        node_cell = table.get(writer=peer, peer=peer)
         cell = table.get(writer=peer, peer=self._me)
-        if about is None or cell is None or about.source is not Source.TRAFFIC:
+        if node_cell is None or cell is None or node_cell.source is not Source.TRAFFIC:
             return False
-        if cell.cost == CODE_UNKNOWN or about.cost < cell.cost + CLEARLY_CODES:
+        if cell.cost == CODE_UNKNOWN or node_cell.cost < cell.cost + CONTRADICTION_CODES:
             return False
         others = [node for node in ring if node != peer]
-        if others[(about.version + now_us // TURN_US) % len(others)] != self._me:
+        if others[(node_cell.version + now_us // CHECK_SLOT_US) % len(others)] != self._me:
             return False
-        version, at_us = self._checked.get(peer, (about.version, now_us - CHECK_AFTER_US))
-        return version != about.version or now_us - at_us >= CHECK_AFTER_US
+        version, at_us = self._checked.get(peer, (node_cell.version, now_us - CHECK_AFTER_US))
+        return version != node_cell.version or now_us - at_us >= CHECK_AFTER_US
 
     def _send(
         self, peer: NodeId, table: LinkTable, now_us: int, *, is_check_of_sender: bool
     ) -> Probe:
         probed = self._probed.get(peer)
         cell = table.get(writer=peer, peer=self._me)
-        nbytes, times, is_further = PROBE_BYTES_FIRST, 1, False
+        nbytes, times, is_reprobe = PROBE_BYTES_FIRST, 1, False
         if probed is not None:
-            void, took_us = not probed.times, self._took_us(peer, table) // 2
+            was_inconclusive, took_us = not probed.times, self._took_us(peer, table) // 2
             known = cell is not None and cell.cost != CODE_UNKNOWN
-            has_word = known or void or probed.is_short
-            grows = has_word and took_us < (VOID_US_MAX if void else TRUSTED_US)
+            has_result = known or was_inconclusive or probed.is_short
+            grows = has_result and took_us < (
+                INCONCLUSIVE_US_MAX if was_inconclusive else TRUSTED_US
+            )
             nbytes = min(probed.nbytes * 2, PROBE_BYTES_MAX) if grows else probed.nbytes
             again = nbytes == probed.nbytes and now_us - probed.at_us < STALE_AFTER_US
             times = probed.times + 1 if again else 1
-            is_further = not self.is_rough(peer, table, now_us)
+            is_reprobe = not self.is_provisional(peer, table, now_us)
         is_bad = cell is not None and self._is_bad(cell, table)
-        voids, looks = 0, 0
+        inconclusive, reprobes = 0, 0
         if probed is not None:
-            voids = probed.voids
+            inconclusive = probed.inconclusive
             if times > PROBES_OF_LAST_SIZE:
-                looks = probed.looks_at(is_bad=is_bad) + 1
-        self._probed[peer] = _Probed(now_us, nbytes, times, voids, looks, is_bad, is_further)
+                reprobes = probed.reprobes_in_state(is_bad=is_bad) + 1
+        self._probed[peer] = _ProbeHistory(
+            now_us, nbytes, times, inconclusive, reprobes, is_bad, is_reprobe
+        )
         self._last, self._last_us = peer, now_us
         self._sent += 1
         pieces = nbytes // PIECE_BYTES
         return Probe(peer, self._sent, pieces, PIECE_BYTES, is_check_of_sender)
 
 
-def _checkers(peers: Collection[NodeId], checks: Checks) -> Collection[NodeId]:
+def _upload_check_targets(peers: Collection[NodeId], checks: CapacityChecks) -> Collection[NodeId]:
     """Return the peers to which a probe would verify this node's upload capacity."""
     if not checks.sender:
         return ()
     return [peer for peer in peers if peer not in checks.avoid] or peers
 
 
-def _second_half_us(probed: _Probed, cost_code: int) -> int:
+def _second_half_us(probed: _ProbeHistory, cost_code: int) -> int:
     return cost_ns_per_mib(cost_code) * (probed.nbytes // 2) // MIB // 1000
 
 
-def _is_trusted(probed: _Probed, cost_code: int) -> bool:
+def _is_trusted(probed: _ProbeHistory, cost_code: int) -> bool:
     long_enough = _second_half_us(probed, cost_code) >= TRUSTED_US
     return (long_enough or probed.nbytes >= PROBE_BYTES_MAX) and probed.times >= PROBES_OF_LAST_SIZE
 
 
 @dataclass(slots=True)
-class _Arriving:
+class _IncomingProbe:
     probe: int
     count: int
     size: int
@@ -450,16 +462,16 @@ class ProbeReceiver:
     """Times the second half of arriving probes; at most one in progress per peer."""
 
     def __init__(self) -> None:
-        self._arriving: dict[NodeId, _Arriving] = {}
+        self._arriving: dict[NodeId, _IncomingProbe] = {}
 
-    def arrived(self, peer: NodeId, piece: ProbePiece, now_us: int) -> Sample | None:
+    def record_piece(self, peer: NodeId, piece: ProbePiece, now_us: int) -> Sample | None:
         """Record a piece; return the sample if it was the last piece of its probe.
 
         A piece that is out of order or inconsistent with earlier ones ends the probe without a
         sample.
         """
         if piece.number == 0:
-            self._arriving[peer] = _Arriving(
+            self._arriving[peer] = _IncomingProbe(
                 piece.probe, piece.count, piece.size, now_us, 0, now_us
             )
         current = self._arriving.get(peer)
@@ -483,6 +495,6 @@ class ProbeReceiver:
             elapsed_us = max(elapsed_us, whole_us)
         return Sample(timed * current.size, max(elapsed_us, 1))
 
-    def forget(self, peer: NodeId) -> None:
+    def discard(self, peer: NodeId) -> None:
         """Discard the incomplete probe from a lost peer."""
         self._arriving.pop(peer, None)

@@ -16,8 +16,15 @@ def _rank(cell: LinkCell) -> tuple[int, ...]:
     The values break ties between cells that a cloned writer published under the same version: a
     total order keeps the merge commutative even then.
     """
-    said = cell.latency, cell.cost, cell.sent_cost, cell.source, cell.sent_source, cell.is_shut
-    return cell.incarnation, cell.version, *said
+    values = (
+        cell.latency,
+        cell.cost,
+        cell.sent_cost,
+        cell.source,
+        cell.sent_source,
+        cell.is_unreachable,
+    )
+    return cell.incarnation, cell.version, *values
 
 
 def _is_newer(cell: LinkCell, known: LinkCell | None) -> bool:
@@ -46,8 +53,8 @@ class LinkTable:
             if cell.writer != writer:  # usually sorted by writer
                 writer = cell.writer
                 written = self._written.setdefault(writer, {})
-            held = written.get(cell.peer)
-            if held is not None and (held is cell or _rank(cell) <= _rank(held)):
+            existing = written.get(cell.peer)
+            if existing is not None and (existing is cell or _rank(cell) <= _rank(existing)):
                 continue
             written[cell.peer] = changed[cell.writer, cell.peer] = cell
         if changed:
@@ -93,8 +100,10 @@ class LinkTable:
         if cells == links:  # the case in nearly every round
             return ()
         if members is not None:
-            wanted = frozenset(members)
-            cells = tuple([cell for cell in cells if cell.writer in wanted and cell.peer in wanted])
+            member_set = frozenset(members)
+            cells = tuple(
+                [cell for cell in cells if cell.writer in member_set and cell.peer in member_set]
+            )
         known = {(cell.writer, cell.peer): cell for cell in links}
         if not known:
             return cells
@@ -102,7 +111,7 @@ class LinkTable:
             [cell for cell in cells if _is_newer(cell, known.get((cell.writer, cell.peer)))]
         )
 
-    def forget(self, nodes: Collection[NodeId]) -> None:
+    def discard(self, nodes: Collection[NodeId]) -> None:
         """Discard all cells of links to or from ``nodes``, which have left the cluster."""
         for writer, written in list(self._written.items()):
             kept = {peer: cell for peer, cell in written.items() if peer not in nodes}

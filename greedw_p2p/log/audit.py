@@ -29,10 +29,10 @@ FAULTS_MAX: Final = 64
 NODES_MAX: Final = 4 * MEMBERS_MAX
 """Maximum number of per-node sample counts; above ``MEMBERS_MAX`` because members change."""
 
-WHAT_CHARS_MAX: Final = 300
+DESCRIPTION_CHARS_MAX: Final = 300
 """Maximum length of a fault's description, in characters."""
 
-OTHERS: Final = NodeId("0" * 32)
+OTHER_NODES: Final = NodeId("0" * 32)
 """Placeholder id that aggregates the nodes with the fewest samples when more than ``NODES_MAX``
 nodes have contributed."""
 
@@ -67,13 +67,13 @@ class FaultKind(StrEnum):
     WRONG_SAMPLES = "wrong-samples"
     """The contributions do not cover each sample of the round exactly once."""
 
-    PASSED_OVER = "passed-over"
+    SKIPPED_ROUND = "passed-over"
     """The round was skipped: its gradients were not finite, or the program raised an exception."""
 
     SKIPPED_STEPS = "skipped-steps"
     """Some of the round's local steps were skipped, so their samples are missing."""
 
-    NOT_KEPT = "not-kept"
+    NOT_RECORDED = "not-kept"
     """The trail already holds ``RUNS_MAX`` runs, so the round is not recorded and may appear
     missing."""
 
@@ -81,14 +81,15 @@ class FaultKind(StrEnum):
 class AuditFault(Record, frozen=True):
     """An audit violation in log entry ``entry``, which counted ``samples`` samples.
 
-    ``what`` is a human-readable description. Like all user-facing output, it numbers rounds from 1.
+    ``description`` is a human-readable description. Like all user-facing output, it numbers rounds
+    from 1.
     """
 
     entry: EntryIndexField
     round: Counter
     kind: FaultKind
     samples: Counter
-    what: Annotated[str, msgspec.Meta(max_length=WHAT_CHARS_MAX)]
+    description: Annotated[str, msgspec.Meta(max_length=DESCRIPTION_CHARS_MAX)]
 
 
 class AuditTrail(Record, frozen=True):
@@ -107,7 +108,9 @@ class AuditTrail(Record, frozen=True):
     skipped: Counter = 0
 
 
-def folded(trail: AuditTrail | None, before: JobState | None, entry: Entry) -> AuditTrail | None:
+def trail_after(
+    trail: AuditTrail | None, before: JobState | None, entry: Entry
+) -> AuditTrail | None:
     """Return the trail after a committed entry.
 
     Args:
@@ -126,15 +129,15 @@ def folded(trail: AuditTrail | None, before: JobState | None, entry: Entry) -> A
     if before is None or before.spec.id != job.spec.id:
         return AuditTrail(job.spec.id)
     if trail is not None and job.next_round > before.next_round and entry.kind is EntryKind.CONFIG:
-        number, kind = before.next_round, FaultKind.PASSED_OVER
-        what = job.reason.partition("\n")[0][:WHAT_CHARS_MAX]
-        return _with_fault(trail, AuditFault(entry.index, number, kind, 0, what))
+        number, kind = before.next_round, FaultKind.SKIPPED_ROUND
+        description = job.reason.partition("\n")[0][:DESCRIPTION_CHARS_MAX]
+        return _with_fault(trail, AuditFault(entry.index, number, kind, 0, description))
     if trail is None or not entry.kind.trains:
         return trail
     samples = 0 if entry.outcome is None else entry.outcome.samples
     first, parts = before.next_round, entry.contributions
-    rounds = job.next_round - first if entry.kind is EntryKind.STRETCH else 1
-    trail = counted(trail, before.spec, first, entry.index, samples, parts, rounds)
+    rounds = job.next_round - first if entry.kind is EntryKind.SEGMENT else 1
+    trail = count_rounds(trail, before.spec, first, entry.index, samples, parts, rounds)
     if entry.outcome is None or not entry.outcome.skipped:
         return trail
     return _with_skipped_steps(trail, entry.index, first, entry.outcome)
@@ -145,15 +148,17 @@ def _with_skipped_steps(
 ) -> AuditTrail:
     """Return the trail with the samples of a round's skipped local steps recorded as missing."""
     cause = Fault.parse(outcome.fault.partition("\n")[0] or NOT_FINITE)
-    what = f"{outcome.skipped} of {outcome.samples} samples are missing: {cause}"[:WHAT_CHARS_MAX]
+    description = f"{outcome.skipped} of {outcome.samples} samples are missing: {cause}"[
+        :DESCRIPTION_CHARS_MAX
+    ]
     trained = outcome.samples - outcome.skipped
     trail = msgspec.structs.replace(trail, skipped=trail.skipped + outcome.skipped)
     return _with_fault(
-        trail, AuditFault(index, round_number, FaultKind.SKIPPED_STEPS, trained, what)
+        trail, AuditFault(index, round_number, FaultKind.SKIPPED_STEPS, trained, description)
     )
 
 
-def counted(
+def count_rounds(
     trail: AuditTrail,
     spec: JobSpec,
     round_number: int,
@@ -176,28 +181,28 @@ def counted(
     parts = [part for part in contributions if part.units]
     parts.sort(key=lambda part: (part.start, part.units, part.member))
     total = sum(part.units for part in parts)
-    wrong: list[str] = []
+    problems: list[str] = []
     runs = trail.runs
     kind: FaultKind | None = None
     stop = round_number + rounds
     if not spec.first_round <= round_number < stop <= spec.rounds:
         kind = FaultKind.FOREIGN
-        wrong.append(f"the job has rounds {spec.first_round + 1} to {spec.rounds}")
+        problems.append(f"the job has rounds {spec.first_round + 1} to {spec.rounds}")
     else:
-        runs, kind, reason = _placed(trail.runs, AuditRun(round_number, stop, total))
-        wrong += [reason] if reason else []
-        deviation = _deviation(parts, samples, spec.samples_between(round_number, stop))
-        wrong += deviation
-        if deviation and kind is None:
+        runs, kind, reason = _add_run(trail.runs, AuditRun(round_number, stop, total))
+        problems += [reason] if reason else []
+        coverage_errors = _coverage_errors(parts, samples, spec.samples_between(round_number, stop))
+        problems += coverage_errors
+        if coverage_errors and kind is None:
             kind = FaultKind.WRONG_SAMPLES
     trail = msgspec.structs.replace(trail, runs=runs, nodes=_with_nodes(trail.nodes, parts))
     if kind is None:
         return trail
-    what = "; ".join(wrong)[:WHAT_CHARS_MAX]
-    return _with_fault(trail, AuditFault(index, round_number, kind, total, what))
+    description = "; ".join(problems)[:DESCRIPTION_CHARS_MAX]
+    return _with_fault(trail, AuditFault(index, round_number, kind, total, description))
 
 
-def _placed(
+def _add_run(
     runs: tuple[AuditRun, ...], new: AuditRun
 ) -> tuple[tuple[AuditRun, ...], FaultKind | None, str]:
     """Return the runs with ``new`` added, and any ordering fault with its description."""
@@ -205,7 +210,7 @@ def _placed(
         return runs, FaultKind.DOUBLED, "it was counted before"
     grown = _with_run(runs, new)
     if len(grown) > RUNS_MAX:
-        return runs, FaultKind.NOT_KEPT, f"there are {RUNS_MAX} gaps before it"
+        return runs, FaultKind.NOT_RECORDED, f"there are {RUNS_MAX} gaps before it"
     if runs and new.first < runs[-1].stop:
         return grown, FaultKind.OUT_OF_ORDER, f"round {runs[-1].stop} was counted before it"
     return grown, None, ""
@@ -213,9 +218,9 @@ def _placed(
 
 def _with_run(runs: tuple[AuditRun, ...], new: AuditRun) -> tuple[AuditRun, ...]:
     """Insert ``new``, which overlaps no existing run, and merge it with adjacent runs."""
-    place = sum(1 for run in runs if run.first < new.first)
+    position = sum(1 for run in runs if run.first < new.first)
     first, stop, total = new.first, new.stop, new.samples
-    begin, end = place, place
+    begin, end = position, position
     if begin > 0 and runs[begin - 1].stop == first:
         begin -= 1
         first, total = runs[begin].first, total + runs[begin].samples
@@ -225,24 +230,24 @@ def _with_run(runs: tuple[AuditRun, ...], new: AuditRun) -> tuple[AuditRun, ...]
     return (*runs[:begin], AuditRun(first, stop, total), *runs[end:])
 
 
-def _deviation(parts: list[Contribution], samples: int, units: int) -> list[str]:
+def _coverage_errors(parts: list[Contribution], samples: int, units: int) -> list[str]:
     """Describe where the sorted parts fail to cover ``units`` samples exactly once."""
-    wrong: list[str] = []
+    problems: list[str] = []
     at = 0
     for part in parts:
         stop = part.start + part.units
-        wrong += _named(at, min(part.start, units), "are missing")
-        wrong += _named(part.start, min(stop, at), "are doubled")
-        wrong += _named(max(part.start, units), stop, "are not of this round")
+        problems += _describe_range(at, min(part.start, units), "are missing")
+        problems += _describe_range(part.start, min(stop, at), "are doubled")
+        problems += _describe_range(max(part.start, units), stop, "are not of this round")
         at = max(at, min(stop, units))
-    wrong += _named(at, units, "are missing")
-    if not wrong and samples != units:
-        wrong.append(f"the sum is said to be of {samples} samples, not {units}")
-    return wrong
+    problems += _describe_range(at, units, "are missing")
+    if not problems and samples != units:
+        problems.append(f"the sum is said to be of {samples} samples, not {units}")
+    return problems
 
 
-def _named(start: int, stop: int, what: str) -> list[str]:
-    return [f"samples {start} to {stop - 1} {what}"] if start < stop else []
+def _describe_range(start: int, stop: int, description: str) -> list[str]:
+    return [f"samples {start} to {stop - 1} {description}"] if start < stop else []
 
 
 def _with_nodes(
@@ -255,8 +260,8 @@ def _with_nodes(
             node = part.member.node
             samples[node] = samples.get(node, 0) + part.units
     while len(samples) > NODES_MAX:
-        _, least = min((samples[node], node) for node in samples if node != OTHERS)
-        samples[OTHERS] = samples.get(OTHERS, 0) + samples.pop(least)
+        _, least = min((samples[node], node) for node in samples if node != OTHER_NODES)
+        samples[OTHER_NODES] = samples.get(OTHER_NODES, 0) + samples.pop(least)
     return tuple(NodeSamples(node, samples[node]) for node in sorted(samples))
 
 

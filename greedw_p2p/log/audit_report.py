@@ -10,7 +10,7 @@ import msgspec
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.spec import JobSpec, JobState
-from greedw_p2p.log.audit import OTHERS, AuditFault, AuditTrail, FaultKind
+from greedw_p2p.log.audit import OTHER_NODES, AuditFault, AuditTrail, FaultKind
 from greedw_p2p.log.history import JobRecord, Rounds
 
 
@@ -86,11 +86,11 @@ def audit(record: JobRecord, name_of: Callable[[NodeId], str]) -> AuditReport:
     trail = record.trail or AuditTrail(spec.id)
     missing = tuple(_missing(trail, state))
     epochs = () if record.trail is None else tuple(_epochs(trail, state))
-    flawless = not missing and not trail.faults and not trail.more_faults
+    is_clean = not missing and not trail.faults and not trail.more_faults
     return AuditReport(
         job=spec.id,
         state=state.phase.value,
-        complete=record.trail is not None and flawless,
+        complete=record.trail is not None and is_clean,
         known=record.trail is not None,
         round=state.next_round,
         rounds=spec.rounds,
@@ -100,18 +100,20 @@ def audit(record: JobRecord, name_of: Callable[[NodeId], str]) -> AuditReport:
         expected=_samples_of(spec, spec.first_round, state.next_round),
         missing=_spans(missing),
         doubled=tuple(sorted({f.round + 1 for f in trail.faults if f.kind is FaultKind.DOUBLED})),
-        faults=tuple(MiscountedRound(f.round + 1, f.entry, f.kind, f.what) for f in trail.faults),
+        faults=tuple(
+            MiscountedRound(f.round + 1, f.entry, f.kind, f.description) for f in trail.faults
+        ),
         more_faults=trail.more_faults,
         epochs=epochs,
         nodes=tuple(sorted(_shares(trail, name_of), key=lambda share: (share.name, share.node))),
-        not_witnessed=_spans(record.told),
+        not_witnessed=_spans(record.unwitnessed),
         skipped=trail.skipped,
     )
 
 
 def _shares(trail: AuditTrail, name_of: Callable[[NodeId], str]) -> Iterator[NodeShare]:
     for node in trail.nodes:
-        name = "others" if node.node == OTHERS else name_of(node.node)
+        name = "others" if node.node == OTHER_NODES else name_of(node.node)
         yield NodeShare(node.node, name, node.samples)
 
 
@@ -136,17 +138,17 @@ def _epochs(trail: AuditTrail, state: JobState) -> Iterator[EpochSamples]:
     """
     spec = state.spec
     stop = max([state.next_round, *(run.stop for run in trail.runs)])
-    marks = {spec.first_round, state.next_round, stop}
-    marks |= {bound for run in trail.runs for bound in (run.first, run.stop)}
-    marks |= {fault.round for fault in trail.faults if fault.kind is not FaultKind.FOREIGN}
+    boundaries = {spec.first_round, state.next_round, stop}
+    boundaries |= {bound for run in trail.runs for bound in (run.first, run.stop)}
+    boundaries |= {fault.round for fault in trail.faults if fault.kind is not FaultKind.FOREIGN}
     last = spec.epoch_of(max(stop - 1, 0))
     if trail.skipped and trail.more_faults:
         # The fault list overflowed, so the counts of later epochs are unknown.
         last = min(last, spec.epoch_of(trail.faults[-1].round + 1) - 1)
-    special = sorted({spec.epoch_of(mark) for mark in marks} | {last + 1})
+    boundary_epochs = sorted({spec.epoch_of(mark) for mark in boundaries} | {last + 1})
     found: list[EpochSamples] = []
     at = spec.epoch_of(spec.first_round)
-    for epoch in special:
+    for epoch in boundary_epochs:
         for first, after in ((at, epoch), (epoch, epoch + 1)):
             if first < after and first <= last:
                 found.append(_epoch(trail, state, first, min(after, last + 1)))
@@ -165,7 +167,7 @@ def _epoch(trail: AuditTrail, state: JobState, first: int, after: int) -> EpochS
         _samples_of(spec, max(run.first, begin), min(run.stop, end))
         for run in trail.runs[since:until]
     )
-    samples += sum(_surplus(spec, f) for f in trail.faults if begin <= f.round < end)
+    samples += sum(_sample_correction(spec, f) for f in trail.faults if begin <= f.round < end)
     expected = _samples_of(spec, max(spec.first_round, begin), min(state.next_round, end))
     return EpochSamples(first + 1, after, samples, expected)
 
@@ -183,14 +185,14 @@ def _merged(found: Iterable[EpochSamples]) -> Iterator[EpochSamples]:
         yield before
 
 
-def _surplus(spec: JobSpec, fault: AuditFault) -> int:
+def _sample_correction(spec: JobSpec, fault: AuditFault) -> int:
     """Return a fault's signed correction to the sample count implied by the trail's runs."""
     match fault.kind:
         case FaultKind.WRONG_SAMPLES | FaultKind.OUT_OF_ORDER | FaultKind.SKIPPED_STEPS:
             return fault.samples - _samples_of(spec, fault.round, fault.round + 1)
-        case FaultKind.DOUBLED | FaultKind.NOT_KEPT:
+        case FaultKind.DOUBLED | FaultKind.NOT_RECORDED:
             return fault.samples
-        case FaultKind.FOREIGN | FaultKind.PASSED_OVER:
+        case FaultKind.FOREIGN | FaultKind.SKIPPED_ROUND:
             return 0
 
 

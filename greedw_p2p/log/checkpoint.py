@@ -33,7 +33,7 @@ class Checkpoint(Record, frozen=True):
         return self.entry.lineage
 
 
-def fault_of(checkpoint: Checkpoint, ledger: Ledger) -> str:
+def snapshot_error(checkpoint: Checkpoint, ledger: Ledger) -> str:
     """Return why a peer's snapshot is unusable for this ledger; empty if it is usable."""
     entry = checkpoint.entry
     if entry.lineage != ledger.entry.lineage:
@@ -44,7 +44,7 @@ def fault_of(checkpoint: Checkpoint, ledger: Ledger) -> str:
         )
     if checkpoint.index == ledger.index and entry.id() != ledger.entry_id:
         return f"its snapshot has a different entry at index {checkpoint.index}"
-    follows = checkpoint.view.follows(entry.index, entry.config.nodes)
+    follows = checkpoint.view.is_after(entry.index, entry.config.nodes)
     if not checkpoint.state or entry.job is None or not follows:
         return "its snapshot does not belong to a running job"
     return ""

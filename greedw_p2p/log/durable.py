@@ -69,7 +69,7 @@ class Ancestor(Record, frozen=True):
 Ancestors = Annotated[tuple[Ancestor, ...], msgspec.Meta(max_length=ANCESTORS_MAX)]
 
 
-LeftOut = Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
+ExcludedMemberList = Annotated[tuple[Member, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 class Durable(Record, frozen=True):
@@ -78,7 +78,7 @@ class Durable(Record, frozen=True):
     ``config`` is the newest config known to be committed, as of entry ``index``; None for a node
     that has not joined yet. ``accepted`` is a newer, accepted config change. ``promised`` and
     ``succession`` are this node's votes on the successor of ``lineage``. ``ancestors`` are the
-    lineages that ``lineage`` replaced, newest last. ``left_out`` are the members that a forced
+    lineages that ``lineage`` replaced, newest last. ``excluded`` are the members that a forced
     recovery excluded; they may still be running in a separate lineage.
     """
 
@@ -89,9 +89,9 @@ class Durable(Record, frozen=True):
     promised: Ballot | None = None
     succession: AcceptedSuccession | None = None
     ancestors: Ancestors = ()
-    left_out: LeftOut = ()
+    excluded: ExcludedMemberList = ()
 
-    def knowing(self, index: EntryIndex, config: Config) -> "Durable":
+    def with_committed(self, index: EntryIndex, config: Config) -> "Durable":
         """Return the record after learning that ``config`` is committed as of entry ``index``.
 
         Newer information is never discarded, because a restarted node may for a while follow the
@@ -104,7 +104,7 @@ class Durable(Record, frozen=True):
             accepted = None
         return msgspec.structs.replace(self, index=index, config=config, accepted=accepted)
 
-    def voting(
+    def with_vote(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None
     ) -> "Durable":
         """Return the record to persist before voting on the entry after ``index``.
@@ -112,13 +112,13 @@ class Durable(Record, frozen=True):
         ``accepted`` is that entry's config change, or None if it has none. It replaces any change
         accepted for the same entry at a lower ballot.
         """
-        record = self.knowing(index, config)
+        record = self.with_committed(index, config)
         kept = record.accepted
         if accepted is None and kept is not None and kept.index > index + 1:
             accepted = kept
         return msgspec.structs.replace(record, accepted=accepted)
 
-    def succeeded(
+    def with_lineage(
         self,
         lineage: LineageId,
         index: EntryIndex,
@@ -126,19 +126,19 @@ class Durable(Record, frozen=True):
         ancestors: tuple[Ancestor, ...],
     ) -> "Durable":
         """Return the record after switching to a later lineage, which voids all votes."""
-        known = {member.node: member for member in self.left_out}
+        known = {member.node: member for member in self.excluded}
         if ancestors and ancestors[-1].forced and self.config is not None:
             known |= {member.node: member for member in self.config.members}
-        left_out = tuple(known[node] for node in sorted(known) if config.find(node) is None)
+        excluded = tuple(known[node] for node in sorted(known) if config.find(node) is None)
         return Durable(
             lineage,
             index,
             config,
             ancestors=ancestors[-ANCESTORS_MAX:],
-            left_out=left_out[-MEMBERS_MAX:],
+            excluded=excluded[-MEMBERS_MAX:],
         )
 
-    def followed_by_force(self, lineage: LineageId) -> bool:
+    def was_forced_since(self, lineage: LineageId) -> bool:
         """Return whether a forced recovery lies between an older lineage and this one."""
         older = [ancestor.lineage for ancestor in self.ancestors]
         return lineage in older and any(

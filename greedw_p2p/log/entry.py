@@ -38,7 +38,7 @@ class EntryKind(StrEnum):
     EVALUATION = "evaluation"
     """An evaluation on the held-out samples, which leaves the state unchanged."""
 
-    STRETCH = "stretch"
+    SEGMENT = "stretch"
     """A solo segment: several rounds trained by one node. Its result is the state after them."""
 
     def __init__(self, value: str) -> None:
@@ -51,14 +51,14 @@ EVALUATIONS_MAX = 64
 """Maximum number of evaluations in a solo segment, which bounds the entry's size. The segment ends
 at this limit."""
 
-STRETCH_ROUNDS_MAX = 2048
+SEGMENT_ROUNDS_MAX = 2048
 """Maximum number of rounds in a solo segment, which bounds the entry's size. The segment ends at
 this limit."""
 
 LOSS_BYTES = 4
 """Size in bytes of one encoded loss or weight (float32)."""
 
-Losses = Annotated[bytes, msgspec.Meta(max_length=LOSS_BYTES * STRETCH_ROUNDS_MAX)]
+Losses = Annotated[bytes, msgspec.Meta(max_length=LOSS_BYTES * SEGMENT_ROUNDS_MAX)]
 
 Evaluations = Annotated[tuple[Evaluation, ...], msgspec.Meta(max_length=EVALUATIONS_MAX)]
 
@@ -98,7 +98,7 @@ class Entry(Record, frozen=True, dict=True):
     losses: Losses = b""
     weights: Losses = b""
 
-    def sharing(self, config: Config) -> "Entry":
+    def with_shared_config(self, config: Config) -> "Entry":
         """Return the entry with its config replaced by this object, if the two are equal.
 
         Entries rarely change the config, and reusing the object preserves the values cached on it.
@@ -125,6 +125,6 @@ class Entry(Record, frozen=True, dict=True):
         )
 
 
-def floats_of(packed: bytes) -> tuple[float, ...]:
+def unpack_floats(packed: bytes) -> tuple[float, ...]:
     """Decode the ``losses`` or ``weights`` of a solo segment."""
     return struct.unpack_from(f"<{len(packed) // LOSS_BYTES}f", packed)

@@ -15,9 +15,9 @@ from greedw_p2p.ids import (
 )
 from greedw_p2p.jobs.spec import JobPhase, JobState
 from greedw_p2p.limits import ENTRIES_KEPT
-from greedw_p2p.log.audit import AuditTrail, folded
+from greedw_p2p.log.audit import AuditTrail, trail_after
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.history import JOBS_KEPT, JobRecord, told_after
+from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, unwitnessed_after
 from greedw_p2p.log.traffic import remaining_work, traffic_after
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.mode import RemainingWork
@@ -46,7 +46,7 @@ class Ledger:
     """The recent committed entries, newest last, and the view for planning the next one."""
 
     def __init__(self, entry: Entry, view: View, trail: AuditTrail | None = None) -> None:
-        self._go_to(entry)
+        self._set_newest(entry)
         self.view = view
         self.trail = trail
         """The audit trail of ``job``; None if this node does not know it."""
@@ -59,16 +59,18 @@ class Ledger:
         self.job_changed_at = entry.index
         """The newest entry that changed the job: a round, an evaluation, its start or its end."""
 
-        self._folded: tuple[Config, ViewDelta, Traffic, RemainingWork | None, View] | None = None
-        self._ended: deque[JobRecord] = deque(maxlen=JOBS_KEPT)
-        self._told = told_after((), None, entry.job)
+        self._next_view_cache: (
+            tuple[Config, ViewDelta, Traffic, RemainingWork | None, View] | None
+        ) = None
+        self._job_history: deque[JobRecord] = deque(maxlen=JOB_HISTORY_MAX)
+        self._unwitnessed = unwitnessed_after((), None, entry.job)
 
     @classmethod
     def founded(cls, lineage: LineageId, config: Config) -> "Ledger":
         """Return the ledger of a new lineage."""
         return cls(genesis(lineage, config), genesis_view(config))
 
-    def _go_to(self, entry: Entry) -> None:
+    def _set_newest(self, entry: Entry) -> None:
         """Make an entry the newest committed one.
 
         The derived values are attributes rather than properties, because they are read about 100
@@ -99,9 +101,9 @@ class Ledger:
 
     def records(self) -> Iterator[JobRecord]:
         """Yield the records of the jobs that this node has seen in the log, newest last."""
-        yield from self._ended
+        yield from self._job_history
         if self.entry.job is not None:
-            yield JobRecord(self.entry.job, self.trail, self._told)
+            yield JobRecord(self.entry.job, self.trail, self._unwitnessed)
 
     def is_next(self, index: EntryIndex, previous: EntryId) -> bool:
         """Return whether a message is about the entry after the newest committed one."""
@@ -110,34 +112,39 @@ class Ledger:
     def view_after(self, config: Config, delta: ViewDelta, job: JobState | None) -> View:
         """Return the view that an entry with this config, delta and job would lead to."""
         traffic, remaining = traffic_after(job), remaining_work(job)
-        if self._folded is None or self._folded[:4] != (config, delta, traffic, remaining):
+        if self._next_view_cache is None or self._next_view_cache[:4] != (
+            config,
+            delta,
+            traffic,
+            remaining,
+        ):
             view = next_view(self.view, config, delta, traffic, remaining)
-            self._folded = (config, delta, traffic, remaining, view)
-        return self._folded[4]
+            self._next_view_cache = (config, delta, traffic, remaining, view)
+        return self._next_view_cache[4]
 
     def commit(self, entry: Entry) -> None:
         """Append a chosen entry."""
         assert self.is_next(entry.index, entry.previous), "entries form a chain"
-        self._remember_job(entry)
+        self._record_job_change(entry)
         if not _is_same_job(self.entry, entry):
-            self._told = ()
-        self.trail = folded(self.trail, self.entry.job, entry)
+            self._unwitnessed = ()
+        self.trail = trail_after(self.trail, self.entry.job, entry)
         self.named_state = _named_state(self.named_state, entry)
         self.view = self.view_after(entry.config, entry.delta, entry.job)
-        self._folded = None
-        self._go_to(entry)
+        self._next_view_cache = None
+        self._set_newest(entry)
         self._recent.append(entry)
 
     def adopt(self, entry: Entry, view: View, trail: AuditTrail | None = None) -> None:
         """Skip ahead to a later entry of the same lineage, with its view and audit trail."""
         assert entry.index > self.index, "catching up never lowers the index"
-        self._remember_job(entry)
-        self._told = told_after(self._told, self.entry.job, entry.job)
+        self._record_job_change(entry)
+        self._unwitnessed = unwitnessed_after(self._unwitnessed, self.entry.job, entry.job)
         self.trail = trail
         self.named_state = _named_state(None, entry)
-        self._go_to(entry)
+        self._set_newest(entry)
         self.view = view
-        self._folded = None
+        self._next_view_cache = None
         self._recent.clear()
         self._recent.append(entry)
 
@@ -147,13 +154,13 @@ class Ledger:
         complete = bool(kept) and kept[0].index == index + 1
         return kept if complete else ()
 
-    def _remember_job(self, entry: Entry) -> None:
+    def _record_job_change(self, entry: Entry) -> None:
         """Track job changes, and add the current job to the history if ``entry`` replaces it."""
         before = self.entry.job
         if entry.job != before:
             self.job_changed_at = entry.index
         if before is not None and not _is_same_job(self.entry, entry):
-            self._ended.append(JobRecord(before, self.trail, self._told))
+            self._job_history.append(JobRecord(before, self.trail, self._unwitnessed))
 
 
 def _named_state(before: StateDigest | None, entry: Entry) -> StateDigest | None:

@@ -56,7 +56,7 @@ class Proposer:
         """The node that has the value's payload. For a value adopted from a promise, it is the node
         that accepted the value."""
 
-    def refused(self, promised: Ballot) -> None:
+    def on_refusal(self, promised: Ballot) -> None:
         """Record a ballot that an acceptor promised; this node's next ballot must be higher."""
         if self._floor is None or promised > self._floor:
             self._floor = promised
@@ -105,7 +105,7 @@ class Proposer:
         if not self._config.is_quorum(self._promises):
             return False
         self.phase = BallotPhase.OPEN
-        self.value, self.holder = self._value_found()
+        self.value, self.holder = self._highest_accepted()
         return True
 
     def propose(self, entry: Entry) -> None:
@@ -124,12 +124,12 @@ class Proposer:
         self._acks.add(sender)
         return self._config.is_quorum(self._acks)
 
-    def silent(self) -> tuple[MemberId, ...]:
+    def pending_members(self) -> tuple[MemberId, ...]:
         """Return the members that have not replied in the current phase, oldest first."""
         answered = self._acks if self.phase is BallotPhase.ACCEPTING else set(self._promises)
         return tuple(member for member in self._config.ids if member not in answered)
 
-    def _value_found(self) -> tuple[Entry | None, NodeId]:
+    def _highest_accepted(self) -> tuple[Entry | None, NodeId]:
         """Return the promises' highest-ballot accepted entry and a node that holds it."""
         best: tuple[Ballot, Entry, NodeId] | None = None
         for member in self._config.ids:

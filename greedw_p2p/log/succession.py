@@ -49,23 +49,23 @@ from greedw_p2p.log.traffic import traffic_after
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.view import ViewDelta
 
-Lives = Mapping[NodeId, Incarnation]
+Incarnations = Mapping[NodeId, Incarnation]
 """The newest incarnation in which each node has responded."""
 
 
-def promised(durable: Durable, ballot: Ballot) -> Durable | None:
+def with_promise(durable: Durable, ballot: Ballot) -> Durable | None:
     """Return the record with ``ballot`` promised; None if a higher ballot was promised."""
     if durable.promised is not None and ballot < durable.promised:
         return None
     return msgspec.structs.replace(durable, promised=ballot)
 
 
-def accepted(durable: Durable, ballot: Ballot, value: Succession) -> Durable | None:
+def with_accepted(durable: Durable, ballot: Ballot, value: Succession) -> Durable | None:
     """Return the record with the successor accepted, or None if it must be refused.
 
     It is refused if a higher ballot was promised or if it succeeds a different lineage.
     """
-    record = promised(durable, ballot)
+    record = with_promise(durable, ballot)
     if record is None or value.old != durable.lineage:
         return None
     before = durable.succession
@@ -75,7 +75,7 @@ def accepted(durable: Durable, ballot: Ballot, value: Succession) -> Durable | N
     return msgspec.structs.replace(record, succession=AcceptedSuccession(ballot, value))
 
 
-def needed_configs(records: Iterable[Durable]) -> tuple[Config, ...]:
+def required_configs(records: Iterable[Durable]) -> tuple[Config, ...]:
     """Return the configs that need a proven-dead quorum; empty if no config is known."""
     known = tuple(records)
     committed = [(r.index, r.config) for r in known if r.config is not None]
@@ -90,14 +90,14 @@ def needed_configs(records: Iterable[Durable]) -> tuple[Config, ...]:
     return tuple(found)
 
 
-def dead_members(config: Config, lives: Lives) -> tuple[MemberId, ...]:
+def dead_members(config: Config, incarnations: Incarnations) -> tuple[MemberId, ...]:
     """Return the members whose nodes responded with a later incarnation, oldest first."""
-    return tuple(m for m in config.ids if lives.get(m.node, 0) > m.incarnation)
+    return tuple(m for m in config.ids if incarnations.get(m.node, 0) > m.incarnation)
 
 
-def qualifies(configs: tuple[Config, ...], lives: Lives) -> bool:
+def qualifies(configs: tuple[Config, ...], incarnations: Incarnations) -> bool:
     """Return whether ``configs`` is non-empty and each has a proven-dead quorum."""
-    return bool(configs) and all(c.is_quorum(dead_members(c, lives)) for c in configs)
+    return bool(configs) and all(c.is_quorum(dead_members(c, incarnations)) for c in configs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,35 +120,37 @@ class SuccessionBallot:
         self.is_new = False
         """Whether this ballot created the value, rather than adopting an accepted one."""
 
-        self.answers: dict[NodeId, SuccessorPromise] = {}
+        self.promises: dict[NodeId, SuccessorPromise] = {}
         self.accepted_by: set[NodeId] = set()
 
-    def on_promise(self, answer: SuccessorPromise) -> None:
+    def on_promise(self, promise: SuccessorPromise) -> None:
         """Record a promise, replacing any earlier one from the same node."""
-        assert answer.durable.lineage == self.lineage, "a promise must be for this ballot's lineage"
-        self.answers[answer.member.node] = answer
+        assert promise.durable.lineage == self.lineage, (
+            "a promise must be for this ballot's lineage"
+        )
+        self.promises[promise.member.node] = promise
 
     @property
-    def needed(self) -> tuple[Config, ...]:
+    def required(self) -> tuple[Config, ...]:
         """The configs that need a proven-dead quorum."""
-        return needed_configs(self.answers[node].durable for node in sorted(self.answers))
+        return required_configs(self.promises[node].durable for node in sorted(self.promises))
 
     @property
-    def lives(self) -> Lives:
+    def incarnations(self) -> Incarnations:
         """The incarnation of each respondent."""
-        return {node: answer.member.incarnation for node, answer in self.answers.items()}
+        return {node: promise.member.incarnation for node, promise in self.promises.items()}
 
     @property
     def is_ready(self) -> bool:
         """Whether the promises suffice to propose a value."""
-        return bool(self.answers) if self.forced else qualifies(self.needed, self.lives)
+        return bool(self.promises) if self.forced else qualifies(self.required, self.incarnations)
 
-    def missing(self) -> tuple[NodeId, ...]:
+    def missing_nodes(self) -> tuple[NodeId, ...]:
         """Return the nodes of the required configs that have not responded, sorted."""
-        named = {node for config in self.needed for node in config.nodes}
-        return tuple(sorted(named - set(self.answers)))
+        named = {node for config in self.required for node in config.nodes}
+        return tuple(sorted(named - set(self.promises)))
 
-    def in_the_way(self) -> tuple[MemberId, ...]:
+    def blocking_members(self) -> tuple[MemberId, ...]:
         """Return the running members whose reincarnation would let recovery proceed, sorted.
 
         The result is empty if recovery can already proceed, or if their reincarnation would not
@@ -156,10 +158,10 @@ class SuccessionBallot:
         """
         if self.is_ready:
             return ()
-        alive = {a.member.id for a in self.answers.values()}
+        alive = {a.member.id for a in self.promises.values()}
         blocking: set[MemberId] = set()
-        for config in self.needed:
-            dead = dead_members(config, self.lives)
+        for config in self.required:
+            dead = dead_members(config, self.incarnations)
             if config.is_quorum(dead):
                 continue
             present = tuple(m for m in config.ids if m in alive)
@@ -174,7 +176,7 @@ class SuccessionBallot:
         assert self.value is None, "one ballot has one value"
         votes = [
             (a.durable.succession.ballot, a.durable.succession.value)
-            for a in self.answers.values()
+            for a in self.promises.values()
             if a.durable.succession is not None
         ]
         if votes:
@@ -184,7 +186,7 @@ class SuccessionBallot:
             self.is_new = True
         return self.value
 
-    def voters(self) -> tuple[MemberId, ...]:
+    def pending_voters(self) -> tuple[MemberId, ...]:
         """Return the respondents that must still be asked to accept the value, sorted.
 
         A new value goes to the holder of the state first. If the holder fails before it has
@@ -194,22 +196,26 @@ class SuccessionBallot:
         assert self.value is not None, "the value must be chosen first"
         holder = self.value.config.nodes[0]
         if self.is_new and holder not in self.accepted_by:
-            return (self.answers[holder].member.id,)
+            return (self.promises[holder].member.id,)
         return tuple(
-            self.answers[node].member.id
-            for node in sorted(self.answers)
+            self.promises[node].member.id
+            for node in sorted(self.promises)
             if node not in self.accepted_by
         )
 
     def on_ack(self, node: NodeId) -> bool:
         """Count an acceptance and return True if the value is chosen."""
-        if self.value is None or node not in self.answers:
+        if self.value is None or node not in self.promises:
             return False
         self.accepted_by.add(node)
         if self.forced:
-            return 2 * len(self.accepted_by) > len(self.answers)
-        lives = {node: life for node, life in self.lives.items() if node in self.accepted_by}
-        return qualifies(self.needed, lives)
+            return 2 * len(self.accepted_by) > len(self.promises)
+        incarnations = {
+            node: incarnation
+            for node, incarnation in self.incarnations.items()
+            if node in self.accepted_by
+        }
+        return qualifies(self.required, incarnations)
 
     def _new_value(self) -> Succession:
         holder, base = self.best_base()
@@ -231,37 +237,37 @@ class SuccessionBallot:
         A state from an older lineage is used only if no respondent has one from this lineage.
         """
         offers = [
-            ((_age(answer), -answer.base.index, rank), answer.member.node, answer.base)
-            for rank, answer in enumerate(self._by_seniority())
-            if answer.base is not None and _age(answer) >= 0
+            ((_lineage_age(promise), -promise.base.index, rank), promise.member.node, promise.base)
+            for rank, promise in enumerate(self._in_member_order())
+            if promise.base is not None and _lineage_age(promise) >= 0
         ]
         return min(offers, key=lambda offer: offer[0])[1:] if offers else (None, None)
 
-    def _by_seniority(self) -> list[SuccessorPromise]:
+    def _in_member_order(self) -> list[SuccessorPromise]:
         """Return the promises in the member order of the required configs, then by node id."""
         order: list[NodeId] = []
-        for config in self.needed:
+        for config in self.required:
             order += [node for node in config.nodes if node not in order]
         rank = {node: number for number, node in enumerate(order)}
         last = len(order)
-        nodes = sorted(self.answers, key=lambda node: (rank.get(node, last), node))
-        return [self.answers[node] for node in nodes]
+        nodes = sorted(self.promises, key=lambda node: (rank.get(node, last), node))
+        return [self.promises[node] for node in nodes]
 
     def _members(self, holder: NodeId | None) -> Config:
-        members = [answer.member for answer in self._by_seniority()][:MEMBERS_MAX]
+        members = [promise.member for promise in self._in_member_order()][:MEMBERS_MAX]
         if holder is not None:
-            members = [self.answers[holder].member, *(m for m in members if m.node != holder)]
+            members = [self.promises[holder].member, *(m for m in members if m.node != holder)]
         return Config(tuple(members[:MEMBERS_MAX]))
 
     def _genesis(self, config: Config, base: Checkpoint | None) -> Entry:
         job = None if base is None else base.entry.job
-        runs = job is not None and job.phase is JobPhase.RUNNING
+        is_running = job is not None and job.phase is JobPhase.RUNNING
         return Entry(
             lineage=_lineage_of(self.lineage, self.ballot),
             index=EntryIndex(0 if base is None else base.index + 1),
             kind=EntryKind.CONFIG,
             previous=NO_ENTRY if base is None else base.entry.id(),
-            state=base.state if base is not None and runs else NO_STATE,
+            state=base.state if base is not None and is_running else NO_STATE,
             result=NO_CONTENT,
             outcome=None,
             contributions=(),
@@ -272,11 +278,11 @@ class SuccessionBallot:
         )
 
 
-def _age(answer: SuccessorPromise) -> int:
+def _lineage_age(promise: SuccessorPromise) -> int:
     """Return how many lineages ago the offered state was committed; -1 if it is unrelated."""
-    assert answer.base is not None, "the promise must offer a state"
-    history = [answer.durable.lineage, *(a.lineage for a in reversed(answer.durable.ancestors))]
-    lineage = answer.base.lineage
+    assert promise.base is not None, "the promise must offer a state"
+    history = [promise.durable.lineage, *(a.lineage for a in reversed(promise.durable.ancestors))]
+    lineage = promise.base.lineage
     return history.index(lineage) if lineage in history else -1
 
 

@@ -3,7 +3,7 @@
 from functools import lru_cache
 
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.registry import layout_of, may_rest, may_train_alone
+from greedw_p2p.jobs.registry import allows_solo, allows_standby, layout_of
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import Traffic
@@ -24,17 +24,20 @@ def traffic_after(job: JobState | None) -> Traffic:
 def _traffic_of(spec: JobSpec) -> Traffic:
     try:
         nbytes = layout_of(spec).gradient.nbytes
-        alone_units, fewer_units = spec.batch * may_train_alone(spec), spec.batch * may_rest(spec)
+        solo_units, standby_units = (
+            spec.batch * allows_solo(spec),
+            spec.batch * allows_standby(spec),
+        )
     except JobError:
-        nbytes = alone_units = fewer_units = 0
+        nbytes = solo_units = standby_units = 0
     return Traffic(
         nbytes,
         spec.plan,
-        spec.grain,
+        spec.micro_batch_size,
         spec.max_share_percent,
         spec.shares,
-        alone_units,
-        fewer_units,
+        solo_units,
+        standby_units,
     )
 
 
@@ -43,7 +46,7 @@ def remaining_work(job: JobState | None) -> RemainingWork | None:
     if job is None or job.phase is not JobPhase.RUNNING:
         return None
     try:
-        if not may_train_alone(job.spec):
+        if not allows_solo(job.spec):
             return None
         return RemainingWork(job.spec.rounds - job.next_round, layout_of(job.spec).state_bytes)
     except JobError:

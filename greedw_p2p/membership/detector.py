@@ -61,10 +61,10 @@ LATE_TICKS: Final = 1
 With one heartbeat per tick, the peer is late once two in a row are missing.
 """
 
-SUSPECT_US_LEAST: Final = SUSPECT_AFTER_TICKS * TICK_US // 2
+SUSPECT_US_MIN: Final = SUSPECT_AFTER_TICKS * TICK_US // 2
 """The suspicion timeout on a fast link with enough confirmations."""
 
-SUSPECT_US_MOST: Final = 20_000_000
+SUSPECT_US_MAX: Final = 20_000_000
 """The maximum suspicion timeout of a healthy node, whatever the link's latency and jitter."""
 
 CONFIRMATIONS: Final = 3
@@ -76,62 +76,62 @@ _SHORTENED_PERCENT: Final = (0, 50, 79, 100)
 INDIRECT_US: Final = SUSPECT_AFTER_TICKS * TICK_US
 """Validity period of another node's report that it can reach a peer."""
 
-SILENCE_US_MAX: Final = SUSPECT_US_MOST * MULTIPLIER_MAX
+SILENCE_US_MAX: Final = SUSPECT_US_MAX * MULTIPLIER_MAX
 """Upper bound, plus a few ticks, on the silence before a peer is suspected."""
 
 assert len(_SHORTENED_PERCENT) == CONFIRMATIONS + 1
-assert (1 + LATE_TICKS) * TICK_US < SUSPECT_US_LEAST
+assert (1 + LATE_TICKS) * TICK_US < SUSPECT_US_MIN
 
 
 @dataclass(slots=True)
 class PeerWatch:
     """The detector's state for one incarnation of a peer: last activity, pings and suspicion."""
 
-    heard_us: int
+    last_activity_us: int
     round_trip: SmoothedRoundTrip = field(default_factory=SmoothedRoundTrip)
-    asked_us: int | None = None
+    pinged_us: int | None = None
     """The time of the first ping in the current period of silence."""
 
     is_suspected: bool = False
-    proof_us: int | None = None
+    unverified_since_us: int | None = None
     """If set, only a response to a message sent at or after this time counts as activity."""
 
     is_replaced: bool = False
     """Whether some node has seen a later incarnation of the peer."""
 
-    back_us: int = 0
+    recovered_us: int = 0
     """The time at which the peer responded again after it was suspected or unverified."""
 
     def late_us(self, spacing: int) -> int:
         """Return the silence after which the peer is late; ``spacing`` is in ticks."""
         ticks = spacing + LATE_TICKS
-        return ticks * TICK_US + min(self.round_trip.limit_us, SUSPECT_US_LEAST)
+        return ticks * TICK_US + min(self.round_trip.limit_us, SUSPECT_US_MIN)
 
-    def answer_us(self) -> int:
+    def ping_timeout_us(self) -> int:
         """Return the ping timeout: the round-trip limit plus one tick for the peer's loop."""
-        return min(self.round_trip.limit_us, SUSPECT_US_MOST // 4) + TICK_US
+        return min(self.round_trip.limit_us, SUSPECT_US_MAX // 4) + TICK_US
 
-    def least_us(self, spacing: int) -> int:
+    def min_suspicion_us(self, spacing: int) -> int:
         """Return the shortest suspicion timeout, which applies with enough confirmations."""
-        asked_us = self.late_us(spacing) + self.answer_us()
-        return min(max(SUSPECT_US_LEAST, asked_us), SUSPECT_US_MOST // 2)
+        ping_deadline_us = self.late_us(spacing) + self.ping_timeout_us()
+        return min(max(SUSPECT_US_MIN, ping_deadline_us), SUSPECT_US_MAX // 2)
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class DetectionResult:
     """The result of one detector pass: the late peers to ping, and the newly suspected peers."""
 
     late: tuple[MemberId, ...]
     suspected: tuple[MemberId, ...]
 
 
-class Detector:
+class FailureDetector:
     """The failure detector for this node's connected peers. It is deterministic."""
 
     def __init__(self) -> None:
         self.health = LocalHealth()
         self._watches: dict[MemberId, PeerWatch] = {}
-        self._reached: dict[MemberId, dict[MemberId, int]] = {}
+        self._indirect_acks: dict[MemberId, dict[MemberId, int]] = {}
 
     def watch(self, peer: MemberId, now_us: int) -> None:
         """Start or restart monitoring a peer after a connection to it was opened."""
@@ -143,88 +143,92 @@ class Detector:
     def unwatch(self, peer: MemberId) -> None:
         """Stop monitoring a peer and discard its state."""
         self._watches.pop(peer, None)
-        self._reached.pop(peer, None)
+        self._indirect_acks.pop(peer, None)
 
-    def measured(self, peer: MemberId, rtt_us: int, sent_us: int) -> None:
+    def record_rtt(self, peer: MemberId, rtt_us: int, sent_us: int) -> None:
         """Record the time of a round trip to a peer that started at ``sent_us``.
 
         A round trip that spans a link outage is ignored, because it measures the outage rather than
         the response time. Counting it would delay the next failure detection by seconds.
         """
         watch = self._watches.get(peer)
-        if watch is not None and sent_us >= watch.back_us:
+        if watch is not None and sent_us >= watch.recovered_us:
             watch.round_trip.add(rtt_us)
 
-    def heard(self, peer: MemberId, now_us: int, answers_us: int | None = None) -> bool:
+    def record_activity(
+        self, peer: MemberId, now_us: int, request_sent_us: int | None = None
+    ) -> bool:
         """Record activity from a peer; return whether it was suspected or unverified until now.
 
-        ``answers_us`` is the send time of the message that the peer responds to, if known.
+        ``request_sent_us`` is the send time of the message that the peer responds to, if known.
         """
         watch = self._watches.get(peer)
         if watch is None:
             return False
-        if watch.proof_us is not None and (answers_us is None or answers_us < watch.proof_us):
+        if watch.unverified_since_us is not None and (
+            request_sent_us is None or request_sent_us < watch.unverified_since_us
+        ):
             return False
-        doubted = watch.is_suspected or watch.proof_us is not None
-        overdue = watch.asked_us is not None and now_us - watch.asked_us > watch.answer_us()
-        if overdue and not doubted:
+        was_unconfirmed = watch.is_suspected or watch.unverified_since_us is not None
+        overdue = watch.pinged_us is not None and now_us - watch.pinged_us > watch.ping_timeout_us()
+        if overdue and not was_unconfirmed:
             # The peer is alive but its response was missed, so this node may be the slow one. A
             # silence long enough for suspicion points to another cause, such as the link.
-            self.health.trouble(now_us)
-        if doubted:
-            watch.back_us = now_us
-        watch.heard_us = now_us
-        watch.asked_us = watch.proof_us = None
+            self.health.penalize(now_us)
+        if was_unconfirmed:
+            watch.recovered_us = now_us
+        watch.last_activity_us = now_us
+        watch.pinged_us = watch.unverified_since_us = None
         watch.is_suspected = watch.is_replaced = False
-        self._reached.pop(peer, None)
-        return doubted
+        self._indirect_acks.pop(peer, None)
+        return was_unconfirmed
 
-    def reached_by(self, peer: MemberId, other: MemberId, now_us: int) -> None:
+    def record_indirect_ack(self, peer: MemberId, other: MemberId, now_us: int) -> None:
         """Record that ``other`` can reach ``peer``, to which this node need not be connected."""
-        self._reached.setdefault(peer, {})[other] = now_us
+        self._indirect_acks.setdefault(peer, {})[other] = now_us
 
-    def asked(self, peer: MemberId, now_us: int) -> None:
+    def record_ping(self, peer: MemberId, now_us: int) -> None:
         """Record that a peer was pinged."""
         watch = self._watches.get(peer)
-        if watch is not None and watch.asked_us is None:
-            watch.asked_us = now_us
+        if watch is not None and watch.pinged_us is None:
+            watch.pinged_us = now_us
 
-    def stood_still(self, now_us: int, lag_us: int) -> None:
+    def record_stall(self, now_us: int, lag_us: int) -> None:
         """Record a stall of this node and subtract it from every peer's silence."""
-        self.health.lagged(now_us, lag_us)
+        self.health.record_stall(now_us, lag_us)
         if lag_us < TICK_US:
             return
         for watch in self._watches.values():
-            watch.heard_us = min(now_us, watch.heard_us + lag_us)
-            if watch.asked_us is not None:
-                watch.asked_us = min(now_us, watch.asked_us + lag_us)
+            watch.last_activity_us = min(now_us, watch.last_activity_us + lag_us)
+            if watch.pinged_us is not None:
+                watch.pinged_us = min(now_us, watch.pinged_us + lag_us)
 
-    def doubt_all(self, now_us: int) -> None:
+    def mark_all_unverified(self, now_us: int) -> None:
         """Mark all peers as unverified until they respond to a message sent from now on."""
         for watch in self._watches.values():
-            watch.proof_us = watch.heard_us = now_us
+            watch.unverified_since_us = watch.last_activity_us = now_us
 
-    def doubt(self, peer: MemberId, now_us: int) -> None:
+    def mark_replaced(self, peer: MemberId, now_us: int) -> None:
         """Suspect a peer unless it responds now: a later incarnation of its node was seen."""
         watch = self._watches.get(peer)
         if watch is not None and not watch.is_replaced:
-            watch.proof_us = now_us
+            watch.unverified_since_us = now_us
             watch.is_replaced = True
 
-    def judge(self, now_us: int, confirmations: Mapping[MemberId, int]) -> Judgement:
+    def detect(self, now_us: int, confirmations: Mapping[MemberId, int]) -> DetectionResult:
         """Return the late peers and the newly suspected peers.
 
         ``confirmations`` is the number of other nodes that cannot reach each peer either.
         """
-        self.health.heal(now_us)
-        self._forget_words(now_us)
+        self.health.decay(now_us)
+        self._expire_indirect_acks(now_us)
         spacing = spacing_ticks(len(self._watches))
         late: list[MemberId] = []
         suspected: list[MemberId] = []
         for peer in sorted(self._watches):
             watch = self._watches[peer]
-            silence_us = now_us - watch.heard_us
-            if silence_us <= watch.late_us(spacing) and watch.proof_us is None:
+            silence_us = now_us - watch.last_activity_us
+            if silence_us <= watch.late_us(spacing) and watch.unverified_since_us is None:
                 continue
             late.append(peer)
             if watch.is_suspected or not self._is_overdue(watch, now_us):
@@ -232,52 +236,52 @@ class Detector:
             if silence_us >= self.suspicion_us(peer, now_us, confirmations.get(peer, 0)):
                 watch.is_suspected = True
                 suspected.append(peer)
-        return Judgement(tuple(late), tuple(suspected))
+        return DetectionResult(tuple(late), tuple(suspected))
 
     def suspicion_us(self, peer: MemberId, now_us: int, confirmations: int) -> int:
         """Return the suspicion timeout: the silence after which a peer is suspected."""
         watch = self._watches[peer]
         if watch.is_replaced:
             return 0
-        least_us = watch.least_us(spacing_ticks(len(self._watches)))
+        min_suspicion_us = watch.min_suspicion_us(spacing_ticks(len(self._watches)))
         shortened = _SHORTENED_PERCENT[min(confirmations, CONFIRMATIONS)]
-        if self.through(peer, now_us):
+        if self.reachable_via(peer, now_us):
             shortened = 100
-        return (2 * least_us - least_us * shortened // 100) * self.health.multiplier
+        return (2 * min_suspicion_us - min_suspicion_us * shortened // 100) * self.health.multiplier
 
     def is_suspected(self, peer: MemberId) -> bool:
         """Return whether a peer's silence has exceeded the suspicion timeout."""
         watch = self._watches.get(peer)
         return watch is not None and watch.is_suspected
 
-    def is_doubted(self, peer: MemberId) -> bool:
+    def is_unverified(self, peer: MemberId) -> bool:
         """Return whether a peer has yet to respond since it was marked as unverified."""
         watch = self._watches.get(peer)
-        return watch is not None and watch.proof_us is not None
+        return watch is not None and watch.unverified_since_us is not None
 
     def is_replaced(self, peer: MemberId) -> bool:
         """Return whether a peer is unverified because a later incarnation of it was seen."""
         watch = self._watches.get(peer)
         return watch is not None and watch.is_replaced
 
-    def through(self, peer: MemberId, now_us: int) -> tuple[MemberId, ...]:
+    def reachable_via(self, peer: MemberId, now_us: int) -> tuple[MemberId, ...]:
         """Return the nodes that recently reported that they can reach ``peer``, sorted."""
-        words = self._reached.get(peer, {})
-        return tuple(sorted(other for other in words if now_us - words[other] <= INDIRECT_US))
+        acks = self._indirect_acks.get(peer, {})
+        return tuple(sorted(other for other in acks if now_us - acks[other] <= INDIRECT_US))
 
-    def _forget_words(self, now_us: int) -> None:
-        for peer in sorted(self._reached):
-            if not self.through(peer, now_us):
-                del self._reached[peer]
+    def _expire_indirect_acks(self, now_us: int) -> None:
+        for peer in sorted(self._indirect_acks):
+            if not self.reachable_via(peer, now_us):
+                del self._indirect_acks[peer]
 
     def _is_overdue(self, watch: PeerWatch, now_us: int) -> bool:
-        return watch.asked_us is not None and now_us - watch.asked_us >= watch.answer_us()
+        return watch.pinged_us is not None and now_us - watch.pinged_us >= watch.ping_timeout_us()
 
 
 # Source: A. Dadgar, J. Phillips, J. Currey, "Lifeguard: Local Health Awareness for More Accurate
 # Failure Detection", DSN-W 2018. A slow node processes its peers' messages late, so the worse its
 # health, the longer it waits before it suspects a peer.
-HEAL_US: Final = 8 * TICK_US
+HEALTH_DECAY_US: Final = 8 * TICK_US
 """Time without a sign of slowness after which the health score decreases by one."""
 
 LAG_STEPS_MAX: Final = 2
@@ -289,25 +293,25 @@ class LocalHealth:
 
     def __init__(self) -> None:
         self._score = 0
-        self._healed_us = 0
+        self._changed_us = 0
 
     @property
     def multiplier(self) -> int:
         """The factor applied to suspicion timeouts: 1 to ``MULTIPLIER_MAX``."""
         return 1 + self._score
 
-    def trouble(self, now_us: int, steps: int = 1) -> None:
+    def penalize(self, now_us: int, steps: int = 1) -> None:
         """Record a sign that this node is slow: a loop stall, or a missed message either way."""
         self._score = min(MULTIPLIER_MAX - 1, self._score + steps)
-        self._healed_us = now_us
+        self._changed_us = now_us
 
-    def lagged(self, now_us: int, lag_us: int) -> None:
+    def record_stall(self, now_us: int, lag_us: int) -> None:
         """Record a stall of this node's loop: one step per whole tick, up to ``LAG_STEPS_MAX``."""
         if lag_us >= TICK_US:
-            self.trouble(now_us, min(lag_us // TICK_US, LAG_STEPS_MAX))
+            self.penalize(now_us, min(lag_us // TICK_US, LAG_STEPS_MAX))
 
-    def heal(self, now_us: int) -> None:
-        """Decrease the score by one for each ``HEAL_US`` since its last change."""
-        while self._score and now_us - self._healed_us >= HEAL_US:
+    def decay(self, now_us: int) -> None:
+        """Decrease the score by one for each ``HEALTH_DECAY_US`` since its last change."""
+        while self._score and now_us - self._changed_us >= HEALTH_DECAY_US:
             self._score -= 1
-            self._healed_us += HEAL_US
+            self._changed_us += HEALTH_DECAY_US

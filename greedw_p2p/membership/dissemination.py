@@ -7,10 +7,10 @@ n times reaches every node with high probability. The least transmitted updates 
 from collections import deque
 from typing import Generic, TypeVar
 
-RETELL_FACTOR = 3
+RETRANSMIT_FACTOR = 3
 """Lambda: the number of transmissions of an item per doubling of the group size."""
 
-RETELLS_MAX = 12
+RETRANSMITS_MAX = 12
 """Maximum number of times that a node transmits an item.
 
 Every node retransmits this often, so one node in e¹² misses the item: under a thousandth of a node
@@ -34,66 +34,66 @@ class TransmitQueue(Generic[KeyT, ItemT]):
         self._levels: list[deque[tuple[KeyT, ItemT]]] = []
         """Entries by transmission count. An entry that is not the newest for its key is stale."""
 
-        self._places = 0
+        self._entry_count = 0
 
     def __len__(self) -> int:
         return len(self._newest)
 
     def put(self, key: KeyT, item: ItemT) -> None:
         """Queue an item, replacing any item queued under the same key."""
-        place = self._newest[key] = key, item
-        self._add(0, [place])
-        if self._places >= STALE_MAX + 2 * len(self._newest):
+        entry = self._newest[key] = key, item
+        self._add(0, [entry])
+        if self._entry_count >= STALE_MAX + 2 * len(self._newest):
             # Compact, so that stale entries do not accumulate while ``take`` is not called.
             self._levels = [deque(filter(self._is_newest, level)) for level in self._levels]
-            self._places = len(self._newest)
+            self._entry_count = len(self._newest)
 
     def drop(self, key: KeyT) -> None:
         """Stop transmitting the item queued under ``key``."""
         self._newest.pop(key, None)
 
-    def take(self, count: int, group: int) -> tuple[ItemT, ...]:
-        """Return up to ``count`` items for one message; ``group`` is the group size.
+    def take(self, count: int, group_size: int) -> tuple[ItemT, ...]:
+        """Return up to ``count`` items for one message; ``group_size`` is the group size.
 
         The least transmitted items come first, and among those the longest waiting.
         """
-        limit = min(RETELL_FACTOR * max(1, group.bit_length()), RETELLS_MAX)
+        limit = min(RETRANSMIT_FACTOR * max(1, group_size.bit_length()), RETRANSMITS_MAX)
         taken: list[ItemT] = []
-        told_now: list[tuple[int, list[tuple[KeyT, ItemT]]]] = []
-        for told, level in enumerate(self._levels):
+        transmitted: list[tuple[int, list[tuple[KeyT, ItemT]]]] = []
+        for transmissions, level in enumerate(self._levels):
             if len(taken) == count:
                 break
             if not level:
                 continue
-            places = self._take_level(told, count - len(taken))
-            taken += [item for _, item in places]
-            told_now.append((told + 1, places))
-        for told, places in told_now:
-            if told < limit:
-                self._add(told, places)
+            entries = self._take_level(transmissions, count - len(taken))
+            taken += [item for _, item in entries]
+            transmitted.append((transmissions + 1, entries))
+        for transmissions, entries in transmitted:
+            if transmissions < limit:
+                self._add(transmissions, entries)
             else:
-                for key, _ in places:
+                for key, _ in entries:
                     del self._newest[key]
         return tuple(taken)
 
-    def _take_level(self, told: int, count: int) -> list[tuple[KeyT, ItemT]]:
+    def _take_level(self, transmissions: int, count: int) -> list[tuple[KeyT, ItemT]]:
         """Remove and return up to ``count`` current entries from the front of a level."""
-        level, newest = self._levels[told], self._newest
+        level, newest = self._levels[transmissions], self._newest
         taken: list[tuple[KeyT, ItemT]] = []
         before = len(level)
         while level and len(taken) < count:
-            places = [level.popleft() for _ in range(min(count - len(taken), len(level)))]
-            taken += [place for place in places if newest.get(place[0]) is place]
-        self._places -= before - len(level)
+            entries = [level.popleft() for _ in range(min(count - len(taken), len(level)))]
+            taken += [entry for entry in entries if newest.get(entry[0]) is entry]
+        self._entry_count -= before - len(level)
         return taken
 
-    def _is_newest(self, place: tuple[KeyT, ItemT]) -> bool:
-        return self._newest.get(place[0]) is place
+    def _is_newest(self, entry: tuple[KeyT, ItemT]) -> bool:
+        return self._newest.get(entry[0]) is entry
 
-    def _add(self, told: int, places: list[tuple[KeyT, ItemT]]) -> None:
-        if not places:
+    def _add(self, transmissions: int, entries: list[tuple[KeyT, ItemT]]) -> None:
+        if not entries:
             return
-        while len(self._levels) <= told:
+        while len(self._levels) <= transmissions:
             self._levels.append(deque())
-        self._levels[told] += places
-        self._places += len(places)
+        self._levels[transmissions] += entries
+        self._entry_count += len(entries)

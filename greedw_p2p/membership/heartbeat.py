@@ -34,16 +34,17 @@ class Heartbeat(Record, frozen=True):
     - ``state``: the digest of the job state after that entry; empty until it is computed.
     - ``capable``: whether the sender can take part in the next round of the running job: it has a
       worker, and has that state or is about to.
-    - ``deaf``: the nodes that the sender receives no heartbeats from.
+    - ``unreachable``: the nodes that the sender receives no heartbeats from.
     - ``newcomers``: the nodes that have asked the sender for admission.
-    - ``hears_quorum``: whether the sender reaches a quorum of its config in both directions.
-    - ``wants_in``, ``leaving``: whether the sender requests admission or removal.
+    - ``reaches_quorum``: whether the sender reaches a quorum of its config in both directions.
+    - ``requests_admission``, ``leaving``: whether the sender requests admission or removal.
     - ``progress``: increases while the sender's worker computes or its transfers advance, which
       distinguishes a slow node from a stalled one.
-    - ``pace_us``: the minimum interval between rounds while the sender catches up; otherwise 0.
+    - ``min_round_interval_us``: the minimum interval between rounds while the sender catches up;
+      otherwise 0.
     - ``sent_us``: the sender's clock.
     - ``echo_us``: the newest ``sent_us`` that the sender got from the receiver.
-    - ``held_us``: the time since the sender got that heartbeat.
+    - ``echo_delay_us``: the time since the sender got that heartbeat.
     - ``round_us``: the sender's time for one round of the running job, 0 if unknown.
     - ``allowed_percent``: the percentage of the sender's speed that its host allows it to use.
     - ``free_mib``: the memory available to a job on the sender, 0 if unknown.
@@ -56,16 +57,16 @@ class Heartbeat(Record, frozen=True):
     entry_id: EntryIdField
     state: StateDigestField
     capable: bool
-    deaf: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
+    unreachable: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
     newcomers: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
-    hears_quorum: bool
-    wants_in: bool
+    reaches_quorum: bool
+    requests_admission: bool
     leaving: bool
     progress: Counter
-    pace_us: Counter
+    min_round_interval_us: Counter
     sent_us: Counter
     echo_us: Counter
-    held_us: Counter
+    echo_delay_us: Counter
     round_us: Counter = 0
     allowed_percent: Percent = 100
     free_mib: Counter = 0
@@ -80,26 +81,31 @@ class HeartbeatSchedule:
     """Selects the peers that receive a node's heartbeat in each tick."""
 
     def __init__(self, me: NodeId) -> None:
-        self._ticks = _turn_of(me)
+        self._ticks = _tick_offset(me)
         self._condition: tuple[bool, ...] = ()
 
-    def due(
+    def recipients(
         self, heartbeat: Heartbeat, peers: tuple[MemberId, ...], leader: NodeId | None
     ) -> tuple[MemberId, ...]:
         """Return the connected peers that receive this tick's heartbeat, in the given order."""
         self._ticks += 1
         spacing = spacing_ticks(len(peers))
-        condition = (heartbeat.capable, heartbeat.hears_quorum, heartbeat.leaving)
-        is_news, self._condition = condition != self._condition, condition
-        if spacing == 1 or is_news or heartbeat.wants_in or heartbeat.pace_us:
+        condition = (heartbeat.capable, heartbeat.reaches_quorum, heartbeat.leaving)
+        has_changed, self._condition = condition != self._condition, condition
+        if (
+            spacing == 1
+            or has_changed
+            or heartbeat.requests_admission
+            or heartbeat.min_round_interval_us
+        ):
             return peers
         return tuple(
             peer
             for peer in peers
-            if peer.node == leader or (self._ticks + _turn_of(peer.node)) % spacing == 0
+            if peer.node == leader or (self._ticks + _tick_offset(peer.node)) % spacing == 0
         )
 
 
-def _turn_of(node: NodeId) -> int:
+def _tick_offset(node: NodeId) -> int:
     """Return a node's tick offset; it staggers heartbeats and is the same on every node."""
     return int(node[-4:], 16)

@@ -12,19 +12,19 @@ from greedw_p2p.config import Member
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.membership.dissemination import TransmitQueue
-from greedw_p2p.membership.rumour import Liveness, Rumour
+from greedw_p2p.membership.gossip_update import GossipUpdate, Liveness
 
-RUMOURS_PER_MESSAGE = 32
+UPDATES_PER_MESSAGE = 32
 
 
-def supersedes(new: Rumour, old: Rumour) -> bool:
+def supersedes(new: GossipUpdate, old: GossipUpdate) -> bool:
     """Return whether ``new`` replaces ``old``, an update about the same node."""
     return _rank(new) > _rank(old)
 
 
-def _rank(rumour: Rumour) -> tuple[int, int, int, int]:
-    final = rumour.liveness if rumour.liveness is Liveness.LEFT else 0
-    return (rumour.member.incarnation, final, rumour.word, rumour.liveness)
+def _rank(update: GossipUpdate) -> tuple[int, int, int, int]:
+    final = update.liveness if update.liveness is Liveness.LEFT else 0
+    return (update.member.incarnation, final, update.version, update.liveness)
 
 
 class Roster:
@@ -32,81 +32,81 @@ class Roster:
 
     def __init__(self, me: Member) -> None:
         self._me = me
-        self._rumours: dict[NodeId, Rumour] = {}
-        self._news: TransmitQueue[str, Rumour] = TransmitQueue()
+        self._updates: dict[NodeId, GossipUpdate] = {}
+        self._transmit_queue: TransmitQueue[str, GossipUpdate] = TransmitQueue()
         self.refutations = 0
         """The number of suspicions that this node has refuted."""
 
-        self._learn(Rumour(me, 0, Liveness.ALIVE))
+        self._apply_update(GossipUpdate(me, 0, Liveness.ALIVE))
 
-    def merge(self, rumours: tuple[Rumour, ...]) -> tuple[Member, ...]:
+    def merge(self, updates: tuple[GossipUpdate, ...]) -> tuple[Member, ...]:
         """Merge a peer's updates; return the members that new updates report as alive."""
         learned: list[Member] = []
-        for rumour in rumours:
-            if rumour.member.node == self._me.node:
-                self._refute(rumour)
-            elif self._learn(rumour) and rumour.liveness is Liveness.ALIVE:
-                learned.append(rumour.member)
+        for update in updates:
+            if update.member.node == self._me.node:
+                self._refute(update)
+            elif self._apply_update(update) and update.liveness is Liveness.ALIVE:
+                learned.append(update.member)
         return tuple(learned)
 
-    def saw(self, member: Member) -> None:
+    def record_alive(self, member: Member) -> None:
         """Record a member as alive because this node has a direct connection to it."""
-        self._learn(Rumour(member, self._word_of(member), Liveness.ALIVE))
+        self._apply_update(GossipUpdate(member, self._version_of(member), Liveness.ALIVE))
 
     def declare(self, member: Member, liveness: Liveness) -> None:
         """Gossip the liveness of another node, at its current version."""
-        self._learn(Rumour(member, self._word_of(member), liveness))
+        self._apply_update(GossipUpdate(member, self._version_of(member), liveness))
 
-    def rumour_of(self, node: NodeId) -> Rumour | None:
+    def update_of(self, node: NodeId) -> GossipUpdate | None:
         """Return the newest update about a node, or None if the node is unknown."""
-        return self._rumours.get(node)
+        return self._updates.get(node)
 
     def __len__(self) -> int:
-        return len(self._rumours)
+        return len(self._updates)
 
     def least_alive_first(self) -> tuple[NodeId, ...]:
         """Return the other nodes in the order left, suspected, alive."""
-        others = (rumour for node, rumour in self._rumours.items() if node != self._me.node)
-        order = sorted(others, key=lambda rumour: (-rumour.liveness, rumour.member.node))
-        return tuple(rumour.member.node for rumour in order)
+        others = (update for node, update in self._updates.items() if node != self._me.node)
+        order = sorted(others, key=lambda update: (-update.liveness, update.member.node))
+        return tuple(update.member.node for update in order)
 
-    def forget(self, node: NodeId) -> None:
+    def discard(self, node: NodeId) -> None:
         """Discard the update about a node; later gossip may add it again."""
-        self._rumours.pop(node, None)
-        self._news.drop(node)
+        self._updates.pop(node, None)
+        self._transmit_queue.drop(node)
 
-    def everything(self) -> tuple[Rumour, ...]:
+    def all_updates(self) -> tuple[GossipUpdate, ...]:
         """Return all updates, sorted by node and truncated to fit one message."""
-        return tuple(self._rumours[node] for node in sorted(self._rumours)[:MEMBERS_MAX])
+        return tuple(self._updates[node] for node in sorted(self._updates)[:MEMBERS_MAX])
 
-    def news(self) -> tuple[Rumour, ...]:
+    def take_updates(self) -> tuple[GossipUpdate, ...]:
         """Take the next batch of updates to piggyback on one message."""
-        return self._news.take(RUMOURS_PER_MESSAGE, len(self._rumours))
+        return self._transmit_queue.take(UPDATES_PER_MESSAGE, len(self._updates))
 
     @property
-    def has_news(self) -> bool:
+    def has_pending_updates(self) -> bool:
         """Whether any update still has to be transmitted."""
-        return len(self._news) > 0
+        return len(self._transmit_queue) > 0
 
-    def _word_of(self, member: Member) -> int:
-        known = self._rumours.get(member.node)
+    def _version_of(self, member: Member) -> int:
+        known = self._updates.get(member.node)
         if known is None or known.member.incarnation != member.incarnation:
             return 0
-        return known.word
+        return known.version
 
-    def _learn(self, rumour: Rumour) -> bool:
-        known = self._rumours.get(rumour.member.node)
-        if known is not None and not supersedes(rumour, known):
+    def _apply_update(self, update: GossipUpdate) -> bool:
+        known = self._updates.get(update.member.node)
+        if known is not None and not supersedes(update, known):
             return False
-        self._rumours[rumour.member.node] = rumour
-        self._news.put(rumour.member.node, rumour)
+        self._updates[update.member.node] = update
+        self._transmit_queue.put(update.member.node, update)
         return True
 
-    def _refute(self, rumour: Rumour) -> None:
+    def _refute(self, update: GossipUpdate) -> None:
         """Refute a suspicion about this incarnation by gossiping a higher version."""
-        mine = self._rumours[self._me.node]
-        if rumour.member.incarnation != self._me.incarnation:
+        mine = self._updates[self._me.node]
+        if update.member.incarnation != self._me.incarnation:
             return
-        if rumour.liveness is Liveness.SUSPECT and rumour.word >= mine.word:
+        if update.liveness is Liveness.SUSPECT and update.version >= mine.version:
             self.refutations += 1
-            self._learn(Rumour(self._me, rumour.word + 1, Liveness.ALIVE))
+            self._apply_update(GossipUpdate(self._me, update.version + 1, Liveness.ALIVE))

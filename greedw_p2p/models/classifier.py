@@ -11,7 +11,7 @@ from greedw_p2p.kernels.contraction import multiply
 from greedw_p2p.kernels.softmax import Labels, softmax_cross_entropy
 from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.layout import Layout
-from greedw_p2p.models.model import InputT_contra, Score, is_there
+from greedw_p2p.models.model import InputT_contra, Score, no_wait
 
 
 class Classifier(ABC, Generic[InputT_contra]):
@@ -26,7 +26,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         layout: Layout,
         buckets: tuple[int, ...],
         *,
-        added_to: tuple[str, ...],
+        accumulated: tuple[str, ...],
         bounds: Mapping[str, float],
         samples_max: int,
         gradient_layout: Layout | None = None,
@@ -36,8 +36,8 @@ class Classifier(ABC, Generic[InputT_contra]):
         Args:
             layout: layout of the parameters.
             buckets: number of elements in each gradient bucket.
-            added_to: gradients that kernels accumulate into, so that they must be zeroed first; the
-                others are overwritten.
+            accumulated: gradients that kernels accumulate into, so that they must be zeroed first;
+                the others are overwritten.
             bounds: bound of the uniform initialization, by array name; other arrays start at zero.
             samples_max: maximum batch size.
             gradient_layout: layout of the gradients, if it differs from ``layout``.
@@ -45,7 +45,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         self._layout = layout
         self._gradient_layout = gradient_layout or layout
         self._buckets = buckets
-        self._added_to = self._gradient_layout.with_padding(*added_to)
+        self._accumulated = self._gradient_layout.with_padding(*accumulated)
         self._bounds = bounds
         self._samples_max = samples_max
         hidden, classes = layout.shape_of_first
@@ -86,7 +86,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         gradient: Floats,
         *,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = is_there,
+        needs: Callable[[int], None] = no_wait,
         accumulate: bool = False,
     ) -> Score:
         """Write the batch's summed gradient, or add it if ``accumulate`` is set.
@@ -102,9 +102,9 @@ class Classifier(ABC, Generic[InputT_contra]):
         """
         weights, sums = self._layout.views(parameters), self._gradient_layout.views(gradient)
         if not accumulate:
-            for place in self._added_to:
-                gradient[place] = 0
-        hidden = self._forward(weights, inputs, needs, trains=True)
+            for span in self._accumulated:
+                gradient[span] = 0
+        hidden = self._forward(weights, inputs, needs, training=True)
         needs(0)
         logits = self._logits_of(hidden, weights[0])
         score = Score(*softmax_cross_entropy(logits, weights[1], labels, sums[1]))
@@ -112,25 +112,29 @@ class Classifier(ABC, Generic[InputT_contra]):
         # throughput.
         if accumulate:
             transpose(sums[0], self._sums_by_class)
-        multiply(logits.T, hidden, self._sums_by_class, adds=accumulate)
+        multiply(logits.T, hidden, self._sums_by_class, accumulate=accumulate)
         transpose(self._sums_by_class, sums[0])
         ready(0)
         hidden_gradient = self._hidden_gradient[: len(labels)]
         transpose(weights[0], self._weights_by_class)
         multiply(logits, self._weights_by_class, hidden_gradient)
-        self._backward(weights, inputs, hidden_gradient, sums, ready, adds=accumulate)
+        self._backward(weights, inputs, hidden_gradient, sums, ready, accumulate=accumulate)
         return score
 
     def score(self, parameters: Floats, inputs: InputT_contra, labels: Labels) -> Score:
         """Evaluate a batch of 1 to ``samples_max`` samples without computing a gradient."""
         weights = self._layout.views(parameters)
-        logits = self._logits_of(self._forward(weights, inputs, is_there, trains=False), weights[0])
+        logits = self._logits_of(
+            self._forward(weights, inputs, no_wait, training=False), weights[0]
+        )
         return Score(*softmax_cross_entropy(logits, weights[1], labels, self._unused_bias_gradient))
 
     def classify(self, parameters: Floats, inputs: InputT_contra, count: int) -> Floats:
         """Return the class probabilities for a batch of ``count`` samples."""
         weights = self._layout.views(parameters)
-        logits = self._logits_of(self._forward(weights, inputs, is_there, trains=False), weights[0])
+        logits = self._logits_of(
+            self._forward(weights, inputs, no_wait, training=False), weights[0]
+        )
         assert len(logits) == count
         logits += weights[1]
         # These results need not be bit-identical across hosts, so numpy's exp is sufficient.
@@ -151,7 +155,7 @@ class Classifier(ABC, Generic[InputT_contra]):
         inputs: InputT_contra,
         needs: Callable[[int], None],
         *,
-        trains: bool,
+        training: bool,
     ) -> Floats:
         """Return the last hidden layer's output, shape (n, hidden), in scratch memory."""
 
@@ -164,6 +168,6 @@ class Classifier(ABC, Generic[InputT_contra]):
         sums: list[Floats],
         ready: Callable[[int], None],
         *,
-        adds: bool,
+        accumulate: bool,
     ) -> None:
         """Backpropagate the gradient of ``_forward``'s output into the buckets from 1 on."""

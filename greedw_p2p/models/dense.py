@@ -1,7 +1,7 @@
 """Matrix products of a fully connected layer's forward and backward passes."""
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
-from greedw_p2p.kernels.contraction import fetch, multiply
+from greedw_p2p.kernels.contraction import multiply, prefetch
 from greedw_p2p.kernels.sparse_inputs import is_sparse, multiply_sparse, warm
 from greedw_p2p.kernels.transposition import transpose
 
@@ -17,27 +17,29 @@ class LayerInputs:
         # Load both kernels: either may be needed first, and compiling must not happen during a
         # round.
         warm()
-        fetch(inputs[:0])
+        prefetch(inputs[:0])
         self._inputs = inputs
         self._is_sparse = is_sparse(inputs)
 
     def write_outputs(
-        self, part: tuple[slice, slice], weights: Floats, out: Floats, *, adds: bool = False
+        self, part: tuple[slice, slice], weights: Floats, out: Floats, *, accumulate: bool = False
     ) -> None:
         """Write inputs[part] @ weights to ``out``, or add it."""
         if self._is_sparse:
-            multiply_sparse(self._inputs[part], weights, out, adds=adds)
+            multiply_sparse(self._inputs[part], weights, out, accumulate=accumulate)
         else:
-            fetch(weights)
-            multiply(self._inputs[part], weights, out, adds=adds)
+            prefetch(weights)
+            multiply(self._inputs[part], weights, out, accumulate=accumulate)
 
-    def write_gradient(self, rows: slice, gradient: Floats, sums: Floats, *, adds: bool) -> None:
+    def write_gradient(
+        self, rows: slice, gradient: Floats, sums: Floats, *, accumulate: bool
+    ) -> None:
         """Write or add ``rows`` of the weight gradient, given the gradient of the outputs."""
         if self._is_sparse:  # sequential access, so no prefetch is needed
-            multiply_sparse(self._inputs[:, rows].T, gradient, sums[rows], adds=adds)
+            multiply_sparse(self._inputs[:, rows].T, gradient, sums[rows], accumulate=accumulate)
         else:
-            fetch(sums[rows])
-            multiply(self._inputs[:, rows].T, gradient, sums[rows], adds=adds)
+            prefetch(sums[rows])
+            multiply(self._inputs[:, rows].T, gradient, sums[rows], accumulate=accumulate)
 
 
 class InputGradient:
@@ -52,7 +54,7 @@ class InputGradient:
         self._result = aligned_floats(samples_max * inputs_max)
         self._by_output = self._gradient.reshape(outputs_max, samples_max)
 
-    def begin(self, gradient: Floats) -> None:
+    def set_gradient(self, gradient: Floats) -> None:
         """Set the gradient of the outputs, shape (n, outputs)."""
         samples, outputs = gradient.shape
         self._by_output = self._gradient[: outputs * samples].reshape(outputs, samples)

@@ -16,20 +16,20 @@ class Layout:
 
     def __init__(self, shapes: Shapes) -> None:
         self._names = tuple(name for name, _ in shapes)
-        self._places: list[tuple[slice, tuple[int, ...]]] = []
+        self._slices: list[tuple[slice, tuple[int, ...]]] = []
         self._padded: dict[str, slice] = {}
-        place = 0
+        offset = 0
         for name, shape in shapes:
             elements = math.prod(shape)
-            self._places.append((slice(place, place + elements), shape))
-            self._padded[name] = slice(place, place + padded(elements))
-            place += padded(elements)
-        self.elements = place
+            self._slices.append((slice(offset, offset + elements), shape))
+            self._padded[name] = slice(offset, offset + padded(elements))
+            offset += padded(elements)
+        self.elements = offset
 
     def views(self, vector: Floats) -> list[Floats]:
         """Return views of the arrays in a flat vector of ``elements`` floats."""
         assert vector.shape == (self.elements,)
-        return [vector[place].reshape(shape) for place, shape in self._places]
+        return [vector[span].reshape(shape) for span, shape in self._slices]
 
     def named_views(self, vector: Floats) -> dict[str, Floats]:
         """Return views of the arrays in a flat vector, by name."""
@@ -38,7 +38,7 @@ class Layout:
     @property
     def shape_of_first(self) -> tuple[int, ...]:
         """The shape of the first array."""
-        return self._places[0][1]
+        return self._slices[0][1]
 
     def with_padding(self, *names: str) -> tuple[slice, ...]:
         """Return the slices of the named arrays, including their trailing padding."""

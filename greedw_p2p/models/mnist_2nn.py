@@ -7,7 +7,7 @@ b1``, where bars separate the buckets. Weights are stored as (inputs, outputs), 
 of W1 is contiguous and its gradient can be sent before the next block's is computed.
 
 A phase with enough work runs on several threads, which write disjoint samples or rows
-(:mod:`greedw_p2p.kernels.team`).
+(:mod:`greedw_p2p.kernels.thread_pool`).
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from typing import Final
 from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
 from greedw_p2p.kernels.contraction import multiply
 from greedw_p2p.kernels.relu import add_bias_relu, relu_backward
-from greedw_p2p.kernels.team import HERE, cut, worth
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_range, useful_threads
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.dense import InputGradient, LayerInputs
 from greedw_p2p.models.layout import Layout, Shapes
@@ -63,7 +63,7 @@ SHAPES: Final[Shapes] = (
 (inputs, outputs)."""
 
 _LAYOUT: Final = Layout(SHAPES)
-_ADDED_TO: Final = ("b3", "b2", "b1")
+_ACCUMULATED: Final = ("b3", "b2", "b1")
 _BOUNDS: Final = {"w1": (6 / PIXELS) ** 0.5, "w2": (6 / HIDDEN) ** 0.5, "w3": (6 / HIDDEN) ** 0.5}
 
 assert _LAYOUT.elements == ELEMENTS
@@ -99,13 +99,13 @@ class Mnist2NN(Classifier[Floats]):
 
     def __init__(self, samples_max: int = SAMPLES_MAX) -> None:
         super().__init__(
-            _LAYOUT, BUCKETS, added_to=_ADDED_TO, bounds=_BOUNDS, samples_max=samples_max
+            _LAYOUT, BUCKETS, accumulated=_ACCUMULATED, bounds=_BOUNDS, samples_max=samples_max
         )
         self._hidden1 = aligned_floats(samples_max, HIDDEN)
         self._hidden2 = aligned_floats(samples_max, HIDDEN)
         self._hidden1_gradient = aligned_floats(samples_max, HIDDEN)
         self._input_gradient = InputGradient(samples_max, HIDDEN, HIDDEN)
-        self._team = HERE.team
+        self._thread_pool = PROCESS_DEFAULTS.thread_pool
 
     def _forward(
         self,
@@ -113,27 +113,27 @@ class Mnist2NN(Classifier[Floats]):
         inputs: Floats,
         needs: Callable[[int], None],
         *,
-        trains: bool,
+        training: bool,
     ) -> Floats:
         """Return the second hidden layer's output, shape (n, 200)."""
-        del trains
-        own, samples = Mnist2nnArrays(*weights), len(inputs)
+        del training
+        params, samples = Mnist2nnArrays(*weights), len(inputs)
         assert inputs.shape == (samples, PIXELS)
         assert 1 <= samples <= self.samples_max
         hidden1, hidden2 = self._hidden1[:samples], self._hidden2[:samples]
         for bucket in range(_W2_BUCKET, len(BUCKETS)):
             needs(bucket)
-        given = LayerInputs(inputs)
-        parts = cut(samples, worth(self._team, samples * PARAMETERS), _ROWS)
+        layer_inputs = LayerInputs(inputs)
+        parts = split_range(samples, useful_threads(self._thread_pool, samples * PARAMETERS), _ROWS)
 
-        def connect(_who: int, number: int) -> None:
+        def forward_rows(_thread_index: int, number: int) -> None:
             rows = parts[number]
-            given.write_outputs((rows, _ALL), own.w1, hidden1[rows])
-            add_bias_relu(hidden1[rows], own.b1)
-            multiply(hidden1[rows], own.w2, hidden2[rows])
-            add_bias_relu(hidden2[rows], own.b2)
+            layer_inputs.write_outputs((rows, _ALL), params.w1, hidden1[rows])
+            add_bias_relu(hidden1[rows], params.b1)
+            multiply(hidden1[rows], params.w2, hidden2[rows])
+            add_bias_relu(hidden2[rows], params.b2)
 
-        self._team.each(len(parts), connect)
+        self._thread_pool.run(len(parts), forward_rows)
         return hidden2
 
     def _backward(
@@ -144,23 +144,25 @@ class Mnist2NN(Classifier[Floats]):
         sums: list[Floats],
         ready: Callable[[int], None],
         *,
-        adds: bool,
+        accumulate: bool,
     ) -> None:
-        own, own_sums, samples = Mnist2nnArrays(*weights), Mnist2nnArrays(*sums), len(inputs)
+        params, grads, samples = Mnist2nnArrays(*weights), Mnist2nnArrays(*sums), len(inputs)
         hidden1, hidden1_gradient = self._hidden1[:samples], self._hidden1_gradient[:samples]
-        relu_backward(gradient, self._hidden2[:samples], own_sums.b2)
-        self._input_gradient.begin(gradient)
-        parts = cut(HIDDEN, worth(self._team, 2 * samples * own.w2.size), _ROWS)
+        relu_backward(gradient, self._hidden2[:samples], grads.b2)
+        self._input_gradient.set_gradient(gradient)
+        parts = split_range(
+            HIDDEN, useful_threads(self._thread_pool, 2 * samples * params.w2.size), _ROWS
+        )
 
-        def write_w2(_who: int, number: int) -> None:
+        def write_w2(_thread_index: int, number: int) -> None:
             rows = parts[number]
-            multiply(hidden1[:, rows].T, gradient, own_sums.w2[rows], adds=adds)
-            self._input_gradient.write_inputs(own.w2, rows, hidden1_gradient)
+            multiply(hidden1[:, rows].T, gradient, grads.w2[rows], accumulate=accumulate)
+            self._input_gradient.write_inputs(params.w2, rows, hidden1_gradient)
 
-        self._team.each(len(parts), write_w2)
+        self._thread_pool.run(len(parts), write_w2)
         ready(_W2_BUCKET)
-        relu_backward(hidden1_gradient, hidden1, own_sums.b1)
-        self._w1_backward(inputs, hidden1_gradient, own_sums.w1, ready, adds=adds)
+        relu_backward(hidden1_gradient, hidden1, grads.b1)
+        self._w1_backward(inputs, hidden1_gradient, grads.w1, ready, accumulate=accumulate)
 
     def _w1_backward(
         self,
@@ -169,20 +171,23 @@ class Mnist2NN(Classifier[Floats]):
         sums: Floats,
         ready: Callable[[int], None],
         *,
-        adds: bool,
+        accumulate: bool,
     ) -> None:
-        threads, given = worth(self._team, len(inputs) * sums.size), LayerInputs(inputs)
-        parts = cut(W1_BLOCK_ROWS, -(-threads // _W1_BLOCKS), _ROWS)
+        threads, layer_inputs = (
+            useful_threads(self._thread_pool, len(inputs) * sums.size),
+            LayerInputs(inputs),
+        )
+        parts = split_range(W1_BLOCK_ROWS, -(-threads // _W1_BLOCKS), _ROWS)
 
-        def write(_who: int, number: int) -> None:
+        def write(_thread_index: int, number: int) -> None:
             block, part = divmod(number, len(parts))
             first = block * W1_BLOCK_ROWS
             rows = slice(first + parts[part].start, first + parts[part].stop)
-            given.write_gradient(rows, gradient, sums, adds=adds)
+            layer_inputs.write_gradient(rows, gradient, sums, accumulate=accumulate)
 
-        def told(number: int) -> None:
+        def on_done(number: int) -> None:
             block, part = divmod(number, len(parts))
             if part == len(parts) - 1:
                 ready(_W1_FIRST_BUCKET + block)
 
-        self._team.each(_W1_BLOCKS * len(parts), write, told, threads)
+        self._thread_pool.run(_W1_BLOCKS * len(parts), write, on_done, threads)

@@ -8,16 +8,16 @@ Source: H. B. McMahan et al., AISTATS 2017, where it is named CNN.
 The parameters are one flat vector in backward order, ``W4 b4 | W3 rows | ... | W3 rows b3 | W2 b2 |
 W1 b1``, where bars separate the buckets. W3 holds 97 % of the parameters. Its gradient is computed
 before that of the convolutions, in blocks of rows that can be sent one by one. With speculative
-rounds, which start while the reduced buckets are still arriving (``EARLY_ORDER``), half of the
-blocks are computed after the convolutions.
+rounds, which start while the reduced buckets are still arriving (``SPECULATIVE_ORDER``), half of
+the blocks are computed after the convolutions.
 
 All images are channels-last. A few images at a time pass through a convolution and its pooling, so
 that the intermediate values stay in the L2 cache. The backward pass through pooling visits only the
 positions of the maxima (:mod:`greedw_p2p.kernels.convolution`).
 
 Each phase runs on several threads, which write disjoint images, columns, rows or filters
-(:mod:`greedw_p2p.kernels.team`). Only the gradients of W1 and b1 are sums over images in a phase
-that is divided by images: they are computed per image and then added in order.
+(:mod:`greedw_p2p.kernels.thread_pool`). Only the gradients of W1 and b1 are sums over images in a
+phase that is divided by images: they are computed per image and then added in order.
 """
 
 from collections.abc import Callable
@@ -29,17 +29,17 @@ import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
-from greedw_p2p.kernels.convolution import Lists, add_weight_gradient, write_image_gradient
+from greedw_p2p.kernels.convolution import SparseLists, add_weight_gradient, write_image_gradient
 from greedw_p2p.kernels.image_layer import convolve, convolve_pooled, write_gradients
 from greedw_p2p.kernels.pooling import add_bias_gradient
 from greedw_p2p.kernels.relu import add_bias_relu, relu_backward
 from greedw_p2p.kernels.summation import sum_slots
-from greedw_p2p.kernels.team import HERE, PRODUCTS_MIN, cut, cut_tapering
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, PRODUCTS_MIN, split_guided, split_range
 from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.dense import InputGradient, LayerInputs
 from greedw_p2p.models.layout import Layout, Shapes
-from greedw_p2p.models.model import is_there
+from greedw_p2p.models.model import no_wait
 
 SIDE: Final = 28
 PIXELS: Final = SIDE * SIDE
@@ -91,7 +91,7 @@ BUCKETS: Final = (
 ELEMENTS: Final = sum(BUCKETS)
 
 _W3_BLOCKS_FIRST: Final = _W3_BLOCKS // 2
-EARLY_ORDER: Final = (
+SPECULATIVE_ORDER: Final = (
     0,
     *range(_W3_FIRST_BUCKET, _W3_FIRST_BUCKET + _W3_BLOCKS_FIRST),
     _W2_BUCKET,
@@ -124,7 +124,7 @@ _ROWS_MIN: Final = 48
 
 _ALL: Final = slice(None)
 _LAYOUT: Final = Layout(SHAPES)
-_ADDED_TO: Final = ("b4", "b3", "w2", "b2", "w1", "b1")
+_ACCUMULATED: Final = ("b4", "b3", "w2", "b2", "w1", "b1")
 _BOUNDS: Final = {
     "w1": KERNEL**-1.0,
     "w2": (KERNEL * KERNEL * CHANNELS1) ** -0.5,
@@ -163,8 +163,8 @@ class _Scratch:
         # Activations before pooling; also used for their gradient.
         self.values1 = aligned_floats(_GROUP, SIDE, SIDE, CHANNELS1)
         self.values2 = aligned_floats(_GROUP, _SIDE1, _SIDE1, CHANNELS2)
-        self.pooled1_gradient = _bordered(_GROUP, _SIDE1, CHANNELS1)
-        self.lists = Lists.of(_SIDE1 * _SIDE1, CHANNELS2)
+        self.pooled1_gradient = _padded_images(_GROUP, _SIDE1, CHANNELS1)
+        self.lists = SparseLists.allocate(_SIDE1 * _SIDE1, CHANNELS2)
 
 
 class MnistCnn(Classifier[Floats]):
@@ -175,17 +175,17 @@ class MnistCnn(Classifier[Floats]):
     better held-out accuracy after training on 8,000 digits.
     """
 
-    def __init__(self, samples_max: int = SAMPLES_MAX, *, begins_early: bool = False) -> None:
-        """Allocate the model; with ``begins_early``, buckets become ready in ``EARLY_ORDER``."""
-        self._w3_blocks_first = _W3_BLOCKS_FIRST if begins_early else _W3_BLOCKS
+    def __init__(self, samples_max: int = SAMPLES_MAX, *, speculative: bool = False) -> None:
+        """Allocate the model; with ``speculative``, buckets follow ``SPECULATIVE_ORDER``."""
+        self._w3_blocks_first = _W3_BLOCKS_FIRST if speculative else _W3_BLOCKS
         super().__init__(
-            _LAYOUT, BUCKETS, added_to=_ADDED_TO, bounds=_BOUNDS, samples_max=samples_max
+            _LAYOUT, BUCKETS, accumulated=_ACCUMULATED, bounds=_BOUNDS, samples_max=samples_max
         )
-        self._images = _bordered(samples_max, SIDE, 1)
-        self._pooled1 = _bordered(samples_max, _SIDE1, CHANNELS1)
+        self._images = _padded_images(samples_max, SIDE, 1)
+        self._pooled1 = _padded_images(samples_max, _SIDE1, CHANNELS1)
         self._pooled2 = aligned_floats(samples_max, _SIDE2, _SIDE2, CHANNELS2)
-        self._winners1 = np.zeros((samples_max, _SIDE1, _SIDE1, CHANNELS1), np.uint8)
-        self._winners2 = np.zeros((samples_max, _SIDE2, _SIDE2, CHANNELS2), np.uint8)
+        self._argmax1 = np.zeros((samples_max, _SIDE1, _SIDE1, CHANNELS1), np.uint8)
+        self._argmax2 = np.zeros((samples_max, _SIDE2, _SIDE2, CHANNELS2), np.uint8)
         self._hidden = aligned_floats(samples_max, HIDDEN)
         self._windows1 = _windows(self._images, SIDE, KERNEL)
         # For the gradient of W1: the output gradient slides over the image like a large kernel.
@@ -197,8 +197,8 @@ class MnistCnn(Classifier[Floats]):
         self._w1_gradients = aligned_floats(samples_max, KERNEL, KERNEL, CHANNELS1)
         self._b1_gradients = aligned_floats(samples_max, CHANNELS1)
 
-        self._team = HERE.team
-        self._scratch = [_Scratch() for _ in range(self._team.threads)]
+        self._thread_pool = PROCESS_DEFAULTS.thread_pool
+        self._scratch = [_Scratch() for _ in range(self._thread_pool.threads)]
 
     def _forward(
         self,
@@ -206,28 +206,30 @@ class MnistCnn(Classifier[Floats]):
         inputs: Floats,
         needs: Callable[[int], None],
         *,
-        trains: bool,
+        training: bool,
     ) -> Floats:
         """Return the fully connected hidden layer's output, shape (n, 512)."""
-        del trains
-        own, samples = MnistCnnArrays(*weights), len(inputs)
+        del training
+        params, samples = MnistCnnArrays(*weights), len(inputs)
         assert inputs.shape == (samples, PIXELS)
         assert 1 <= samples <= self.samples_max
         needs(_W2_BUCKET)
-        transpose(own.w2.reshape(CHANNELS2, -1), self._packed_w2.reshape(-1, CHANNELS2))
+        transpose(params.w2.reshape(CHANNELS2, -1), self._packed_w2.reshape(-1, CHANNELS2))
         needs(_W1_BUCKET)
-        groups = _groups(samples, self._team.threads)
-        self._team.each(
+        groups = _groups(samples, self._thread_pool.threads)
+        self._thread_pool.run(
             len(groups),
-            lambda who, number: self._convolve(own, inputs, groups[number], self._scratch[who]),
+            lambda thread_index, number: self._convolve(
+                params, inputs, groups[number], self._scratch[thread_index]
+            ),
             lambda _: needs(_W1_BUCKET),
         )
         hidden = self._hidden[:samples]
-        for blocks in self._blocks_at_once(samples, needs):
+        for blocks in self._block_runs(samples, needs):
             for block in blocks:
                 needs(_W3_FIRST_BUCKET + block)
-            self._connect(own.w3, blocks, hidden)
-        add_bias_relu(hidden, own.b3)
+            self._hidden_forward(params.w3, blocks, hidden)
+        add_bias_relu(hidden, params.b3)
         return hidden
 
     def _convolve(
@@ -239,28 +241,30 @@ class MnistCnn(Classifier[Floats]):
         self._images[group, inside, inside, 0] = inputs[group].reshape(count, SIDE, SIDE)
         values1, values2 = scratch.values1[:count], scratch.values2[:count]
         pooled1, pooled2 = self._pooled1[group], self._pooled2[group]
-        winners1, winners2 = self._winners1[group], self._winners2[group]
-        convolve(self._windows1[group], weights.w1, weights.b1, values1, pooled1, winners1)
+        argmax1, argmax2 = self._argmax1[group], self._argmax2[group]
+        convolve(self._windows1[group], weights.w1, weights.b1, values1, pooled1, argmax1)
         convolve_pooled(
-            pooled1, self._packed_w2, weights.b2, values2, pooled2, winners2, scratch.lists
+            pooled1, self._packed_w2, weights.b2, values2, pooled2, argmax2, scratch.lists
         )
 
-    def _connect(self, w3: Floats, blocks: range, hidden: Floats) -> None:
+    def _hidden_forward(self, w3: Floats, blocks: range, hidden: Floats) -> None:
         """Accumulate the product of the features with some row blocks of W3 into ``hidden``."""
         features = LayerInputs(self._pooled2[: len(hidden)].reshape(len(hidden), FEATURES))
-        samples, threads = len(hidden), self._team.threads
+        samples, threads = len(hidden), self._thread_pool.threads
         by_samples = samples >= _SAMPLES_MIN * threads
-        parts = cut(samples, threads) if by_samples else cut(HIDDEN, threads, _COLUMNS)
+        parts = (
+            split_range(samples, threads) if by_samples else split_range(HIDDEN, threads, _COLUMNS)
+        )
 
-        def connect(_who: int, number: int) -> None:
+        def forward_part(_thread_index: int, number: int) -> None:
             own, columns = (parts[number], _ALL) if by_samples else (_ALL, parts[number])
             for block in blocks:
                 rows, out = _W3_ROWS[block], hidden[own, columns]
-                features.write_outputs((own, rows), w3[rows, columns], out, adds=block > 0)
+                features.write_outputs((own, rows), w3[rows, columns], out, accumulate=block > 0)
 
-        self._team.each(len(parts), connect)
+        self._thread_pool.run(len(parts), forward_part)
 
-    def _blocks_at_once(self, samples: int, needs: Callable[[int], None]) -> list[range]:
+    def _block_runs(self, samples: int, needs: Callable[[int], None]) -> list[range]:
         """Group the blocks of W3 into runs with enough work to justify waking threads.
 
         While blocks are still arriving, runs are short: a single block if the batch is large
@@ -268,8 +272,8 @@ class MnistCnn(Classifier[Floats]):
         """
         products = samples * _W3_BLOCK_ELEMENTS
         size = _W3_BLOCKS
-        if needs is not is_there:
-            size = -(-(self._team.threads - 1) * PRODUCTS_MIN // products) or 1
+        if needs is not no_wait:
+            size = -(-(self._thread_pool.threads - 1) * PRODUCTS_MIN // products) or 1
         firsts = range(0, _W3_BLOCKS, size)
         return [range(first, min(first + size, _W3_BLOCKS)) for first in firsts]
 
@@ -281,23 +285,25 @@ class MnistCnn(Classifier[Floats]):
         sums: list[Floats],
         ready: Callable[[int], None],
         *,
-        adds: bool,
+        accumulate: bool,
     ) -> None:
-        own, own_sums, samples = MnistCnnArrays(*weights), MnistCnnArrays(*sums), len(inputs)
-        relu_backward(gradient, self._hidden[:samples], own_sums.b3)
-        self._input_gradient.begin(gradient)
+        params, grads, samples = MnistCnnArrays(*weights), MnistCnnArrays(*sums), len(inputs)
+        relu_backward(gradient, self._hidden[:samples], grads.b3)
+        self._input_gradient.set_gradient(gradient)
         pooled2_gradient = self._pooled2_gradient[:samples]
         features_gradient = pooled2_gradient.reshape(samples, FEATURES)
 
-        def go_back(rows: slice) -> None:
-            self._input_gradient.write_inputs(own.w3, rows, features_gradient)
+        def backpropagate_rows(rows: slice) -> None:
+            self._input_gradient.write_inputs(params.w3, rows, features_gradient)
 
         first, others = range(self._w3_blocks_first), range(self._w3_blocks_first, _W3_BLOCKS)
-        self._w3_backward(first, gradient, own_sums.w3, ready, go_back, adds=adds)
-        rest = _w3_runs(others, self._team.threads)
-        self._team.each(len(rest), lambda _, number: go_back(rest[number][0]))
-        self._convolutions_backward(own, pooled2_gradient, own_sums, ready)
-        self._w3_backward(others, gradient, own_sums.w3, ready, None, adds=adds)
+        self._w3_backward(
+            first, gradient, grads.w3, ready, backpropagate_rows, accumulate=accumulate
+        )
+        rest = _w3_runs(others, self._thread_pool.threads)
+        self._thread_pool.run(len(rest), lambda _, number: backpropagate_rows(rest[number][0]))
+        self._convolutions_backward(params, pooled2_gradient, grads, ready)
+        self._w3_backward(others, gradient, grads.w3, ready, None, accumulate=accumulate)
 
     def _w3_backward(
         self,
@@ -305,29 +311,29 @@ class MnistCnn(Classifier[Floats]):
         gradient: Floats,
         sums: Floats,
         ready: Callable[[int], None],
-        go_back: Callable[[slice], None] | None,
+        backpropagate_rows: Callable[[slice], None] | None,
         *,
-        adds: bool,
+        accumulate: bool,
     ) -> None:
         """Write blocks of W3's gradient, given the hidden layer's gradient, shape (n, 512).
 
-        If ``go_back`` is given, it is called with each range of rows.
+        If ``backpropagate_rows`` is given, it is called with each range of rows.
         """
         features = LayerInputs(self._pooled2[: len(gradient)].reshape(len(gradient), FEATURES))
-        runs = _w3_runs(blocks, self._team.threads)
+        runs = _w3_runs(blocks, self._thread_pool.threads)
 
-        def write(_who: int, number: int) -> None:
+        def write(_thread_index: int, number: int) -> None:
             rows, _ = runs[number]
-            features.write_gradient(rows, gradient, sums, adds=adds)
-            if go_back is not None:
-                go_back(rows)
+            features.write_gradient(rows, gradient, sums, accumulate=accumulate)
+            if backpropagate_rows is not None:
+                backpropagate_rows(rows)
 
-        def told(number: int) -> None:
+        def on_done(number: int) -> None:
             _, bucket = runs[number]
             if bucket is not None:
                 ready(bucket)
 
-        self._team.each(len(runs), write, told)
+        self._thread_pool.run(len(runs), write, on_done)
 
     def _convolutions_backward(
         self,
@@ -338,27 +344,30 @@ class MnistCnn(Classifier[Floats]):
     ) -> None:
         """Backpropagate from the gradient of the second pooling's output, shape (n, 7, 7, 64)."""
         samples = len(gradient)
-        winners = self._winners2[:samples]
+        argmax = self._argmax2[:samples]
         rows = (CHANNELS2, KERNEL, KERNEL * CHANNELS1)
         w2, w2_sums = weights.w2.reshape(rows), sums.w2.reshape(rows)
         # Each filter task reads all images, so there are few; the image tasks balance the load.
-        channels, groups = cut(CHANNELS2, self._team.threads), _groups(samples, self._team.threads)
+        channels, groups = (
+            split_range(CHANNELS2, self._thread_pool.threads),
+            _groups(samples, self._thread_pool.threads),
+        )
 
-        def write(who: int, number: int) -> None:
-            scratch = self._scratch[who]
+        def write(thread_index: int, number: int) -> None:
+            scratch = self._scratch[thread_index]
             if number >= len(channels):
                 self._images_backward(w2, gradient, groups[number - len(channels)], scratch)
                 return
             if number == 0:
-                add_bias_gradient(gradient, winners, sums.b2)
+                add_bias_gradient(gradient, argmax, sums.b2)
             images = self._pooled1[:samples]
-            add_weight_gradient(images, gradient, winners, w2_sums, scratch.lists, channels[number])
+            add_weight_gradient(images, gradient, argmax, w2_sums, scratch.lists, channels[number])
 
-        def told(number: int) -> None:
+        def on_done(number: int) -> None:
             if number == len(channels) - 1:
                 ready(_W2_BUCKET)
 
-        self._team.each(len(channels) + len(groups), write, told, most=samples)
+        self._thread_pool.run(len(channels) + len(groups), write, on_done, threads_max=samples)
         for total, parts in ((sums.w1, self._w1_gradients), (sums.b1, self._b1_gradients)):
             flat = total.reshape(-1)
             own = parts[:samples].reshape(samples, 1, flat.size)
@@ -371,14 +380,14 @@ class MnistCnn(Classifier[Floats]):
         """Write the gradients of W1 and b1 for each image of a group."""
         count = group.stop - group.start
         pooled1_gradient, values1 = scratch.pooled1_gradient[:count], scratch.values1[:count]
-        winners1 = self._winners1[group]
+        argmax1 = self._argmax1[group]
         write_image_gradient(
-            w2, gradient[group], self._winners2[group], pooled1_gradient, scratch.lists
+            w2, gradient[group], self._argmax2[group], pooled1_gradient, scratch.lists
         )
         write_gradients(
             self._wide_windows1[group],
             pooled1_gradient,
-            winners1,
+            argmax1,
             values1,
             self._w1_gradients[group],
             self._b1_gradients[group],
@@ -388,7 +397,7 @@ class MnistCnn(Classifier[Floats]):
 @cache
 def _groups(samples: int, threads: int) -> tuple[slice, ...]:
     """Split a batch into groups of images."""
-    return tuple(cut_tapering(samples, threads, _GROUP))
+    return tuple(split_guided(samples, threads, _GROUP))
 
 
 @cache
@@ -398,14 +407,14 @@ def _w3_runs(blocks: range, threads: int) -> tuple[tuple[slice, int | None], ...
     for block in blocks:
         start, stop = _W3_ROWS[block].start, _W3_ROWS[block].stop
         left = (blocks.stop - block) * W3_BLOCK_ROWS
-        length = cut_tapering(left, threads, W3_BLOCK_ROWS, _ROWS_MIN)[0].stop
-        for part in cut(W3_BLOCK_ROWS, W3_BLOCK_ROWS // length):
+        length = split_guided(left, threads, W3_BLOCK_ROWS, _ROWS_MIN)[0].stop
+        for part in split_range(W3_BLOCK_ROWS, W3_BLOCK_ROWS // length):
             rows = slice(start + part.start, start + part.stop)
             runs.append((rows, _W3_FIRST_BUCKET + block if rows.stop == stop else None))
     return tuple(runs)
 
 
-def _bordered(images: int, side: int, channels: int) -> Floats:
+def _padded_images(images: int, side: int, channels: int) -> Floats:
     """Allocate images with zero padding, which convolutions read and never write."""
     return aligned_floats(images, side + 2 * _BORDER, side + 2 * _BORDER, channels)
 

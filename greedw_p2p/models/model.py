@@ -19,7 +19,7 @@ class Score:
     correct: int
 
 
-def is_there(bucket: int) -> None:
+def no_wait(bucket: int) -> None:
     """Do nothing: the default ``needs`` callback, for parameters that are all available."""
 
 
@@ -58,7 +58,7 @@ class Model(Protocol[InputT_contra]):
         gradient: Floats,
         *,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = is_there,
+        needs: Callable[[int], None] = no_wait,
         accumulate: bool = False,
     ) -> Score:
         """Write the batch's summed gradient to ``gradient``, or add it if ``accumulate``.

@@ -13,7 +13,7 @@ product for many texts of any lengths. A few texts at a time pass through the co
 pooling, so that the intermediate values stay in the L2 cache.
 
 Each phase runs on several threads, which write disjoint texts or filters
-(:mod:`greedw_p2p.kernels.team`).
+(:mod:`greedw_p2p.kernels.thread_pool`).
 """
 
 from collections.abc import Callable
@@ -25,18 +25,18 @@ from numpy.lib.stride_tricks import as_strided
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.contraction import contract
-from greedw_p2p.kernels.convolution import Lists
+from greedw_p2p.kernels.convolution import SparseLists
 from greedw_p2p.kernels.dropout import Keys, drop_half
-from greedw_p2p.kernels.embedding import Numbers, add_to_rows, take_rows
+from greedw_p2p.kernels.embedding import Indices, add_to_rows, take_rows
 from greedw_p2p.kernels.norm import limit_columns
-from greedw_p2p.kernels.over_time import (
+from greedw_p2p.kernels.texts import PADDING
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_range
+from greedw_p2p.kernels.time_pooling import (
     Spans,
     add_filter_gradient,
     add_row_gradient,
     pool_over_time,
 )
-from greedw_p2p.kernels.team import HERE, cut
-from greedw_p2p.kernels.texts import PADDING
 from greedw_p2p.kernels.transposition import transpose
 from greedw_p2p.models.classifier import Classifier
 from greedw_p2p.models.layout import Layout, Shapes
@@ -64,7 +64,7 @@ _GROUP_ROWS: Final = 256
 """Number of rows that pass through a convolution and its pooling together: 100 KB of input and 100
 KB of output."""
 
-_FILTERS_AT_ONCE: Final = 25
+_FILTERS_PER_TASK: Final = 25
 """Filters per gradient task; a task takes a few tens of microseconds."""
 
 _TEXTS_MIN: Final = 8
@@ -76,12 +76,12 @@ class Texts:
     """A batch of texts, concatenated in ``tokens``; ``spans`` has their padded ranges.
 
     Two fields are needed only for gradients. ``rows`` maps each token to its row in the embedding
-    gradient, or to ``NOWHERE`` for padding. ``keys`` holds each text's dropout key.
+    gradient, or to ``NO_INDEX`` for padding. ``keys`` holds each text's dropout key.
     """
 
-    tokens: Numbers
+    tokens: Indices
     spans: Spans
-    rows: Numbers
+    rows: Indices
     keys: Keys
 
 
@@ -151,9 +151,9 @@ class TextCnn(Classifier[Texts]):
         self,
         settings: TextSettings,
         samples_max: int = SAMPLES_MAX,
-        begin: Callable[[Floats], None] | None = None,
+        init_embedding: Callable[[Floats], None] | None = None,
     ) -> None:
-        """Allocate the model; ``begin`` may overwrite the random embedding with trained vectors."""
+        """Allocate the model; ``init_embedding`` may load pretrained word vectors."""
         dimension = settings.dimension
         shapes = _gradient_shapes(settings)
         bounds = {f"w{width}": (width * dimension) ** -0.5 for width in WIDTHS}
@@ -161,12 +161,12 @@ class TextCnn(Classifier[Texts]):
             Layout(shapes_of(settings)),
             buckets_of(settings),
             # W is overwritten, but the padding after it is not, so it must be zeroed too.
-            added_to=tuple(name for name, _ in shapes),
+            accumulated=tuple(name for name, _ in shapes),
             bounds=bounds | {"w": HIDDEN**-0.5, _EMBEDDING: _EMBEDDING_BOUND},
             samples_max=samples_max,
             gradient_layout=Layout(shapes),
         )
-        self._begin = begin
+        self._init_embedding = init_embedding
         longest = settings.longest + 2 * BORDER
         rows_max = samples_max * (settings.longest + BORDER) + BORDER
         self._rows = aligned_floats(rows_max, dimension)
@@ -175,19 +175,21 @@ class TextCnn(Classifier[Texts]):
         self._windows = [_windows(self._rows, width) for width in WIDTHS]
         self._packed = [aligned_floats(1, width * dimension, MAPS) for width in WIDTHS]
         self._pooled = aligned_floats(len(WIDTHS), samples_max, MAPS)
-        self._places = np.zeros((len(WIDTHS), samples_max, MAPS), np.int32)
+        self._argmax_rows = np.zeros((len(WIDTHS), samples_max, MAPS), np.int32)
         self._hidden = aligned_floats(samples_max, HIDDEN)
-        self._team = HERE.team
-        threads = self._team.threads
+        self._thread_pool = PROCESS_DEFAULTS.thread_pool
+        threads = self._thread_pool.threads
         self._values = aligned_floats(threads, 1, 1, max(_GROUP_ROWS, longest), MAPS)
-        self._lists = [Lists.of(longest, max(MAPS, samples_max)) for _ in range(threads)]
+        self._lists = [
+            SparseLists.allocate(longest, max(MAPS, samples_max)) for _ in range(threads)
+        ]
 
     def initial_parameters(self, seed: int, parameters: Floats) -> None:
         """Initialize uniformly, except for the biases and the padding row, which are zero."""
         super().initial_parameters(seed, parameters)
         embedding = self._layout.views(parameters)[-1]
-        if self._begin is not None:
-            self._begin(embedding)
+        if self._init_embedding is not None:
+            self._init_embedding(embedding)
         embedding[PADDING] = 0
 
     def constrain(self, parameters: Floats) -> None:
@@ -200,53 +202,63 @@ class TextCnn(Classifier[Texts]):
         inputs: Texts,
         needs: Callable[[int], None],
         *,
-        trains: bool,
+        training: bool,
     ) -> Floats:
         """Return the pooled features, shape (n, 300)."""
         for bucket in range(len(self._buckets)):
             needs(bucket)  # all parameters are needed from the first word on
-        own, spans = TextCnnArrays(*weights), inputs.spans
-        assert own.embedding is not None
+        params, spans = TextCnnArrays(*weights), inputs.spans
+        assert params.embedding is not None
         assert 1 <= len(spans) <= self.samples_max
         assert len(inputs.tokens) <= len(self._rows)
-        self._prepare(own, own.embedding, inputs.tokens)
+        self._prepare(params, params.embedding, inputs.tokens)
         groups = _groups(spans)
 
-        def convolve(who: int, number: int) -> None:
-            group, kind = divmod(number, len(WIDTHS))
-            self._convolve(groups[group], kind, own.filters()[kind][1], spans, self._values[who])
+        def convolve(thread_index: int, number: int) -> None:
+            group, width_index = divmod(number, len(WIDTHS))
+            self._convolve(
+                groups[group],
+                width_index,
+                params.filters()[width_index][1],
+                spans,
+                self._values[thread_index],
+            )
 
-        self._team.each(len(groups) * len(WIDTHS), convolve)
+        self._thread_pool.run(len(groups) * len(WIDTHS), convolve)
         hidden = self._hidden[: len(spans)]
         by_width = hidden.reshape(len(spans), len(WIDTHS), MAPS)
         by_width[...] = self._pooled[:, : len(spans)].transpose(1, 0, 2)
-        if trains:
+        if training:
             drop_half(hidden, inputs.keys)
         return hidden
 
-    def _prepare(self, weights: TextCnnArrays, embedding: Floats, tokens: Numbers) -> None:
+    def _prepare(self, weights: TextCnnArrays, embedding: Floats, tokens: Indices) -> None:
         """Look up the word embeddings, and transpose the filters for the matrix product."""
         take_rows(embedding, tokens, self._rows[: len(tokens)])
         for (filters, _), packed in zip(weights.filters(), self._packed, strict=True):
             transpose(filters, packed[0])
 
     def _convolve(
-        self, group: slice, kind: int, bias: Floats, spans: Spans, scratch: Floats
+        self, group: slice, width_index: int, bias: Floats, spans: Spans, scratch: Floats
     ) -> None:
         """Run a group of texts through the filters of one width and the pooling."""
-        firsts, stops, width = spans.firsts[group], spans.stops[group], WIDTHS[kind]
+        firsts, stops, width = spans.firsts[group], spans.stops[group], WIDTHS[width_index]
         first = int(firsts[0])
-        places = int(stops[-1]) - first - width + 1
-        values = scratch[:, :, :places]
-        contract(self._windows[kind][:, :, first : first + places], self._packed[kind], values)
+        positions = int(stops[-1]) - first - width + 1
+        values = scratch[:, :, :positions]
+        contract(
+            self._windows[width_index][:, :, first : first + positions],
+            self._packed[width_index],
+            values,
+        )
         pool_over_time(
             values[0, 0],
             first,
             (firsts, stops),
             width,
             bias,
-            self._pooled[kind, group],
-            self._places[kind, group],
+            self._pooled[width_index, group],
+            self._argmax_rows[width_index, group],
         )
 
     def _backward(
@@ -257,31 +269,33 @@ class TextCnn(Classifier[Texts]):
         sums: list[Floats],
         ready: Callable[[int], None],
         *,
-        adds: bool,
+        accumulate: bool,
     ) -> None:
-        del adds  # the remaining gradients always accumulate
-        own, own_sums, count = TextCnnArrays(*weights), TextCnnArrays(*sums), len(inputs.spans)
+        del accumulate  # the remaining gradients always accumulate
+        params, grads, count = TextCnnArrays(*weights), TextCnnArrays(*sums), len(inputs.spans)
         rows = self._rows[: len(inputs.tokens)]
         drop_half(gradient, inputs.keys)
         pooled_gradient = self._pooled[:, :count]
         pooled_gradient[...] = gradient.reshape(count, len(WIDTHS), MAPS).transpose(1, 0, 2)
-        parts = cut(MAPS, -(-MAPS // _FILTERS_AT_ONCE))
+        parts = split_range(MAPS, -(-MAPS // _FILTERS_PER_TASK))
 
-        def write_filters(who: int, number: int) -> None:
-            kind, part = divmod(number, len(parts))
-            sums, places = own_sums.filters()[kind], self._places[kind, :count]
-            lists = self._lists[who]
-            add_filter_gradient(rows, pooled_gradient[kind], places, *sums, lists, parts[part])
+        def write_filters(thread_index: int, number: int) -> None:
+            width_index, part = divmod(number, len(parts))
+            sums, argmax_rows = grads.filters()[width_index], self._argmax_rows[width_index, :count]
+            lists = self._lists[thread_index]
+            add_filter_gradient(
+                rows, pooled_gradient[width_index], argmax_rows, *sums, lists, parts[part]
+            )
 
-        def told(number: int) -> None:
-            kind, part = divmod(number, len(parts))
+        def on_done(number: int) -> None:
+            width_index, part = divmod(number, len(parts))
             if part == len(parts) - 1:
-                ready(1 + kind)
+                ready(1 + width_index)
 
-        most = -(-count // _TEXTS_MIN)
-        self._team.each(len(WIDTHS) * len(parts), write_filters, told, most)
-        if own_sums.embedding is not None:
-            self._words_backward(own, inputs, pooled_gradient, own_sums.embedding)
+        threads_max = -(-count // _TEXTS_MIN)
+        self._thread_pool.run(len(WIDTHS) * len(parts), write_filters, on_done, threads_max)
+        if grads.embedding is not None:
+            self._words_backward(params, inputs, pooled_gradient, grads.embedding)
             ready(1 + len(WIDTHS))
 
     def _words_backward(
@@ -289,28 +303,30 @@ class TextCnn(Classifier[Texts]):
     ) -> None:
         """Add the word embeddings' gradient; ``gradient`` is that of the pooled output."""
         spans, groups = inputs.spans, _groups(inputs.spans)
-        places = [slice(int(spans.firsts[g][0]), int(spans.stops[g][-1])) for g in groups]
+        row_ranges = [slice(int(spans.firsts[g][0]), int(spans.stops[g][-1])) for g in groups]
 
-        def write_rows(who: int, number: int) -> None:
+        def write_rows(thread_index: int, number: int) -> None:
             group, own = (
                 groups[number],
                 Spans(spans.firsts[groups[number]], spans.stops[groups[number]]),
             )
             rows_gradient = self._rows_gradient[BORDER * number :]
-            rows_gradient[places[number]] = 0
-            for kind, (filters, _) in enumerate(weights.filters()):
+            rows_gradient[row_ranges[number]] = 0
+            for width_index, (filters, _) in enumerate(weights.filters()):
                 add_row_gradient(
                     filters,
-                    gradient[kind, group],
-                    self._places[kind, group],
+                    gradient[width_index, group],
+                    self._argmax_rows[width_index, group],
                     own,
                     rows_gradient,
-                    self._lists[who],
+                    self._lists[thread_index],
                 )
 
-        self._team.each(len(groups), write_rows)
-        for number, place in enumerate(places):
-            add_to_rows(self._rows_gradient[BORDER * number :][place], inputs.rows[place], sums)
+        self._thread_pool.run(len(groups), write_rows)
+        for number, row_range in enumerate(row_ranges):
+            add_to_rows(
+                self._rows_gradient[BORDER * number :][row_range], inputs.rows[row_range], sums
+            )
 
 
 def _groups(spans: Spans) -> list[slice]:

@@ -22,11 +22,11 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node.effects import Persist
-from greedw_p2p.node.noted.ages import FigureAges
-from greedw_p2p.node.noted.measurements import Measurements
-from greedw_p2p.node.noted.outlook import OtherVersion, Outlook
-from greedw_p2p.node.noted.troubles import Troubles
 from greedw_p2p.node.outbox import Outbox
+from greedw_p2p.node.stats.ages import MeasurementAges
+from greedw_p2p.node.stats.measurements import Measurements
+from greedw_p2p.node.stats.slow_rounds import SlowRoundDetector
+from greedw_p2p.node.stats.stall_reason import OtherVersion, StallReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class Context:
     state: StateDigest | None = NO_STATE
     """Digest of the running job's state after the newest committed entry; None until computed."""
 
-    shown_state: StateDigest = NO_STATE
+    reported_state: StateDigest = NO_STATE
     """Digest of the newest job's state; kept after the job has ended."""
 
     progress: int = 0
@@ -87,17 +87,17 @@ class Context:
     free_mib: int = 0
     """Memory available to a job on this machine; 0 if unknown."""
 
-    timed: tuple[JobId, int] | None = None
+    round_estimate: tuple[JobId, int] | None = None
     """The most recently loaded job, and its estimated round time on this node in microseconds."""
 
-    pace_us: int = 0
+    min_round_interval_us: int = 0
     """Minimum interval between rounds that this node requests while it catches up; otherwise 0."""
 
     lost_job: JobId | None = None
     """The newest job whose state this node does not compute, because its worker has failed or the
     job excludes this node."""
 
-    why_lost: str = ""
+    lost_job_reason: str = ""
     """The worker's failure, or the reason why there is no worker; diagnostic only."""
 
     lacks_state: bool = False
@@ -115,32 +115,32 @@ class Context:
     is_behind: bool = False
     """Whether this node is catching up and has not seen the newest entry yet."""
 
-    newest_heard: int = 0
+    known_commit_index: int = 0
     """Highest entry index that a consensus message has shown to be committed."""
 
-    no_round: str = ""
+    no_round_reason: str = ""
     """The reason why no node can start a round of the running job, if known; diagnostic only."""
 
-    catching_up: str = ""
+    catch_up_status: str = ""
     """This node's progress in catching up with the running job's state; diagnostic only."""
 
-    outlook: Outlook | None = None
+    stall_reason: StallReason | None = None
     """The stall reason while no live quorum is visible."""
 
-    apart: dict[NodeId, str] = field(default_factory=dict[NodeId, str])
+    diverged_nodes: dict[NodeId, str] = field(default_factory=dict[NodeId, str])
     """Connected nodes whose lineage has permanently diverged, with the cause; diagnostic only."""
 
     other_versions: dict[NodeId, OtherVersion] = field(default_factory=dict[NodeId, OtherVersion])
     """Running nodes of this cluster with a different version of greedw; diagnostic only."""
 
     measurements: Measurements = field(default_factory=Measurements)
-    troubles: Troubles = field(default_factory=Troubles)
+    slow_rounds: SlowRoundDetector = field(default_factory=SlowRoundDetector)
     final_digests: dict[JobId, dict[str, str]] = field(
         default_factory=dict[JobId, "dict[str, str]"]
     )
     """Final state digests of finished jobs, by the members that reported one; diagnostic only."""
 
-    ages: FigureAges = field(default_factory=FigureAges)
+    link_ages: MeasurementAges = field(default_factory=MeasurementAges)
     """Ages of the link measurements; diagnostic only."""
 
     id: MemberId = field(init=False)
@@ -160,12 +160,12 @@ class Context:
         return self.ledger is not None and self.id in self.ledger.config
 
     @property
-    def is_blind(self) -> bool:
+    def is_log_only(self) -> bool:
         """Whether a job is running and this node follows the log without computing its state."""
         job = None if self.ledger is None else self.ledger.running_job
-        return job is not None and not self.computes(job.spec.id)
+        return job is not None and not self.computes_state(job.spec.id)
 
-    def computes(self, job: JobId) -> bool:
+    def computes_state(self, job: JobId) -> bool:
         """Return whether this node has, or is about to have, the state of a job.
 
         This is independent of membership: a member may lack the state, and a joining node may
@@ -173,12 +173,12 @@ class Context:
         """
         return job != self.lost_job and not self.lacks_state
 
-    def leaves_out(self, node: NodeId) -> bool:
+    def job_excludes(self, node: NodeId) -> bool:
         """Return whether the running job excludes ``node``."""
         job = None if self.ledger is None else self.ledger.running_job
-        return job is not None and node in job.spec.without
+        return job is not None and node in job.spec.excluded_nodes
 
-    def doubts(self, state: StateDigest) -> bool:
+    def is_minority_state(self, state: StateDigest) -> bool:
         """Return whether this node has no state digest and most peers contradict ``state``.
 
         Only reachable peers that report a digest after the same entry count. A vote for a wrong
@@ -186,28 +186,32 @@ class Context:
         """
         if self.state is not None or not state or self.ledger is None:
             return False
-        told = [
+        reported = [
             peer.heartbeat.state
             for peer in self.peers.all()
             if peer.heartbeat is not None
             and peer.heartbeat.entry_id == self.ledger.entry_id
             and self.peers.is_reachable(peer.member.id)
         ]
-        known = sum(map(bool, told))
-        return 2 * told.count(state) < known
+        known = sum(map(bool, reported))
+        return 2 * reported.count(state) < known
 
     @property
-    def rests(self) -> bool:
+    def is_on_standby(self) -> bool:
         """Whether this node is on standby, because rounds are faster without it."""
         job = None if self.ledger is None else self.ledger.running_job
         return (
-            job is not None and self.ledger is not None and self.me.node in self.ledger.view.resting
+            job is not None and self.ledger is not None and self.me.node in self.ledger.view.standby
         )
 
     @property
-    def works(self) -> bool:
+    def is_in_active_set(self) -> bool:
         """Whether a job is running and this node is not on standby, so rounds may use its links."""
-        return self.ledger is not None and self.ledger.running_job is not None and not self.rests
+        return (
+            self.ledger is not None
+            and self.ledger.running_job is not None
+            and not self.is_on_standby
+        )
 
     @property
     def is_capable(self) -> bool:
@@ -215,17 +219,17 @@ class Context:
         job = None if self.ledger is None else self.ledger.running_job
         return (
             job is not None
-            and self.computes(job.spec.id)
+            and self.computes_state(job.spec.id)
             and job.spec.id != self.worker_down
             and not self.awaits_state
             and not self.is_behind
             and not self.is_outvoted
         )
 
-    def lack_state(self) -> None:
+    def drop_state(self) -> None:
         """Continue without the running job's state until another state is installed."""
         self.state = None
-        self.shown_state = NO_STATE
+        self.reported_state = NO_STATE
         self.lacks_state = True
         self.awaits_state = False
 
@@ -236,18 +240,18 @@ class Context:
         return None if member is None else member.id
 
     @property
-    def leader_acts(self) -> bool:
+    def leader_has_quorum(self) -> bool:
         """Whether the leader is reachable and reaches a quorum, so that it can serve requests."""
         leader = self.leader
         if leader is None or not self.peers.is_reachable(leader):
             return False
         if leader == self.id:
-            return self.hears_quorum
+            return self.reaches_quorum
         peer = self.peers.get(leader)
-        return peer is not None and peer.heartbeat is not None and peer.heartbeat.hears_quorum
+        return peer is not None and peer.heartbeat is not None and peer.heartbeat.reaches_quorum
 
     @property
-    def successors(self) -> tuple[MemberId, ...]:
+    def takeover_candidates(self) -> tuple[MemberId, ...]:
         """The members that may finish the running job's round for a failed leader.
 
         Empty unless the leader is unreachable from a quorum. The takeover lasts as long as the
@@ -261,12 +265,12 @@ class Context:
         return tuple(member for member in ledger.config.ids if self.peers.is_reachable(member))
 
     @property
-    def leader_will_act(self) -> bool:
+    def can_serve_requests(self) -> bool:
         """Whether requests will be served once the current round has ended."""
-        return self.leader_acts or bool(self.successors)
+        return self.leader_has_quorum or bool(self.takeover_candidates)
 
     @property
-    def hears_quorum(self) -> bool:
+    def reaches_quorum(self) -> bool:
         """Whether this node reaches a quorum of the committed config in both directions.
 
         A non-member relies on the members' heartbeats instead, because the members may reach it
@@ -276,9 +280,11 @@ class Context:
             return False
         config = self.ledger.config
         if self.id in config:
-            return self.peers.hears_quorum(config)
-        heard = (self.peers.get(member) for member in config.ids if self.peers.is_reachable(member))
-        return any(p is not None and p.heartbeat and p.heartbeat.hears_quorum for p in heard)
+            return self.peers.reaches_quorum(config)
+        reachable = (
+            self.peers.get(member) for member in config.ids if self.peers.is_reachable(member)
+        )
+        return any(p is not None and p.heartbeat and p.heartbeat.reaches_quorum for p in reachable)
 
     @property
     def my_name(self) -> str:
@@ -307,15 +313,15 @@ class Context:
 
     def persist(self, index: EntryIndex, config: Config) -> None:
         """Persist a committed config if it changed; the runtime syncs before the next effect."""
-        self._write_news(self.durable.knowing(index, config))
+        self._write_if_changed(self.durable.with_committed(index, config))
 
     def persist_vote(
         self, index: EntryIndex, config: Config, accepted: AcceptedConfig | None
     ) -> None:
         """Persist the config that votes on the entry after ``index``, and the accepted change."""
-        self._write_news(self.durable.voting(index, config, accepted))
+        self._write_if_changed(self.durable.with_vote(index, config, accepted))
 
-    def _write_news(self, new: Durable) -> None:
+    def _write_if_changed(self, new: Durable) -> None:
         old = self.durable
         if (new.config, new.accepted) != (old.config, old.accepted):
             # The index of an unchanged config need not be written, so normal rounds need no fsync.

@@ -10,43 +10,43 @@ import random
 import msgspec
 
 from greedw_p2p.config import Config, Member
-from greedw_p2p.explain.snapshot import Survey
+from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.ids import JobId, LineageId, MemberId, NodeId
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.history import JobRecord
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.membership.gossip_update import Liveness
 from greedw_p2p.membership.peers import Peers
 from greedw_p2p.membership.roster import Roster
-from greedw_p2p.membership.rumour import Liveness
 from greedw_p2p.node import events
-from greedw_p2p.node.agreement.admissions import Admissions
-from greedw_p2p.node.agreement.candidacy import Candidacy
-from greedw_p2p.node.agreement.gate import Gate, InstanceMessage
-from greedw_p2p.node.agreement.leading import Leading
-from greedw_p2p.node.agreement.voting import Voting
+from greedw_p2p.node.consensus.admissions import Admissions
+from greedw_p2p.node.consensus.leader_takeover import LeaderTakeover
+from greedw_p2p.node.consensus.leading import Leading
+from greedw_p2p.node.consensus.message_filter import InstanceMessage, MessageFilter
+from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Boot, Context
 from greedw_p2p.node.effects import Effect, Severity
 from greedw_p2p.node.events import DataComing, DataMissing, DataNotFetched, DataSettled
-from greedw_p2p.node.jobs.desk import JobDesk
-from greedw_p2p.node.noted.measurements import RoundMeasurement
+from greedw_p2p.node.jobs.submission import JobSubmission
 from greedw_p2p.node.outbox import Outbox
-from greedw_p2p.node.peers.contacts import Contacts
+from greedw_p2p.node.peers.connections import PeerConnections
 from greedw_p2p.node.peers.departure import Departure, phase_of
 from greedw_p2p.node.peers.evictions import Evictions
-from greedw_p2p.node.peers.measuring import Measuring
-from greedw_p2p.node.peers.versions import Versions
-from greedw_p2p.node.peers.vigilance import Vigilance
+from greedw_p2p.node.peers.link_monitor import LinkMonitor
+from greedw_p2p.node.peers.probing import PeerProber
+from greedw_p2p.node.peers.versions import VersionTracker
 from greedw_p2p.node.recovery.recovery import Recovery
-from greedw_p2p.node.states.catching_up import CatchingUp
-from greedw_p2p.node.states.checkpointing import Checkpointing
-from greedw_p2p.node.states.last_state import LastState, SaveStatus
-from greedw_p2p.node.states.replicas import Replicas
+from greedw_p2p.node.reporting.changes import ChangeReporter
+from greedw_p2p.node.reporting.health import HealthMonitor
+from greedw_p2p.node.reporting.report import report_jobs, report_status, submission_blocker
+from greedw_p2p.node.reporting.topology import take_snapshot
+from greedw_p2p.node.state_sync.catch_up import StateCatchUp
+from greedw_p2p.node.state_sync.checkpointing import CheckpointScheduler
+from greedw_p2p.node.state_sync.final_state import FinalStateTransfer, SaveStatus
+from greedw_p2p.node.state_sync.replicas import ReplicaChecker
+from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import JobStatus, NodeStatus
-from greedw_p2p.node.telling.changes import Changes
-from greedw_p2p.node.telling.concerns import Concerns
-from greedw_p2p.node.telling.report import report_jobs, report_status, standstill
-from greedw_p2p.node.telling.topology import take_survey
 from greedw_p2p.wire import messages as m
 
 WorkerEvent = (
@@ -61,7 +61,7 @@ WorkerEvent = (
     | events.WorkerFailed
 )
 
-PersonEvent = (
+UserEvent = (
     events.Recover
     | events.Restart
     | events.SubmitJob
@@ -83,7 +83,7 @@ class Node:
         now_us: int,
         out: Outbox | None = None,
     ) -> None:
-        ledger = _founded(me, boot)
+        ledger = _initial_ledger(me, boot)
         self._context = Context(
             me=me,
             boot=boot,
@@ -98,46 +98,46 @@ class Node:
             follows_upgrade=boot.follows_upgrade,
             now_us=now_us,
         )
-        self._desk = JobDesk(self._context)
-        self.job_data = self._desk.data
+        self._submission = JobSubmission(self._context)
+        self.job_data = self._submission.data
         """The members that lack each job's data, exposed for the daemon to query."""
 
-        self._checkpointing = Checkpointing(self._context)
+        self._checkpointing = CheckpointScheduler(self._context)
         self._voting = Voting(
             self._context, self._committed, self._checkpointing.job_ended, self._on_other_state
         )
-        self._gate = Gate(self._context, self._voting, self._instance)
+        self._message_filter = MessageFilter(self._context, self._voting, self._on_instance_message)
         self.evictions = Evictions(self._context)
         """The eviction rules and requests, exposed for the daemon to query."""
 
-        self._candidacy = Candidacy(self._context, self._voting)
+        self._takeover = LeaderTakeover(self._context, self._voting)
         self._admissions = Admissions(self._context)
         self._leading = Leading(
             self._context,
             self._voting,
-            self._desk,
+            self._submission,
             self.evictions,
-            self._candidacy,
+            self._takeover,
             self._admissions,
         )
-        self._changes = Changes(self._context)
-        self._vigilance = Vigilance(self._context, self._note_loss, self._voting.give_up_attempt)
-        self._measuring = Measuring(self._context)
-        self.versions = Versions(self._context)
-        self._contacts = Contacts(self._context, self._measuring)
-        self._replicas = Replicas(
-            self._context, self._voting, self._end_job_here, self._contacts.send_heartbeats
+        self._changes = ChangeReporter(self._context)
+        self._probing = PeerProber(self._context, self._log_peer_loss, self._voting.abort_attempt)
+        self._measuring = LinkMonitor(self._context)
+        self.versions = VersionTracker(self._context)
+        self._contacts = PeerConnections(self._context, self._measuring)
+        self._replicas = ReplicaChecker(
+            self._context, self._voting, self._drop_out_of_job, self._contacts.send_heartbeats
         )
-        self._concerns = Concerns(self._context, self._voting, self._desk, self._replicas)
+        self._health = HealthMonitor(self._context, self._voting, self._submission, self._replicas)
         self._recovery = Recovery(
             self._context,
             self._voting,
-            forget_held=self._gate.forget,
-            greet=self._contacts.send_heartbeats,
+            discard_buffered=self._message_filter.discard_buffered,
+            announce=self._contacts.send_heartbeats,
         )
-        self._last_state = LastState(self._context, self._checkpointing)
+        self._last_state = FinalStateTransfer(self._context, self._checkpointing)
         greet = self._contacts.send_heartbeat
-        self._catching_up = CatchingUp(self._context, self._voting, self._last_state, greet)
+        self._catching_up = StateCatchUp(self._context, self._voting, self._last_state, greet)
         self._departure = Departure(self._context, self._checkpointing.waits_for_state)
         if ledger is not None:
             # A founder commits entries alone, so later incarnations must know that it existed.
@@ -172,47 +172,47 @@ class Node:
     def status(self, now_us: int) -> NodeStatus:
         """Return this node's status."""
         self._context.now_us = max(now_us, self._context.now_us)
-        status = report_status(self._context, self._voting.open, self._desk)
+        status = report_status(self._context, self._voting.open, self._submission)
         return msgspec.structs.replace(
             status,
             checkpoint=self._checkpointing.status(),
-            concerns=self._concerns.all(),
+            concerns=self._health.health_warnings(),
         )
 
     def jobs(self, now_us: int) -> tuple[JobStatus, ...]:
         """Return only the job statuses, which is cheap enough for frequent polling."""
         self._context.now_us = max(now_us, self._context.now_us)
-        return report_jobs(self._context, self._voting.open, self._desk)
+        return report_jobs(self._context, self._voting.open, self._submission)
 
     def save_status(self, job: JobId) -> SaveStatus:
         """Return the progress of a job's last checkpoint on this node."""
         return self._last_state.save_status(job)
 
-    def survey(self, now_us: int) -> Survey:
+    def survey(self, now_us: int) -> ClusterSnapshot:
         """Return a snapshot of the network and the plan for analysis.
 
         Raises:
             DaemonError: the node is not a member, so it has no plan.
         """
         self._context.now_us = max(now_us, self._context.now_us)
-        return take_survey(self._context)
+        return take_snapshot(self._context)
 
     def has_rough_links(self, now_us: int) -> bool:
         """Return whether an outgoing link's bandwidth estimate is still provisional."""
         self._context.now_us = max(now_us, self._context.now_us)
-        return self._measuring.has_rough_links()
+        return self._measuring.has_provisional_links()
 
     def standstill(self, now_us: int) -> str:
         """Return why this node cannot start a job, or "" if it can."""
         self._context.now_us = max(now_us, self._context.now_us)
-        return standstill(self._context, self._voting.open)
+        return submission_blocker(self._context, self._voting.open)
 
     def free_mib(self) -> dict[NodeId, int]:
         """Return the memory available to a job on each node that has reported it."""
         context = self._context
-        told = {p.member.node: p.heartbeat.free_mib for p in context.peers.all() if p.heartbeat}
-        told[context.me.node] = context.free_mib
-        return {node: mib for node, mib in told.items() if mib}
+        reported = {p.member.node: p.heartbeat.free_mib for p in context.peers.all() if p.heartbeat}
+        reported[context.me.node] = context.free_mib
+        return {node: mib for node, mib in reported.items() if mib}
 
     def records(self) -> tuple[JobRecord, ...]:
         """Return the job records that this incarnation knows, newest last."""
@@ -221,30 +221,30 @@ class Node:
 
     def measurements(self, job: JobId, after: int) -> tuple[RoundMeasurement, ...]:
         """Return the timings of a job's rounds with numbers above ``after``, oldest first."""
-        return self._context.measurements.of(job, after, self._context.name_of)
+        return self._context.measurements.rounds_of(job, after, self._context.name_of)
 
     def _settle(self) -> None:
         """Deliver self-addressed messages and run the leader logic until none remain."""
         while True:
-            while (message := self._context.out.next_to_self()) is not None:
+            while (message := self._context.out.pop_loopback()) is not None:
                 self._on_message(self._context.id, message)
             self._catching_up.advance()
-            if (waiting := self._candidacy.released()) is not None:
+            if (waiting := self._takeover.pop_deferred()) is not None:
                 self._prepare(*waiting)
             self._recovery.advance()
-            if not self._recovery.rests:
+            if not self._recovery.is_restarting:
                 self._leading.advance()
-            if not self._context.out.has_to_self:
+            if not self._context.out.has_loopback:
                 return
 
     def _dispatch(self, event: events.Event) -> None:
         match event:
             case events.MessageReceived(sender, lineage, message):
                 self._received(sender, lineage, message)
-            case events.Ticked(lag_us, progress, heard, allowed_percent, free_mib):
+            case events.Ticked(lag_us, progress, active_peers, allowed_percent, free_mib):
                 self._context.free_mib = free_mib
                 self._context.progress, self._context.allowed_percent = progress, allowed_percent
-                self._vigilance.tick(lag_us, heard)
+                self._probing.tick(lag_us, active_peers)
                 self._tick()
             case events.Woken():
                 pass  # ``_settle`` checks the deadlines, as after every event
@@ -255,7 +255,7 @@ class Node:
             case events.DialFailed(node):
                 self._contacts.dial_failed(node)
             case events.VersionDiffers():
-                self.versions.differs(event)
+                self.versions.record_mismatch(event)
             case events.AttemptFinished():
                 self._voting.on_finished(event)
                 self._leading.on_result(event)
@@ -264,12 +264,12 @@ class Node:
             case events.AttemptBroken():
                 self._voting.on_broken(event)
             case events.TrafficSeen():
-                self._measuring.saw_traffic(event)
+                self._measuring.record_traffic(event)
                 self._contacts.publish_measurements()
             case events.RoundTripsSeen():
-                self._measuring.saw_round_trips(event)
+                self._measuring.record_kernel_rtts(event)
             case events.DeliveryRateSeen():
-                self._measuring.saw_delivery_rate(event)
+                self._measuring.record_delivery_rate(event)
             case events.ResultNotFetched():
                 self._voting.on_not_fetched(event)
             case events.CheckpointEnded():
@@ -283,11 +283,11 @@ class Node:
                 | events.EvictMember()
                 | events.Leave()
             ):
-                self._person_asks(event)
+                self._on_user_event(event)
             case _:
-                self._worker_told(event)
+                self._on_worker_event(event)
 
-    def _person_asks(self, event: PersonEvent) -> None:
+    def _on_user_event(self, event: UserEvent) -> None:
         """Handle a request from an operator or user."""
         match event:
             case events.Recover():
@@ -295,9 +295,9 @@ class Node:
             case events.Restart(after):
                 self._recovery.restart(after)
             case events.SubmitJob():
-                self._desk.submit(event, standstill(self._context, self._voting.open))
+                self._submission.submit(event, submission_blocker(self._context, self._voting.open))
             case events.StopJob():
-                self._desk.stop(event, standstill(self._context, self._voting.open))
+                self._submission.stop(event, submission_blocker(self._context, self._voting.open))
             case events.EvictMember():
                 self.evictions.request(event)
             case events.Leave(request):
@@ -307,7 +307,7 @@ class Node:
                 self._contacts.send_heartbeats()
                 self._departure.tick()
 
-    def _worker_told(self, event: WorkerEvent) -> None:
+    def _on_worker_event(self, event: WorkerEvent) -> None:
         """Handle an event about the running job's worker, data or state."""
         match event:
             case events.StateApplied():
@@ -316,15 +316,15 @@ class Node:
                 return
             case events.JobLoaded():
                 self._voting.on_loaded(event)
-                self._desk.loaded(event)
+                self._submission.loaded(event)
                 self._catching_up.loaded(event)
             case events.JobRefused():
-                self._desk.refused(event)
+                self._submission.refused(event)
                 self._voting.on_worker_failed(event.job)
             case events.JobMayLoad(job):
-                self._desk.lost.may_load(job)
+                self._submission.lost_workers.retry_load(job)
             case DataMissing() | DataComing() | DataNotFetched() | DataSettled():
-                self._desk.data.handle(event)
+                self._submission.data.handle(event)
                 return
             case events.StateInstalled():
                 self._catching_up.installed(event)
@@ -333,7 +333,7 @@ class Node:
             case events.WorkerLost():
                 self._voting.on_worker_lost(event)
             case events.WorkerFailed():
-                self._desk.worker_failed(event)
+                self._submission.worker_failed(event)
                 self._voting.on_worker_failed(event.job)
         # The node's capabilities changed, and the peers plan with them.
         self._contacts.send_heartbeats()
@@ -341,9 +341,9 @@ class Node:
     def _tick(self) -> None:
         self._contacts.tick()
         self.versions.tick()
-        if self._is_quiet and not self._context.works:
+        if self._is_network_idle and not self._context.is_in_active_set:
             self._measuring.probe(quiet=True)
-        self._desk.tick(leads=self._leading.leads)
+        self._submission.tick(is_leader=self._leading.is_leader)
         self._voting.tick()
         self._replicas.tick()
         self._catching_up.tick()
@@ -352,21 +352,21 @@ class Node:
         self._leading.tick()
         self._departure.tick()
         self._checkpointing.tick()
-        self._concerns.tick()
+        self._health.tick()
 
     @property
-    def _is_quiet(self) -> bool:
+    def _is_network_idle(self) -> bool:
         """Whether the network is idle because no round attempt is running."""
         attempt = None if self._voting.open is None else self._voting.open.attempt
         return attempt is None or attempt.kind is not EntryKind.ROUND
 
     def _connected(self, member: Member) -> None:
         context = self._context
-        if not context.peers.connected(member, context.now_us):
+        if not context.peers.record_connect(member, context.now_us):
             return
         self._contacts.connected(member)
         self._leading.resend_to(member.id)
-        context.out.note(
+        context.out.log(
             Severity.INFO,
             "peer connected",
             peer=context.name_of(member.node),
@@ -375,24 +375,24 @@ class Node:
 
     def _disconnected(self, peer: MemberId, reason: str) -> None:
         known = self._context.peers.get(peer)
-        if known is not None and self._context.peers.disconnected(peer, reason):
-            self._gate.forget(peer)
+        if known is not None and self._context.peers.record_disconnect(peer, reason):
+            self._message_filter.discard_buffered(peer)
             self._contacts.disconnected(peer)
-            if known.farewell is not None:
+            if known.leave_heartbeat is not None:
                 name = self._context.name_of(peer.node)
                 self._context.roster.declare(known.member, Liveness.LEFT)
-                self._context.out.note(Severity.INFO, "peer left", peer=name)
+                self._context.out.log(Severity.INFO, "peer left", peer=name)
                 return
             self._context.roster.declare(known.member, Liveness.SUSPECT)
-            self._note_loss(known.member, reason)
+            self._log_peer_loss(known.member, reason)
 
-    def _note_loss(self, member: Member, reason: str) -> None:
+    def _log_peer_loss(self, member: Member, reason: str) -> None:
         """Log a lost peer with its link and the phase, as a warning if it is a member."""
         context = self._context
         name = context.name_of(member.node)
-        matters = context.config is not None and member.id in context.config
-        context.out.note(
-            Severity.WARNING if matters else Severity.INFO,
+        is_member = context.config is not None and member.id in context.config
+        context.out.log(
+            Severity.WARNING if is_member else Severity.INFO,
             "peer lost",
             peer=name,
             link=f"{context.my_name} - {name}",
@@ -407,41 +407,49 @@ class Node:
         if lineage == context.lineage:
             self._on_message(sender, message)
         elif isinstance(message, m.Ping | m.Pong):
-            self._vigilance.on_message(sender, message)  # liveness is independent of the lineage
+            self._probing.on_message(sender, message)  # liveness is independent of the lineage
         else:
-            self._recovery.other_lineage(sender, lineage, message)
+            self._recovery.on_other_lineage(sender, lineage, message)
 
     def _on_message(self, sender: MemberId, message: m.ControlMessage) -> None:
         peers, now_us = self._context.peers, self._context.now_us
         heartbeat = message if isinstance(message, m.Heartbeat) else None
-        self._vigilance.heard(sender, comes_back=peers.heard(sender, heartbeat, now_us))
+        self._probing.record_message(
+            sender, has_recovered=peers.record_message(sender, heartbeat, now_us)
+        )
         match message:
             case m.Start() | m.Accept() | m.Ack() | m.Commit():  # most frequent, so matched first
-                self._gate.on_message(sender, message)
+                self._message_filter.on_message(sender, message)
             case m.Heartbeat():
                 self._contacts.on_heartbeat(sender, message)
                 self._leading.on_heartbeat(sender, message)
-                self._replicas.heard(sender, message)
+                self._replicas.on_heartbeat(sender, message)
             case m.Gossip():
                 self._contacts.on_gossip(sender, message)
-                self._vigilance.on_rumours(message.rumours)
+                self._probing.on_gossip_updates(message.updates)
             case m.ProbeChunk():
                 self._measuring.on_probe(sender, message)
-            case m.ProbeTimed() | m.ProbeRated() | m.ProbeMe() | m.FlowHeld() | m.FlowJudged():
-                self._measuring.on_message(sender, message, quiet=self._is_quiet)
+            case (
+                m.ProbeTiming()
+                | m.ProbeResult()
+                | m.ProbeRequest()
+                | m.FlowLimited()
+                | m.FlowAttributed()
+            ):
+                self._measuring.on_message(sender, message, quiet=self._is_network_idle)
                 self._contacts.publish_measurements()
             case m.CatchUp():
-                self._gate.serve(sender, message)
+                self._message_filter.on_catch_up(sender, message)
             case m.Entries():
-                self._gate.take(sender, message)
+                self._message_filter.on_entries(sender, message)
             case m.NewLineage():
                 pass
             case m.GetSnapshot():
                 self._catching_up.on_get_snapshot(sender)
             case m.Snapshot():
                 self._catching_up.on_snapshot(sender, message)
-            case m.Ping() | m.Pong() | m.PingFor() | m.PongFor():
-                self._vigilance.on_message(sender, message)
+            case m.Ping() | m.Pong() | m.IndirectPing() | m.IndirectPong():
+                self._probing.on_message(sender, message)
             case (
                 m.RecoveryPrepare()
                 | m.RecoveryPromise()
@@ -451,24 +459,24 @@ class Node:
             ):
                 self._recovery.on_message(sender, message)
             case m.Propose():
-                self._desk.on_propose(sender, message, leads=self._leading.leads)
+                self._submission.on_propose(sender, message, is_leader=self._leading.is_leader)
             case m.Evict():
                 self.evictions.on_evict(message)
-            case m.Declined() | m.PrepareJob() | m.JobPrepared() | m.DataLacking():
-                self._desk.on_message(sender, message)
-            case m.Prepare() | m.Promise() | m.Nack() | m.Broken():
-                self._gate.on_message(sender, message)
+            case m.Declined() | m.PrepareJob() | m.JobPrepared() | m.DataFetchStatus():
+                self._submission.on_message(sender, message)
+            case m.Prepare() | m.Promise() | m.Nack() | m.AttemptFailureReport():
+                self._message_filter.on_message(sender, message)
 
     def _prepare(self, sender: MemberId, message: m.Prepare) -> None:
         self._changes.on_prepare(message)
         self._voting.on_prepare(sender, message)
 
-    def _instance(self, sender: MemberId, message: InstanceMessage) -> None:
-        if self._recovery.rests:
+    def _on_instance_message(self, sender: MemberId, message: InstanceMessage) -> None:
+        if self._recovery.is_restarting:
             return
         match message:
             case m.Prepare():
-                if not self._candidacy.defers(sender, message):
+                if not self._takeover.try_defer(sender, message):
                     self._prepare(sender, message)
             case m.Start():
                 self._changes.on_start(message)
@@ -483,13 +491,13 @@ class Node:
                 self._leading.on_ack(sender, message)
             case m.Nack():
                 self._leading.on_nack(message)
-            case m.Broken():
-                self._leading.on_broken(sender, message)
+            case m.AttemptFailureReport():
+                self._leading.on_failure_report(sender, message)
 
     def _committed(self, entry: Entry) -> None:
         """Process a commit: departed members, completed requests and buffered messages."""
         context = self._context
-        self._desk.committed(entry.job)
+        self._submission.committed(entry.job)
         self.evictions.committed(entry)
         self._leading.committed(entry)
         self._checkpointing.committed(entry)
@@ -499,19 +507,19 @@ class Node:
             if leaving and entry.config.find(peer.member.node) is None:
                 context.roster.declare(peer.member, Liveness.LEFT)
         self._departure.committed(entry)
-        self._gate.replay()
-        if entry.kind.trains and self._is_quiet:
+        self._message_filter.replay()
+        if entry.kind.trains and self._is_network_idle:
             self._measuring.probe(quiet=False)
 
     def _on_other_state(self, entry: Entry) -> None:
-        self._replicas.drop(entry.state)
+        self._replicas.discard_state(entry.state)
 
-    def _end_job_here(self, job: JobId, why: str) -> None:
+    def _drop_out_of_job(self, job: JobId, reason: str) -> None:
         """Drop this node from a job as if its worker had failed."""
-        self._worker_told(events.WorkerFailed(job, why))
+        self._on_worker_event(events.WorkerFailed(job, reason))
 
 
-def _founded(me: Member, boot: Boot) -> Ledger | None:
+def _initial_ledger(me: Member, boot: Boot) -> Ledger | None:
     """Return the initial log for a founder's first incarnation, or None for other nodes.
 
     Other nodes receive the log from their peers. A restarted process is a new incarnation and is

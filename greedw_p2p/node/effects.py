@@ -147,7 +147,7 @@ class BeginAttempt(msgspec.Struct, frozen=True):
             off.
         next_samples: this node's likely samples in the next round; None if it has none, or if
             another kind of entry comes first.
-        least_us: the minimum duration of a solo segment, unless the job pauses earlier.
+        min_duration_us: the minimum duration of a solo segment, unless the job pauses earlier.
     """
 
     lineage: LineageId
@@ -164,7 +164,7 @@ class BeginAttempt(msgspec.Struct, frozen=True):
     round_us: int = 0
     speeds: tuple[Speed, ...] = ()
     next_samples: UnitRun | None = None
-    least_us: int = 0
+    min_duration_us: int = 0
 
 
 class CancelAttempt(msgspec.Struct, frozen=True):
@@ -174,7 +174,7 @@ class CancelAttempt(msgspec.Struct, frozen=True):
     ballot: Ballot
 
 
-class EndStretch(msgspec.Struct, frozen=True):
+class EndSegment(msgspec.Struct, frozen=True):
     """End the solo segment after the current round, because a request is waiting."""
 
     job: JobId
@@ -269,14 +269,14 @@ class Committed(msgspec.Struct, frozen=True):
 class Stopped(msgspec.Struct, frozen=True):
     """Stop the node, because it has left or cannot continue. ``failed`` marks an error.
 
-    ``reborn`` means that this incarnation discards its votes and has written its state to disk. The
-    shell increments the incarnation number on disk and then starts the next incarnation. With
-    ``restarts`` it does so in a new process, which runs the currently installed code.
+    ``reincarnates`` means that this incarnation discards its votes and has written its state to
+    disk. The shell increments the incarnation number on disk and then starts the next incarnation.
+    With ``restarts`` it does so in a new process, which runs the currently installed code.
     """
 
     reason: str
     failed: bool = False
-    reborn: bool = False
+    reincarnates: bool = False
     restarts: bool = False
 
 
@@ -294,7 +294,7 @@ Effect = (
     | WriteCheckpoint
     | BeginAttempt
     | CancelAttempt
-    | EndStretch
+    | EndSegment
     | FetchResult
     | ApplyResult
     | FlipState

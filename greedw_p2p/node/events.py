@@ -30,8 +30,8 @@ class Ticked(msgspec.Struct, frozen=True):
 
     ``lag_us`` is the delay of the runtime's event loop, including time during which the process was
     stopped or the machine was suspended. ``progress`` increases with every chunk that the running
-    attempt transfers, and while the worker computes within its time limit. ``heard`` lists the
-    nodes that delivered bytes since the previous tick, on any connection, including partial
+    attempt transfers, and while the worker computes within its time limit. ``received_from`` lists
+    the nodes that delivered bytes since the previous tick, on any connection, including partial
     messages: a congested link is slow, not dead. ``allowed_percent`` is the percentage of the
     host's CPU speed that this node may currently use, and ``free_mib`` the memory available to a
     job.
@@ -39,7 +39,7 @@ class Ticked(msgspec.Struct, frozen=True):
 
     lag_us: int = 0
     progress: int = 0
-    heard: tuple[NodeId, ...] = ()
+    received_from: tuple[NodeId, ...] = ()
     allowed_percent: int = 100
     free_mib: int = 0
 
@@ -321,10 +321,10 @@ class StopJob(msgspec.Struct, frozen=True):
 
 
 class EvictMember(msgspec.Struct, frozen=True):
-    """An operator asks to remove a permanently lost member; ``who`` is its name or id."""
+    """An operator asks to remove a permanently lost member; ``name_or_id`` is its name or id."""
 
     request: int
-    who: str
+    name_or_id: str
 
 
 class Leave(msgspec.Struct, frozen=True):

@@ -44,10 +44,10 @@ class Campaign:
     gather_until_us: int = 0
     """Time until which the attempt waits for more promises."""
 
-    reported: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
+    failure_reports: dict[MemberId, str] = field(default_factory=dict[MemberId, str])
     """Participants that reported the current attempt as failed, with their reasons."""
 
-    unfit: set[MemberId] = field(default_factory=set[MemberId])
+    incapable: set[MemberId] = field(default_factory=set[MemberId])
     """Members that reported that they cannot take part in this entry."""
 
     broken_edges: set[NodePair] = field(default_factory=set[NodePair])
@@ -71,17 +71,17 @@ class OpenEntry:
     started_us: int | None = None
     """Arrival time of the first ``Start``."""
 
-    active: Ballot | None = None
+    active_ballot: Ballot | None = None
     """The highest ballot seen to start an attempt or propose a value."""
 
-    held: set[ContentDigest] = field(default_factory=set[ContentDigest])
+    held_results: set[ContentDigest] = field(default_factory=set[ContentDigest])
     """Digests of this entry's results whose bytes this node has."""
 
-    deferred: tuple[MemberId, Prepare] | None = None
+    deferred_prepare: tuple[MemberId, Prepare] | None = None
     """A ``Prepare`` left unanswered while the current proposer is reachable and makes progress."""
 
     waiting_accept: tuple[MemberId, Accept] | None = None
-    is_barred: bool = False
+    cannot_vote_on_round: bool = False
     """Whether a round was proposed that this node cannot vote on, as it lacks the prior state."""
 
     refused: tuple[int, Ballot] | None = None
@@ -90,22 +90,22 @@ class OpenEntry:
 
     waiting_commit: Entry | None = None
     holder: NodeId | None = None
-    missed_us: int | None = None
+    missing_since_us: int | None = None
     """Time since which an accepted or chosen result has been missing without any progress."""
 
-    missed_progress: int = 0
-    """The progress counter at ``missed_us``."""
+    progress_when_missing: int = 0
+    """The progress counter at ``missing_since_us``."""
 
     fetching: ContentDigest | None = None
     fetching_from: NodeId | None = None
-    fetching_us: int = 0
+    fetch_started_us: int = 0
     """Start time of the current fetch."""
 
-    fetch_again_us: int = 0
-    asked_in_vain: set[NodeId] = field(default_factory=set[NodeId])
+    fetch_retry_us: int = 0
+    failed_holders: set[NodeId] = field(default_factory=set[NodeId])
     """Holders that failed to deliver the result in the current pass over all holders."""
 
-    times_in_vain: int = 0
+    failed_fetch_passes: int = 0
     is_result_lost: bool = False
     """Whether all reachable holders have repeatedly failed to deliver the result."""
 
@@ -125,19 +125,19 @@ class OpenEntry:
 
     def holds(self, entry: Entry) -> bool:
         """Return whether this node has the result that the entry refers to, if there is one."""
-        return not entry.kind.trains or entry.result in self.held
+        return not entry.kind.trains or entry.result in self.held_results
 
-    def saw(self, ballot: Ballot) -> None:
+    def record_ballot(self, ballot: Ballot) -> None:
         """Record a ballot that starts an attempt or proposes a value."""
-        if self.active is None or ballot > self.active:
-            self.active = ballot
+        if self.active_ballot is None or ballot > self.active_ballot:
+            self.active_ballot = ballot
 
-    def refuse(self, ballot: Ballot, now_us: int) -> None:
+    def record_refusal(self, ballot: Ballot, now_us: int) -> None:
         """Record the refusal of a proposal that starts from a different state than this node's."""
         since_us, newest = self.refused or (now_us, ballot)
         self.refused = since_us, max(newest, ballot)
 
-    def gives_in(self, now_us: int, after_us: int) -> bool:
+    def should_drop_state(self, now_us: int, after_us: int) -> bool:
         """Return whether refusals have lasted ``after_us`` and no accepted value binds this node.
 
         A value accepted below the highest refused ballot cannot have been chosen, because that
@@ -152,11 +152,11 @@ class OpenEntry:
         """Record that ``value`` is applied speculatively, replacing any earlier speculation."""
         if self.applied is not None and self.applied != value.result:
             # Only the result behind the second state copy is safe from being overwritten.
-            self.held.discard(self.applied)
+            self.held_results.discard(self.applied)
         self.applied = value.result
         self.speculated = {value.id(): None}
 
-    def forget_unaccepted(self) -> None:
+    def discard_unaccepted_results(self) -> None:
         """Discard all held results except the accepted one, as the others may be overwritten."""
         accepted = self.acceptor.accepted
-        self.held &= set() if accepted is None else {accepted.result}
+        self.held_results &= set() if accepted is None else {accepted.result}

@@ -13,7 +13,7 @@ class Outbox:
     def __init__(self, me: MemberId) -> None:
         self._me = me
         self._effects: list[Effect] = []
-        self._to_self: deque[ControlMessage] = deque()
+        self._loopback: deque[ControlMessage] = deque()
 
     def emit(self, effect: Effect) -> None:
         """Add an effect."""
@@ -22,7 +22,7 @@ class Outbox:
     def send(self, to: MemberId, message: ControlMessage) -> None:
         """Send a message to a member, which may be this node."""
         if to == self._me:
-            self._to_self.append(message)
+            self._loopback.append(message)
         else:
             self._effects.append(Send(to, message))
 
@@ -34,24 +34,24 @@ class Outbox:
         if self._me in members:
             self.send(self._me, message)
 
-    def note(self, severity: Severity, event: str, **fields: str | float | None) -> None:
+    def log(self, severity: Severity, event: str, **fields: str | float | None) -> None:
         """Add a log event."""
         self._effects.append(Note(severity, event, fields))
 
-    def next_to_self(self) -> ControlMessage | None:
+    def pop_loopback(self) -> ControlMessage | None:
         """Pop the oldest loopback message, or return None if there is none."""
-        return self._to_self.popleft() if self._to_self else None
+        return self._loopback.popleft() if self._loopback else None
 
     @property
-    def has_to_self(self) -> bool:
+    def has_loopback(self) -> bool:
         """Whether a loopback message is pending."""
-        return bool(self._to_self)
+        return bool(self._loopback)
 
-    def forget_messages(self) -> None:
+    def discard_messages(self) -> None:
         """Discard all pending messages, including loopback messages, but keep other effects."""
         # Match the exact type: a subclass of ``Send`` may record this node's loopback messages.
         self._effects = [effect for effect in self._effects if type(effect) is not Send]
-        self._to_self.clear()
+        self._loopback.clear()
 
     def take(self) -> list[Effect]:
         """Return the collected effects and clear the list."""

@@ -10,7 +10,7 @@ import msgspec
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.spec import Reduction
-from greedw_p2p.plan.trees.shape import Form
+from greedw_p2p.plan.trees.shape import TreeShape
 
 
 class NodeState(StrEnum):
@@ -102,7 +102,7 @@ class EventStatus(msgspec.Struct, frozen=True):
     age_ms: int
 
 
-class WaysStatus(msgspec.Struct, frozen=True):
+class ModeStatus(msgspec.Struct, frozen=True):
     """A job's execution mode and the estimated round time in each mode.
 
     ``alone`` names the solo trainer. It is empty in data-parallel mode, where all members train
@@ -159,7 +159,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     reduction: Reduction = Reduction.FLOAT32
     held_out_loss: float | None = None
     warnings: tuple[str, ...] = ()
-    ways: WaysStatus | None = None
+    ways: ModeStatus | None = None
     """The execution mode of a running multi-member job, once throughput has been measured."""
 
     handing_over: bool = False
@@ -207,7 +207,7 @@ class TopologyStatus(msgspec.Struct, frozen=True):
     links_wanted: int
     unreachable: tuple[str, ...] = ()
     down_edges: tuple[EdgeStatus, ...] = ()
-    form: Form = Form.TREE
+    form: TreeShape = TreeShape.TREE
     stripes: int = 0
 
 
@@ -223,7 +223,7 @@ class CheckpointStatus(msgspec.Struct, frozen=True):
     error: str
 
 
-class Concern(msgspec.Struct, frozen=True):
+class HealthWarning(msgspec.Struct, frozen=True):
     """A health warning about a problem that need not stop training.
 
     ``subject`` is the one-word heading of the line in ``greedw status`` and ``greedw doctor``.
@@ -273,4 +273,4 @@ class NodeStatus(msgspec.Struct, frozen=True):
     why_apart: str = ""
     """Human-readable explanation of why the histories diverged."""
 
-    concerns: tuple[Concern, ...] = ()
+    concerns: tuple[HealthWarning, ...] = ()

@@ -17,9 +17,9 @@ import numpy as np
 
 from greedw_p2p.kernels.adam import AdamFactors, adam
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
-from greedw_p2p.kernels.descent import sgd, sgd_momentum
 from greedw_p2p.kernels.norm import norm
-from greedw_p2p.kernels.team import HERE, cut_elements
+from greedw_p2p.kernels.sgd_update import sgd, sgd_momentum
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
 from greedw_p2p.optim.arithmetic import power
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
@@ -43,7 +43,7 @@ class Optimizer:
     def __init__(self, settings: OptimizerSettings, momentum: float = 0.0) -> None:
         self._settings = settings
         self._momentum = np.float32(momentum)
-        self._team = HERE.team
+        self._thread_pool = PROCESS_DEFAULTS.thread_pool
         self.rows = 1 + len(settings.slots)
         """Number of vectors in a state: the parameters, followed by the optimizer state."""
 
@@ -54,7 +54,7 @@ class Optimizer:
         ``OptimizerSettings.slots``, which start at zero. The states must not share memory, so that
         an aborted step leaves the old state unchanged.
         """
-        scale = np.float32(clipping(gradient, self._settings.clip_norm))
+        scale = np.float32(clip_factor(gradient, self._settings.clip_norm))
         self._step(state, gradient, new_state, step, scale, slice(0, len(gradient)))
 
     def apply_part(
@@ -63,13 +63,13 @@ class Optimizer:
         """Compute only the elements ``part`` of ``apply``, without reading other elements.
 
         Applying all parts of a step, in any order, is bit-identical to ``apply``. Requires
-        ``goes_by_parts``.
+        ``is_elementwise``.
         """
-        assert self.goes_by_parts
+        assert self.is_elementwise
         self._step(state, gradient, new_state, step, np.float32(1), part)
 
     @property
-    def goes_by_parts(self) -> bool:
+    def is_elementwise(self) -> bool:
         """Whether the update is elementwise; gradient clipping needs the global norm."""
         return self._settings.clip_norm == 0
 
@@ -87,9 +87,11 @@ class Optimizer:
         assert not np.may_share_memory(state, new_state)
         settings = self._settings
         rate, decay = np.float32(step.learning_rate), np.float32(settings.weight_decay)
-        runs = cut_elements(self._team, part.stop - part.start, _FLOAT_BYTES * (2 * self.rows + 1))
+        runs = split_elements(
+            self._thread_pool, part.stop - part.start, _FLOAT_BYTES * (2 * self.rows + 1)
+        )
 
-        def write(_who: int, number: int) -> None:
+        def write(_thread_index: int, number: int) -> None:
             span = part.start + runs[number].start, part.start + runs[number].stop
             match settings.kind:
                 case OptimizerKind.SGD:
@@ -100,10 +102,10 @@ class Optimizer:
                 case OptimizerKind.ADAM | OptimizerKind.ADAMW:
                     adam(state, gradient, adam_factors(settings, step, scale), new_state, *span)
 
-        self._team.each(len(runs), write)
+        self._thread_pool.run(len(runs), write)
 
 
-def clipping(gradient: Floats, norm_max: float) -> float:
+def clip_factor(gradient: Floats, norm_max: float) -> float:
     """Return the factor, at most 1, that clips the gradient's norm to ``norm_max``.
 
     The factor is 1 if ``norm_max`` is 0 (no limit) or the norm is NaN. An infinite norm gives 0,
@@ -125,11 +127,11 @@ def adam_factors(settings: OptimizerSettings, step: Step, scale: np.float32) -> 
     return AdamFactors(
         scale=scale,
         decay=np.float32(0 if is_decoupled else decay),
-        shrinking=np.float32(1 - step.learning_rate * decay if is_decoupled else 1),
-        first_kept=np.float32(settings.beta1),
-        first_taken=np.float32(1 - settings.beta1),
-        second_kept=np.float32(settings.beta2),
-        second_taken=np.float32(1 - settings.beta2),
+        decay_factor=np.float32(1 - step.learning_rate * decay if is_decoupled else 1),
+        beta1=np.float32(settings.beta1),
+        one_minus_beta1=np.float32(1 - settings.beta1),
+        beta2=np.float32(settings.beta2),
+        one_minus_beta2=np.float32(1 - settings.beta2),
         rate=np.float32(step.learning_rate / first_correction),
         root_correction=np.float32(math.sqrt(second_correction)),
         epsilon=np.float32(settings.epsilon),

@@ -12,17 +12,23 @@ from typing import Final, TypeVar, cast
 from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.plan.choice import choose, predict
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.shares.allocation import grains_of, makespan_ns, of_grains, paces_of, split
+from greedw_p2p.plan.shares.allocation import (
+    count_micro_batches,
+    makespan_ns,
+    per_micro_batch,
+    split,
+    timings_of,
+)
+from greedw_p2p.plan.stripe_selection import predict, select_for_network
 from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.plan.trees.tree import build_tree
-from greedw_p2p.view import Group, Speed, Stripe, Traffic, View
+from greedw_p2p.view import ActiveMembers, Speed, Stripe, Traffic, View
 
 GAP_PERCENT: Final = 25
 """Members whose link costs or latencies differ by at most this are put on standby as a unit."""
 
-WORK_MAX: Final = 25_000
+SEARCH_WORK_MAX: Final = 25_000
 """Limit on candidates times members squared: about 16 candidates for 40 members."""
 
 _T = TypeVar("_T")
@@ -66,17 +72,19 @@ class ActiveSet:
     all_reduce_ns: int
 
     @classmethod
-    def along(cls, stripes: tuple[Stripe, ...], network: Network, traffic: Traffic) -> "ActiveSet":
+    def with_stripes(
+        cls, stripes: tuple[Stripe, ...], network: Network, traffic: Traffic
+    ) -> "ActiveSet":
         """Return the active set of a network that reduces along the given stripes."""
         return cls(network, stripes, predict(stripes, network, traffic) if len(network) > 1 else 0)
 
     @classmethod
-    def of(cls, group: Group, links: Links, traffic: Traffic) -> "ActiveSet":
+    def from_record(cls, record: ActiveMembers, links: Links, traffic: Traffic) -> "ActiveSet":
         """Return the active set that a view records, with its stripes revised if links changed."""
-        network, stripes = links.among(group.nodes), group.stripes
+        network, stripes = links.among(record.nodes), record.stripes
         if links.are_new:
-            stripes = choose(network, traffic, stripes, group.root)
-        return cls.along(stripes, network, traffic)
+            stripes = select_for_network(network, traffic, stripes, record.root)
+        return cls.with_stripes(stripes, network, traffic)
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
@@ -85,9 +93,12 @@ class ActiveSet:
 
     def planned_ns(self, speeds: Sequence[Speed], traffic: Traffic) -> int:
         """Return the predicted round time if computation and all-reduce do not overlap."""
-        paces = paces_of(self.nodes, of_grains(tuple(speeds), traffic.grain))
-        grains = grains_of(traffic.units, traffic.grain)
-        return makespan_ns(paces, split(paces, grains, traffic.most_percent)) + self.all_reduce_ns
+        timings = timings_of(self.nodes, per_micro_batch(tuple(speeds), traffic.micro_batch_size))
+        micro_batches = count_micro_batches(traffic.units, traffic.micro_batch_size)
+        return (
+            makespan_ns(timings, split(timings, micro_batches, traffic.max_share_percent))
+            + self.all_reduce_ns
+        )
 
     def round_ns(self, speeds: Sequence[Speed], traffic: Traffic, surplus_ns: int | None) -> int:
         """Return the planned time plus the measured surplus.
@@ -98,7 +109,9 @@ class ActiveSet:
 
     def with_best_stripes(self, traffic: Traffic) -> "ActiveSet":
         """Return the same members with the result of a full search for stripes."""
-        return self.along(choose(self.network, traffic, ()), self.network, traffic)
+        return self.with_stripes(
+            select_for_network(self.network, traffic, ()), self.network, traffic
+        )
 
     def subsets(self, links: Links, traffic: Traffic) -> tuple["ActiveSet", ...]:
         """Return subsets of all members that may be faster, each estimated with a single tree."""
@@ -106,11 +119,11 @@ class ActiveSet:
         def derive() -> tuple[ActiveSet, ...]:
             found: list[ActiveSet] = []
             candidates = list(dict.fromkeys(_candidate_ranks(self.network)))
-            for ranks in candidates[: WORK_MAX // len(self.nodes) ** 2]:
+            for ranks in candidates[: SEARCH_WORK_MAX // len(self.nodes) ** 2]:
                 nodes = tuple(self.nodes[rank] for rank in ranks)
                 network = Network.of(nodes, links.cells, links.since)
                 tree = build_tree(network)
-                found.append(self.along(even_stripes([(tree, tree)]), network, traffic))
+                found.append(self.with_stripes(even_stripes([(tree, tree)]), network, traffic))
             return tuple(found)
 
         return links.cached("subsets", traffic, derive)
@@ -122,32 +135,32 @@ def is_quorum(config: Config, nodes: Sequence[NodeId]) -> bool:
     return None not in members and config.is_quorum(m.id for m in members if m is not None)
 
 
-def view_in_force(view: View) -> View:
+def active_view(view: View) -> View:
     """Return the view restricted to the active set."""
-    group = view.group
-    if group is None:
+    active_set = view.active_set
+    if active_set is None:
         return view
-    there = frozenset(group.nodes)
+    active_nodes = frozenset(active_set.nodes)
     links = [
         (cell, entry)
         for cell, entry in zip(view.links, view.since, strict=True)
-        if cell.writer in there and cell.peer in there
+        if cell.writer in active_nodes and cell.peer in active_nodes
     ]
     speeds, basis, next_basis = (
-        tuple(speed for speed in known if speed.node in there)
+        tuple(speed for speed in known if speed.node in active_nodes)
         for known in (view.speeds, view.basis, view.next_basis)
     )
     return View(
         view.entry,
-        group.nodes,
+        active_set.nodes,
         tuple(cell for cell, _ in links),
         tuple(entry for _, entry in links),
         speeds,
         basis,
         next_basis,
         view.traffic,
-        group.stripes,
-        view.alone,
+        active_set.stripes,
+        view.solo_trainer,
         view.surplus_ns,
     )
 
@@ -165,7 +178,8 @@ def _without_highest(values: Sequence[int]) -> list[tuple[int, ...]]:
     """Return the ranks below each gap in the sorted values, if they are at least half of all."""
     order = sorted(range(len(values)), key=lambda rank: (values[rank], rank))
     return [
-        tuple(sorted(order[:stay]))
-        for stay, (last, first_out) in enumerate(pairwise(order), start=1)
-        if 2 * stay >= len(order) and values[first_out] * 100 > values[last] * (100 + GAP_PERCENT)
+        tuple(sorted(order[:kept_count]))
+        for kept_count, (last, first_dropped) in enumerate(pairwise(order), start=1)
+        if 2 * kept_count >= len(order)
+        and values[first_dropped] * 100 > values[last] * (100 + GAP_PERCENT)
     ]

@@ -9,21 +9,27 @@ from greedw_p2p.jobs.spec import Shares
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.table import LinkTable
 from greedw_p2p.plan.active_set import ActiveSet, Links
-from greedw_p2p.plan.choice import choose, decide
-from greedw_p2p.plan.costs.network import Network, keep_network, network_of
+from greedw_p2p.plan.costs.network import Network, cache_network, network_of
 from greedw_p2p.plan.mode import ModeState, RemainingWork, next_mode
-from greedw_p2p.plan.shares.allocation import grains_of, makespan_ns, of_grains, paces_of, split
+from greedw_p2p.plan.shares.allocation import (
+    count_micro_batches,
+    makespan_ns,
+    per_micro_batch,
+    split,
+    timings_of,
+)
 from greedw_p2p.plan.shares.speeds import fold_speeds
+from greedw_p2p.plan.stripe_selection import select_for_network, select_stripes
 from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
 
-GAIN_SHARES_PERCENT: Final = 3
+REBALANCE_GAIN_PERCENT: Final = 3
 """Minimum reduction of a round's compute time for which shares are rebalanced."""
 
 UNEVEN_PERCENT: Final = 5
 """Share difference above which nodes of indistinguishable speed get equal shares again, regardless
 of the gain. Such differences come from the noise of the first rounds."""
 
-AT_ONCE_PERCENT: Final = 25
+IMMEDIATE_GAIN_PERCENT: Final = 25
 """Minimum gain for which new shares apply in the next round instead of the one after it.
 
 When an entry is chosen, nodes have already started the next round speculatively with their expected
@@ -40,7 +46,7 @@ def genesis_view(config: Config) -> View:
     """Return the view from which entry 1 is planned. It has no measurements."""
     members = tuple(sorted(config.nodes))
     traffic = Traffic()
-    stripes = decide(members, (), traffic, ())
+    stripes = select_stripes(members, (), traffic, ())
     return View(EntryIndex(1), members, (), (), (), (), (), traffic, stripes)
 
 
@@ -67,25 +73,27 @@ def next_view(
     speeds = fold_speeds(view.speeds if same_job else (), delta.reports, members)
     stripes = view.stripes
     if not same_links or not same_job:
-        known = stripes if same_members and same_job else ()
-        stripes = choose(network, traffic, known, view.root)
+        previous_stripes = stripes if same_members and same_job else ()
+        stripes = select_for_network(network, traffic, previous_stripes, view.root)
     # Cached values are valid for these link costs; each one checks its other inputs itself.
-    kept = dict(view.derived) if same_links else {}
+    cache = dict(view.derived) if same_links else {}
     before = view if same_job else None
     mode = ModeState()
     if traffic.units:
-        found = Links(links, since, kept, are_new=not same_links)
-        everybody = found.cached(
-            "all members", (stripes, traffic), lambda: ActiveSet.along(stripes, network, traffic)
+        member_links = Links(links, since, cache, are_new=not same_links)
+        all_members = member_links.cached(
+            "all members",
+            (stripes, traffic),
+            lambda: ActiveSet.with_stripes(stripes, network, traffic),
         )
         mode = next_mode(
-            before, config, everybody, found, speeds, delta.reports, traffic, remaining
+            before, config, all_members, member_links, speeds, delta.reports, traffic, remaining
         )
-    working = members if mode.group is None else mode.group.nodes
+    active_nodes = members if mode.active_set is None else mode.active_set.nodes
     bases: _Bases = ((), ())  # without any speeds, shares are equal
     if traffic.shares is Shares.ADAPTIVE:
-        shared = bases if before is None else (before.basis, before.next_basis)
-        bases = _decide_bases(shared, speeds, delta.reports, working, traffic)
+        previous_bases = bases if before is None else (before.basis, before.next_basis)
+        bases = _decide_bases(previous_bases, speeds, delta.reports, active_nodes, traffic)
     index = EntryIndex(view.entry + 1)
     after = View(
         index,
@@ -98,12 +106,12 @@ def next_view(
         stripes,
         mode.solo,
         mode.surplus_ns,
-        mode.group,
+        mode.active_set,
         mode.sustained_percent,
         mode.lost_percent,
     )
-    after.derived.update(kept)
-    keep_network(after, network)
+    after.derived.update(cache)
+    cache_network(after, network)
     return after
 
 
@@ -112,17 +120,17 @@ def preferred_root(view: View) -> NodeId:
 
     That root is near the latency center of the active set.
     """
-    if view.alone is not None:
-        return view.alone
-    return view.root if view.group is None else view.group.root
+    if view.solo_trainer is not None:
+        return view.solo_trainer
+    return view.root if view.active_set is None else view.active_set.root
 
 
 def _fold_links(
-    view: View, news: tuple[LinkCell, ...], members: tuple[NodeId, ...]
+    view: View, updates: tuple[LinkCell, ...], members: tuple[NodeId, ...]
 ) -> tuple[tuple[LinkCell, ...], tuple[EntryIndex, ...]]:
     """Return the cells among the members, and the entry at which each cost last changed."""
     table = LinkTable(view.links)
-    table.merge(news)
+    table.merge(updates)
     links = table.newer_than((), members)
     before = {
         (cell.writer, cell.peer): (cell.cost, cell.sent_cost, entry)
@@ -151,31 +159,35 @@ def _decide_bases(
     Shares are whole micro-batches. A changed CPU limit applies immediately, regardless of the gain.
     """
     present = frozenset(members)
-    now_known, kept = (tuple(s for s in basis if s.node in present) for basis in before)
+    current, kept = (tuple(s for s in basis if s.node in present) for basis in before)
     units = sum(report.units for report in reports if report.node in present)
     if not units:
-        return now_known, kept
+        return current, kept
     allowed = {speed.node: speed.allowed_percent for speed in kept}
     if any(speed.allowed_percent != allowed.get(speed.node, 100) for speed in speeds):
         return speeds, speeds
-    grain, most = traffic.grain, traffic.most_percent
-    grains = grains_of(units, grain)
-    paces = paces_of(members, of_grains(speeds, grain))
-    shares = split(paces_of(members, of_grains(kept, grain)), grains, most)
-    now = makespan_ns(paces, shares)
-    then = makespan_ns(paces, split(paces, grains, most))
-    gain = (now - then) * 100
-    if gain < GAIN_SHARES_PERCENT * now and not _are_uneven(paces, shares):
+    micro_batch_size, max_share_percent = traffic.micro_batch_size, traffic.max_share_percent
+    micro_batches = count_micro_batches(units, micro_batch_size)
+    timings = timings_of(members, per_micro_batch(speeds, micro_batch_size))
+    shares = split(
+        timings_of(members, per_micro_batch(kept, micro_batch_size)),
+        micro_batches,
+        max_share_percent,
+    )
+    current_ns = makespan_ns(timings, shares)
+    rebalanced_ns = makespan_ns(timings, split(timings, micro_batches, max_share_percent))
+    gain = (current_ns - rebalanced_ns) * 100
+    if gain < REBALANCE_GAIN_PERCENT * current_ns and not _are_uneven(timings, shares):
         return kept, kept
-    return (speeds if gain >= AT_ONCE_PERCENT * now else kept), speeds
+    return (speeds if gain >= IMMEDIATE_GAIN_PERCENT * current_ns else kept), speeds
 
 
-def _are_uneven(paces: Sequence[tuple[int, int]], shares: Sequence[int]) -> bool:
+def _are_uneven(timings: Sequence[tuple[int, int]], shares: Sequence[int]) -> bool:
     """Return whether nodes with equal timings differ in share by over ``UNEVEN_PERCENT``."""
-    of_pace: dict[tuple[int, int], list[int]] = {}
-    for pace, share in zip(paces, shares, strict=True):
-        of_pace.setdefault(pace, []).append(share)
+    shares_by_timing: dict[tuple[int, int], list[int]] = {}
+    for timing, share in zip(timings, shares, strict=True):
+        shares_by_timing.setdefault(timing, []).append(share)
     return any(
-        100 * (max(alike) - min(alike) - 1) > UNEVEN_PERCENT * max(alike)
-        for alike in of_pace.values()
+        100 * (max(similar) - min(similar) - 1) > UNEVEN_PERCENT * max(similar)
+        for similar in shares_by_timing.values()
     )

@@ -14,10 +14,10 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.view import View
 
-STRETCH_US: Final = 2_000_000
+SEGMENT_US_MIN: Final = 2_000_000
 """Minimum duration of a solo segment. A segment is trained again if its trainer fails."""
 
-STRETCH_US_MAX: Final = 600_000_000
+SEGMENT_US_MAX: Final = 600_000_000
 
 TRAINING_US_PER_MIB: Final = 50_000
 """Minimum segment duration per MiB of state, however fast the links are. The worker pauses for
@@ -28,7 +28,7 @@ SERVING_US_PER_MIB: Final = 200_000
 daemon up to 2.5 % of this time. With seven followers and 2 s segments, serving took 15 % of a core,
 often from the node's own worker."""
 
-CHEAP_US_MAX: Final = 60_000_000
+AMORTIZED_US_MAX: Final = 60_000_000
 """Limit on the duration that amortizes these overheads, because a failure loses the whole segment.
 """
 
@@ -41,38 +41,38 @@ def first_followers(
     They are the fewest that form a quorum with this node. If the available members, ``among``, are
     too few, all of them are returned.
     """
-    return _soonest_quorum(network_of(view), config.nodes[0], me, among)[1]
+    return _fastest_quorum(network_of(view), config.nodes[0], me, among)[1]
 
 
-def following_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
+def replication_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     """Return the time allowed for the first followers to fetch a state.
 
     It is twice their concurrent transfer time, within the limits on a segment's duration.
     """
-    ns_per_mib, _ = _soonest_quorum(network_of(view), config.nodes[0], me, view.members)
-    wanted_us = max(2 * ns_per_mib // 1_000, TRAINING_US_PER_MIB) * state_bytes // MIB
-    return min(max(STRETCH_US, wanted_us), STRETCH_US_MAX)
+    ns_per_mib, _ = _fastest_quorum(network_of(view), config.nodes[0], me, view.members)
+    needed_us = max(2 * ns_per_mib // 1_000, TRAINING_US_PER_MIB) * state_bytes // MIB
+    return min(max(SEGMENT_US_MIN, needed_us), SEGMENT_US_MAX)
 
 
-def stretch_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
+def segment_us(view: View, config: Config, me: NodeId, state_bytes: int) -> int:
     """Return the duration of this node's solo segments.
 
     A segment is long enough for the first followers to keep up, and to amortize this node's
     overhead.
     """
     us_per_mib = TRAINING_US_PER_MIB + SERVING_US_PER_MIB * (len(view.members) - 1)
-    cheap_us = min(us_per_mib * state_bytes // MIB, CHEAP_US_MAX)
-    return max(following_us(view, config, me, state_bytes), cheap_us)
+    amortized_us = min(us_per_mib * state_bytes // MIB, AMORTIZED_US_MAX)
+    return max(replication_us(view, config, me, state_bytes), amortized_us)
 
 
 def state_transfer_costs(network: Network, oldest: NodeId) -> dict[NodeId, int]:
     """Return the nanoseconds that a quorum needs to fetch one MiB of state from each member."""
     members = frozenset(network.nodes)
-    return {node: _soonest_quorum(network, oldest, node, members)[0] for node in network.nodes}
+    return {node: _fastest_quorum(network, oldest, node, members)[0] for node in network.nodes}
 
 
-def _soonest_quorum(
-    network: Network, senior: NodeId, holder: NodeId, among: Collection[NodeId]
+def _fastest_quorum(
+    network: Network, oldest: NodeId, holder: NodeId, among: Collection[NodeId]
 ) -> tuple[int, tuple[NodeId, ...]]:
     """Return the nanoseconds until a quorum has one MiB from ``holder``, and its receivers.
 
@@ -86,9 +86,12 @@ def _soonest_quorum(
         if node != holder and node in among
     }
     nearest = sorted(cost, key=lambda node: (cost[node], node))
-    with_senior = sorted(nearest, key=lambda node: node != senior)[: (len(network) - 1) // 2]
+    with_oldest = sorted(nearest, key=lambda node: node != oldest)[: (len(network) - 1) // 2]
     options = [nearest[: len(network) // 2]]
-    if senior in (holder, *with_senior):
-        options.insert(0, with_senior)
-    timed = [(max([len(some) * upload, *(cost[n] for n in some)]), tuple(some)) for some in options]
+    if oldest in (holder, *with_oldest):
+        options.insert(0, with_oldest)
+    timed = [
+        (max([len(receivers) * upload, *(cost[n] for n in receivers)]), tuple(receivers))
+        for receivers in options
+    ]
     return min(timed, key=lambda option: option[0])

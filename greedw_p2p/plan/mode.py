@@ -33,9 +33,14 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.plan.active_set import ActiveSet, Links, is_quorum, links_of
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.followers import state_transfer_costs
-from greedw_p2p.plan.shares.allocation import PAUSED, grains_of, of_grains, paces_of
+from greedw_p2p.plan.shares.allocation import (
+    PAUSED,
+    count_micro_batches,
+    per_micro_batch,
+    timings_of,
+)
 from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
-from greedw_p2p.view import Group, RoundReport, Speed, Traffic, View
+from greedw_p2p.view import ActiveMembers, RoundReport, Speed, Traffic, View
 
 MARGIN_PERCENT: Final = 10
 """Speedup that a mode needs to replace the current one; it covers prediction error."""
@@ -90,7 +95,7 @@ class ModeState:
 
     solo: NodeId | None = None
     surplus_ns: int | None = None
-    group: Group | None = None
+    active_set: ActiveMembers | None = None
     sustained_percent: int = 0
     lost_percent: int = 0
 
@@ -169,7 +174,7 @@ def _is_faster(new_ns: int, old_ns: int, margin_percent: int = MARGIN_PERCENT) -
 def next_mode(
     view: View | None,
     config: Config,
-    everybody: ActiveSet,
+    all_members: ActiveSet,
     links: Links,
     speeds: tuple[Speed, ...],
     reports: Sequence[RoundReport],
@@ -181,41 +186,45 @@ def next_mode(
     Args:
         view: the view before the entry; None if the entry starts the job.
         config: the members after the entry.
-        everybody: the active set of all members.
+        all_members: the active set of all members.
         links: the links among all members.
         speeds: the members' speeds, including the entry's reports.
         reports: the entry's reports.
         traffic: the size of a round, and which modes the job permits.
         remaining: what is left of the job; None ignores state transfers.
     """
-    solo, surplus_ns, group, percent, lost = None, None, None, 0, 0
+    solo, surplus_ns, active_set, percent, lost = None, None, None, 0, 0
     if view is not None:
-        solo, surplus_ns, group = view.alone, view.surplus_ns, view.group
+        solo, surplus_ns, active_set = view.solo_trainer, view.surplus_ns, view.active_set
         percent, lost = view.sustained_percent, view.lost_percent
         if {speed.node for speed in speeds} - {speed.node for speed in view.speeds}:
             surplus_ns = None  # the predictions included a member that did not take part
         if solo is not None:
-            percent = percent or _sustained_percent(view.speeds, speeds, traffic.alone_units)
+            percent = percent or _sustained_percent(view.speeds, speeds, traffic.solo_units)
     if view is None or solo is not None:  # otherwise all members have just been measured
         speeds = _sustained(speeds, percent)
 
-    active = everybody
-    if group is not None and group.nodes != everybody.nodes and is_quorum(config, group.nodes):
-        active = ActiveSet.of(group, links, traffic)
+    active = all_members
+    if (
+        active_set is not None
+        and active_set.nodes != all_members.nodes
+        and is_quorum(config, active_set.nodes)
+    ):
+        active = ActiveSet.from_record(active_set, links, traffic)
     planned_ns = active.planned_ns(speeds, traffic)
     surplus_ns = next_surplus(surplus_ns, reports, planned_ns, is_solo=solo is not None)
-    if traffic.fewer_units:
-        active = _next_active_set(active, everybody, config, links, speeds, traffic, surplus_ns)
-    group = None if active is everybody else Group(active.nodes, active.stripes)
-    state = ModeState(solo, surplus_ns, group, percent)
-    if len(everybody.nodes) == 1:
-        return replace(state, solo=everybody.nodes[0] if traffic.alone_units else None)
+    if traffic.standby_units:
+        active = _next_active_set(active, all_members, config, links, speeds, traffic, surplus_ns)
+    active_set = None if active is all_members else ActiveMembers(active.nodes, active.stripes)
+    state = ModeState(solo, surplus_ns, active_set, percent)
+    if len(all_members.nodes) == 1:
+        return replace(state, solo=all_members.nodes[0] if traffic.solo_units else None)
 
     # The best active set represents data-parallel mode against the solo trainers.
-    current, network = Mode(solo=solo), everybody.network
+    current, network = Mode(solo=solo), all_members.network
     round_ns = {Mode(solo=n): ns for n, ns in solo_times(network.nodes, speeds, traffic).items()}
     round_ns[Mode()] = active.round_ns(speeds, traffic, surplus_ns)
-    transfer_ns = _transfer_ns(everybody, config, links, remaining, reports)
+    transfer_ns = _transfer_ns(all_members, config, links, remaining, reports)
     costs = mode_costs(current, round_ns, transfer_ns)
     send_costs: dict[NodeId | None, tuple[int, int]] = {
         node: (transfer_ns.get(node, 0), upload)
@@ -234,7 +243,7 @@ def next_mode(
     else:
         latest_ns = costs[current]
         switch_ns = latest_ns * SOLO_SWITCH_PERCENT // 100
-        is_certain = not all(report.lone_rounds for report in reports)
+        is_certain = not all(report.solo_rounds for report in reports)
     if any(report.units for report in reports):
         has_lost = select(current, costs | {current: latest_ns}, is_measured=is_measured) != current
         lost = lost + _loss_percent(latest_ns - rival_ns, switch_ns) if has_lost else 0
@@ -250,7 +259,7 @@ def _loss_percent(loss_ns: int, switch_ns: int) -> int:
 
 def _next_active_set(
     active: ActiveSet,
-    everybody: ActiveSet,
+    all_members: ActiveSet,
     config: Config,
     links: Links,
     speeds: Sequence[Speed],
@@ -258,23 +267,25 @@ def _next_active_set(
     surplus_ns: int | None,
 ) -> ActiveSet:
     """Return the active set for data-parallel rounds. It is always a quorum."""
-    candidates = [everybody]
-    now_ns = active.round_ns(speeds, traffic, surplus_ns)
+    candidates = [all_members]
+    current_ns = active.round_ns(speeds, traffic, surplus_ns)
     # Fewer members compute no faster, so they can save the all-reduce at most.
-    if speeds and _is_faster(now_ns - active.all_reduce_ns, now_ns):
-        candidates += (s for s in everybody.subsets(links, traffic) if is_quorum(config, s.nodes))
+    if speeds and _is_faster(current_ns - active.all_reduce_ns, current_ns):
+        candidates += (s for s in all_members.subsets(links, traffic) if is_quorum(config, s.nodes))
 
     def mode_of(members: ActiveSet) -> Mode:
-        return Mode(standby=tuple(sorted(set(everybody.nodes).difference(members.nodes))))
+        return Mode(standby=tuple(sorted(set(all_members.nodes).difference(members.nodes))))
 
-    sets = {mode_of(each): each for each in (*candidates, active)}
-    costs = {mode: each.round_ns(speeds, traffic, surplus_ns) for mode, each in sets.items()}
+    sets = {mode_of(candidate): candidate for candidate in (*candidates, active)}
+    costs = {
+        mode: candidate.round_ns(speeds, traffic, surplus_ns) for mode, candidate in sets.items()
+    }
     best = sets[select(mode_of(active), costs)]
-    return best if best is active or best is everybody else best.with_best_stripes(traffic)
+    return best if best is active or best is all_members else best.with_best_stripes(traffic)
 
 
 def _transfer_ns(
-    everybody: ActiveSet,
+    all_members: ActiveSet,
     config: Config,
     links: Links,
     remaining: RemainingWork | None,
@@ -286,7 +297,7 @@ def _transfer_ns(
     """
     if remaining is None:
         return {}
-    network, oldest = everybody.network, config.nodes[0]
+    network, oldest = all_members.network, config.nodes[0]
     ns_per_mib = links.cached("transfers", oldest, lambda: state_transfer_costs(network, oldest))
     nbytes = remaining.state_bytes // max(remaining.rounds, 1)
     origins = {report.node for report in reports if report.is_origin}
@@ -303,19 +314,19 @@ def estimate_modes(view: View, local_units: int = 0) -> ModeEstimates | None:
     with single-node mode for display.
     """
     traffic, speeds = view.traffic, view.speeds
-    if view.alone is not None:
+    if view.solo_trainer is not None:
         speeds = _sustained(speeds, view.sustained_percent)
     if local_units:
-        traffic = msgspec.structs.replace(traffic, alone_units=local_units)
+        traffic = msgspec.structs.replace(traffic, solo_units=local_units)
     if not traffic.units or not speeds:
         return None
-    everybody = active = ActiveSet.along(view.stripes, network_of(view), traffic)
-    if view.group is not None:
-        active = ActiveSet.of(view.group, links_of(view), traffic)
+    all_members = active = ActiveSet.with_stripes(view.stripes, network_of(view), traffic)
+    if view.active_set is not None:
+        active = ActiveSet.from_record(view.active_set, links_of(view), traffic)
     return ModeEstimates(
         solo_times(view.members, speeds, traffic),
         active.round_ns(speeds, traffic, view.surplus_ns),
-        everybody.round_ns(speeds, traffic, view.surplus_ns),
+        all_members.round_ns(speeds, traffic, view.surplus_ns),
     )
 
 
@@ -324,15 +335,18 @@ def trains_solo(view: View, leader: NodeId) -> bool:
 
     A leader that stands in for a failed solo trainer does so only if it beats the active set.
     """
-    if view.alone is None:
+    if view.solo_trainer is None:
         return False
-    found = None if view.alone == leader else estimate_modes(view)
-    return found is None or found.solo_ns.get(leader, found.active_ns) < found.active_ns
+    estimates = None if view.solo_trainer == leader else estimate_modes(view)
+    return (
+        estimates is None
+        or estimates.solo_ns.get(leader, estimates.active_ns) < estimates.active_ns
+    )
 
 
 def substitutes(view: View, node: NodeId) -> list[NodeId]:
     """Return the members that beat ``node`` as a stand-in for the solo trainer, fastest first."""
-    if view.alone is None:
+    if view.solo_trainer is None:
         return []
     times = solo_times(view.members, _sustained(view.speeds, view.sustained_percent), view.traffic)
     ranked = sorted(times, key=lambda other: (times[other], other))
@@ -345,14 +359,14 @@ def solo_times(
     members: Sequence[NodeId], speeds: Iterable[Speed], traffic: Traffic
 ) -> dict[NodeId, int]:
     """Return the solo round time of each member that has a known speed and is not paused."""
-    if not traffic.alone_units:
+    if not traffic.solo_units:
         return {}
     known = {speed.node: speed for speed in speeds}
-    grains = grains_of(traffic.alone_units, traffic.grain)
-    paces = paces_of(members, of_grains(tuple(known.values()), traffic.grain))
+    micro_batches = count_micro_batches(traffic.solo_units, traffic.micro_batch_size)
+    timings = timings_of(members, per_micro_batch(tuple(known.values()), traffic.micro_batch_size))
     return {
-        node: fixed + grains * unit
-        for node, (fixed, unit) in zip(members, paces, strict=True)
+        node: fixed + micro_batches * unit
+        for node, (fixed, unit) in zip(members, timings, strict=True)
         if node in known and (fixed, unit) != PAUSED
     }
 
@@ -370,16 +384,16 @@ def next_surplus(
     measured_ns = _measured_ns(reports)
     if not measured_ns:
         return before
-    now = measured_ns - planned_ns
+    observed_ns = measured_ns - planned_ns
     if before is None:
-        before, now = 0, min(now, planned_ns)
-    return before + (now - before) // (4 if now > before else 2)
+        before, observed_ns = 0, min(observed_ns, planned_ns)
+    return before + (observed_ns - before) // (4 if observed_ns > before else 2)
 
 
 def _measured_ns(reports: Sequence[RoundReport]) -> int:
     """Return the median reported duration of the latest data-parallel round, or 0."""
-    took_us = [report.round_us for report in reports if report.round_us]
-    return median_low(took_us) * 1_000 if took_us else 0
+    durations_us = [report.round_us for report in reports if report.round_us]
+    return median_low(durations_us) * 1_000 if durations_us else 0
 
 
 def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: int) -> int:
@@ -387,10 +401,12 @@ def _sustained_percent(before: Iterable[Speed], speeds: Iterable[Speed], units: 
 
     Run-queue wait is excluded because it does not carry over to the other members.
     """
-    was = {speed.node: speed.core_fixed_ns + units * speed.core_ns for speed in before}
+    predicted_ns = {speed.node: speed.core_fixed_ns + units * speed.core_ns for speed in before}
     for speed in speeds:
-        if speed.least_ns and was.get(speed.node):
-            percent = 100 * (speed.core_fixed_ns + units * speed.core_ns) // was[speed.node]
+        if speed.best_core_ns and predicted_ns.get(speed.node):
+            percent = (
+                100 * (speed.core_fixed_ns + units * speed.core_ns) // predicted_ns[speed.node]
+            )
             return min(max(percent, 100), SUSTAINED_PERCENT_MAX)
     return 0
 
@@ -404,9 +420,9 @@ def _sustained(speeds: Iterable[Speed], percent: int) -> tuple[Speed, ...]:
     """
     found: list[Speed] = []
     for speed in speeds:
-        own_percent = percent if percent and speed.is_new and not speed.least_ns else 100
+        own_percent = percent if percent and speed.is_new and not speed.best_core_ns else 100
         unit_ns, fixed_ns = (
-            ns * (1_000_000 + speed.crowding) * own_percent // 100_000_000
+            ns * (1_000_000 + speed.run_queue_us_per_s) * own_percent // 100_000_000
             for ns in (speed.core_ns, speed.core_fixed_ns)
         )
         found.append(msgspec.structs.replace(speed, unit_ns=unit_ns, fixed_ns=fixed_ns))

@@ -9,14 +9,14 @@ import numpy as np
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.active_set import links_of
-from greedw_p2p.plan.choice import led_by
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network, network_of
-from greedw_p2p.plan.costs.rooted import reaching, uses_any
+from greedw_p2p.plan.costs.rooted_trees import breadth_first_tree, uses_any_pair
 from greedw_p2p.plan.costs.sizes import chunk_bytes_of, send_buffers_of, window_chunks_of
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.prediction import loads_of, predicted_ns
-from greedw_p2p.plan.shares.allocation import spans_after
+from greedw_p2p.plan.shares.allocation import spans_for_attempt
+from greedw_p2p.plan.stripe_selection import with_root
 from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.plan.trees.tree import build_tree
 from greedw_p2p.view import Stripe, View
@@ -56,48 +56,50 @@ def make_plan(
     """
     nodes = tuple(sorted(participants))
     assert nodes, "a plan needs participants"
-    network, in_force = _agreed(view, nodes)
-    avoided = _ranked(nodes, avoid)
+    network, agreed_stripes = _agreed_topology(view, nodes)
+    avoided = _rank_pairs(nodes, avoid)
     if star and root is not None:
-        stripes = _one(_reaching(network, nodes.index(root), avoided))
-    elif in_force and not _uses_any(in_force, avoided):
-        stripes = in_force
+        stripes = _single_stripe(_shallowest_tree(network, nodes.index(root), avoided))
+    elif agreed_stripes and not _uses_any(agreed_stripes, avoided):
+        stripes = agreed_stripes
     else:
-        stripes = _one(_fresh_tree(network, avoided))
+        stripes = _single_stripe(_greedy_tree(network, avoided))
     if root is not None:
-        stripes = led_by(stripes, nodes.index(root))
-    figures = _figures(view, stripes, network, gradient_bytes, are_kept=bool(in_force))
+        stripes = with_root(stripes, nodes.index(root))
+    parameters = _transfer_parameters(
+        view, stripes, network, gradient_bytes, use_cache=bool(agreed_stripes)
+    )
     return Plan(
         entry=view.entry,
         view_digest=view.digest(),
         nodes=nodes,
         stripes=stripes,
-        spans=spans_after(
+        spans=spans_for_attempt(
             (*(tuple(nodes) for nodes in before), nodes),
             units,
             view.basis,
-            view.traffic.grain,
-            view.traffic.most_percent,
+            view.traffic.micro_batch_size,
+            view.traffic.max_share_percent,
         ),
-        chunk_bytes=figures.chunk_bytes,
-        window_chunks=figures.window_chunks,
-        send_buffers=figures.send_buffers,
-        predicted_ns=figures.predicted_ns,
-        bound_ns=figures.bound_ns,
+        chunk_bytes=parameters.chunk_bytes,
+        window_chunks=parameters.window_chunks,
+        send_buffers=parameters.send_buffers,
+        predicted_ns=parameters.predicted_ns,
+        bound_ns=parameters.bound_ns,
     )
 
 
-def _agreed(view: View, nodes: tuple[NodeId, ...]) -> tuple[Network, tuple[Stripe, ...]]:
+def _agreed_topology(view: View, nodes: tuple[NodeId, ...]) -> tuple[Network, tuple[Stripe, ...]]:
     """Return the network of these members, and the view's stripes for them, if it has any."""
     if nodes == view.members:
         return network_of(view), view.stripes
-    if view.group is not None and nodes == view.group.nodes:
-        return links_of(view).among(nodes), view.group.stripes
+    if view.active_set is not None and nodes == view.active_set.nodes:
+        return links_of(view).among(nodes), view.active_set.stripes
     return Network.of(nodes, view.links, view.since), ()
 
 
 @dataclass(frozen=True, slots=True)
-class _Figures:
+class _TransferParameters:
     """The parameters of a plan that depend only on its stripes, link costs and size."""
 
     nodes: tuple[NodeId, ...]
@@ -109,30 +111,36 @@ class _Figures:
     bound_ns: int
 
 
-def _figures(
+def _transfer_parameters(
     view: View,
     stripes: tuple[Stripe, ...],
     network: Network,
     gradient_bytes: int,
     *,
-    are_kept: bool,
-) -> _Figures:
+    use_cache: bool,
+) -> _TransferParameters:
     """Return a plan's transfer parameters; those of the view's stripes are cached in the view."""
     key = f"transfer parameters of {gradient_bytes}"
-    kept = view.derived.get(key)
-    for_what = network.nodes, stripes
-    if are_kept and isinstance(kept, _Figures) and (kept.nodes, kept.stripes) == for_what:
-        return kept
-    made = _make_figures(stripes, network, gradient_bytes)
-    if are_kept:
-        view.derived[key] = made
-    return made
+    cached = view.derived.get(key)
+    inputs = network.nodes, stripes
+    if (
+        use_cache
+        and isinstance(cached, _TransferParameters)
+        and (cached.nodes, cached.stripes) == inputs
+    ):
+        return cached
+    parameters = _compute_transfer_parameters(stripes, network, gradient_bytes)
+    if use_cache:
+        view.derived[key] = parameters
+    return parameters
 
 
-def _make_figures(stripes: tuple[Stripe, ...], network: Network, gradient_bytes: int) -> _Figures:
+def _compute_transfer_parameters(
+    stripes: tuple[Stripe, ...], network: Network, gradient_bytes: int
+) -> _TransferParameters:
     chunk_bytes = chunk_bytes_of(network, gradient_bytes)
     load = loads_of(stripes, network).bottleneck_ns_per_mib(network)
-    return _Figures(
+    return _TransferParameters(
         network.nodes,
         stripes,
         chunk_bytes,
@@ -143,12 +151,12 @@ def _make_figures(stripes: tuple[Stripe, ...], network: Network, gradient_bytes:
     )
 
 
-def _one(parents: tuple[int, ...]) -> tuple[Stripe, ...]:
+def _single_stripe(parents: tuple[int, ...]) -> tuple[Stripe, ...]:
     """Return a single stripe along one tree."""
     return even_stripes([(parents, parents)])
 
 
-def _ranked(nodes: Sequence[NodeId], pairs: Iterable[tuple[NodeId, NodeId]]) -> _Ranks:
+def _rank_pairs(nodes: Sequence[NodeId], pairs: Iterable[tuple[NodeId, NodeId]]) -> _Ranks:
     """Convert pairs of nodes to pairs of ranks, each in both directions."""
     rank = {node: index for index, node in enumerate(nodes)}
     known = [(rank[a], rank[b]) for a, b in pairs if a in rank and b in rank]
@@ -157,21 +165,23 @@ def _ranked(nodes: Sequence[NodeId], pairs: Iterable[tuple[NodeId, NodeId]]) -> 
 
 def _uses_any(stripes: Iterable[Stripe], avoided: _Ranks) -> bool:
     return bool(avoided) and any(
-        uses_any(tree.parents, avoided) for stripe in stripes for tree in (stripe.up, stripe.down)
+        uses_any_pair(tree.parents, avoided)
+        for stripe in stripes
+        for tree in (stripe.up, stripe.down)
     )
 
 
-def _reaching(network: Network, root: int, avoided: _Ranks) -> tuple[int, ...]:
+def _shallowest_tree(network: Network, root: int, avoided: _Ranks) -> tuple[int, ...]:
     """Return the shallowest tree without avoided pairs and, if possible, unreachable ones.
 
     The avoided pairs take precedence because they are current, while the view may be stale.
     """
-    barred = avoided | {(one, other) for one, other in np.argwhere(network.shut).tolist()}
-    tree = reaching(len(network), root, barred)
-    return reaching(len(network), root, avoided) if uses_any(tree, barred) else tree
+    blocked = avoided | {(one, other) for one, other in np.argwhere(network.unreachable).tolist()}
+    tree = breadth_first_tree(len(network), root, blocked)
+    return breadth_first_tree(len(network), root, avoided) if uses_any_pair(tree, blocked) else tree
 
 
-def _fresh_tree(network: Network, avoided: _Ranks) -> tuple[int, ...]:
+def _greedy_tree(network: Network, avoided: _Ranks) -> tuple[int, ...]:
     """Return a greedy tree for an attempt that cannot use the view's stripes."""
     if not avoided:
         return build_tree(network)
@@ -180,4 +190,4 @@ def _fresh_tree(network: Network, avoided: _Ranks) -> tuple[int, ...]:
         slow_pair[one, other] = AVOIDED_NS_PER_MIB
     tree = build_tree(replace(network, slow_pair=slow_pair))
     # Greedy growth may miss a tree without the avoided edges; breadth-first search cannot.
-    return _reaching(network, 0, avoided) if uses_any(tree, avoided) else tree
+    return _shallowest_tree(network, 0, avoided) if uses_any_pair(tree, avoided) else tree

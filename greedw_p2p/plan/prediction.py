@@ -94,7 +94,7 @@ def predicted_ns(stripes: Sequence[Stripe], network: Network, nbytes: int, chunk
         return 0
     transfers = _Transfers(stripes, len(network))
     loads, senders = transfers.loads(network), transfers.senders()
-    times = _Times(transfers, network, min(chunk_bytes, -(-nbytes // len(stripes))))
+    times = _PathTimes(transfers, network, min(chunk_bytes, -(-nbytes // len(stripes))))
 
     def busy_ns(part: int, cost: int) -> int:
         return part * cost * nbytes // (loads.total * MIB)
@@ -104,13 +104,13 @@ def predicted_ns(stripes: Sequence[Stripe], network: Network, nbytes: int, chunk
     for node, (upload, download) in enumerate(zip(network.upload, network.download, strict=True)):
         up, down = busy_ns(loads.up[node], upload), busy_ns(loads.down[node], download)
         down = down * (1_000 + SENDER_TENTHS_PERCENT * (senders[node] - 1)) // 1_000
-        ends.append(up + times.beside_up_ns[node])
-        ends.append(down + times.beside_down_ns[node])
+        ends.append(up + times.head_tail_up_ns[node])
+        ends.append(down + times.head_tail_down_ns[node])
         busy.append(max(up, down))
     for one, other, part in loads.cuts:
-        ends.append(busy_ns(part, network.cuts.costs[one][other]) + times.least_path_ns)
+        ends.append(busy_ns(part, network.cuts.costs[one][other]) + times.shortest_path_ns)
     for one, other, part in loads.pairs:
-        ends.append(busy_ns(part, network.slow_rows[one][other]) + times.least_path_ns)
+        ends.append(busy_ns(part, network.slow_rows[one][other]) + times.shortest_path_ns)
     time_ns = max(ends)
     hub_ns = max((busy[hub] for hub in transfers.hubs()), default=0)
     over = max(2_000 * hub_ns // time_ns - 1_000, 0)
@@ -121,7 +121,7 @@ def predicted_ns(stripes: Sequence[Stripe], network: Network, nbytes: int, chunk
     return time_ns * (1_000 + OVERHEAD_TENTHS_PERCENT + extra) // 1_000 + FIXED_NS
 
 
-def least_ns(ns_per_mib: int, nbytes: int) -> int:
+def min_predicted_ns(ns_per_mib: int, nbytes: int) -> int:
     """Return the lowest possible prediction if some resource is busy for ``ns_per_mib``."""
     return ns_per_mib * nbytes // MIB * (1_000 + OVERHEAD_TENTHS_PERCENT) // 1_000 + FIXED_NS
 
@@ -137,10 +137,10 @@ class _Transfers:
         """The reduce trees: one row of parents per stripe."""
         self.downs: Matrix = np.array([stripe.down.parents for stripe in stripes])
         up_stripe, child = np.nonzero(self.ups != np.arange(count))
-        down_stripe, heir = np.nonzero(self.downs != np.arange(count))
+        down_stripe, down_child = np.nonzero(self.downs != np.arange(count))
         self._stripe = np.concatenate((up_stripe, down_stripe))
-        self._sender = np.concatenate((child, self.downs[down_stripe, heir]))
-        self._receiver = np.concatenate((self.ups[up_stripe, child], heir))
+        self._sender = np.concatenate((child, self.downs[down_stripe, down_child]))
+        self._receiver = np.concatenate((self.ups[up_stripe, child], down_child))
 
     def loads(self, network: Network) -> Loads:
         """Return the traffic on each resource."""
@@ -177,34 +177,34 @@ class _Transfers:
 
     def _per_stripe(self, nodes: Row) -> Matrix:
         """Count the occurrences in ``nodes`` of each node (column) for each stripe (row)."""
-        places = np.bincount(
+        counts = np.bincount(
             self._stripe * self._count + nodes, minlength=len(self._weights) * self._count
         )
-        return places.reshape(len(self._weights), self._count)
+        return counts.reshape(len(self._weights), self._count)
 
 
-class _Times:
+class _PathTimes:
     """Heads and tails: a chunk's travel time before and after each node's links."""
 
     def __init__(self, transfers: _Transfers, network: Network, chunk_bytes: int) -> None:
         count = len(network)
-        self._heads_up = [_NEVER] * count
-        self._tails_up = [_NEVER] * count
-        self._heads_down = [_NEVER] * count
-        self._tails_down = [_NEVER] * count
-        paths = self._walked(transfers, network, chunk_bytes)
+        self._heads_up = [_INFINITE_NS] * count
+        self._tails_up = [_INFINITE_NS] * count
+        self._heads_down = [_INFINITE_NS] * count
+        self._tails_down = [_INFINITE_NS] * count
+        paths = self._traverse(transfers, network, chunk_bytes)
         self.path_ns: int = max(paths)
         """The longest time of one chunk up and down any stripe."""
-        self.least_path_ns: int = min(paths)
-        self.beside_up_ns: list[int] = _sums(self._heads_up, self._tails_up)
+        self.shortest_path_ns: int = min(paths)
+        self.head_tail_up_ns: list[int] = _sums(self._heads_up, self._tails_up)
         """Head plus tail of each node's uplink."""
-        self.beside_down_ns: list[int] = _sums(self._heads_down, self._tails_down)
+        self.head_tail_down_ns: list[int] = _sums(self._heads_down, self._tails_down)
 
-    def _walked(self, transfers: _Transfers, network: Network, chunk_bytes: int) -> list[int]:
+    def _traverse(self, transfers: _Transfers, network: Network, chunk_bytes: int) -> list[int]:
         outputs = self._heads_up, self._tails_up, self._heads_down, self._tails_down
         if len(network) < growth.COMPILED_NODES_MIN:
             return [
-                walk_reference(
+                traverse_reference(
                     stripe.up.parents,
                     top_down_reference(stripe.up.parents),
                     stripe.down.parents,
@@ -218,11 +218,11 @@ class _Times:
                 )
                 for stripe in transfers.stripes
             ]
-        top_down, walk = _compiled_walks()
+        top_down, traverse = _compiled_traversals()
         upload, download = np.array(network.upload), np.array(network.download)
         arrays = [np.array(output) for output in outputs]
         paths = [
-            walk(
+            traverse(
                 up,
                 top_down(up),
                 down,
@@ -244,14 +244,14 @@ class _Times:
         return paths
 
 
-_NEVER: Final = 1 << 60
+_INFINITE_NS: Final = 1 << 60
 
 
 def _sums(heads: Sequence[int], tails: Sequence[int]) -> list[int]:
     return [head + tail for head, tail in zip(heads, tails, strict=True)]
 
 
-def walk_reference(
+def traverse_reference(
     up: Sequence[int],
     up_order: Sequence[int],
     down: Sequence[int],
@@ -277,7 +277,7 @@ def walk_reference(
     """
     count = len(up)
     # Reduce phase: times from the furthest leaf below each node, and from each node to the root.
-    below, above_ns, first_below = [0] * count, [0] * count, [_NEVER] * count
+    below, above_ns, first_below = [0] * count, [0] * count, [_INFINITE_NS] * count
     hop_ns = [0] * count
     for node in up_order:
         parent = up[node]
@@ -285,8 +285,8 @@ def walk_reference(
             cost = max(upload[node], download[parent], slow_pair[node][parent])
             hop_ns[node] = hop_us[node][parent] * 500 + cost * chunk_bytes // MIB
             above_ns[node] = above_ns[parent] + hop_ns[node]
-    for place in range(count - 1, 0, -1):
-        node = up_order[place]
+    for position in range(count - 1, 0, -1):
+        node = up_order[position]
         parent = up[node]
         below[parent] = max(below[parent], below[node] + hop_ns[node])
         first_below[parent] = min(first_below[parent], below[node])
@@ -298,8 +298,8 @@ def walk_reference(
             cost = max(upload[parent], download[node], slow_pair[parent][node])
             hop_ns[node] = hop_us[parent][node] * 500 + cost * chunk_bytes // MIB
             since_root[node] = since_root[parent] + hop_ns[node]
-    for place in range(count - 1, 0, -1):
-        node = down_order[place]
+    for position in range(count - 1, 0, -1):
+        node = down_order[position]
         parent = down[node]
         height[parent] = max(height[parent], height[node] + hop_ns[node])
     root = up_order[0]
@@ -316,43 +316,43 @@ def walk_reference(
 def top_down_reference(parents: Sequence[int]) -> list[int]:
     """Return a tree's nodes in breadth-first order, so parents precede their children."""
     count = len(parents)
-    first, following = [-1] * count, [-1] * count
+    first_child, next_sibling = [-1] * count, [-1] * count
     order = [0] * 0
     for node in range(count - 1, -1, -1):
         above = parents[node]
         if above == node:
             order.append(node)
         else:
-            following[node] = first[above]
-            first[above] = node
-    for place in range(count):
-        child = first[order[place]]
+            next_sibling[node] = first_child[above]
+            first_child[above] = node
+    for position in range(count):
+        child = first_child[order[position]]
         while child >= 0:
             order.append(child)
-            child = following[child]
+            child = next_sibling[child]
     return order
 
 
 _TopDown: TypeAlias = Callable[[Row], Row]
-_Walk: TypeAlias = Callable[
+_Traverse: TypeAlias = Callable[
     [Row, Row, Row, Row, Matrix, Matrix, Row, Row, int, Row, Row, Row, Row], int
 ]
 
 
 @cache
-def _compiled_walks() -> tuple[_TopDown, _Walk]:
+def _compiled_traversals() -> tuple[_TopDown, _Traverse]:
     # Imported lazily because numba takes 0.5 s to load.
     from greedw_p2p.kernels.compiled import compiled  # noqa: PLC0415
 
     order = cast("Callable[[Row], list[int]]", compiled(top_down_reference))
-    return lambda parents: np.array(order(parents)), cast("_Walk", compiled(walk_reference))
+    return lambda parents: np.array(order(parents)), cast("_Traverse", compiled(traverse_reference))
 
 
 def warm() -> None:
     """Compile the planner's loops, or load them from the cache, before a plan needs them."""
     growth.warm()
-    top_down, walk = _compiled_walks()
+    top_down, traverse = _compiled_traversals()
     pair, matrix = np.zeros(2, dtype=np.int64), np.ones((2, 2), dtype=np.int64)
     outputs = [pair.copy() for _ in range(4)]
     order = top_down(pair)
-    walk(pair, order, pair, order, matrix, matrix, pair, pair, 1, *outputs)
+    traverse(pair, order, pair, order, matrix, matrix, pair, pair, 1, *outputs)

@@ -30,14 +30,14 @@ def has_huge(values: Floats) -> bool:
     return bool((np.abs(values) >= _HUGE).any())
 
 
-def encoded(values: Floats) -> Floats:
+def encode_buffer(values: Floats) -> Floats:
     """Encode values for the state, replacing infinities and NaN with sentinels."""
-    most = float(_INFINITY)
-    return np.asarray(np.nan_to_num(values, nan=float(_NAN), posinf=most, neginf=-most))
+    limit = float(_INFINITY)
+    return np.asarray(np.nan_to_num(values, nan=float(_NAN), posinf=limit, neginf=-limit))
 
 
-def decoded(stored: Floats) -> Floats:
-    """Invert ``encoded``."""
+def decode_buffer(stored: Floats) -> Floats:
+    """Invert ``encode_buffer``."""
     values = stored.copy()
     for code, value in ((_INFINITY, np.inf), (-_INFINITY, -np.inf), (_NAN, np.nan)):
         values[stored == code] = value
@@ -46,13 +46,13 @@ def decoded(stored: Floats) -> Floats:
 
 def change_of_huge(stored: Floats, values: Floats) -> Floats:
     """Return the update to send: new values for huge elements, differences for others."""
-    new = encoded(values)
+    new = encode_buffer(values)
     replacement = np.where(new == stored, 0, np.where(new == 0, _ZERO, new))
     with np.errstate(over="ignore"):
         return np.where(np.abs(stored) >= _HUGE, replacement, new - stored).astype(np.float32)
 
 
-def changed(stored: Floats, mean: Floats) -> Floats:
+def apply_change(stored: Floats, mean: Floats) -> Floats:
     """Return the stored values after applying a round's mean update."""
     new = stored + mean
     is_replaced = (np.abs(stored) >= _HUGE) & (mean != 0)

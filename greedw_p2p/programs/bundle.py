@@ -27,7 +27,7 @@ import msgpack as _msgpack
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import KIB, MIB
-from greedw_p2p.programs.faults import ProgramError, syntax_text
+from greedw_p2p.programs.errors import ProgramError, format_syntax_error
 from greedw_p2p.programs.imports import files_of, imports_of
 from greedw_p2p.record import DIGEST_BYTES
 
@@ -47,7 +47,7 @@ DEPTH_MAX: Final = 16
 """Maximum number of components in a file's relative path."""
 
 _FORMAT: Final = 1
-_LEVEL: Final = 9
+_COMPRESSION_LEVEL: Final = 9
 _SKIPPED: Final = {"__pycache__"}
 
 
@@ -75,28 +75,28 @@ def collect(path: Path, extra: Iterable[Path] = ()) -> Bundle:
             directory, or the files exceed the size limit.
     """
     path = Path(os.path.abspath(path))
-    folder = path.parent
+    directory = path.parent
     files: dict[str, bytes] = {}
-    waiting = [path]
-    while waiting:
-        file = waiting.pop(0)
-        name = file.relative_to(folder).as_posix()
+    pending = [path]
+    while pending:
+        file = pending.pop(0)
+        name = file.relative_to(directory).as_posix()
         if name in files:
             continue
         files[name] = _read(file, name)
-        waiting.extend(_imported(file, name, files[name], folder))
+        pending.extend(_imported_files(file, name, files[name], directory))
         _check_size(files)
     for given in extra:
-        for file in _below(Path(os.path.abspath(given))):
-            if not file.is_relative_to(folder):
+        for file in _walk_files(Path(os.path.abspath(given))):
+            if not file.is_relative_to(directory):
                 raise ProgramError(
-                    f"{given} is not in the program's directory {folder}",
+                    f"{given} is not in the program's directory {directory}",
                     hint=(
                         "move it there, or put it at the same path on every member and do not "
                         "send it"
                     ),
                 )
-            name = file.relative_to(folder).as_posix()
+            name = file.relative_to(directory).as_posix()
             files.setdefault(name, _read(file, name))
             _check_size(files)
     return Bundle(path.name, files)
@@ -112,7 +112,7 @@ def pack(bundle: Bundle) -> bytes:
     for name, content in sorted(bundle.files.items()):
         values += name, content
     packer = msgpack.Packer(unicode_errors="surrogateescape")
-    packed = zlib.compress(b"".join(map(packer.pack, values)), _LEVEL)
+    packed = zlib.compress(b"".join(map(packer.pack, values)), _COMPRESSION_LEVEL)
     if len(packed) > PACKED_BYTES_MAX:
         raise ProgramError(
             f"the program is {len(packed) / MIB:.1f} MiB when packed, more than the limit of "
@@ -137,73 +137,73 @@ def unpack(packed: bytes) -> Bundle:
     if len(packed) > PACKED_BYTES_MAX:
         raise MalformedMessageError(f"a packed program of {len(packed)} bytes is too large")
     try:
-        bundle = _parsed(_decompressed(packed))
+        bundle = _parse(_decompress(packed))
     except (ValueError, msgpack.UnpackException, zlib.error) as error:
         raise MalformedMessageError(f"not a packed program: {error}") from error
     if bundle.main not in bundle.files:
         raise MalformedMessageError(f"the packed program lacks its main file {bundle.main!r}")
-    folders = {folder for name in bundle.files for folder in PurePosixPath(name).parents}
+    directories = {directory for name in bundle.files for directory in PurePosixPath(name).parents}
     for name in bundle.files:
         _check_name(name)
-        if PurePosixPath(name) in folders:
+        if PurePosixPath(name) in directories:
             raise MalformedMessageError(
                 f"the packed program has both a file and a directory named {name!r}"
             )
     return bundle
 
 
-def write(bundle: Bundle, folder: Path) -> Path:
+def write(bundle: Bundle, directory: Path) -> Path:
     """Write a program into a new or empty directory and return the path of its main file.
 
     Raises:
         OSError: the directory is not empty or cannot be written.
     """
-    folder.mkdir(parents=True, exist_ok=True)
-    if any(folder.iterdir()):
-        raise FileExistsError(errno.EEXIST, "a program needs an empty directory", str(folder))
+    directory.mkdir(parents=True, exist_ok=True)
+    if any(directory.iterdir()):
+        raise FileExistsError(errno.EEXIST, "a program needs an empty directory", str(directory))
     for name, content in bundle.files.items():
-        place = folder / name
-        place.parent.mkdir(parents=True, exist_ok=True)
-        with place.open("xb") as file:
+        target = directory / name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with target.open("xb") as file:
             file.write(content)
-    return folder / bundle.main
+    return directory / bundle.main
 
 
 # -- collecting -----------------------------------------------------------------------------------
 
 
-def _imported(file: Path, name: str, source: bytes, folder: Path) -> Iterator[Path]:
+def _imported_files(file: Path, name: str, source: bytes, directory: Path) -> Iterator[Path]:
     """Yield the files in the program's directory that ``file`` imports."""
     if file.suffix != ".py":
         raise ProgramError(f"{name} is not a Python file", hint="its name must end with .py")
     try:
         tree = ast.parse(source, str(file))
     except SyntaxError as error:
-        raise ProgramError(syntax_text(error, folder)) from error
+        raise ProgramError(format_syntax_error(error, directory)) from error
     except ValueError as error:  # null bytes
         raise ProgramError(f"{name} is not Python source: {error}") from error
     for imported in imports_of(tree):
-        for found in files_of(imported, file, folder):
+        for found in files_of(imported, file, directory):
             if found == file and imported.level == 0 and imported.parts == (file.stem,):
                 raise ProgramError(
                     f"{name} imports {file.stem}, which is itself", hint="give it another name"
                 )
-            top = found.relative_to(folder).parts[0].removesuffix(".py")
+            top = found.relative_to(directory).parts[0].removesuffix(".py")
             if top in sys.stdlib_module_names:
                 raise ProgramError(
                     f"{name} imports {top}, which names both a standard library module and one of "
                     "the program's",
-                    hint=f"give {found.relative_to(folder).as_posix()} another name",
+                    hint=f"give {found.relative_to(directory).as_posix()} another name",
                 )
             yield found
 
 
-def _below(given: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
-    """Yield a directory's files, following symlinks. ``above`` are its resolved parents."""
+def _walk_files(given: Path, ancestors: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yield a directory's files, following symlinks. ``ancestors`` are its resolved parents."""
     if not given.is_dir():
         yield given
         return
-    if (real := given.resolve()) in above:
+    if (real := given.resolve()) in ancestors:
         raise ProgramError(
             f"{given} is a link to a directory that contains it", hint="remove the link"
         )
@@ -213,7 +213,7 @@ def _below(given: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
         raise ProgramError(f"{given} cannot be read: {error.strerror}") from error
     for path in inside:
         if path.name not in _SKIPPED and not path.name.startswith("."):
-            yield from _below(path, (*above, real))
+            yield from _walk_files(path, (*ancestors, real))
 
 
 def _read(file: Path, name: str) -> bytes:
@@ -239,7 +239,7 @@ def _check_size(files: Mapping[str, bytes]) -> None:
 # -- unpacking ------------------------------------------------------------------------------------
 
 
-def _decompressed(packed: bytes) -> bytes:
+def _decompress(packed: bytes) -> bytes:
     """Decompress a program, stopping at the maximum size of a valid one."""
     limit = FILES_BYTES_MAX + FILES_MAX * (NAME_BYTES_MAX + 16)
     decompressor = zlib.decompressobj()
@@ -249,7 +249,7 @@ def _decompressed(packed: bytes) -> bytes:
     return content
 
 
-def _parsed(content: bytes) -> Bundle:
+def _parse(content: bytes) -> Bundle:
     """Parse a flat sequence of values. Containers are rejected, so no input can nest."""
     values = msgpack.Unpacker(
         max_buffer_size=len(content) or 1,

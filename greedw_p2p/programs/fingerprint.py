@@ -1,8 +1,8 @@
 """Data fingerprints, which check that two machines read the same samples of a program.
 
 Samples are drawn from across the data set: all of a small set, and as many of a large set as can be
-read within ``_ENOUGH``. Integers, text and shapes must be equal. Floats and pixels are compared by
-random projections, because another version of a decoder changes them slightly.
+read within ``_READ_LIMITS``. Integers, text and shapes must be equal. Floats and pixels are
+compared by random projections, because another version of a decoder changes them slightly.
 """
 
 import dataclasses
@@ -17,14 +17,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.data.permutation import hashed
-from greedw_p2p.programs.faults import ProgramError
-from greedw_p2p.programs.given import is_mapping, is_row
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.settings import SKETCH_BYTES_MAX, Fingerprint
+from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
-ROUNDING: Final = 1e-4
+ROUNDING_TOLERANCE: Final = 1e-4
 """Relative difference up to which the cause is rounding on another processor."""
 
-DECODING: Final = 0.05
+DECODING_TOLERANCE: Final = 0.05
 """Relative difference above which the data differs. JPEG decoders differ by about one level in 255,
 or 1 %."""
 
@@ -34,7 +34,7 @@ _GROUPS: Final = SKETCH_BYTES_MAX // 4 - 1
 _CHUNK: Final = 8
 """Samples per read."""
 
-_ENOUGH: Final = ((16_384, 0.0), (64, 0.3), (_CHUNK, 5.0))
+_READ_LIMITS: Final = ((16_384, 0.0), (64, 0.3), (_CHUNK, 5.0))
 """Pairs of (samples, seconds). Reading stops once both values of any pair are reached."""
 
 _COLUMNS_MAX: Final = 32
@@ -57,47 +57,47 @@ def fingerprint_of(read: ReadSamples, size: int) -> Fingerprint:
     Samples that differ on each read are augmented by a generator that greedw cannot seed. The
     sketch is then empty, and if their integers differ too, the count is 0.
     """
-    first, again = (_Summary(read, size).up_to(_CHUNK * 2) for _ in range(2))
+    first, again = (_FingerprintBuilder(read, size).up_to(_CHUNK * 2) for _ in range(2))
     if first.checksum != again.checksum:
         return Fingerprint()
-    summary, began = _Summary(read, size), time.perf_counter()
-    while summary.count < size and not any(
-        summary.count >= count and time.perf_counter() - began >= seconds
-        for count, seconds in _ENOUGH
+    builder, started = _FingerprintBuilder(read, size), time.perf_counter()
+    while builder.count < size and not any(
+        builder.count >= count and time.perf_counter() - started >= seconds
+        for count, seconds in _READ_LIMITS
     ):
-        summary.add_chunk()
-    found = summary.up_to(0)
+        builder.add_chunk()
+    found = builder.up_to(0)
     return found if first == again else Fingerprint(found.count, found.checksum)
 
 
-def difference(wanted: Fingerprint, read: ReadSamples, size: int) -> float:
+def difference(expected: Fingerprint, read: ReadSamples, size: int) -> float:
     """Return how much the local samples differ from a fingerprint, relative to their scale.
 
     The result is infinite if integers, text or shapes differ.
     """
-    found = _Summary(read, size).up_to(wanted.count)
-    if found.checksum != wanted.checksum:
+    found = _FingerprintBuilder(read, size).up_to(expected.count)
+    if found.checksum != expected.checksum:
         return math.inf
-    if len(found.sketch) != len(wanted.sketch):
+    if len(found.sketch) != len(expected.sketch):
         return 0.0
-    apart = np.frombuffer(found.sketch, "<f4") - np.frombuffer(wanted.sketch, "<f4")
-    return max(float(np.sqrt(np.mean(apart[:-1] ** 2))), abs(float(apart[-1])))
+    delta = np.frombuffer(found.sketch, "<f4") - np.frombuffer(expected.sketch, "<f4")
+    return max(float(np.sqrt(np.mean(delta[:-1] ** 2))), abs(float(delta[-1])))
 
 
-def _spread(size: int) -> Iterator[int]:
+def _spread_indices(size: int) -> Iterator[int]:
     """Yield each sample index once, the last one first. Every prefix covers the set evenly."""
     stride = max(round(size * (math.sqrt(5) - 1) / 2), 1)
     while math.gcd(stride, size) != 1:
         stride += 1
-    return ((place * stride - 1) % size for place in range(size))
+    return ((position * stride - 1) % size for position in range(size))
 
 
-class _Summary:
+class _FingerprintBuilder:
     """Accumulates the fingerprint of a set."""
 
     def __init__(self, read: ReadSamples, size: int) -> None:
         self.count = 0
-        self._read, self._size, self._numbers = read, size, _spread(size)
+        self._read, self._size, self._numbers = read, size, _spread_indices(size)
         self._checksum = 0
         self._columns: dict[tuple[int, int], _Columns] = {}
         """Keyed by the array's position in the sample and its size."""
@@ -119,11 +119,11 @@ class _Summary:
             samples = ["unreadable"] * len(numbers)
         signs = _signs(np.array(numbers, np.uint64))
         for sample, sign in zip(samples, signs.tolist(), strict=True):
-            for place, leaf in enumerate(_leaves(sample)):
-                self._add(place, leaf, sign)
+            for position, leaf in enumerate(_leaves(sample)):
+                self._add(position, leaf, sign)
             self.count += 1
 
-    def _add(self, place: int, leaf: str | NDArray[Any], sign: float) -> None:
+    def _add(self, position: int, leaf: str | NDArray[Any], sign: float) -> None:
         if isinstance(leaf, str):
             self._checksum = zlib.crc32(f"{leaf}\n".encode(errors="surrogatepass"), self._checksum)
             return
@@ -137,7 +137,7 @@ class _Summary:
             self._checksum = zlib.crc32(np.isfinite(values).tobytes(), self._checksum)
             values = np.nan_to_num(values, nan=0, posinf=0, neginf=0).clip(-1e100, 1e100)
         is_table = values.size <= _COLUMNS_MAX
-        if (key := (place, values.size if is_table else -1)) not in self._columns:
+        if (key := (position, values.size if is_table else -1)) not in self._columns:
             self._columns[key] = _Columns(values.size if is_table else 1, is_table=is_table)
         group = self.count % _GROUPS
         if is_table:
@@ -164,7 +164,7 @@ class _Columns:
     def __init__(self, count: int, *, is_table: bool) -> None:
         self._projections, self._factors = np.zeros((_GROUPS, count)), np.zeros((_GROUPS, 1))
         self._sums, self._squares, self._values = np.zeros(count), np.zeros(count), 0
-        self._least_spread = _SPREAD_MIN if is_table else _PIXEL_SPREAD_MIN
+        self._spread_min = _SPREAD_MIN if is_table else _PIXEL_SPREAD_MIN
 
     def add(self, group: int, projected: tuple[Any, float], moments: tuple[Any, Any, int]) -> None:
         """Add a sample's projection and the sum of its factors; its sums, squares and count."""
@@ -177,7 +177,7 @@ class _Columns:
     def rows(self) -> NDArray[np.float64]:
         """Return the projections of the standardized values, and the log of their magnitude."""
         means, squares = self._sums / self._values, self._squares / self._values + _MAGNITUDE_MIN**2
-        variances = squares - means**2 * (1 - self._least_spread**2)
+        variances = squares - means**2 * (1 - self._spread_min**2)
         scales = np.sqrt(variances * self._values / _GROUPS)
         return np.vstack(
             [(self._projections - self._factors * means) / scales, np.log(squares) / 2]
@@ -200,7 +200,7 @@ def _leaves(sample: Any) -> Iterator[str | NDArray[Any]]:  # noqa: ANN401 - samp
         for key in sample:
             yield str(key)
             yield from _leaves(sample[key])
-    elif is_row(sample):
+    elif is_list_or_tuple(sample):
         if len(sample) > _COLUMNS_MAX and set(map(type, sample)) in ({int}, {float}):
             yield from _array_leaves(np.asarray(sample))
         else:

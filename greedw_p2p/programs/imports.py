@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 @dataclass(frozen=True, slots=True)
-class Imported:
+class ImportedModule:
     """An imported module: its leading dots (``level``), name parts, and whether it is ``*``.
 
     The last part of ``from a import b`` may also be a name within the module ``a``.
@@ -18,49 +18,49 @@ class Imported:
     is_star: bool = False
 
 
-def imports_of(tree: ast.Module) -> Iterator[Imported]:
+def imports_of(tree: ast.Module) -> Iterator[ImportedModule]:
     """Yield a file's imports, including those in functions and dynamic ones with a literal."""
     for node in ast.walk(tree):
         match node:
             case ast.Import(names=names):
-                yield from (Imported(0, tuple(alias.name.split("."))) for alias in names)
+                yield from (ImportedModule(0, tuple(alias.name.split("."))) for alias in names)
             case ast.ImportFrom(module=module, names=names, level=level):
                 base = tuple(module.split(".")) if module else ()
                 for alias in names:
                     is_star = alias.name == "*"
-                    yield Imported(level, base if is_star else (*base, alias.name), is_star)
+                    yield ImportedModule(level, base if is_star else (*base, alias.name), is_star)
             case ast.Call(
                 func=ast.Name(id="import_module" | "__import__")
                 | ast.Attribute(attr="import_module"),
                 args=[ast.Constant(value=str(name)), *_],
             ) if not name.startswith("."):
-                yield Imported(0, tuple(name.split(".")))
+                yield ImportedModule(0, tuple(name.split(".")))
             case _:
                 pass
 
 
-def files_of(imported: Imported, file: Path, folder: Path) -> Iterator[Path]:
-    """Yield the files under ``folder`` that an import in ``file`` loads, packages first.
+def files_of(imported: ImportedModule, file: Path, directory: Path) -> Iterator[Path]:
+    """Yield the files under ``directory`` that an import in ``file`` loads, packages first.
 
     Directories without an ``__init__.py`` also count as packages. Installed and standard library
     modules yield nothing.
     """
-    place = folder if imported.level == 0 else file.parents[imported.level - 1]
-    if not place.is_relative_to(folder):
+    path = directory if imported.level == 0 else file.parents[imported.level - 1]
+    if not path.is_relative_to(directory):
         return  # Python rejects such an import too
-    if imported.level and (package := place / "__init__.py").is_file():
+    if imported.level and (package := path / "__init__.py").is_file():
         yield package
     for part in imported.parts:
-        place /= part
+        path /= part
         yield from (
-            found for found in (place / "__init__.py", place.with_name(f"{part}.py"))
+            found for found in (path / "__init__.py", path.with_name(f"{part}.py"))
             if found.is_file()
         )  # fmt: skip
-    if imported.is_star and (package := place / "__init__.py").is_file():
-        yield from _listed(package)
+    if imported.is_star and (package := path / "__init__.py").is_file():
+        yield from _star_modules(package)
 
 
-def _listed(package: Path) -> Iterator[Path]:
+def _star_modules(package: Path) -> Iterator[Path]:
     """Yield the modules in a package's ``__all__``, which ``import *`` loads."""
     for node in ast.walk(ast.parse(package.read_bytes())):
         match node:

@@ -18,7 +18,7 @@ import msgspec
 
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.programs.bundle import Bundle
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.record import Record, pack, unpack
 
 LAUNCH_FILE: Final = ".launch"
@@ -28,13 +28,13 @@ _NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _READ_AT_START: Final = re.compile(r"(PYTHON|LD_|GREEDW_)\w*|(OMP|OPENBLAS|MKL|NUMBA)_NUM_THREADS")
 """Variables that a process reads before it loads the program. A job cannot set them."""
 
-_OF_THE_MACHINE: Final = re.compile(
+_MACHINE_SPECIFIC: Final = re.compile(
     r"HOME|PATH|PWD|USER|LOGNAME|SHELL|HOSTNAME|TMPDIR|TERM|LANG|TZ|_|(LC|XDG|CUDA)_\w+"
 )
 """Variables that are expected to differ between machines."""
 
 
-class Launch(Record, frozen=True):
+class LaunchSettings(Record, frozen=True):
     """A program's arguments and variables, as bytes because they need not be valid UTF-8.
 
     ``origin`` is the directory from which the files were copied, on the machine that started the
@@ -47,7 +47,7 @@ class Launch(Record, frozen=True):
     mentioned: tuple[str, ...] = ()
 
     @classmethod
-    def of(
+    def create(
         cls, bundle: Bundle, origin: Path, arguments: Sequence[str], variables: Iterable[str]
     ) -> Self:
         """Build the launch settings. Each of ``variables`` is ``NAME`` or ``NAME=VALUE``.
@@ -55,19 +55,19 @@ class Launch(Record, frozen=True):
         Raises:
             ValueError: a variable is not set in this process, or a job cannot set it.
         """
-        given = dict(map(_variable, variables))
+        given = dict(map(_parse_variable, variables))
         mentioned = tuple(sorted(set(_mentioned(bundle)) - set(given)))
         return cls(tuple(map(os.fsencode, arguments)), given, os.fsencode(origin), mentioned)
 
     @classmethod
-    def read(cls, folder: Path) -> Self:
+    def read(cls, directory: Path) -> Self:
         """Read the launch settings in a program's directory. Version 0.2.0 packed none.
 
         Raises:
             ProgramError: the file is damaged.
         """
         try:
-            return unpack((folder / LAUNCH_FILE).read_bytes(), cls)
+            return unpack((directory / LAUNCH_FILE).read_bytes(), cls)
         except FileNotFoundError:
             return cls()
         except (OSError, MalformedMessageError) as error:
@@ -109,7 +109,7 @@ class Argv(list[str]):
         return super().__contains__(word)
 
 
-def _variable(given: str) -> tuple[str, bytes]:
+def _parse_variable(given: str) -> tuple[str, bytes]:
     name, has_value, value = given.partition("=")
     if not _NAME.fullmatch(name):
         raise ValueError(f"{given!r} is neither NAME nor NAME=VALUE")
@@ -134,6 +134,6 @@ def _mentioned(bundle: Bundle) -> Iterator[str]:
         for node in ast.walk(tree):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 for word in (node.value, *re.findall(r"\$\{?(\w+)", node.value)):
-                    is_special = _OF_THE_MACHINE.fullmatch(word) or _READ_AT_START.fullmatch(word)
+                    is_special = _MACHINE_SPECIFIC.fullmatch(word) or _READ_AT_START.fullmatch(word)
                     if _NAME.fullmatch(word) and not is_special:
                         yield word

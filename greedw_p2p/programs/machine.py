@@ -27,12 +27,12 @@ class ProgramHost:
 
     make_reader: Callable[[Read], Reader] = PlainReader
 
-    room_for: Callable[[Callable[[], object]], float] = _unlimited
+    measure_headroom: Callable[[Callable[[], object]], float] = _unlimited
     """Runs a callable, and returns the free memory divided by the memory that it used."""
 
     warn: Callable[[str], None] = _print_warning
     """Reports a non-fatal warning to the user."""
 
 
-HERE: Final = ProgramHost()
+PROGRAM_HOST: Final = ProgramHost()
 """The settings of this process. A program's directory, modules and RNGs are also process-wide."""

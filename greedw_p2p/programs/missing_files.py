@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.programs.faults import listing
+from greedw_p2p.programs.errors import format_names
 
 _PATHS_MAX: Final = 100_000
 """Maximum recorded paths. A data set may open millions."""
@@ -31,10 +31,10 @@ _watching: Final[list["MissingFiles"]] = []
 class MissingFiles:
     """Records the paths that a program accesses inside ``watching``."""
 
-    def __init__(self, folder: Path, origin: str) -> None:
-        """``folder`` holds the copy. ``origin`` is the original directory, or empty."""
-        self._folder, self._origin = folder, origin
-        self._asked: dict[str, bool] = {}
+    def __init__(self, directory: Path, origin: str) -> None:
+        """``directory`` holds the copy. ``origin`` is the original directory, or empty."""
+        self._directory, self._origin = directory, origin
+        self._accessed: dict[str, bool] = {}
         """For each accessed path, whether it was listed as a directory."""
 
     @contextmanager
@@ -60,67 +60,68 @@ class MissingFiles:
 
     def record(self, path: object, *, is_listed: bool) -> None:
         """Record one path; descriptors are ignored."""
-        if isinstance(path, str | bytes | os.PathLike) and len(self._asked) < _PATHS_MAX:
+        if isinstance(path, str | bytes | os.PathLike) and len(self._accessed) < _PATHS_MAX:
             name = os.fsdecode(path)  # pyright: ignore[reportUnknownArgumentType]
-            self._asked[name] = is_listed or self._asked.get(name, False)
+            self._accessed[name] = is_listed or self._accessed.get(name, False)
 
-    def is_asking(self) -> bool:
+    def is_called_by_program(self) -> bool:
         """Return whether the current call comes from the program and not from an import.
 
         Imports and package metadata lookups list every directory in ``sys.path``.
         """
         for frame, _ in traceback.walk_stack(inspect.currentframe()):
-            if frame.f_code.co_filename.startswith(f"{self._folder}{os.sep}"):
+            if frame.f_code.co_filename.startswith(f"{self._directory}{os.sep}"):
                 return True
             if any(word in str(frame.f_globals.get("__name__")) for word in _IMPORTERS):
                 break
         return False
 
-    def not_sent(self) -> str:
+    def describe_unsent(self) -> str:
         """Describe accessed files that the original has and the copy lacks; empty if none."""
         found: dict[str, None] = {}
-        for name, is_listed in tuple(self._asked.items()) if self._origin else ():
-            relative = os.path.relpath(os.path.join(self._folder, name), self._folder)
+        for name, is_listed in tuple(self._accessed.items()) if self._origin else ():
+            relative = os.path.relpath(os.path.join(self._directory, name), self._directory)
             if relative.split(os.sep).count(os.pardir) <= _LEVELS_UP_MAX:
-                found |= dict.fromkeys(self._left_behind(relative, is_listed=is_listed))
+                found |= dict.fromkeys(self._unsent_paths(relative, is_listed=is_listed))
         if not found:
             return ""
         return (
-            f"the program runs from a copy of its files, and looks for {listing(list(found))}, "
+            "the program runs from a copy of its files, and looks for "
+            f"{format_names(list(found))}, "
             "which the copy lacks. --with sends files of the program's directory; put other data "
             "on every machine, and read it by its absolute path"
         )
 
-    def absent(self) -> str:
+    def describe_missing_directories(self) -> str:
         """Describe the missing directories that the program tried to list; empty if none."""
-        listed = [name for name, is_listed in self._asked.items() if is_listed]
-        found = [name for name in listed if not os.path.lexists(self._folder / name)]
-        return f"this machine has no directory {listing(found)}" if found else ""
+        listed = [name for name, is_listed in self._accessed.items() if is_listed]
+        found = [name for name in listed if not os.path.lexists(self._directory / name)]
+        return f"this machine has no directory {format_names(found)}" if found else ""
 
-    def _left_behind(self, relative: str, *, is_listed: bool) -> list[str]:
-        here, there = self._folder / relative, Path(self._origin, relative)
-        if "__pycache__" in relative or not os.path.lexists(there):
+    def _unsent_paths(self, relative: str, *, is_listed: bool) -> list[str]:
+        copy, original = self._directory / relative, Path(self._origin, relative)
+        if "__pycache__" in relative or not os.path.lexists(original):
             return []
-        if not os.path.lexists(here):
+        if not os.path.lexists(copy):
             return [relative]
-        if not is_listed or not os.access(there, os.R_OK) or not there.is_dir():
+        if not is_listed or not os.access(original, os.R_OK) or not original.is_dir():
             return []
-        names = sorted(path.name for path in there.iterdir() if path.suffix != ".py")
-        lacking = [name for name in names if not os.path.lexists(here / name)]
-        kept = [name for name in lacking if not name.startswith((".", "__pycache__"))]
-        return [Path(relative, name).as_posix() for name in kept]
+        names = sorted(path.name for path in original.iterdir() if path.suffix != ".py")
+        lacking = [name for name in names if not os.path.lexists(copy / name)]
+        visible = [name for name in lacking if not name.startswith((".", "__pycache__"))]
+        return [Path(relative, name).as_posix() for name in visible]
 
 
 @cache
 def _install_audit_hook() -> None:
-    sys.addaudithook(_audited)  # cannot be removed
+    sys.addaudithook(_audit_hook)  # cannot be removed
 
 
-def _audited(event: str, arguments: tuple[Any, ...]) -> None:
+def _audit_hook(event: str, arguments: tuple[Any, ...]) -> None:
     if not _watching:
         return
     if event == "open":
         if not arguments[2] & (os.O_WRONLY | os.O_RDWR):
             _watching[-1].record(arguments[0], is_listed=False)
-    elif event in {"os.listdir", "os.scandir"} and _watching[-1].is_asking():
+    elif event in {"os.listdir", "os.scandir"} and _watching[-1].is_called_by_program():
         _watching[-1].record(arguments[0] or os.curdir, is_listed=True)

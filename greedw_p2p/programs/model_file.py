@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.limits import MIB
-from greedw_p2p.programs.buffers import decoded
+from greedw_p2p.programs.buffers import decode_buffer
 from greedw_p2p.record import Record
 
 CONSTANT_BYTES_MAX: Final = 64 * MIB
@@ -51,7 +51,7 @@ class StoredTensor(Record, frozen=True):
         """Return a non-constant tensor's values after ``rounds`` rounds, as floats."""
         if self.counts_rounds:
             return np.full(self.shape, rounds, np.float64)
-        values = decoded(self.in_row(row))
+        values = decode_buffer(self.in_row(row))
         return values if "float" in self.dtype else np.asarray(values.round())
 
 

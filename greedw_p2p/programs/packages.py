@@ -12,11 +12,11 @@ import msgspec
 
 from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.programs.bundle import Bundle
-from greedw_p2p.programs.faults import install_command
+from greedw_p2p.programs.errors import install_command
 from greedw_p2p.programs.imports import imports_of
 from greedw_p2p.record import Record, pack, unpack
 
-LIST: Final = ".packages"
+PACKAGE_LIST_FILE: Final = ".packages"
 """Name of the package list within a bundle. It is hidden, so it cannot clash with user files."""
 
 
@@ -39,7 +39,7 @@ class Package(Record, frozen=True):
         return f"{self.distribution}=={self.version}" if self.distribution else self.module
 
 
-class _Listed(Record, frozen=True):
+class _PackageList(Record, frozen=True):
     packages: Annotated[tuple[Package, ...], msgspec.Meta(max_length=PACKAGES_MAX)]
 
 
@@ -57,22 +57,22 @@ def packages_of(bundle: Bundle) -> tuple[Package, ...]:
         for imported in imports_of(ast.parse(source))
         if imported.level == 0
     }
-    of = metadata.packages_distributions()
+    distributions = metadata.packages_distributions()
     packages: list[Package] = []
     for module in sorted(found - own - sys.stdlib_module_names - {"greedw_p2p"}):
         if importlib.util.find_spec(module) is not None:
-            name = of.get(module, [""])[0]
+            name = distributions.get(module, [""])[0]
             packages.append(Package(module, name, _version(name) if name else ""))
     return tuple(packages)
 
 
 def with_packages(bundle: Bundle) -> Bundle:
     """Return the bundle with a list of the packages and versions it was started with."""
-    listed = pack(_Listed(packages_of(bundle)))
-    return Bundle(bundle.main, {**bundle.files, LIST: listed})
+    listed = pack(_PackageList(packages_of(bundle)))
+    return Bundle(bundle.main, {**bundle.files, PACKAGE_LIST_FILE: listed})
 
 
-def check_installed(folder: Path) -> str:
+def check_installed(directory: Path) -> str:
     """Check that this interpreter has the packages that the unpacked program needs.
 
     Returns:
@@ -83,31 +83,34 @@ def check_installed(folder: Path) -> str:
         DataSetError: a package is missing. The hint gives the command that installs it.
     """
     try:
-        listed = (folder / LIST).read_bytes()
-        wanted = unpack(listed, _Listed).packages
+        listed = (directory / PACKAGE_LIST_FILE).read_bytes()
+        required = unpack(listed, _PackageList).packages
     except FileNotFoundError:
         return ""  # the program was started without a package list
     except (OSError, MalformedMessageError) as error:
         raise DataSetError(f"the program's package list cannot be read: {error}") from error
-    if lacking := missing(wanted):
+    if lacking := missing_packages(required):
         modules = ", ".join(repr(package.module) for package in lacking)
         raise DataSetError(
             f"no module named {modules} in {sys.executable}, so the data was not checked yet",
             hint=f"install it there: {install_command([str(one) for one in lacking])}",
         )
-    found = [f"{of.distribution} {here} instead of {of.version}" for of, here in others(wanted)]
+    found = [
+        f"{package.distribution} {installed} instead of {package.version}"
+        for package, installed in version_mismatches(required)
+    ]
     return f"has other versions: {', '.join(found)}" if found else ""
 
 
-def missing(wanted: Iterable[Package]) -> tuple[Package, ...]:
+def missing_packages(required: Iterable[Package]) -> tuple[Package, ...]:
     """Return the packages that this machine lacks."""
-    return tuple(one for one in wanted if importlib.util.find_spec(one.module) is None)
+    return tuple(one for one in required if importlib.util.find_spec(one.module) is None)
 
 
-def others(wanted: Iterable[Package]) -> tuple[tuple[Package, str], ...]:
+def version_mismatches(required: Iterable[Package]) -> tuple[tuple[Package, str], ...]:
     """Return the packages whose installed version differs, each with that version."""
     found: list[tuple[Package, str]] = []
-    for package in wanted:
+    for package in required:
         if package.distribution:
             try:
                 version = _version(package.distribution)

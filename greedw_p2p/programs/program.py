@@ -23,41 +23,41 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-from greedw_p2p.programs.faults import ProgramError, blamed
-from greedw_p2p.programs.given import is_mapping, is_row
-from greedw_p2p.programs.launch import Launch
+from greedw_p2p.programs.errors import ProgramError, wrap_user_errors
+from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.missing_files import MissingFiles
 from greedw_p2p.programs.seeding import (
-    OwnGenerators,
-    seed_draws,
+    ProgramGenerators,
     seed_future_generators,
+    seed_global_generators,
     seed_libraries,
     seed_of,
 )
+from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 Batch = Any
 """The output of ``collate`` and the input of ``loss``."""
 
-NEEDED: Final = ("model", "data", "loss")
+REQUIRED_FUNCTIONS: Final = ("model", "data", "loss")
 _FIRST_DRAW: Final = random.Random(0).random()  # noqa: S311
-_COMPARED: Final = 8
+_CHECKSUM_SAMPLES: Final = 8
 """Number of evenly spaced samples per split that ``Program.checksum`` covers."""
 
-_NAMED_MAX: Final = 8
+_LISTED_SAMPLES_MAX: Final = 8
 """Maximum samples listed in an error. A micro-batch may have hundreds."""
 
 
 SAMPLES_MAX: Final = 2**40 - 1
 """Maximum samples per split, the limit of a job's spec."""
 
-_imported_before: Final[list["Program"]] = []
+_last_imported: Final[list["Program"]] = []
 """The last program that this process imported. Its modules are unloaded before the next import."""
 
 
 class Program:
     """An imported program and its data. A process can run only one program at a time."""
 
-    def __init__(self, path: Path, launch: Launch | None = None, seed: int = 0) -> None:
+    def __init__(self, path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> None:
         """Import the file.
 
         Args:
@@ -69,22 +69,22 @@ class Program:
             ProgramError: the import failed, or a required function is missing.
         """
         self.name: Final = path.name
-        self.folder: Final = path.parent
-        self.launch: Final = launch or Launch.read(self.folder)
-        self.files: Final = MissingFiles(self.folder, os.fsdecode(self.launch.origin))
-        self.generators: Final = OwnGenerators()
-        self._samples_draw = False
-        self._foreign: set[str] = set()
+        self.directory: Final = path.parent
+        self.launch: Final = launch or LaunchSettings.read(self.directory)
+        self.files: Final = MissingFiles(self.directory, os.fsdecode(self.launch.origin))
+        self.generators: Final = ProgramGenerators()
+        self._samples_use_random = False
+        self._preloaded_modules: set[str] = set()
         self.argv: Final = self.launch.enter(path)
         seed_future_generators()
-        seed_draws(seed)
-        with self.watched():
-            module = self._module = self._imported(path)
-        for name in NEEDED:
+        seed_global_generators(seed)
+        with self.watch_files():
+            module = self._module = self._import_main(path)
+        for name in REQUIRED_FUNCTIONS:
             if not callable(getattr(module, name, None)):
                 raise ProgramError(
                     f"{self.name} defines no function {name}()",
-                    hint=f"a program has the functions {', '.join(NEEDED)}",
+                    hint=f"a program has the functions {', '.join(REQUIRED_FUNCTIONS)}",
                 )
         self.loss: Final[Callable[[Any, Batch], Any]] = module.loss
         self.correct: Final = self.function("correct")
@@ -104,11 +104,11 @@ class Program:
         Raises:
             ProgramError: ``data()`` failed or returned an invalid result.
         """
-        seed_draws(0)
-        with self.watched():
-            with self.blamed("data()"):
+        seed_global_generators(0)
+        with self.watch_files():
+            with self.wrap_errors("data()"):
                 found = self._module.data()
-            self.train, self.held_out = self._parts(found)
+            self.train, self.held_out = self._validate_splits(found)
         self.generators.search([self.train, self.held_out, *(v for _, _, v in self.variables())])
 
     def model(self, seed: int) -> Any:  # noqa: ANN401
@@ -117,25 +117,25 @@ class Program:
         Raises:
             ProgramError: ``model()`` failed.
         """
-        seed_draws(seed)
-        with self.watched(), self.blamed("model()"):
+        seed_global_generators(seed)
+        with self.watch_files(), self.wrap_errors("model()"):
             model = self._module.model()
         self.generators.search([model])
         return model
 
     def seed(self, seed: int) -> None:
         """Seed all random number generators, before a call of the program's code."""
-        seed_draws(seed)
+        seed_global_generators(seed)
         self.generators.seed(seed)
 
     @contextmanager
-    def watched(self) -> Generator[None]:
+    def watch_files(self) -> Generator[None]:
         """Record the files that the program looks for, and name the missing ones in an error."""
         try:
             with self.files.watching():
                 yield
         except ProgramError as error:
-            missing = self.files.not_sent() or self.files.absent()
+            missing = self.files.describe_unsent() or self.files.describe_missing_directories()
             if missing not in error.hint:
                 error.hint = f"{missing}. {error.hint}".removesuffix(". ")
             raise
@@ -158,17 +158,17 @@ class Program:
     def _is_own(self, name: str) -> bool:
         """Return whether a module is one of the program's files and not a neighboring package."""
         module = sys.modules.get(name)
-        if name in self._foreign or type(module) is not ModuleType:
+        if name in self._preloaded_modules or type(module) is not ModuleType:
             return False
-        start = f"{self.folder}{os.sep}{name.partition('.')[0]}"
+        start = f"{self.directory}{os.sep}{name.partition('.')[0]}"
         return str(vars(module).get("__file__")).startswith(start)
 
-    def blamed(self, what: str, hint: str = "") -> AbstractContextManager[None]:
+    def wrap_errors(self, operation: str, hint: str = "") -> AbstractContextManager[None]:
         """Return a context that converts the program's exceptions into a ProgramError."""
-        return blamed(self.folder, f"{what} in {self.name}", hint)
+        return wrap_user_errors(self.directory, f"{operation} in {self.name}", hint)
 
     def samples(
-        self, data: Sequence[Any], numbers: Sequence[int], seed: int, epoch: int, of: str
+        self, data: Sequence[Any], numbers: Sequence[int], seed: int, epoch: int, split: str
     ) -> list[Any]:
         """Read samples, seeding each from its index and the epoch so that all nodes agree.
 
@@ -181,23 +181,23 @@ class Program:
         """
         seeds = [seed_of(seed, epoch, number) for number in numbers]
         found: list[Any] = []
-        if not self._samples_draw:
+        if not self._samples_use_random:
             random.seed(0)
             self.generators.seed(seeds[0] if seeds else 0)
             with suppress(Exception, SystemExit):
-                for number, own in zip(numbers, seeds, strict=True):
-                    seed_libraries(own)
+                for number, sample_seed in zip(numbers, seeds, strict=True):
+                    seed_libraries(sample_seed)
                     found.append(data[number])
-            self._samples_draw = random.random() != _FIRST_DRAW  # noqa: S311
-        if self._samples_draw or len(found) < len(numbers):
+            self._samples_use_random = random.random() != _FIRST_DRAW  # noqa: S311
+        if self._samples_use_random or len(found) < len(numbers):
             found.clear()
             self.generators.seed(seeds[0] if seeds else 0)
-            for number, own in zip(numbers, seeds, strict=True):
-                seed_draws(own)
-                with blamed(self.folder, f"sample {number} of the {of} data"):
+            for number, sample_seed in zip(numbers, seeds, strict=True):
+                seed_global_generators(sample_seed)
+                with wrap_user_errors(self.directory, f"sample {number} of the {split} data"):
                     found.append(data[number])
         if seeds:
-            seed_draws(seeds[-1])  # collate() may draw random numbers
+            seed_global_generators(seeds[-1])  # collate() may draw random numbers
         return found
 
     @cached_property
@@ -206,26 +206,28 @@ class Program:
 
         Version 0.2.0 stored only this with a job. ``fingerprint.py`` covers much more.
         """
-        said: list[str] = []
-        for data, of in ((self.train, "training"), (self.held_out, "held-out")):
+        parts: list[str] = []
+        for data, split in ((self.train, "training"), (self.held_out, "held-out")):
             count = len(data)
-            for number in sorted({count * part // _COMPARED for part in range(_COMPARED)}):
+            for number in sorted(
+                {count * part // _CHECKSUM_SAMPLES for part in range(_CHECKSUM_SAMPLES)}
+            ):
                 if number < count:
                     try:
-                        said += _exact_parts(self.samples(data, [number], 0, 0, of)[0])
+                        parts += _exact_parts(self.samples(data, [number], 0, 0, split)[0])
                     except ProgramError:
-                        said.append("?")  # its round will be skipped
-        return zlib.crc32("\n".join(said).encode(errors="surrogatepass"))
+                        parts.append("?")  # its round will be skipped
+        return zlib.crc32("\n".join(parts).encode(errors="surrogatepass"))
 
-    def _imported(self, path: Path) -> ModuleType:
+    def _import_main(self, path: Path) -> ModuleType:
         # Use the file's own name, so that the program's other files and processes can import it
         # too.
         name = path.stem
-        for earlier in _imported_before:
+        for earlier in _last_imported:
             for own in earlier._own_modules():  # noqa: SLF001
                 del sys.modules[own]
-        self._foreign = set(sys.modules)
-        _imported_before[:] = [self]
+        self._preloaded_modules = set(sys.modules)
+        _last_imported[:] = [self]
         loaded = sys.modules.get(name)
         if loaded is not None:
             raise ProgramError(
@@ -239,38 +241,40 @@ class Program:
             )
         module = importlib.util.module_from_spec(spec)
         sys.modules[name] = module
-        with blamed(self.folder, self.name):
+        with wrap_user_errors(self.directory, self.name):
             spec.loader.exec_module(module)
         return module
 
-    def _parts(self, found: Any) -> tuple[Sequence[Any], Sequence[Any]]:  # noqa: ANN401
+    def _validate_splits(self, found: Any) -> tuple[Sequence[Any], Sequence[Any]]:  # noqa: ANN401
         """Validate the result of ``data()`` and return its two splits."""
-        if not is_row(found) or len(found) != 2:
+        if not is_list_or_tuple(found) or len(found) != 2:
             raise ProgramError(
-                f"data() in {self.name} returned {_kind_of(found)}, not two sets of samples",
+                f"data() in {self.name} returned {_describe_type(found)}, not two sets of samples",
                 hint=(
                     "return the training and the held-out samples: train, test. Either may be a "
                     "list, and the second one empty"
                 ),
             )
-        for samples, of in zip(found, ("training", "held-out"), strict=True):
+        for samples, split in zip(found, ("training", "held-out"), strict=True):
             kinds = {kind.__name__ for kind in type(samples).__mro__}
             if kinds & {"IterableDataset", "Iterator", "Generator"} or not hasattr(
                 samples, "__len__"
             ):
                 raise ProgramError(
-                    f"the {of} data is {_kind_of(samples)}, which does not support access by index",
+                    f"the {split} data is {_describe_type(samples)}, which does not support "
+                    "access by index",
                     hint="any machine may have to read any sample: return something with len() and"
                     " [i], such as a Dataset or a list",
                 )
             if not hasattr(samples, "__getitem__"):
                 raise ProgramError(
-                    f"the {of} data is {_kind_of(samples)}, which cannot be indexed",
+                    f"the {split} data is {_describe_type(samples)}, which cannot be indexed",
                     hint="return the data set itself, without a loader: greedw makes the batches",
                 )
             if len(samples) > SAMPLES_MAX:
                 raise ProgramError(
-                    f"the {of} data has {len(samples):,} samples, and the limit is {SAMPLES_MAX:,}",
+                    f"the {split} data has {len(samples):,} samples, and the limit is "
+                    f"{SAMPLES_MAX:,}",
                     hint="use fewer, such as windows that do not overlap",
                 )
         if not len(found[0]):
@@ -286,14 +290,18 @@ def load(path: str) -> Program:
     return program
 
 
-def named(numbers: Sequence[int]) -> str:
+def format_samples(numbers: Sequence[int]) -> str:
     """Format sample indices for an error message."""
-    shown = ", ".join(map(str, numbers[:_NAMED_MAX]))
-    more = f" and {len(numbers) - _NAMED_MAX} more" if len(numbers) > _NAMED_MAX else ""
+    shown = ", ".join(map(str, numbers[:_LISTED_SAMPLES_MAX]))
+    more = (
+        f" and {len(numbers) - _LISTED_SAMPLES_MAX} more"
+        if len(numbers) > _LISTED_SAMPLES_MAX
+        else ""
+    )
     return f"sample{'s' if len(numbers) > 1 else ''} {shown}{more}"
 
 
-def right_of(program: Program, found: Any, samples: int) -> int:  # noqa: ANN401
+def correct_count(program: Program, found: Any, samples: int) -> int:  # noqa: ANN401
     """Convert the result of ``correct()``, a count or one flag per sample, to a count.
 
     Raises:
@@ -311,7 +319,7 @@ def right_of(program: Program, found: Any, samples: int) -> int:  # noqa: ANN401
 def _exact_parts(sample: Any) -> list[str]:  # noqa: ANN401 - samples have any type
     if is_mapping(sample):
         return [part for key in sample for part in (repr(key), *_exact_parts(sample[key]))]
-    if is_row(sample):
+    if is_list_or_tuple(sample):
         return [part for one in sample for part in _exact_parts(one)]
     if isinstance(sample, str | int):
         return [repr(sample)]
@@ -321,7 +329,7 @@ def _exact_parts(sample: Any) -> list[str]:  # noqa: ANN401 - samples have any t
     return []
 
 
-def _kind_of(value: object) -> str:
+def _describe_type(value: object) -> str:
     kind = type(value)
     name = kind.__name__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__name__}"
-    return f"{name} of length {len(value)}" if is_row(value) else name
+    return f"{name} of length {len(value)}" if is_list_or_tuple(value) else name

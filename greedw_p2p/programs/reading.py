@@ -23,8 +23,10 @@ Read = Callable[[MicroBatch], Batch]
 class Reader(Protocol):
     """Reads micro-batches. Random draws are the same in whichever process reads them."""
 
-    def batches(self, wanted: Sequence[MicroBatch], after: Iterable[MicroBatch]) -> Iterator[Batch]:
-        """Yield the ``wanted`` batches in order. ``after`` lists likely ones to prefetch.
+    def batches(
+        self, requested: Sequence[MicroBatch], upcoming: Iterable[MicroBatch]
+    ) -> Iterator[Batch]:
+        """Yield the ``requested`` batches in order. ``upcoming`` lists likely ones to prefetch.
 
         Raises:
             ProgramError: a sample cannot be read. ``next()`` raises it on reaching that batch.
@@ -38,7 +40,9 @@ class PlainReader:
     def __init__(self, read: Read) -> None:
         self._read = read
 
-    def batches(self, wanted: Sequence[MicroBatch], after: Iterable[MicroBatch]) -> Iterator[Batch]:
-        """Yield the ``wanted`` batches."""
-        del after
-        return map(self._read, wanted)
+    def batches(
+        self, requested: Sequence[MicroBatch], upcoming: Iterable[MicroBatch]
+    ) -> Iterator[Batch]:
+        """Yield the ``requested`` batches."""
+        del upcoming
+        return map(self._read, requested)

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from greedw_p2p.programs.given import attributes_of, is_mapping, is_row
+from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
 
 _ITEMS_MAX: Final = 64
 """Maximum items of one list or dict that are searched for generators. Longer ones hold samples."""
@@ -36,13 +36,13 @@ class _Stream:
 _STREAM: Final = _Stream()
 
 
-def seed_of(*where: int) -> int:
+def seed_of(*numbers: int) -> int:
     """Hash integers into a 63-bit seed that is the same on every machine."""
-    text = ":".join(map(str, where)).encode()
+    text = ":".join(map(str, numbers)).encode()
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "little") >> 1
 
 
-def seed_draws(seed: int) -> None:
+def seed_global_generators(seed: int) -> None:
     """Seed the global generators of Python, numpy and PyTorch."""
     random.seed(seed)
     seed_libraries(seed)
@@ -59,9 +59,9 @@ def seed_future_generators() -> None:
     """Also seed PyTorch when it is imported later, and numpy generators created without a seed."""
     bit_generator: Any = np.random.bit_generator
     bit_generator.randbits = _entropy  # the source of SeedSequence(None), so of default_rng()
-    is_watched = any(isinstance(finder, _TorchImport) for finder in sys.meta_path)
+    is_watched = any(isinstance(finder, _TorchImportHook) for finder in sys.meta_path)
     if "torch" not in sys.modules and not is_watched:
-        sys.meta_path.insert(0, _TorchImport())
+        sys.meta_path.insert(0, _TorchImportHook())
 
 
 def _entropy(_bits: int) -> int:
@@ -79,7 +79,7 @@ def _seed_torch() -> None:
                 generator.manual_seed(_STREAM.seed)
 
 
-class _TorchImport:
+class _TorchImportHook:
     """An import hook that seeds PyTorch on import, so that other programs need not load it."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class _TorchImport:
         return spec
 
 
-class OwnGenerators:
+class ProgramGenerators:
     """The generator objects that a program keeps in globals, data sets, transforms or its model.
 
     Every machine and every loader process has a copy of each. Without reseeding, all copies would
@@ -123,14 +123,14 @@ class OwnGenerators:
 
     def search(self, roots: Iterable[object]) -> None:
         """Add the generators that can be reached from these objects, in a reproducible order."""
-        waiting, seen = deque(roots), set[int]()
-        while waiting and len(seen) < _OBJECTS_MAX:
-            value = waiting.popleft()
+        pending, seen = deque(roots), set[int]()
+        while pending and len(seen) < _OBJECTS_MAX:
+            value = pending.popleft()
             if id(value) in seen:
                 continue
             seen.add(id(value))
             if not _is_generator(value):
-                waiting.extend(_parts_of(value))
+                pending.extend(_referents_of(value))
             elif not any(value is known for known in self._found):
                 self._found.append(value)
 
@@ -153,7 +153,7 @@ def _is_generator(value: object) -> bool:
     return issubclass(type(value), kinds if torch is None else (*kinds, torch.Generator))
 
 
-def _parts_of(value: Any) -> Iterator[object]:  # noqa: ANN401
+def _referents_of(value: Any) -> Iterator[object]:  # noqa: ANN401
     """Yield the objects that a value refers to, without running any of the program's code."""
     kind: type[object] = type(value)  # pyright: ignore[reportUnknownVariableType]
     if issubclass(kind, ModuleType | type | str | bytes | int | float):
@@ -171,7 +171,7 @@ def _parts_of(value: Any) -> Iterator[object]:  # noqa: ANN401
         yield from (value.func, *value.args, *value.keywords.values())
     elif issubclass(kind, dict) and is_mapping(value):
         yield from itertools.islice(dict.values(value), _ITEMS_MAX)  # type: ignore[arg-type]
-    elif kind in {list, tuple} and is_row(value):
+    elif kind in {list, tuple} and is_list_or_tuple(value):
         yield from value[:_ITEMS_MAX]
     yield from attributes_of(value).values()  # pyright: ignore[reportUnknownArgumentType]
     yield from shared

@@ -8,7 +8,7 @@ import msgspec
 from greedw_p2p.ids import NO_CONTENT, ContentDigestField, Counter
 from greedw_p2p.record import Record
 
-MODELS_FOLDER: Final = "models"
+MODELS_DIRECTORY: Final = "models"
 """Directory next to that of a program's files, with one ``ModelFile`` per job."""
 
 SKETCH_BYTES_MAX: Final = 64
@@ -44,7 +44,7 @@ class Fingerprint(Record, frozen=True):
     sketch: Annotated[bytes, msgspec.Meta(max_length=SKETCH_BYTES_MAX)] = b""
 
 
-class Findings(Record, frozen=True):
+class ProgramFindings(Record, frozen=True):
     """The result of inspecting a program on the machine that starts its job.
 
     ``is_splittable`` is true if micro-batches give the gradient of the whole batch. ``first_batch``
@@ -70,11 +70,11 @@ class ProgramSettings(Record, frozen=True):
     digest: ContentDigestField = NO_CONTENT
     nbytes: Counter = 0
     precision: Precision = Precision.FLOAT32
-    findings: Findings | None = None
+    findings: ProgramFindings | None = None
     group_rate_factor: Annotated[float, msgspec.Meta(gt=0)] = 1.0
 
 
-class ProgramUse(Record, frozen=True, tag="program"):
+class ProgramOptions(Record, frozen=True, tag="program"):
     """The job options that affect how a program is inspected.
 
     ``batch`` is the number of samples of one optimizer step. ``micro_batch`` is None unless the

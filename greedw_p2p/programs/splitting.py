@@ -20,8 +20,8 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.faults import ProgramError, UnsupportedError
-from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.errors import ProgramError, UnsupportedError
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.settings import LossKind
 
 _FIRST_SIZE: Final = 4
@@ -31,7 +31,7 @@ _SAMPLES_ENOUGH: Final = 512
 _BUDGET_S: Final = 2.0
 """Time after which no further group is started, once the minimum has been tested."""
 
-_NOISE_TIMES: Final = 5
+_NOISE_FACTOR: Final = 5
 """If draws cannot be fixed, a deviation counts only above this multiple of their noise."""
 
 _NOISY: Final = "loss() has state or random numbers that greedw cannot hold fixed"
@@ -46,7 +46,7 @@ _STEPS: Final = (0, 720_719, 720_720, 10, 0, 100, 1000)
 """Step counter offsets, by group, because a loss term may start late. 720,720 is a multiple of 1 to
 16."""
 
-_ROOM_TIMES: Final = 3
+_HEADROOM_MIN: Final = 3
 """The group size is doubled only if this multiple of the last group's memory use is free."""
 
 
@@ -78,16 +78,16 @@ class Observation:
 
 
 @dataclass(frozen=True, slots=True)
-class Splitting:
+class SplitAnalysis:
     """The test's result.
 
-    ``obstacle`` is the reason why batches cannot be split, and ``doubt`` the reason why the result
-    is uncertain. Each is empty if there is none.
+    ``obstacle`` is the reason why batches cannot be split, and ``uncertainty`` the reason why the
+    result is uncertain. Each is empty if there is none.
     """
 
     kind: LossKind = LossKind.MEAN
     obstacle: str = ""
-    doubt: str = ""
+    uncertainty: str = ""
     ignores_values: bool = False
     """Whether the loss returns further values that are not a weight."""
 
@@ -95,7 +95,7 @@ class Splitting:
     is_weighted_by_model: bool = False
 
 
-class _Second(Enum):
+class _SecondValueKind(Enum):
     """The meaning of an additive second value that a summed loss returns."""
 
     WEIGHT = auto()
@@ -124,7 +124,7 @@ Observe = Callable[[range, LossCall], Observation]
 
 
 @dataclass(frozen=True, slots=True)
-class _Group:
+class _GroupComparison:
     """The comparison of a group with its halves. Deviations are relative to the tolerance."""
 
     deviation: dict[LossKind, tuple[float, float]]
@@ -142,7 +142,7 @@ class _Group:
     whole: Observation
     """The observation of the whole group, without its arrays."""
 
-    places: range
+    positions: range
     halves_loss: float
 
 
@@ -153,16 +153,18 @@ def subset(gradient: Floats) -> Floats:
 
 def perturbed(parameters: Sequence[Floats]) -> list[Floats]:
     """Return the parameters with noise added. Zeros would hide terms of the gradient."""
-    draws, found = np.random.default_rng(0), list[Floats]()
+    rng, found = np.random.default_rng(0), list[Floats]()
     for array in parameters:
         size = _PERTURBATION * (float(np.abs(array).mean()) if array.any() else 1.0)
         found.append(
-            np.asarray(array + size * draws.standard_normal(array.shape, np.float32), np.float32)
+            np.asarray(array + size * rng.standard_normal(array.shape, np.float32), np.float32)
         )
     return found
 
 
-def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> Splitting | None:
+def analyze_splitting(
+    observe: Observe, samples: int, batch: int, name: str
+) -> SplitAnalysis | None:
     """Compare groups of samples with their halves. Return None if the loss fails on all.
 
     Args:
@@ -176,8 +178,8 @@ def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> 
     """
     largest = min(max(batch, _FIRST_SIZE), samples)
     # Noise on the parameters may lead outside the domain of a root or a logarithm.
-    groups = _groups(observe, samples, largest) or _groups(
-        lambda places, call: observe(places, replace(call, is_initial=True)), samples, largest
+    groups = _compare_groups(observe, samples, largest) or _compare_groups(
+        lambda positions, call: observe(positions, replace(call, is_initial=True)), samples, largest
     )
     if not groups:
         return None
@@ -188,9 +190,9 @@ def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> 
     whole, halves = (sum(pair[side] for pair in seconds) for side in (0, 1))
     # A weight is the sum of its halves, and a metric such as accuracy is their mean.
     is_count = bool(seconds) and halves != 0 and 0.75 < whole / halves < 1.25
-    is_sum = kind is LossKind.SUM or (is_count and kind is None and _grows(groups, name))
-    second = _second_value(observe, groups, samples) if is_count and is_sum else None
-    is_weighted = second in {_Second.WEIGHT, _Second.WEIGHT_BY_MODEL}
+    is_sum = kind is LossKind.SUM or (is_count and kind is None and _grows_like_sum(groups, name))
+    second = _classify_second_value(observe, groups, samples) if is_count and is_sum else None
+    is_weighted = second in {_SecondValueKind.WEIGHT, _SecondValueKind.WEIGHT_BY_MODEL}
     obstacle = ""
     # Class weights are recognized directly, because the samples may lack a rare class.
     if kind is LossKind.MEAN and any(group.whole.has_class_weights for group in groups):
@@ -199,24 +201,24 @@ def examine_splitting(observe: Observe, samples: int, batch: int, name: str) -> 
         obstacle = "the loss of a batch is neither the mean nor the sum of the losses of its halves"
     elif written := next((group.written for group in groups if group.written), ""):
         obstacle = f"what loss() writes to {written} depends on the whole batch"
-    return Splitting(
+    return SplitAnalysis(
         LossKind.WEIGHTED if is_weighted else kind or LossKind.MEAN,
         obstacle,
         _NOISY if is_noisy else "",
         groups[0].whole.has_more_values and not is_weighted,
         any(group.whole.has_batch_norm for group in groups),
-        second is _Second.WEIGHT_BY_MODEL,
+        second is _SecondValueKind.WEIGHT_BY_MODEL,
     )
 
 
-def _grows(groups: Sequence[_Group], name: str) -> bool:
+def _grows_like_sum(groups: Sequence[_GroupComparison], name: str) -> bool:
     """Return whether a loss that is neither a sum nor a mean grows with the batch like a sum.
 
     Raises:
         ProgramError: the result is ambiguous.
     """
-    size = max(len(group.places) for group in groups)
-    largest = [group for group in groups if len(group.places) == size]
+    size = max(len(group.positions) for group in groups)
+    largest = [group for group in groups if len(group.positions) == size]
     whole, halves = sum(g.whole.loss for g in largest), sum(g.halves_loss for g in largest)
     ratio = whole / halves if halves and size > _FIRST_SIZE else math.nan
     # With in-batch negatives, a mean grows too: by a factor of 0.75 of the halves' sum at size 8.
@@ -228,67 +230,71 @@ def _grows(groups: Sequence[_Group], name: str) -> bool:
     return ratio > 0.85
 
 
-def _second_value(observe: Observe, groups: Sequence[_Group], samples: int) -> _Second:
+def _classify_second_value(
+    observe: Observe, groups: Sequence[_GroupComparison], samples: int
+) -> _SecondValueKind:
     """Distinguish a weight from a count of correct predictions or another loss term.
 
     The latter two depend on the model. A weight may too, but if a weight is 0, so is the sum.
     """
     if any(group.whole.second_has_gradient for group in groups):
-        return _Second.METRIC
+        return _SecondValueKind.METRIC
     tried = [range(first, first + 2) for first in range(0, min(_PAIRS * 2, samples - 1), 2)]
-    tried += [group.places for group in groups if group.whole.second][:_GROUPS_MIN]
+    tried += [group.positions for group in groups if group.whole.second][:_GROUPS_MIN]
     depends, has_loss_at_zero = False, False
-    for places in tried:
+    for positions in tried:
         with suppress(ProgramError):
-            one = observe(places, LossCall(0))
-            other = observe(places, LossCall(0, range(len(places)), is_negated=True))
+            one = observe(positions, LossCall(0))
+            other = observe(positions, LossCall(0, range(len(positions)), is_negated=True))
             depends |= other.is_finite and not math.isclose(one.second or 0, other.second or 0)
             has_loss_at_zero |= any(seen.loss > 0 and not seen.second for seen in (one, other))
     if not depends:
-        return _Second.WEIGHT
-    return _Second.METRIC if has_loss_at_zero else _Second.WEIGHT_BY_MODEL
+        return _SecondValueKind.WEIGHT
+    return _SecondValueKind.METRIC if has_loss_at_zero else _SecondValueKind.WEIGHT_BY_MODEL
 
 
-def _groups(observe: Observe, samples: int, largest: int) -> list[_Group]:
-    groups: list[_Group] = []
-    size, start, began = min(_FIRST_SIZE, largest), 0, time.perf_counter()
+def _compare_groups(observe: Observe, samples: int, largest: int) -> list[_GroupComparison]:
+    groups: list[_GroupComparison] = []
+    size, start, started = min(_FIRST_SIZE, largest), 0, time.perf_counter()
     for tried in range(_GROUPS_MAX):
         size -= size % 2
-        is_late = time.perf_counter() - began > _BUDGET_S
+        is_late = time.perf_counter() - started > _BUDGET_S
         is_covered = start >= min(_SAMPLES_ENOUGH, 2 * samples) and size >= largest - 1
         is_enough = len(groups) >= _GROUPS_MIN or tried >= 2 * _GROUPS_MIN
         if not size or (is_enough and (is_late or is_covered)):
             break
         first = min(start % samples, samples - size)
-        places = range(first, first + size)
+        positions = range(first, first + size)
 
-        def compare(places: range = places, tried: int = tried) -> None:
+        def compare(positions: range = positions, tried: int = tried) -> None:
             call = LossCall(tried, steps=_STEPS[tried % len(_STEPS)])
-            if (group := _compared(observe, places, call)) is not None:
+            if (group := _compare_group(observe, positions, call)) is not None:
                 groups.append(group)
 
-        room = HERE.room_for(compare)
+        headroom = PROGRAM_HOST.measure_headroom(compare)
         start += size
-        size = min(2 * size, largest) if room >= _ROOM_TIMES else size
+        size = min(2 * size, largest) if headroom >= _HEADROOM_MIN else size
     return groups
 
 
-def _compared(observe: Observe, places: range, call: LossCall) -> _Group | None:
+def _compare_group(observe: Observe, positions: range, call: LossCall) -> _GroupComparison | None:
     """Return how a group differs from its halves; None if it fails or has nothing to compare."""
-    middle, size = len(places) // 2, len(places)
+    middle, size = len(positions) // 2, len(positions)
     try:
-        whole = observe(places, call)
+        whole = observe(positions, call)
         if not whole.is_finite or not (whole.loss or whole.gradient.any()):
             return None
-        one = observe(places[:middle], replace(call, part=range(middle)))
-        other = observe(places[middle:], replace(call, part=range(middle, size)))
+        one = observe(positions[:middle], replace(call, part=range(middle)))
+        other = observe(positions[middle:], replace(call, part=range(middle, size)))
         deviation = {
             LossKind.MEAN: _deviation(whole, one, other, 0.5),
             LossKind.SUM: _deviation(whole, one, other, 1.0),
         }
-        written, noise = _written(whole, one, other), (0.0, 0.0)
+        written, noise = _find_unsplittable_write(whole, one, other), (0.0, 0.0)
         if written or min(map(max, deviation.values())) > 1:
-            again = observe(places, replace(call, seed=call.seed + _GROUPS_MAX, part=range(size)))
+            again = observe(
+                positions, replace(call, seed=call.seed + _GROUPS_MAX, part=range(size))
+            )
             noise = _deviation(whole, again, again, 0.5)
     except UnsupportedError:
         raise
@@ -297,13 +303,13 @@ def _compared(observe: Observe, places: range, call: LossCall) -> _Group | None:
     second = None
     if whole.second is not None and one.second is not None and other.second is not None:
         second = whole.second, one.second + other.second
-    return _Group(
+    return _GroupComparison(
         deviation,
         noise,
         second,
         written,
         replace(whole, gradient=whole.gradient[:0].copy(), writes={}),
-        places,
+        positions,
         one.loss + other.loss,
     )
 
@@ -318,18 +324,20 @@ def _deviation(
     if not (one.is_finite and other.is_finite):
         return math.inf, math.inf  # a mean over no tokens, for example
 
-    def apart(found: float | Floats, first: float | Floats, second: float | Floats) -> float:
+    def relative_error(
+        found: float | Floats, first: float | Floats, second: float | Floats
+    ) -> float:
         scale = _norm(found) + factor * (_norm(first) + _norm(second))
         distance = _norm(found - factor * (first + second))
         return 2 * distance / scale / whole.tolerance if scale else 0.0
 
     return (
-        apart(whole.loss, one.loss, other.loss),
-        apart(whole.gradient, one.gradient, other.gradient),
+        relative_error(whole.loss, one.loss, other.loss),
+        relative_error(whole.gradient, one.gradient, other.gradient),
     )
 
 
-def _written(whole: Observation, one: Observation, other: Observation) -> str:
+def _find_unsplittable_write(whole: Observation, one: Observation, other: Observation) -> str:
     for name, (before, after) in whole.writes.items():
         found = before, after, one.writes[name][1], other.writes[name][1]
         old, new, first, second = (
@@ -342,12 +350,12 @@ def _written(whole: Observation, one: Observation, other: Observation) -> str:
     return ""
 
 
-def _fits(groups: Sequence[_Group], kind: LossKind) -> bool:
+def _fits(groups: Sequence[_GroupComparison], kind: LossKind) -> bool:
     deviations, noises = [g.deviation[kind] for g in groups], [g.noise for g in groups]
     if all(max(noise) <= 1 for noise in noises):
         return all(max(deviation) <= 1 for deviation in deviations)
     pairs = zip(_rms(deviations), _rms(noises), strict=True)
-    return all(deviation <= 1 + _NOISE_TIMES * noise for deviation, noise in pairs)
+    return all(deviation <= 1 + _NOISE_FACTOR * noise for deviation, noise in pairs)
 
 
 def _rms(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:

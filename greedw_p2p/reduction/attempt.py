@@ -42,11 +42,11 @@ An inner node sums chunk c in the buffer that will receive its result. This is s
 result c cannot arrive before this node's sum of c has been sent.
 
 A child's chunks wait in ``receive_slots`` slots from arrival until they are summed; chunk c uses
-slot c modulo the slot count. ``can_take`` returns whether the next chunk has a free slot, and
+slot c modulo the slot count. ``has_free_slot`` returns whether the next chunk has a free slot, and
 ``ResumeChild`` signals that a slot is free again. If the result and a child's chunks arrive on the
 same connection, a chunk without a slot blocks the results behind it, but never a result that it
 depends on. The sender of chunk c already had result c - window and forwarded it first (see the
-order in ``_take_result``), so no later frame is needed to open this node's window.
+order in ``_on_result_chunk``), so no later frame is needed to open this node's window.
 
 Once the local metrics and all children's summaries are present and the last sum has been sent, a
 non-root node sends a summary with the merged metrics to its parent. The root instead sends the
@@ -65,7 +65,7 @@ from greedw_p2p.limits import RECEIVE_SLOTS
 from greedw_p2p.reduction.parts import Part, Tally, check_parts, check_round, merge
 
 
-class Shape(msgspec.Struct, frozen=True, gc=False):
+class StripeShape(msgspec.Struct, frozen=True, gc=False):
     """One node's parameters for a stripe: tree positions, chunk counts and expected inputs.
 
     ``children`` counts the children in the reduce tree, and ``down_children`` those in the
@@ -125,7 +125,7 @@ class ResultChunkArrived(msgspec.Struct, frozen=True, gc=False):
 class ResultFinished(msgspec.Struct, frozen=True, gc=False):
     """The parent sent its summary, and the result's digest matches the one in the summary."""
 
-    figures: Tally
+    metrics: Tally
 
 
 Event = (
@@ -165,16 +165,16 @@ class ResumeChild(msgspec.Struct, frozen=True, gc=False):
     child: int
 
 
-class CloseUp(msgspec.Struct, frozen=True, gc=False):
+class SendPartSummary(msgspec.Struct, frozen=True, gc=False):
     """Send the subtree's summary to the parent, ending the reduce phase."""
 
     part: Part
 
 
-class CloseDown(msgspec.Struct, frozen=True, gc=False):
-    """Send the summary with the round's ``figures`` to every child in the broadcast tree."""
+class SendResultSummary(msgspec.Struct, frozen=True, gc=False):
+    """Send the summary with the round's ``metrics`` to every child in the broadcast tree."""
 
-    figures: Tally
+    metrics: Tally
 
 
 class Finish(msgspec.Struct, frozen=True, gc=False):
@@ -183,11 +183,11 @@ class Finish(msgspec.Struct, frozen=True, gc=False):
     ``part`` covers the whole round at the root, and is None elsewhere.
     """
 
-    figures: Tally
+    metrics: Tally
     part: Part | None
 
 
-Action = Reduce | SendDown | ResumeChild | CloseUp | CloseDown | Finish
+Action = Reduce | SendDown | ResumeChild | SendPartSummary | SendResultSummary | Finish
 
 
 # -- wait state, for diagnostics -----------------------------------------------------------------
@@ -202,7 +202,7 @@ class AttemptPhase(StrEnum):
     FINISHED = "finished"
 
 
-class Waiting(msgspec.Struct, frozen=True, gc=False):
+class AttemptWaitState(msgspec.Struct, frozen=True, gc=False):
     """The awaited input: ``chunk`` (None for the summary) from ``children`` or the parent.
 
     In COMPUTE, the node waits for its own worker, and ``children`` lists the children in the reduce
@@ -217,7 +217,7 @@ class Waiting(msgspec.Struct, frozen=True, gc=False):
 class StripeAttempt:
     """The all-reduce of one stripe of one attempt at one node."""
 
-    def __init__(self, shape: Shape) -> None:
+    def __init__(self, shape: StripeShape) -> None:
         self._shape = shape
         self._own_ready: int = 0
         self._arrived: list[int] = [0] * shape.children
@@ -225,7 +225,7 @@ class StripeAttempt:
         self._returned: int = 0
         self._own_part: Part | None = None
         self._child_parts: list[Part | None] = [None] * shape.children
-        self._up_closed = False
+        self._is_reduce_done = False
         self._finished = False
 
     @property
@@ -243,27 +243,27 @@ class StripeAttempt:
         """The number of chunks released for sending up the reduce tree."""
         return self._summed
 
-    def next_of(self, child: int) -> int:
+    def next_chunk_of(self, child: int) -> int:
         """Return the next chunk expected from ``child``; after the last, the chunk count."""
         return self._arrived[child]
 
-    def can_take(self, child: int) -> bool:
+    def has_free_slot(self, child: int) -> bool:
         """Return whether the next chunk of ``child`` has a free slot."""
         return self._arrived[child] - self._summed < self._shape.receive_slots
 
-    def waiting(self) -> Waiting:
+    def wait_state(self) -> AttemptWaitState:
         """Return the input that the attempt is waiting for, for status messages."""
         if self._finished:
-            return Waiting(AttemptPhase.FINISHED, None, ())
+            return AttemptWaitState(AttemptPhase.FINISHED, None, ())
         if self._summed < self._shape.chunks:
             return self._waiting_for_chunk(self._summed)
         missing = tuple(i for i, part in enumerate(self._child_parts) if part is None)
         if self._own_part is None:
-            return Waiting(AttemptPhase.COMPUTE, None, missing)
+            return AttemptWaitState(AttemptPhase.COMPUTE, None, missing)
         if missing:
-            return Waiting(AttemptPhase.REDUCE, None, missing)
+            return AttemptWaitState(AttemptPhase.REDUCE, None, missing)
         due = self._returned if self._returned < self._shape.chunks else None
-        return Waiting(AttemptPhase.BROADCAST, due, ())
+        return AttemptWaitState(AttemptPhase.BROADCAST, due, ())
 
     def handle(self, event: Event) -> list[Action]:
         """Apply one event and return the actions that the daemon must execute, in order.
@@ -275,13 +275,13 @@ class StripeAttempt:
         assert not self._finished, f"{event} after the end of the attempt"
         match event:
             case ChildChunkArrived(child):
-                assert self.can_take(child), "a child was read although its slots were full"
+                assert self.has_free_slot(child), "a child was read although its slots were full"
                 arrived = self._arrived[child]
                 if arrived >= self._shape.chunks:
                     raise PeerError(f"sent an extra chunk after all {arrived} chunks")
                 self._arrived[child] = arrived + 1
             case ResultChunkArrived():
-                return self._take_result()
+                return self._on_result_chunk()
             case OwnChunksReady(count):
                 assert self._own_ready <= count <= self._shape.chunks
                 self._own_ready = count
@@ -294,20 +294,20 @@ class StripeAttempt:
                 if any(self._child_parts):  # the local part alone is trusted
                     self._check_parts()
             case ChildFinished(child, part):
-                self._take_summary(child, part)
-            case ResultFinished(figures):
-                return self._end(figures)
+                self._on_child_summary(child, part)
+            case ResultFinished(metrics):
+                return self._on_result_summary(metrics)
         return self._advance()
 
-    def _waiting_for_chunk(self, chunk: int) -> Waiting:
+    def _waiting_for_chunk(self, chunk: int) -> AttemptWaitState:
         """Return the reason why ``chunk`` cannot be sent up yet."""
         if not self._shape.is_root and chunk >= self._returned + self._shape.window_chunks:
-            return Waiting(AttemptPhase.BROADCAST, self._returned, ())
+            return AttemptWaitState(AttemptPhase.BROADCAST, self._returned, ())
         behind = tuple(i for i, count in enumerate(self._arrived) if count <= chunk)
         if self._own_ready <= chunk:
-            return Waiting(AttemptPhase.COMPUTE, chunk, behind)
+            return AttemptWaitState(AttemptPhase.COMPUTE, chunk, behind)
         assert behind, "no input is missing, so the chunk should have been sent"
-        return Waiting(AttemptPhase.REDUCE, chunk, behind)
+        return AttemptWaitState(AttemptPhase.REDUCE, chunk, behind)
 
     def _advance(self) -> list[Action]:
         """Return all actions that the counters currently allow."""
@@ -325,40 +325,40 @@ class StripeAttempt:
                 self._returned = limit
             actions += [ResumeChild(i) for i, count in enumerate(self._arrived) if count >= full]
         if self._summed == shape.chunks:
-            self._close_up(actions)
+            self._finish_reduce(actions)
         return actions
 
-    def _close_up(self, actions: list[Action]) -> None:
+    def _finish_reduce(self, actions: list[Action]) -> None:
         """Send the merged summary after the last chunk; at the root, finish the attempt."""
         shape = self._shape
-        if self._up_closed:
+        if self._is_reduce_done:
             return
         parts = (self._own_part, *self._child_parts)
         whole = [part for part in parts if part is not None]
         if len(whole) < len(parts):
             return
-        self._up_closed = True
+        self._is_reduce_done = True
         merged = merge(whole)
         if not shape.is_root:
-            actions.append(CloseUp(merged))
+            actions.append(SendPartSummary(merged))
             return
         check_round(merged.contributions, shape.participants, shape.total_units)
         if shape.down_children:
-            actions.append(CloseDown(merged.figures))
-        actions.append(Finish(merged.figures, merged))
+            actions.append(SendResultSummary(merged.metrics))
+        actions.append(Finish(merged.metrics, merged))
         self._finished = True
 
-    def _take_result(self) -> list[Action]:
+    def _on_result_chunk(self) -> list[Action]:
         """Forward a result chunk first, then send the sums that the advanced window allows."""
         assert not self._shape.is_root
         if self._returned >= self._summed:
             raise PeerError(f"chunk {self._returned} of the result came before it was summed here")
         chunk = self._returned
         self._returned += 1
-        passed: list[Action] = [SendDown(chunk)] if self._shape.down_children else []
-        return passed + self._advance()
+        forwarded: list[Action] = [SendDown(chunk)] if self._shape.down_children else []
+        return forwarded + self._advance()
 
-    def _take_summary(self, child: int, part: Part) -> None:
+    def _on_child_summary(self, child: int, part: Part) -> None:
         """Record a child's summary, which ends its reduce phase."""
         if self._child_parts[child] is not None:
             raise PeerError("sent its summary twice")
@@ -366,18 +366,18 @@ class StripeAttempt:
         if missing:
             raise PeerError(f"sent its summary with {missing} chunks missing")
         self._child_parts[child] = part
-        self._check_parts(blamed=child)
+        self._check_parts(faulty_child=child)
 
-    def _end(self, figures: Tally) -> list[Action]:
+    def _on_result_summary(self, metrics: Tally) -> list[Action]:
         """Forward the parent's summary and finish the attempt."""
         assert not self._shape.is_root
-        if not self._up_closed or self._returned < self._shape.chunks:
+        if not self._is_reduce_done or self._returned < self._shape.chunks:
             raise PeerError("the result summary came before the result was complete")
         self._finished = True
-        passed: list[Action] = [CloseDown(figures)] if self._shape.down_children else []
-        return [*passed, Finish(figures, None)]
+        forwarded: list[Action] = [SendResultSummary(metrics)] if self._shape.down_children else []
+        return [*forwarded, Finish(metrics, None)]
 
-    def _check_parts(self, blamed: int | None = None) -> None:
+    def _check_parts(self, faulty_child: int | None = None) -> None:
         """Reject non-participants and duplicates early, while the faulty child is known."""
         parts = [part for part in (self._own_part, *self._child_parts) if part is not None]
-        check_parts(parts, self._shape.participants, blamed)
+        check_parts(parts, self._shape.participants, faulty_child)

@@ -33,7 +33,7 @@ def block_digest(block: memoryview) -> bytes:
     return xxhash.xxh3_128_digest(block)
 
 
-def joined_digest(digests: Iterable[bytes]) -> ContentDigest:
+def combine_digests(digests: Iterable[bytes]) -> ContentDigest:
     """Combine block digests, in order, into one digest; empty if there are no blocks."""
     joined = b"".join(digests)
     return ContentDigest(xxhash.xxh3_128_digest(joined)) if joined else NO_CONTENT
@@ -41,7 +41,7 @@ def joined_digest(digests: Iterable[bytes]) -> ContentDigest:
 
 def content_digest(content: memoryview) -> ContentDigest:
     """Return the digest of a complete result."""
-    return joined_digest(map(block_digest, blocks_of(content)))
+    return combine_digests(map(block_digest, blocks_of(content)))
 
 
 def state_digest(state: bytes | bytearray | memoryview) -> StateDigest:
@@ -66,7 +66,7 @@ class ContentHash:
     def digest(self) -> ContentDigest:
         """Return the digest of the result, which must be complete."""
         assert not any(self._missing), "the result is incomplete"
-        return joined_digest(self._blocks)
+        return combine_digests(self._blocks)
 
     def hash_piece(self, start: int, stop: int) -> bytes:
         """Hash a piece, and its block if now complete; a whole-block piece is hashed once."""
@@ -90,7 +90,7 @@ class StripeHash:
         self._missing = _length(pieces[0]) if pieces else 0
         """Bytes of the next piece that are not yet final."""
 
-    def made_final(self, nbytes: int) -> None:
+    def advance(self, nbytes: int) -> None:
         """Record that the next ``nbytes`` of the stripe are final, and hash complete pieces."""
         self._missing -= nbytes
         while self._missing <= 0 and len(self._digests) < len(self._pieces):
@@ -102,7 +102,7 @@ class StripeHash:
     def digest(self) -> ContentDigest:
         """Return the digest of the stripe, which must be complete."""
         assert len(self._digests) == len(self._pieces), "the stripe is incomplete"
-        return joined_digest(self._digests)
+        return combine_digests(self._digests)
 
 
 def _length(piece: tuple[int, int]) -> int:
@@ -115,20 +115,20 @@ def _pieces(part: StripePart) -> Pieces:
 
     The result is cached because consecutive attempts usually have the same stripes.
     """
-    return tuple(_cut_runs(part))
+    return tuple(_split_runs(part))
 
 
-def _cut_runs(part: StripePart) -> Iterator[tuple[int, int]]:
+def _split_runs(part: StripePart) -> Iterator[tuple[int, int]]:
     start = stop = 0
     for run in part.runs:
         if run.start * ELEMENT_BYTES != stop:
-            yield from _cut(start, stop)
+            yield from _split_at_blocks(start, stop)
             start = run.start * ELEMENT_BYTES
         stop = run.stop * ELEMENT_BYTES
-    yield from _cut(start, stop)
+    yield from _split_at_blocks(start, stop)
 
 
-def _cut(start: int, stop: int) -> Iterator[tuple[int, int]]:
+def _split_at_blocks(start: int, stop: int) -> Iterator[tuple[int, int]]:
     while start < stop:
         end = min((start // BLOCK_BYTES + 1) * BLOCK_BYTES, stop)
         yield start, end

@@ -36,7 +36,7 @@ class ElementKind(StrEnum):
 
     FLOAT32 = "float32"
     INT64 = "int64"
-    LINES = "lines"
+    INT8_BLOCKS = "lines"
 
 
 class ChunkSpan(msgspec.Struct, frozen=True, gc=False):
@@ -119,14 +119,14 @@ class BucketLayout:
             raise ValueError(f"{self.order} is not an order of {len(self.buckets)} buckets")
 
     @property
-    def sequence(self) -> tuple[int, ...]:
+    def send_order(self) -> tuple[int, ...]:
         """The bucket numbers in the order in which the buckets become final and are sent."""
         return self.order or tuple(range(len(self.buckets)))
 
     @property
-    def places(self) -> tuple[int, ...]:
+    def send_positions(self) -> tuple[int, ...]:
         """The position of each bucket in the transmission order, indexed by bucket number."""
-        return tuple(map(self.sequence.index, range(len(self.buckets))))
+        return tuple(map(self.send_order.index, range(len(self.buckets))))
 
     @property
     def elements(self) -> int:
@@ -147,17 +147,17 @@ class BucketLayout:
         start = self.offset_of(bucket)
         return slice(start, start + self.buckets[bucket])
 
-    def divided(self, weights: Sequence[int]) -> tuple[StripePart, ...]:
+    def split_into_stripes(self, weights: Sequence[int]) -> tuple[StripePart, ...]:
         """Split every bucket into one stripe per weight, in proportion to the weights.
 
         Boundaries are rounded down to ``ALIGNMENT``, identically on every node. Some stripes may
         therefore get no part of a small bucket.
         """
-        return _divided(self, tuple(weights))
+        return _split_into_stripes(self, tuple(weights))
 
 
 @lru_cache(8)
-def _divided(layout: BucketLayout, weights: tuple[int, ...]) -> tuple[StripePart, ...]:
+def _split_into_stripes(layout: BucketLayout, weights: tuple[int, ...]) -> tuple[StripePart, ...]:
     """Split a layout into stripes; cached because the plan rarely changes between attempts."""
     assert weights
     assert min(weights) >= 1
@@ -165,7 +165,7 @@ def _divided(layout: BucketLayout, weights: tuple[int, ...]) -> tuple[StripePart
     total = bounds[-1]
     runs: list[list[ElementRun]] = [[] for _ in weights]
     firsts = (0, *accumulate(layout.buckets))
-    for bucket in layout.sequence:
+    for bucket in layout.send_order:
         first, lines = firsts[bucket], layout.buckets[bucket] // ALIGNMENT
         for stripe in range(len(weights)):
             start = first + ALIGNMENT * (lines * bounds[stripe] // total)

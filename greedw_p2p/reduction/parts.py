@@ -70,7 +70,7 @@ class Tally(Record, frozen=True):
         is_finite = math.isfinite(self.weight) and math.isfinite(self.mean_loss)
         return is_finite and (self.skipped < self.samples or not self.skipped)
 
-    def sendable(self) -> "Tally":
+    def with_truncated_fault(self) -> "Tally":
         """Return a copy whose fault is at most ``FAULT_CHARS_MAX`` bytes of valid UTF-8.
 
         An exception may quote a file name that is not UTF-8, and frame limits are in bytes. A
@@ -107,31 +107,31 @@ class Part(msgspec.Struct, frozen=True, gc=False):
     """The contributions in a partial sum, at least one per member, and their metrics."""
 
     contributions: tuple[Contribution, ...]
-    figures: Tally
+    metrics: Tally
 
 
 def merge(parts: Iterable[Part]) -> Part:
     """Add the parts' metrics in order and concatenate their contributions."""
     first, *others = parts
-    contributions, figures = first.contributions, first.figures
+    contributions, metrics = first.contributions, first.metrics
     for part in others:
         contributions += part.contributions
-        figures = figures.plus(part.figures)
-    return Part(contributions, figures)
+        metrics = metrics.plus(part.metrics)
+    return Part(contributions, metrics)
 
 
-def _in_order(contributions: Iterable[Contribution]) -> list[Contribution]:
+def _sorted_by_start(contributions: Iterable[Contribution]) -> list[Contribution]:
     """Return the non-empty contributions, sorted by their first unit."""
     return sorted([r for r in contributions if r.units], key=lambda r: (r.start, r.units, r.member))
 
 
 def check_parts(
-    parts: Sequence[Part], participants: Sequence[MemberId], blamed: int | None
+    parts: Sequence[Part], participants: Sequence[MemberId], faulty_child: int | None
 ) -> None:
     """Reject non-participants, members that are in two parts, and duplicate units.
 
     Raises:
-        ContributionError: with ``blamed``, the child whose part arrived last.
+        ContributionError: with ``faulty_child``, the child whose part arrived last.
     """
     allowed = frozenset(participants)
     seen: set[MemberId] = set()
@@ -141,12 +141,12 @@ def check_parts(
         for member in members:
             if member not in allowed:
                 raise ContributionError(
-                    f"{_name(member)} is not a participant of this round", blamed
+                    f"{_name(member)} is not a participant of this round", faulty_child
                 )
             if member in seen:
-                raise ContributionError(f"{_name(member)} is in the sum twice", blamed)
+                raise ContributionError(f"{_name(member)} is in the sum twice", faulty_child)
         seen.update(members)
-    _check_overlaps([r for part in parts for r in part.contributions], blamed)
+    _check_overlaps([r for part in parts for r in part.contributions], faulty_child)
 
 
 def check_round(
@@ -162,7 +162,7 @@ def check_round(
     if absent:
         raise ContributionError(f"the sum lacks {', '.join(map(_name, absent))}", None)
     covered = 0
-    for r in _in_order(contributions):
+    for r in _sorted_by_start(contributions):
         if r.start != covered:
             raise ContributionError(
                 f"the units leave a gap at {covered}: {_name(r.member)} computed [{r.start}, "
@@ -174,19 +174,19 @@ def check_round(
         raise ContributionError(f"{covered} units were summed, the round has {total_units}", None)
 
 
-def _check_overlaps(contributions: list[Contribution], blamed: int | None) -> None:
+def _check_overlaps(contributions: list[Contribution], faulty_child: int | None) -> None:
     """Reject duplicate units, and an empty range from a member that has other ranges."""
     members = [r.member for r in contributions]
     for r in contributions:
         if not r.units and members.count(r.member) > 1:
-            raise ContributionError(f"{_name(r.member)} is in the sum twice", blamed)
+            raise ContributionError(f"{_name(r.member)} is in the sum twice", faulty_child)
     reached = 0
-    for r in _in_order(contributions):
+    for r in _sorted_by_start(contributions):
         if r.start < reached:
             raise ContributionError(
                 f"the units overlap at {r.start}: {_name(r.member)} computed [{r.start}, "
                 f"{r.start + r.units}), the preceding units end at {reached}",
-                blamed,
+                faulty_child,
             )
         reached = r.start + r.units
 

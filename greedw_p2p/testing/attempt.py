@@ -8,9 +8,9 @@ from typing import Final
 from greedw_p2p.ids import Ballot, EntryIndex, LineageId, NodeId, StateDigest
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import BeginAttempt
-from greedw_p2p.reduction.attempt import Shape, StripeAttempt
+from greedw_p2p.reduction.attempt import StripeAttempt, StripeShape
 from greedw_p2p.reduction.parts import Part, Tally, UnitRun
-from greedw_p2p.testing.numbers import BUCKET_VALUES, BUCKETS, SIM_VALUES, Sums
+from greedw_p2p.testing.arithmetic import BUCKET_VALUES, BUCKETS, SIM_VALUES, Sums
 
 AttemptKey = tuple[LineageId, EntryIndex, Ballot]
 """Identifier of an attempt. It includes the lineage, because two lineages can use the same entry
@@ -48,14 +48,14 @@ class SimStripe:
     inboxes: dict[NodeId, deque[BulkItem]] = field(default_factory=dict[NodeId, "deque[BulkItem]"])
     """Received items by neighbor. Each neighbor has one connection, even if it is in both trees."""
 
-    ready: int = 0
+    ready_chunks: int = 0
     """Number of chunks of the local partial sum that are final."""
 
-    end: tuple[Tally, Part | None] | None = None
+    outcome: tuple[Tally, Part | None] | None = None
     """The round's metrics and contributions, set once this stripe of the result is complete."""
 
     @property
-    def neighbours(self) -> tuple[NodeId | None, ...]:
+    def neighbors(self) -> tuple[NodeId | None, ...]:
         """This host's parents and children in the reduce tree and the broadcast tree."""
         return (self.up_parent, *self.up_children, self.down_parent, *self.down_children)
 
@@ -64,7 +64,7 @@ class SimStripe:
 class SimAttempt:
     """One all-reduce attempt on one host: its stripes and the vectors that they reduce."""
 
-    order: BeginAttempt
+    attempt_spec: BeginAttempt
     stripes: list[SimStripe]
     base: StateDigest
     """The state on which the gradients must be computed."""
@@ -82,75 +82,75 @@ class SimAttempt:
     @property
     def key(self) -> AttemptKey:
         """The identifier of this attempt."""
-        return self.order.lineage, self.order.index, self.order.ballot
+        return self.attempt_spec.lineage, self.attempt_spec.index, self.attempt_spec.ballot
 
     @property
-    def open_stripes(self) -> list[SimStripe]:
+    def incomplete_stripes(self) -> list[SimStripe]:
         """The stripes whose part of the result is still incomplete on this host."""
-        return [stripe for stripe in self.stripes if stripe.end is None]
+        return [stripe for stripe in self.stripes if stripe.outcome is None]
 
-    def figures(self) -> tuple[Tally, Part | None]:
+    def metrics(self) -> tuple[Tally, Part | None]:
         """Return the round's metrics from stripe 0, whose root is the leader."""
-        end = self.stripes[0].end
-        assert end is not None
-        return end
+        outcome = self.stripes[0].outcome
+        assert outcome is not None
+        return outcome
 
     @classmethod
-    def begun(
+    def create(
         cls,
         node: NodeId,
-        order: BeginAttempt,
+        attempt_spec: BeginAttempt,
         base: StateDigest,
         own: list[int],
         result: list[int],
     ) -> "SimAttempt":
         """Create an attempt from its plan, for the state ``base`` and two memory regions."""
-        values = SIM_VALUES if order.kind is EntryKind.ROUND else 0
-        bounds = (0, *accumulate(stripe.weight for stripe in order.plan.stripes))
+        values = SIM_VALUES if attempt_spec.kind is EntryKind.ROUND else 0
+        bounds = (0, *accumulate(stripe.weight for stripe in attempt_spec.plan.stripes))
         stripes: list[SimStripe] = []
-        for number in range(len(order.plan.stripes)):
+        for number in range(len(attempt_spec.plan.stripes)):
             start, stop = (values * bounds[n] // bounds[-1] for n in (number, number + 1))
             chunks = [(at, min(at + CHUNK_VALUES, stop)) for at in range(start, stop, CHUNK_VALUES)]
             if chunks or number == 0:
-                stripes.append(_stripe_begun(node, order, number, chunks))
-        return cls(order, stripes, base, own if values else [], result if values else [])
+                stripes.append(_create_stripe(node, attempt_spec, number, chunks))
+        return cls(attempt_spec, stripes, base, own if values else [], result if values else [])
 
     def stripe(self, number: int) -> SimStripe:
         """Return the stripe with the given number."""
         return next(stripe for stripe in self.stripes if stripe.number == number)
 
-    def made_final(self, start: int, stop: int) -> list[int]:
+    def mark_final(self, start: int, stop: int) -> list[int]:
         """Mark the result values [start, stop) as final; return the buckets they complete."""
-        whole: list[int] = []
-        for place in range(start, stop):
-            bucket = place // BUCKET_VALUES
+        completed: list[int] = []
+        for position in range(start, stop):
+            bucket = position // BUCKET_VALUES
             self.missing[bucket] -= 1
             if not self.missing[bucket]:
-                whole.append(bucket)
-        return whole
+                completed.append(bucket)
+        return completed
 
     def combine(self, stripe: SimStripe, chunk: int) -> None:
         """Add the children's partial sums to the local one for a chunk, in tree order."""
         start, stop = stripe.chunks[chunk]
-        for place in range(start, stop):
-            parts = (sums[chunk][place - start] for sums in stripe.slots)
-            self.result[place] = self.own[place] + sum(parts)
+        for position in range(start, stop):
+            parts = (sums[chunk][position - start] for sums in stripe.slots)
+            self.result[position] = self.own[position] + sum(parts)
 
 
-def _stripe_begun(
-    node: NodeId, order: BeginAttempt, number: int, chunks: list[tuple[int, int]]
+def _create_stripe(
+    node: NodeId, attempt_spec: BeginAttempt, number: int, chunks: list[tuple[int, int]]
 ) -> SimStripe:
-    nodes, trees = order.plan.nodes, order.plan.stripes[number]
+    nodes, trees = attempt_spec.plan.nodes, attempt_spec.plan.stripes[number]
     up_children = trees.up.children_of(nodes, node)
     down_children = trees.down.children_of(nodes, node)
-    shape = Shape(
+    shape = StripeShape(
         chunks=len(chunks),
         children=len(up_children),
         down_children=len(down_children),
         is_root=trees.up.root_of(nodes) == node,
         window_chunks=WINDOW_CHUNKS,
-        participants=order.participants,
-        total_units=order.stop - order.start,
+        participants=attempt_spec.participants,
+        total_units=attempt_spec.stop - attempt_spec.start,
     )
     return SimStripe(
         number=number,

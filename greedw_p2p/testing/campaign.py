@@ -3,17 +3,17 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from greedw_p2p.testing.draws import Planned, plan_seed
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.mutants import mutant_named
 from greedw_p2p.testing.profiles import profile_named, profile_of
-from greedw_p2p.testing.runner import Kill, RunOutcome, hunt, run
+from greedw_p2p.testing.run_plan import RunPlan, plan_seed
+from greedw_p2p.testing.runner import MutantResult, RunOutcome, find_mutant, run
 
 SHRINK_TRIES = 60
 
 
 @dataclass(frozen=True, slots=True)
-class CampaignOrder:
+class CampaignSpec:
     """The seeds and options of a campaign.
 
     With an empty ``profile`` the seeds cycle through all profiles. ``only`` keeps just the faults
@@ -27,7 +27,7 @@ class CampaignOrder:
     kinds: frozenset[str] = frozenset(KINDS)
     only: frozenset[int] | None = None
 
-    def planned(self, seed: int) -> Planned:
+    def run_plan(self, seed: int) -> RunPlan:
         """Return the run plan of a seed."""
         profile = profile_named(self.profile) if self.profile else profile_of(seed)
         assert profile is not None, f"unknown profile {self.profile}"
@@ -59,11 +59,11 @@ class CampaignTotals:
     rounds: int = 0
     entries: int = 0
     recoveries: int = 0
-    struck: int = 0
+    triggered: int = 0
     virtual_us: int = 0
     violations: int = 0
     stalls: int = 0
-    frozen: int = 0
+    safety_only: int = 0
     """Number of runs that ended with too few running nodes, so that only safety was checked."""
 
     profiles: dict[str, int] = field(default_factory=dict[str, int])
@@ -80,51 +80,51 @@ class CampaignTotals:
         self.rounds += outcome.rounds
         self.entries += outcome.entries
         self.recoveries += outcome.recoveries
-        self.struck += len(outcome.struck)
+        self.triggered += len(outcome.triggered)
         self.virtual_us += outcome.virtual_us
-        self.frozen += not outcome.demanded
+        self.safety_only += not outcome.progress_required
         self.profiles[outcome.profile] = self.profiles.get(outcome.profile, 0) + 1
 
 
-def run_seed(order: CampaignOrder, seed: int) -> RunOutcome:
+def run_seed(campaign: CampaignSpec, seed: int) -> RunOutcome:
     """Run one seed."""
-    return run(order.planned(seed))
+    return run(campaign.run_plan(seed))
 
 
-def explain_failure(order: CampaignOrder, outcome: RunOutcome, *, shrinks: bool) -> Failure:
-    """Return a failed run's report, with a minimal set of faults if ``shrinks`` is set."""
-    planned = order.planned(outcome.seed)
+def explain_failure(campaign: CampaignSpec, outcome: RunOutcome, *, minimize: bool) -> Failure:
+    """Return a failed run's report, with a minimal set of faults if ``minimize`` is set."""
+    plan = campaign.run_plan(outcome.seed)
     shrunk = ""
-    if shrinks:
-        planned = shrink_plan(planned, stalled=outcome.stalled)
-        shrunk = planned.replay
+    if minimize:
+        plan = shrink_plan(plan, stalled=outcome.stalled)
+        shrunk = plan.replay
     return Failure(
         seed=outcome.seed,
         profile=outcome.profile,
         stalled=outcome.stalled,
         fault=outcome.fault.partition("\nreplay: ")[0],
-        replay=order.planned(outcome.seed).replay,
+        replay=campaign.run_plan(outcome.seed).replay,
         shrunk=shrunk,
-        faults=tuple(str(fault) for fault in planned.faults),
+        faults=tuple(str(fault) for fault in plan.faults),
     )
 
 
-def shrink_plan(planned: Planned, *, stalled: bool) -> Planned:
+def shrink_plan(plan: RunPlan, *, stalled: bool) -> RunPlan:
     """Return the plan with only the faults that are needed for the same kind of failure."""
 
     def fails(numbers: tuple[int, ...]) -> bool:
-        outcome = run(planned.only(frozenset(numbers)))
+        outcome = run(plan.only(frozenset(numbers)))
         return bool(outcome.fault) and outcome.stalled == stalled
 
-    numbers = tuple(range(len(planned.faults)))
-    return planned.only(frozenset(shrink(numbers, fails, tries=SHRINK_TRIES)))
+    numbers = tuple(range(len(plan.faults)))
+    return plan.only(frozenset(shrink(numbers, fails, tries=SHRINK_TRIES)))
 
 
-def hunt_named(name: str) -> Kill:
+def find_named_mutant(name: str) -> MutantResult:
     """Search for a seed that exposes the named mutant."""
     mutant = mutant_named(name)
     assert mutant is not None, f"unknown mutant {name}"
-    return hunt(mutant)
+    return find_mutant(mutant)
 
 
 # Delta debugging: test each subset and each complement, then refine the partition.
@@ -138,27 +138,34 @@ def shrink(
     ``fails`` is called at most ``tries`` times. After that, the smallest failing subset so far is
     returned.
     """
-    left = tries
+    tries_left = tries
 
-    def ask(part: tuple[int, ...]) -> bool:
-        nonlocal left
-        left -= 1
-        return left >= 0 and fails(part)
+    def test_subset(part: tuple[int, ...]) -> bool:
+        nonlocal tries_left
+        tries_left -= 1
+        return tries_left >= 0 and fails(part)
 
-    if not numbers or ask(()):
+    if not numbers or test_subset(()):
         return ()
     parts = 2
-    while len(numbers) > 1 and left > 0:
+    while len(numbers) > 1 and tries_left > 0:
         size = -(-len(numbers) // parts)
         pieces = [numbers[start : start + size] for start in range(0, len(numbers), size)]
-        smaller = next((piece for piece in pieces if len(pieces) > 1 and ask(piece)), None)
+        smaller = next((piece for piece in pieces if len(pieces) > 1 and test_subset(piece)), None)
         if smaller is not None:
             numbers, parts = smaller, 2
             continue
-        rests = [tuple(n for n in numbers if n not in piece) for piece in pieces]
-        rest = next((rest for rest in rests if len(pieces) > 2 and ask(rest)), None)
-        if rest is not None:
-            numbers, parts = rest, max(2, parts - 1)
+        complements = [tuple(n for n in numbers if n not in piece) for piece in pieces]
+        complement = next(
+            (
+                complement
+                for complement in complements
+                if len(pieces) > 2 and test_subset(complement)
+            ),
+            None,
+        )
+        if complement is not None:
+            numbers, parts = complement, max(2, parts - 1)
         elif parts >= len(numbers):
             break
         else:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_p2p.config import Address, Config
+from greedw_p2p.executor.events import SegmentEnded
 from greedw_p2p.ids import (
     ClusterId,
     ContentDigest,
@@ -25,18 +26,17 @@ from greedw_p2p.log.durable import Durable
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.context import Boot
 from greedw_p2p.node.status import JobStatus, NodeStatus
+from greedw_p2p.testing.arithmetic import SIM_VALUES
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.connections import BULK, Connections
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.network import Agenda, NetworkOptions, SimNetwork
-from greedw_p2p.testing.numbers import SIM_VALUES
 from greedw_p2p.testing.oracle import Oracle, ViolationError
-from greedw_p2p.testing.outbox import OwnSend
+from greedw_p2p.testing.outbox import SendToSelf
 from greedw_p2p.testing.trace import Trace
 from greedw_p2p.testing.transfers import Transfers
-from greedw_p2p.testing.worker import timed_us
+from greedw_p2p.testing.worker import measured_round_us
 from greedw_p2p.wire.messages import StealingMessage
-from greedw_p2p.work.events import StretchEnded
 
 CLUSTER: Final = ClusterId("c" * 32)
 INITIAL_STATE: Final = StateDigest(b"initial state 00")
@@ -46,12 +46,12 @@ VALUE_BYTES: Final = RESULT_BYTES // SIM_VALUES
 INSTALL_US: Final = 2_000
 """Time to install a state that is already in the host's memory or on its disk."""
 
-REBIRTH_US: Final = 5_000
-FORM_US: Final = 30_000_000
-LOOK_EVERY_US: Final = 5_000
+REINCARNATION_US: Final = 5_000
+FORMATION_TIMEOUT_US: Final = 30_000_000
+POLL_INTERVAL_US: Final = 5_000
 
 
-class Strikes:
+class FaultHooks:
     """Hooks for injecting faults at protocol steps. This base class injects none."""
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
@@ -76,14 +76,16 @@ class SimCluster:
         self.rng = random.Random(seed)  # noqa: S311 - not used for cryptography
         self.agenda = Agenda()
         self.network = SimNetwork(self.agenda, random.Random(seed + 1), options or NetworkOptions())  # noqa: S311
-        self.hosts = [self._host(number) for number in range(hosts)]
-        told = replay or f"SimCluster({hosts}, seed={seed})"
-        self.oracle = Oracle(lambda: f"replay: {told}", self.hosts, self.network.is_blocked)
+        self.hosts = [self._create_host(number) for number in range(hosts)]
+        replay_command = replay or f"SimCluster({hosts}, seed={seed})"
+        self.oracle = Oracle(
+            lambda: f"replay: {replay_command}", self.hosts, self.network.is_blocked
+        )
         self._by_node = {host.node_id: host for host in self.hosts}
-        self.loses: Callable[[SimHost, effects.Send], bool] = lambda _host, _send: False
+        self.loses: Callable[[SimHost, effects.Send], bool] = lambda _create_host, _send: False
         """Predicate that selects control messages to drop, as a broken connection would."""
 
-        self.strikes: Strikes = Strikes()
+        self.strikes: FaultHooks = FaultHooks()
         transfers = Transfers(self.network, result_bytes=RESULT_BYTES, state_bytes=STATE_BYTES)
         self.transfers = transfers
         self.connections = Connections(self.network, transfers, self._by_node, self.rng)
@@ -99,7 +101,9 @@ class SimCluster:
         cluster.run_for(TICK_US)
         for number in range(1, hosts):
             cluster.join(number)
-        cluster.run_until(lambda: cluster.are_members(*range(hosts)), within_us=FORM_US)
+        cluster.run_until(
+            lambda: cluster.are_members(*range(hosts)), within_us=FORMATION_TIMEOUT_US
+        )
         return cluster
 
     # -- controlling the cluster ---------------------------------------------------------------
@@ -109,7 +113,7 @@ class SimCluster:
         founder = self.hosts[0]
         founder.disk.incarnation = 1
         config = Config((founder.member,))
-        self.oracle.founded(self._lineage, config)
+        self.oracle.on_founded(self._lineage, config)
         self._start(
             founder, Boot(CLUSTER, "sim", Durable(self._lineage, EntryIndex(0), config), ())
         )
@@ -126,22 +130,22 @@ class SimCluster:
 
     def restart(self, number: int) -> None:
         """Restart a stopped host from its disk, as a new incarnation."""
-        self._next_life(self.hosts[number])
+        self._start_next_incarnation(self.hosts[number])
 
     def crash(self, number: int) -> None:
         """Kill a host's process, which closes its connections and discards its memory."""
         host = self.hosts[number]
         host.crash()
-        self.connections.closed(host)
+        self.connections.on_process_exit(host)
 
     def lose_power(self, number: int, *, torn: bool = True) -> None:
         """Cut a host's power. Peers are not notified, and unsynced writes may be torn."""
         host = self.hosts[number]
         host.crash()
-        host.has_no_power = True
+        host.is_powered_off = True
         if torn:
             host.disk.lose_power(self.rng)
-        self.connections.vanished(host)
+        self.connections.on_power_loss(host)
 
     def pause(self, number: int, for_us: int) -> None:
         """Suspend a host's process for ``for_us`` microseconds; its connections stay open."""
@@ -197,21 +201,21 @@ class SimCluster:
             momentum=0.9,
             seed=self.seed % 2**32,
             plan=style,
-            grain=grain,
+            micro_batch_size=grain,
             stealing=stealing,
-            trains_alone=alone,
+            solo_enabled=alone,
         )
         host = self.hosts[number]
-        host.load_here(spec, INITIAL_STATE)
-        round_us = timed_us(spec, host.unit_us)
+        host.load_for_submission(spec, INITIAL_STATE)
+        round_us = measured_round_us(spec, host.unit_us)
         host.deliver(events.SubmitJob(self._requests, spec, INITIAL_STATE, round_us=round_us))
         return spec.id
 
     def evict(self, number: int, victim: int) -> int:
         """Ask a host to evict another host permanently, and return the request id."""
         self._requests += 1
-        who = self.hosts[victim].name
-        self.hosts[number].deliver(events.EvictMember(self._requests, who))
+        victim_name = self.hosts[victim].name
+        self.hosts[number].deliver(events.EvictMember(self._requests, victim_name))
         return self._requests
 
     def stop_job(self, number: int, job: JobId) -> int:
@@ -235,8 +239,8 @@ class SimCluster:
         deadline_us = self.agenda.now_us + within_us
         while not condition():
             # Poll at intervals: conditions inspect every host, and most events do not affect them.
-            looked_us = self.agenda.now_us
-            while self.agenda.now_us < looked_us + LOOK_EVERY_US:
+            polled_us = self.agenda.now_us
+            while self.agenda.now_us < polled_us + POLL_INTERVAL_US:
                 running = self.agenda.step()
                 if self.agenda.now_us <= deadline_us and running:
                     continue
@@ -262,10 +266,12 @@ class SimCluster:
     def are_members(self, *numbers: int) -> bool:
         """Return whether each of these hosts sees exactly these hosts as the members."""
         # Called every few events, so it avoids building a status, which takes longer than they do.
-        wanted = {self.hosts[n].node_id for n in numbers}
+        expected = {self.hosts[n].node_id for n in numbers}
         nodes = (self.hosts[n].node for n in numbers)
         return all(
-            node is not None and node.ledger is not None and wanted == set(node.ledger.config.nodes)
+            node is not None
+            and node.ledger is not None
+            and expected == set(node.ledger.config.nodes)
             for node in nodes
         )
 
@@ -293,15 +299,16 @@ class SimCluster:
             lines.append(f"    pause: {status.pause!r}")
         return "\n".join(lines)
 
-    # -- services for hosts (``Wires``) --------------------------------------------------------
+    # -- services for hosts (``ClusterServices``)
+    # --------------------------------------------------------
 
     def send_control(self, host: SimHost, effect: effects.Send) -> None:
         """Send a control message in order, or drop it if the hosts are not connected."""
         assert host.node is not None, "only a running node sends messages"
         target = self._by_node[effect.to.node]
         sender, lineage = host.member.id, host.node.lineage
-        self.oracle.sent(host, lineage, effect.message)
-        if not self.connections.connects(host.node_id, target.node_id):
+        self.oracle.on_send(host, lineage, effect.message)
+        if not self.connections.is_connected(host.node_id, target.node_id):
             return
         if self.loses(host, effect):
             return
@@ -317,28 +324,28 @@ class SimCluster:
         target = self._by_node[to]
         sender = host.node_id
         nbytes = VALUE_BYTES * len(item.content) if isinstance(item.content, tuple) else 0
-        deliver = functools.partial(target.bulk_arrived, sender, attempt, item)
+        deliver = functools.partial(target.on_bulk_item, sender, attempt, item)
         self.network.send(sender, to, BULK, deliver, nbytes)
 
     def tell(self, host: SimHost, to: MemberId, message: StealingMessage) -> None:
         """Send a work-stealing message on the control connection, if there is one."""
         target, sender = self._by_node[to.node], host.member.id
-        if not self.connections.connects(host.node_id, target.node_id):
+        if not self.connections.is_connected(host.node_id, target.node_id):
             return
 
         def deliver() -> None:
             if target.is_up and target.member.id == to:
-                target.told(sender, message)
+                target.on_stealing_message(sender, message)
 
         self.connections.send(host.node_id, target.node_id, deliver)
 
-    def trained_alone(self, host: SimHost, effect: StretchEnded) -> None:
+    def trained_alone(self, host: SimHost, effect: SegmentEnded) -> None:
         """Report a host's finished solo segment to the oracle."""
-        self.oracle.trained_alone(host, effect)
+        self.oracle.on_solo_segment(host, effect)
 
     def refused(self, host: SimHost, reason: str) -> None:
         """Report to the oracle that a host rejected a partial sum."""
-        self.oracle.refused(host, reason)
+        self.oracle.on_rejected_sum(host, reason)
 
     def dial(self, host: SimHost, effect: effects.Dial) -> None:
         """Connect two hosts after the dial delay, if the target is running."""
@@ -346,17 +353,17 @@ class SimCluster:
 
     def give_up_on(self, host: SimHost, effect: effects.GiveUpOn) -> None:
         """Abort a host's transfers with one incarnation of a peer."""
-        self.connections.given_up(host, effect)
+        self.connections.abort_transfers(host, effect)
 
     def coming_to(self, host: SimHost) -> set[NodeId]:
         """Return the hosts from which this host is currently receiving bulk data."""
-        return self.network.coming_to(host.node_id)
+        return self.network.active_senders_to(host.node_id)
 
     def fetch(self, host: SimHost, effect: effects.FetchResult) -> None:
         """Fetch a result from its holder, or fail if the hosts are not connected."""
         holder = self._by_node[effect.holder]
-        if not self.connections.connects(host.node_id, holder.node_id):
-            host.fetch_failed(effect, "not connected")
+        if not self.connections.is_connected(host.node_id, holder.node_id):
+            host.on_result_fetch_failed(effect, "not connected")
             return
         self.transfers.fetch(host, holder, effect)
 
@@ -364,20 +371,20 @@ class SimCluster:
         """Fetch a job's data from its holder, or fail if the hosts are not connected."""
         assert effect.holder is not None, "the request names a holder"
         holder = self._by_node[effect.holder]
-        if not self.connections.connects(host.node_id, holder.node_id):
-            host.data.not_fetched(effect, "not connected")
+        if not self.connections.is_connected(host.node_id, holder.node_id):
+            host.data.on_fetch_failed(effect, "not connected")
             return
         self.transfers.fetch_data(host, holder, effect)
 
     def install(self, host: SimHost, effect: effects.InstallState) -> None:
         """Install a state from this host's own memory or disk, or else fetch it from a peer."""
-        self.transfers.replace(host, effects.InstallState)
+        self.transfers.cancel(host, effects.InstallState)
         if host.states.has(effect.spec.id, effect.state):
-            host.when_running(INSTALL_US, functools.partial(host.installed, effect, 0))
+            host.when_running(INSTALL_US, functools.partial(host.on_state_fetched, effect, 0))
             return
         holder = self._by_node[effect.holder]
-        if not self.connections.connects(host.node_id, holder.node_id):
-            host.not_installed(effect, "not connected")
+        if not self.connections.is_connected(host.node_id, holder.node_id):
+            host.on_state_fetch_failed(effect, "not connected")
             return
         self.transfers.install(host, holder, effect)
 
@@ -401,18 +408,18 @@ class SimCluster:
 
     def ended(self, host: SimHost) -> None:
         """Close a stopped host's connections, after the messages in flight are delivered."""
-        self.connections.closed(host)
+        self.connections.on_process_exit(host)
 
     def reborn(self, host: SimHost) -> None:
         """Restart a host that stopped in order to start a new incarnation."""
-        self.connections.closed(host)
-        life = host.member
+        self.connections.on_process_exit(host)
+        incarnation = host.member
 
-        def begin() -> None:
-            if not host.is_up and host.member == life:
-                self._next_life(host)
+        def restart() -> None:
+            if not host.is_up and host.member == incarnation:
+                self._start_next_incarnation(host)
 
-        self.agenda.after(REBIRTH_US, begin)
+        self.agenda.after(REINCARNATION_US, restart)
 
     def before(self, host: SimHost, effect: effects.Effect) -> bool:
         """Run the fault hook before an effect; return False if the host crashed."""
@@ -421,36 +428,36 @@ class SimCluster:
     def at_step(self, host: SimHost, step: str) -> bool:
         """Run the fault hook at a non-effect step; return False if the host crashed."""
         if step == "checkpoint":
-            self.oracle.disk_changed(host)
+            self.oracle.on_disk_changed(host)
         return self.strikes.at_step(host, step)
 
     def saved(self, host: SimHost, index: EntryIndex) -> None:
         """Report to the oracle that a host has written a checkpoint."""
-        self.oracle.saved(host, index)
+        self.oracle.on_checkpoint_written(host, index)
 
-    def own_message(self, host: SimHost, effect: OwnSend) -> None:
+    def own_message(self, host: SimHost, effect: SendToSelf) -> None:
         """Report a message that a node sent to itself to the oracle."""
-        self.oracle.sent(host, effect.lineage, effect.message)
+        self.oracle.on_send(host, effect.lineage, effect.message)
 
     def summed(self, host: SimHost, attempt: SimAttempt) -> None:
         """Report a host's partial sum to the oracle, then run the fault hook."""
-        self.oracle.summed(host, attempt)
+        self.oracle.on_partial_sum(host, attempt)
         self.strikes.at_step(host, "computed")
 
     def observe(self, host: SimHost, effect: effects.Effect, lineage: LineageId) -> None:
         """Pass a performed effect to the trace, the oracle and the fault hook."""
         self._trace.add(self.agenda.now_us, host.node_id, effect)
-        self.oracle.saw(host, lineage, effect)
+        self.oracle.on_effect(host, lineage, effect)
         self.strikes.after(host, effect)
 
     # -- internals -----------------------------------------------------------------------------
 
-    def _host(self, number: int) -> SimHost:
+    def _create_host(self, number: int) -> SimHost:
         node_id = NodeId(f"{random.Random(self.seed * 1000 + number).getrandbits(128):032x}")  # noqa: S311
         address = Address(f"10.0.{number // 250}.{number % 250 + 1}", 7946)
         return SimHost(node_id, f"host-{number}", address, self.agenda, self)
 
-    def _next_life(self, host: SimHost) -> None:
+    def _start_next_incarnation(self, host: SimHost) -> None:
         """Start a new incarnation of a host from its disk."""
         durable = host.disk.durable
         assert durable is not None, "the host was started before"
@@ -468,14 +475,14 @@ class SimCluster:
         self._start(host, Boot(CLUSTER, "sim", durable, contacts, checkpoint))
 
     def _start(self, host: SimHost, boot: Boot) -> None:
-        self.connections.refused(host)
+        self.connections.reset_stale(host)
         host.disk.durable = boot.durable  # as `greedw init` and `greedw join` do
         host.start(boot, self.rng.getrandbits(32))
-        life = host.member
+        incarnation = host.member
         offset_us = self.rng.randrange(TICK_US)
 
         def tick() -> None:
-            if host.is_up and host.member == life:
+            if host.is_up and host.member == incarnation:
                 host.tick()
                 self.agenda.after(TICK_US, tick)
 

@@ -41,13 +41,13 @@ class _File:
 
 
 @dataclass(slots=True)
-class _Name:
-    """An entry of the disk's only directory. ``before`` is its last synced target."""
+class _DirectoryEntry:
+    """An entry of the disk's only directory. ``synced_files`` is its last synced target."""
 
     files: dict[str, _File]
     synced: bool = False
-    before: dict[str, _File] | None = None
-    number: int = 0
+    synced_files: dict[str, _File] | None = None
+    sequence: int = 0
     """Sequence number of the rename that created the entry; a later rename has a higher one."""
 
 
@@ -60,9 +60,9 @@ class Disk:
 
     incarnation: int = 0
     full: bool = False
-    _names: dict[str, _Name] = field(default_factory=dict[str, _Name])
-    _removed: dict[str, _Name] = field(default_factory=dict[str, _Name])
-    _number: int = 0
+    _entries: dict[str, _DirectoryEntry] = field(default_factory=dict[str, _DirectoryEntry])
+    _removed: dict[str, _DirectoryEntry] = field(default_factory=dict[str, _DirectoryEntry])
+    _sequence: int = 0
 
     # -- writing -------------------------------------------------------------------------------
 
@@ -74,54 +74,56 @@ class Disk:
         """
         if self.full:
             raise DiskFullError
-        entry = self._names.setdefault(name, _Name({}))
+        entry = self._entries.setdefault(name, _DirectoryEntry({}))
         entry.files[file] = _File(content)
 
     def sync(self, name: str, file: str) -> None:
         """Make a file's content durable."""
-        self._names[name].files[file].synced = True
+        self._entries[name].files[file].synced = True
 
     def rename(self, name: str, to: str) -> None:
         """Rename a directory entry, replacing any entry with the target name."""
-        entry = self._names.pop(name)
-        old = self._names.get(to)
-        before = None if old is None else (old.files if old.synced else old.before)
-        self._number += 1
-        self._names[to] = _Name(entry.files, synced=False, before=before, number=self._number)
+        entry = self._entries.pop(name)
+        old = self._entries.get(to)
+        synced_files = None if old is None else (old.files if old.synced else old.synced_files)
+        self._sequence += 1
+        self._entries[to] = _DirectoryEntry(
+            entry.files, synced=False, synced_files=synced_files, sequence=self._sequence
+        )
 
     def remove(self, name: str) -> None:
         """Remove a directory entry. It may reappear after a power loss."""
-        entry = self._names.pop(name, None)
+        entry = self._entries.pop(name, None)
         if entry is not None and entry.synced:
             self._removed[name] = entry
 
-    def sync_names(self) -> None:
+    def sync_directory(self) -> None:
         """Make all directory entries durable in their current state."""
         self._removed.clear()
-        for entry in self._names.values():
-            entry.synced, entry.before = True, None
+        for entry in self._entries.values():
+            entry.synced, entry.synced_files = True, None
 
     # -- power loss ----------------------------------------------------------------------------
 
     def lose_power(self, rng: random.Random) -> None:
         """Keep all synced data, and a random subset of the unsynced changes."""
         for name in sorted(self._removed):
-            if name not in self._names and rng.random() < 0.5:
-                self._names[name] = self._removed[name]
+            if name not in self._entries and rng.random() < 0.5:
+                self._entries[name] = self._removed[name]
         self._removed.clear()
-        for name in sorted(self._names):
-            entry = self._names[name]
+        for name in sorted(self._entries):
+            entry = self._entries[name]
             if not entry.synced and rng.random() < 0.5:
-                if entry.before is None:
-                    del self._names[name]
+                if entry.synced_files is None:
+                    del self._entries[name]
                     continue
-                entry.files = entry.before
+                entry.files = entry.synced_files
             for file in sorted(entry.files):
                 self._tear(entry, file, rng)
-            entry.synced, entry.before = True, None
+            entry.synced, entry.synced_files = True, None
 
     @staticmethod
-    def _tear(entry: _Name, file: str, rng: random.Random) -> None:
+    def _tear(entry: _DirectoryEntry, file: str, rng: random.Random) -> None:
         written = entry.files[file]
         if written.synced:
             return
@@ -138,7 +140,7 @@ class Disk:
     @property
     def durable(self) -> Durable | None:
         """The durable record, or None if none was written yet."""
-        found = self._names.get(DURABLE_NAME)
+        found = self._entries.get(DURABLE_NAME)
         if found is None:
             return None
         file = found.files.get(DURABLE_NAME)
@@ -149,52 +151,54 @@ class Disk:
     @durable.setter
     def durable(self, durable: Durable) -> None:
         """Replace the record atomically, as the daemon does: write, sync, rename, sync."""
-        beside = f"{DURABLE_NAME}.new"
+        temporary = f"{DURABLE_NAME}.new"
         was_full, self.full = self.full, False  # the daemon reserves a block for this record
-        self.write(beside, DURABLE_NAME, durable)
+        self.write(temporary, DURABLE_NAME, durable)
         self.full = was_full
-        self.sync(beside, DURABLE_NAME)
-        self.rename(beside, DURABLE_NAME)
-        entry = self._names[DURABLE_NAME]
-        entry.synced, entry.before = True, None
+        self.sync(temporary, DURABLE_NAME)
+        self.rename(temporary, DURABLE_NAME)
+        entry = self._entries[DURABLE_NAME]
+        entry.synced, entry.synced_files = True, None
 
     def checkpoints(self) -> list[tuple[str, Checkpoint]]:
         """Return the valid checkpoints with their names, most recently written first."""
         found: list[tuple[int, str, Checkpoint]] = []
-        for name, entry in self._names.items():
-            content = _whole(entry.files)
+        for name, entry in self._entries.items():
+            content = _valid_checkpoint(entry.files)
             if content is not None and not name.endswith(".new"):
-                found.append((entry.number, name, content))
+                found.append((entry.sequence, name, content))
         found.sort(key=lambda item: item[:2], reverse=True)
         return [(name, checkpoint) for _, name, checkpoint in found]
 
     def newest_checkpoint(self, lineage: LineageId) -> Checkpoint | None:
         """Return the newest valid checkpoint of a lineage."""
-        mine = (checkpoint for _, checkpoint in self.checkpoints() if checkpoint.lineage == lineage)
-        return max(mine, key=lambda checkpoint: checkpoint.index, default=None)
+        candidates = (
+            checkpoint for _, checkpoint in self.checkpoints() if checkpoint.lineage == lineage
+        )
+        return max(candidates, key=lambda checkpoint: checkpoint.index, default=None)
 
     def has_state(self, state: StateDigest) -> bool:
         """Return whether a valid checkpoint contains this state."""
         return any(c.state == state for _, c in self.checkpoints())
 
-    def newest_for_sure(self) -> EntryIndex | None:
+    def newest_durable_index(self) -> EntryIndex | None:
         """Return the index of the newest checkpoint that would survive any power loss now."""
-        sure = [
+        indices = [
             checkpoint.index
-            for name, entry in self._names.items()
+            for name, entry in self._entries.items()
             if not name.endswith(".new")
-            and (files := entry.files if entry.synced else entry.before) is not None
+            and (files := entry.files if entry.synced else entry.synced_files) is not None
             and all(file.synced for file in files.values())
-            and (checkpoint := _whole(files)) is not None
+            and (checkpoint := _valid_checkpoint(files)) is not None
         ]
-        return max(sure, default=None)
+        return max(indices, default=None)
 
-    def leftovers(self) -> list[str]:
+    def temporary_names(self) -> list[str]:
         """Return the names of temporary entries left by unfinished writes."""
-        return sorted(name for name in self._names if name.endswith(".new"))
+        return sorted(name for name in self._entries if name.endswith(".new"))
 
 
-def _whole(files: dict[str, _File]) -> Checkpoint | None:
+def _valid_checkpoint(files: dict[str, _File]) -> Checkpoint | None:
     """Return the checkpoint in ``files`` if state and manifest are complete and match."""
     manifest, state = files.get(MANIFEST_FILE), files.get(STATE_FILE)
     if manifest is None or state is None:

@@ -11,7 +11,7 @@ from typing import Final
 
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.network import NetworkOptions
-from greedw_p2p.testing.programs import Wrong
+from greedw_p2p.testing.programs import ProgramFailureMode
 
 KINDS: Final = (
     "resets",
@@ -38,25 +38,29 @@ KINDS: Final = (
     "aimed",
 )
 """All fault kinds. ``torn-writes`` lets a power loss corrupt unsynced writes, and ``aimed`` enables
-targeted faults (``steps.py``) and fault scenarios."""
+targeted faults (``targeted_faults.py``) and fault scenarios."""
 
-LATE: Final = NetworkOptions(delay_us_min=1_000, delay_us_max=40_000, jitter_us_max=60_000)
+HIGH_LATENCY: Final = NetworkOptions(delay_us_min=1_000, delay_us_max=40_000, jitter_us_max=60_000)
 NEVER_US: Final = 1 << 50
 PAUSE_US_MAX: Final = 3_600_000_000
 """Maximum duration of a pause, longer than any run. If all hosts are paused, virtual time advances
 to the end of a pause."""
-DEAD_FOR_GOOD: Final = 5
+WORKER_FAULT_MODULUS: Final = 5
 """Modulus of a worker fault's amount. Remainder 0 kills the worker permanently."""
 
-STANDS_STILL: Final = 4
+FREEZE_REMAINDER: Final = 4
 """Remainder of a worker fault's amount that only freezes the worker briefly."""
 
-STANDSTILL_US_MAX: Final = 1_500_000
+FREEZE_US_MAX: Final = 1_500_000
 """Maximum duration of a worker freeze. Peers wait at least 2 s for an unresponsive worker, and a
 job may stall for at most 6 s."""
 
-WRONG: Final = (Wrong.RAISES, Wrong.CRASHES, Wrong.HANGS)
-BAD_SAMPLES: Final = (1, 8, 64)
+PROGRAM_FAILURES: Final = (
+    ProgramFailureMode.RAISES,
+    ProgramFailureMode.CRASHES,
+    ProgramFailureMode.HANGS,
+)
+BAD_SAMPLE_COUNTS: Final = (1, 8, 64)
 """Numbers of consecutive samples that raise on every host: enough to fail one round of an epoch, or
 all of them."""
 
@@ -67,7 +71,7 @@ class PlannedFault:
 
     kind: str
     at_us: int
-    for_us: int
+    duration_us: int
     host: int
     other: int
     amount: int
@@ -75,43 +79,43 @@ class PlannedFault:
 
     def __str__(self) -> str:
         """Return a human-readable description."""
-        who = f"host-{self.host}"
+        hosts = f"host-{self.host}"
         if self.group:
-            who = ", ".join(f"host-{number}" for number in self.group)
+            hosts = ", ".join(f"host-{number}" for number in self.group)
         elif self.other != self.host:
-            who = f"{who} and host-{self.other}"
-        lasting = "" if self.for_us >= NEVER_US else f" for {self.for_us / 1e6:.3f} s"
-        return f"{self.kind} at {self.at_us / 1e6:.3f} s{lasting}: {who} ({self.amount})"
+            hosts = f"{hosts} and host-{self.other}"
+        duration = "" if self.duration_us >= NEVER_US else f" for {self.duration_us / 1e6:.3f} s"
+        return f"{self.kind} at {self.at_us / 1e6:.3f} s{duration}: {hosts} ({self.amount})"
 
 
-class Faults:
+class FaultInjector:
     """Injects faults into a cluster and repairs them when their duration ends."""
 
-    def __init__(self, cluster: SimCluster, *, tears: bool) -> None:
+    def __init__(self, cluster: SimCluster, *, torn_writes: bool) -> None:
         self._cluster = cluster
-        self._tears = tears
+        self._torn_writes = torn_writes
         self._healed = False
-        self._usual = cluster.network.options
-        self._units = [host.unit_us for host in cluster.hosts]
-        self._bad: int | None = None
+        self._normal_options = cluster.network.options
+        self._normal_unit_us = [host.unit_us for host in cluster.hosts]
+        self._corrupted_host: int | None = None
         """The only host that suffers bit flips in this run."""
 
-        self._ways: dict[str, Callable[[PlannedFault], None]] = {
+        self._injectors: dict[str, Callable[[PlannedFault], None]] = {
             "resets": self._reset,
             "partial-writes": self._partial_write,
             "delays": self._delay,
-            "repeats": self._repeat,
+            "repeats": self._redeliver,
             "partitions": self._partition,
             "one-way": self._one_way,
-            "clogs": self._clog,
+            "clogs": self._congest,
             "pauses": self._pause,
             "slow-nodes": self._slow_node,
             "crashes": self._crash,
-            "power": self._power,
+            "power": self._power_loss,
             "disk-full": self._disk_full,
             "clock-jumps": self._clock_jump,
-            "workers": self._worker,
-            "programs": self._program,
+            "workers": self._fail_worker,
+            "programs": self._fail_program,
             "stops": self._stop,
             "joins": self._join,
             "leaves": self._leave,
@@ -119,86 +123,88 @@ class Faults:
             "bit-flips": self._flip_bit,
         }
 
-    def plan(self, faults: tuple[PlannedFault, ...]) -> None:
+    def schedule(self, faults: tuple[PlannedFault, ...]) -> None:
         """Schedule faults at their planned times."""
         for fault in faults:
-            act = functools.partial(self._strike, fault)
+            act = functools.partial(self._inject, fault)
             self._cluster.agenda.at(fault.at_us, act)
 
     def heal(self, left_down: frozenset[int]) -> None:
         """Repair all faults, and restart every stopped host that is not in ``left_down``."""
         cluster = self._cluster
         self._healed = True
-        cluster.network.options = self._usual
-        for way in sorted(cluster.network.slowness):
-            cluster.network.unclog(*way)
-        cluster.connections.repeats_percent = 0
+        cluster.network.options = self._normal_options
+        for direction in sorted(cluster.network.congestion):
+            cluster.network.clear_congestion(*direction)
+        cluster.connections.redelivery_percent = 0
         for one, other in sorted(cluster.network.blocked):
             cluster.network.unblock(one, other)
         for number, host in enumerate(cluster.hosts):
-            host.unit_us = self._units[number]
+            host.unit_us = self._normal_unit_us[number]
             host.disk.full = False
-            host.program.mend()
+            host.program.repair()
             host.wake()
             if not host.is_up and host.boot is not None and number not in left_down:
                 self.restart(number)
 
     # -- primitives, also used by targeted faults and scenarios --------------------------------
 
-    def crash(self, number: int, back_us: int) -> None:
-        """Kill a host's process, and restart it after ``back_us`` microseconds."""
+    def crash(self, number: int, restart_after_us: int) -> None:
+        """Kill a host's process, and restart it after ``restart_after_us`` microseconds."""
         if self._cluster.hosts[number].is_up:
             self._cluster.crash(number)
-            self._back(number, back_us)
+            self._restart_later(number, restart_after_us)
 
     def crash_later(self, numbers: tuple[int, ...], after_us: int) -> None:
         """Kill processes after ``after_us``, and restart them after the same delay again."""
         for number in numbers:
-            self._later(after_us, functools.partial(self.crash, number, after_us))
+            self._schedule(after_us, functools.partial(self.crash, number, after_us))
 
-    def power_off(self, numbers: tuple[int, ...], back_us: int) -> None:
-        """Cut the power of some hosts, and restart them 50 ms apart after ``back_us``."""
-        for place, number in enumerate(numbers):
+    def power_off(self, numbers: tuple[int, ...], restart_after_us: int) -> None:
+        """Cut the power of some hosts, and restart them 50 ms apart after ``restart_after_us``."""
+        for position, number in enumerate(numbers):
             if self._cluster.hosts[number].boot is not None:
-                self._cluster.lose_power(number, torn=self._tears)
-                self._back(number, back_us + place * 50_000)
+                self._cluster.lose_power(number, torn=self._torn_writes)
+                self._restart_later(number, restart_after_us + position * 50_000)
 
-    def cut_off(self, inside: Iterable[int], for_us: int, *, breaks: bool) -> Callable[[], None]:
+    def partition(
+        self, inside: Iterable[int], duration_us: int, *, resets_connections: bool
+    ) -> Callable[[], None]:
         """Partition some hosts from all others; return a function that ends this early."""
         within = frozenset(inside)
-        hosts = self.everyone()
-        ways = [(a, b) for a in hosts for b in hosts if (a in within) != (b in within)]
-        return self.block(ways, for_us, breaks=breaks)
+        hosts = self.host_indices()
+        directions = [(a, b) for a in hosts for b in hosts if (a in within) != (b in within)]
+        return self.block(directions, duration_us, resets_connections=resets_connections)
 
     def block(
-        self, ways: list[tuple[int, int]], for_us: int, *, breaks: bool
+        self, directions: list[tuple[int, int]], duration_us: int, *, resets_connections: bool
     ) -> Callable[[], None]:
-        """Block the given link directions for ``for_us``; return a function that ends this early.
+        """Block link directions for ``duration_us``; return a function that unblocks them early.
 
-        If ``breaks`` is set, the connections are reset when the block ends.
+        If ``resets_connections`` is set, the connections are reset when the block ends.
         """
-        for one, other in ways:
+        for one, other in directions:
             self._cluster.block(one, other)
-        left = list(ways)
+        remaining = list(directions)
 
         def end() -> None:
-            while left:
-                one, other = left.pop(0)
-                if breaks:
+            while remaining:
+                one, other = remaining.pop(0)
+                if resets_connections:
                     self._cluster.drop_connection(one, other)
                     self._cluster.drop_bulk(one, other)
                 self._cluster.unblock(one, other)
 
-        self._later(for_us, end)
+        self._schedule(duration_us, end)
         return end
 
-    def everyone(self) -> range:
+    def host_indices(self) -> range:
         """Return the indices of all hosts."""
         return range(len(self._cluster.hosts))
 
-    def pause(self, number: int, for_us: int) -> None:
+    def pause(self, number: int, duration_us: int) -> None:
         """Suspend a host's process. An indefinite pause lasts until ``heal``."""
-        self._cluster.pause(number, min(for_us, PAUSE_US_MAX))
+        self._cluster.pause(number, min(duration_us, PAUSE_US_MAX))
 
     def restart(self, number: int) -> None:
         """Restart a host that is down, unless it has never been started."""
@@ -208,11 +214,11 @@ class Faults:
 
     # -- internals -----------------------------------------------------------------------------
 
-    def _strike(self, fault: PlannedFault) -> None:
+    def _inject(self, fault: PlannedFault) -> None:
         if not self._healed:
-            self._ways[fault.kind](fault)
+            self._injectors[fault.kind](fault)
 
-    def _later(self, after_us: int, action: Callable[[], None]) -> None:
+    def _schedule(self, after_us: int, action: Callable[[], None]) -> None:
         """Schedule an action, which is dropped if ``heal`` is called first."""
 
         def act() -> None:
@@ -222,8 +228,8 @@ class Faults:
         if after_us < NEVER_US:
             self._cluster.agenda.after(after_us, act)
 
-    def _back(self, number: int, after_us: int) -> None:
-        self._later(after_us, functools.partial(self.restart, number))
+    def _restart_later(self, number: int, after_us: int) -> None:
+        self._schedule(after_us, functools.partial(self.restart, number))
 
     def _reset(self, fault: PlannedFault) -> None:
         if fault.host != fault.other:
@@ -235,48 +241,48 @@ class Faults:
 
     def _delay(self, fault: PlannedFault) -> None:
         network = self._cluster.network
-        network.options = LATE
+        network.options = HIGH_LATENCY
 
         def end() -> None:
-            network.options = self._usual
+            network.options = self._normal_options
 
-        self._later(fault.for_us, end)
+        self._schedule(fault.duration_us, end)
 
-    def _repeat(self, fault: PlannedFault) -> None:
-        self._cluster.connections.repeats_percent = fault.amount
+    def _redeliver(self, fault: PlannedFault) -> None:
+        self._cluster.connections.redelivery_percent = fault.amount
 
     def _partition(self, fault: PlannedFault) -> None:
-        self.cut_off(fault.group, fault.for_us, breaks=fault.amount % 2 == 1)
+        self.partition(fault.group, fault.duration_us, resets_connections=fault.amount % 2 == 1)
 
     def _one_way(self, fault: PlannedFault) -> None:
         inside = set(fault.group)
-        ways = [(a, b) for a in self.everyone() for b in self.everyone()]
-        out = [(a, b) for a, b in ways if a in inside and b not in inside]
-        self.block(out, fault.for_us, breaks=fault.amount % 2 == 1)
+        directions = [(a, b) for a in self.host_indices() for b in self.host_indices()]
+        out = [(a, b) for a, b in directions if a in inside and b not in inside]
+        self.block(out, fault.duration_us, resets_connections=fault.amount % 2 == 1)
 
-    def _clog(self, fault: PlannedFault) -> None:
+    def _congest(self, fault: PlannedFault) -> None:
         hosts, network = self._cluster.hosts, self._cluster.network
-        way = (hosts[fault.host].node_id, hosts[fault.other].node_id)
-        network.slowness[way] = fault.amount
-        self._later(fault.for_us, lambda: network.unclog(*way))
+        direction = (hosts[fault.host].node_id, hosts[fault.other].node_id)
+        network.congestion[direction] = fault.amount
+        self._schedule(fault.duration_us, lambda: network.clear_congestion(*direction))
 
     def _pause(self, fault: PlannedFault) -> None:
-        self.pause(fault.host, fault.for_us)
+        self.pause(fault.host, fault.duration_us)
 
     def _slow_node(self, fault: PlannedFault) -> None:
         host = self._cluster.hosts[fault.host]
-        host.unit_us = self._units[fault.host] * fault.amount
+        host.unit_us = self._normal_unit_us[fault.host] * fault.amount
 
         def end() -> None:
-            host.unit_us = self._units[fault.host]
+            host.unit_us = self._normal_unit_us[fault.host]
 
-        self._later(fault.for_us, end)
+        self._schedule(fault.duration_us, end)
 
     def _crash(self, fault: PlannedFault) -> None:
-        self.crash(fault.host, fault.for_us)
+        self.crash(fault.host, fault.duration_us)
 
-    def _power(self, fault: PlannedFault) -> None:
-        self.power_off(fault.group, fault.for_us)
+    def _power_loss(self, fault: PlannedFault) -> None:
+        self.power_off(fault.group, fault.duration_us)
 
     def _disk_full(self, fault: PlannedFault) -> None:
         disk = self._cluster.hosts[fault.host].disk
@@ -285,34 +291,39 @@ class Faults:
         def end() -> None:
             disk.full = False
 
-        self._later(fault.for_us, end)
+        self._schedule(fault.duration_us, end)
 
     def _clock_jump(self, fault: PlannedFault) -> None:
-        self._cluster.hosts[fault.host].jump(fault.amount)
+        self._cluster.hosts[fault.host].jump_clock(fault.amount)
 
-    def _worker(self, fault: PlannedFault) -> None:
+    def _fail_worker(self, fault: PlannedFault) -> None:
         host = self._cluster.hosts[fault.host]
         for job in sorted(host.workers):
-            if host.workers[job].lives:
-                if fault.amount % DEAD_FOR_GOOD == STANDS_STILL:
-                    host.workers[job].freeze(min(fault.for_us, STANDSTILL_US_MAX))
-                elif fault.amount % DEAD_FOR_GOOD == 0:
+            if host.workers[job].is_alive:
+                if fault.amount % WORKER_FAULT_MODULUS == FREEZE_REMAINDER:
+                    host.workers[job].freeze(min(fault.duration_us, FREEZE_US_MAX))
+                elif fault.amount % WORKER_FAULT_MODULUS == 0:
                     host.kill_worker(job, "worker died: signal 9, for the fourth time")
                 else:
-                    host.lose_worker(job, "worker died: signal 9", back_us=fault.for_us)
+                    host.crash_worker(
+                        job, "worker died: signal 9", restart_after_us=fault.duration_us
+                    )
                 return
 
-    def _program(self, fault: PlannedFault) -> None:
+    def _fail_program(self, fault: PlannedFault) -> None:
         """Make the job's program fail on one host, or on certain samples on every host."""
         hosts = self._cluster.hosts
-        way, number = fault.amount % (len(WRONG) + 1), fault.amount // 4
-        if way < len(WRONG):
-            hosts[fault.host].program.wrong = WRONG[way]
-            self._later(fault.for_us, hosts[fault.host].program.mend)
+        mode, first_sample = fault.amount % (len(PROGRAM_FAILURES) + 1), fault.amount // 4
+        if mode < len(PROGRAM_FAILURES):
+            hosts[fault.host].program.failure_mode = PROGRAM_FAILURES[mode]
+            self._schedule(fault.duration_us, hosts[fault.host].program.repair)
             return
         for host in hosts:
-            host.program.bad = range(number, number + BAD_SAMPLES[number % len(BAD_SAMPLES)])
-            self._later(fault.for_us, host.program.mend)
+            host.program.bad_samples = range(
+                first_sample,
+                first_sample + BAD_SAMPLE_COUNTS[first_sample % len(BAD_SAMPLE_COUNTS)],
+            )
+            self._schedule(fault.duration_us, host.program.repair)
 
     def _stop(self, fault: PlannedFault) -> None:
         host = self._cluster.hosts[fault.host]
@@ -332,11 +343,11 @@ class Faults:
         If too few other hosts had the correct state, no node could determine which state is
         correct.
         """
-        number = fault.host if self._bad is None else self._bad
+        number = fault.host if self._corrupted_host is None else self._corrupted_host
         host, liveness = self._cluster.hosts[number], self._cluster.oracle.liveness
         if host.workers and liveness.can_spare(host):
-            self._bad = number
-            host.spoil(max(host.workers))
+            self._corrupted_host = number
+            host.corrupt_next_state(max(host.workers))
 
     def _leave(self, fault: PlannedFault) -> None:
         if self._cluster.hosts[fault.host].is_up:

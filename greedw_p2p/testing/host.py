@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable
 
 from greedw_p2p.config import Address, Member
+from greedw_p2p.executor import events as work
 from greedw_p2p.ids import (
     Incarnation,
     JobId,
@@ -17,21 +18,20 @@ from greedw_p2p.limits import TICK_US
 from greedw_p2p.node import effects, events
 from greedw_p2p.node.context import Boot
 from greedw_p2p.node.core import Node
+from greedw_p2p.testing.arithmetic import Sums
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
-from greedw_p2p.testing.bulk import SimBulk
-from greedw_p2p.testing.data import SimData
+from greedw_p2p.testing.checkpoint_writer import SimCheckpointWriter
+from greedw_p2p.testing.cluster_services import ClusterServices
+from greedw_p2p.testing.data_plane import SimBulk
 from greedw_p2p.testing.disk import Disk
+from greedw_p2p.testing.job_data import SimData
 from greedw_p2p.testing.network import Agenda
-from greedw_p2p.testing.numbers import Sums
-from greedw_p2p.testing.outbox import ObservedOutbox, OwnSend
+from greedw_p2p.testing.outbox import ObservedOutbox, SendToSelf
 from greedw_p2p.testing.process import FIXED_US as FIXED_US
 from greedw_p2p.testing.programs import SimProgram
-from greedw_p2p.testing.saving import Saver
 from greedw_p2p.testing.states import SimStates
-from greedw_p2p.testing.wires import Wires
 from greedw_p2p.testing.worker import SimWorker
 from greedw_p2p.wire.messages import StealingMessage
-from greedw_p2p.work import events as work
 
 RESULTS_KEPT = 8
 LOAD_US = 20_000
@@ -46,7 +46,12 @@ class SimHost:
     """
 
     def __init__(
-        self, node_id: NodeId, name: str, address: Address, agenda: Agenda, wires: Wires
+        self,
+        node_id: NodeId,
+        name: str,
+        address: Address,
+        agenda: Agenda,
+        services: ClusterServices,
     ) -> None:
         self.node_id = node_id
         self.name = name
@@ -65,13 +70,13 @@ class SimHost:
         self._member = Member(node_id, Incarnation(1), name, address)
         self.node: Node | None = None
         self.boot: Boot | None = None
-        self.acquaintances: set[NodeId] = set()
+        self.known_peers: set[NodeId] = set()
         self.workers: dict[JobId, SimWorker] = {}
         self.states = SimStates(name, self.workers, self.disk)
         self.failed_jobs: set[JobId] = set()
         """Jobs that this host has abandoned, or has cause to abandon, in this incarnation."""
 
-        self.has_no_power = False
+        self.is_powered_off = False
         self.refusal = ""
         self.paused_until_us = 0
         self.clock_ahead_us = 0
@@ -79,21 +84,21 @@ class SimHost:
         self.replies: list[effects.Reply] = []
         self.stopped: effects.Stopped | None = None
         self._agenda = agenda
-        self._wires = wires
-        self._life = 0
-        self._waiting: deque[events.Event] = deque()
-        self._held_up: deque[Callable[[], None]] = deque()
-        self._rest: deque[effects.Effect] = deque()
+        self._services = services
+        self._generation = 0
+        self._queued_events: deque[events.Event] = deque()
+        self._deferred_actions: deque[Callable[[], None]] = deque()
+        self._remaining_effects: deque[effects.Effect] = deque()
         self._lag_us = 0
-        self._heard: set[NodeId] = set()
-        self._worked_before = 0
-        self._acting: JobId | None = None
-        self._bulk = SimBulk(self)
-        self._saver = Saver(
+        self._received_from: set[NodeId] = set()
+        self._past_progress = 0
+        self._running_job: JobId | None = None
+        self._data_plane = SimBulk(self)
+        self._checkpoint_writer = SimCheckpointWriter(
             self.disk,
             when_running=self.when_running,
-            answer=self._saved,
-            at_step=lambda: wires.at_step(self, "checkpoint"),
+            on_finished=self._on_checkpoint_ended,
+            at_step=lambda: services.at_step(self, "checkpoint"),
         )
 
     @property
@@ -109,10 +114,10 @@ class SimHost:
     @property
     def member(self) -> Member:
         """The member identity of the current incarnation."""
-        known = self._member
-        if known.incarnation != self.disk.incarnation or known.name != self.name:
-            life = Incarnation(self.disk.incarnation)
-            self._member = Member(self.node_id, life, self.name, self.address)
+        cached = self._member
+        if cached.incarnation != self.disk.incarnation or cached.name != self.name:
+            incarnation = Incarnation(self.disk.incarnation)
+            self._member = Member(self.node_id, incarnation, self.name, self.address)
         return self._member
 
     @property
@@ -125,9 +130,9 @@ class SimHost:
     def start(self, boot: Boot, seed: int) -> None:
         """Start the process as a new incarnation, with the state given by ``boot``."""
         self.stopped = None
-        self.has_no_power = False
+        self.is_powered_off = False
         self.boot = boot
-        self.acquaintances = {member.node for member in boot.contacts}
+        self.known_peers = {member.node for member in boot.contacts}
         node = self.node = Node(
             self.member,
             boot,
@@ -135,14 +140,14 @@ class SimHost:
             now_us=self.now_us,
             out=ObservedOutbox(self.member.id, lambda: node.lineage),
         )
-        self._life += 1
-        self._forget()
+        self._generation += 1
+        self._reset()
 
     def crash(self) -> None:
         """Kill the process immediately; only the disk survives."""
         self.node = None
-        self._life += 1
-        self._forget()
+        self._generation += 1
+        self._reset()
 
     def pause(self, until_us: int) -> None:
         """Pause the process. Incoming events are queued, and its clock keeps running."""
@@ -153,7 +158,7 @@ class SimHost:
         self.paused_until_us = self._agenda.now_us
         self._resume()
 
-    def jump(self, by_us: int) -> None:
+    def jump_clock(self, by_us: int) -> None:
         """Make the host's clock jump, as after a system suspend."""
         self.clock_ahead_us += by_us
         self._lag_us += max(0, by_us)
@@ -164,41 +169,43 @@ class SimHost:
             self._lag_us += TICK_US
             return
         lag_us, self._lag_us = self._lag_us, 0
-        heard = tuple(sorted(self._heard | self._wires.coming_to(self)))
-        self._heard.clear()
+        received_from = tuple(sorted(self._received_from | self._services.coming_to(self)))
+        self._received_from.clear()
         for worker in tuple(self.workers.values()):
-            worker.tell(work.TimePassed(TICK_US + lag_us))
-        worked = sum(worker.work.progress for worker in self.workers.values())
-        progress = self._bulk.moved + self._worked_before + worked
-        self.deliver(events.Ticked(lag_us, progress, heard, self.allowed_percent))
+            worker.post(work.TimePassed(TICK_US + lag_us))
+        worker_progress = sum(worker.work.progress for worker in self.workers.values())
+        progress = self._data_plane.progress + self._past_progress + worker_progress
+        self.deliver(events.Ticked(lag_us, progress, received_from, self.allowed_percent))
 
     def deliver(self, event: events.Event) -> None:
         """Deliver an event to the node, or queue it while the host is paused."""
         if self.node is None:
             return
-        if self._waiting or self._rest or self.is_paused:
-            self._waiting.append(event)
-            if len(self._waiting) == 1 and not self._rest:
+        if self._queued_events or self._remaining_effects or self.is_paused:
+            self._queued_events.append(event)
+            if len(self._queued_events) == 1 and not self._remaining_effects:
                 self._resume_later()
             return
         if isinstance(event, events.MessageReceived):
-            self._heard.add(event.sender.node)
+            self._received_from.add(event.sender.node)
         self._handle(event)
 
-    def later(self, delay_us: int, event: events.Event) -> None:
+    def deliver_later(self, delay_us: int, event: events.Event) -> None:
         """Deliver a local event after a delay, unless the process ends first."""
-        life = self._life
-        self._agenda.after(delay_us, lambda: self.deliver(event) if life == self._life else None)
+        generation = self._generation
+        self._agenda.after(
+            delay_us, lambda: self.deliver(event) if generation == self._generation else None
+        )
 
     def when_running(self, delay_us: int, action: Callable[[], None]) -> None:
         """Run an action after a delay and any pause, unless the process ends first."""
-        life = self._life
+        generation = self._generation
 
         def act() -> None:
-            if life != self._life:
+            if generation != self._generation:
                 return
             if self.is_paused:
-                self._held_up.append(action)
+                self._deferred_actions.append(action)
                 self._resume_later()
             else:
                 action()
@@ -206,224 +213,228 @@ class SimHost:
         self._agenda.after(delay_us, act)
 
     def _resume_later(self) -> None:
-        life = self._life
+        generation = self._generation
         self._agenda.at(
-            self.paused_until_us, lambda: self._resume() if life == self._life else None
+            self.paused_until_us, lambda: self._resume() if generation == self._generation else None
         )
 
     def _resume(self) -> None:
         """Finish the effects that a pause interrupted, then run queued actions and events."""
-        if self._rest and not self.is_paused:
-            rest, self._rest = self._rest, deque()
-            self._carry_out(rest)
-            if self._rest:
+        if self._remaining_effects and not self.is_paused:
+            remaining, self._remaining_effects = self._remaining_effects, deque()
+            self._execute(remaining)
+            if self._remaining_effects:
                 return
-        while self._held_up and not self.is_paused:
-            self._held_up.popleft()()
-        while self._waiting:
+        while self._deferred_actions and not self.is_paused:
+            self._deferred_actions.popleft()()
+        while self._queued_events:
             if self.is_paused:
                 self._resume_later()
                 return
-            self._handle(self._waiting.popleft())
+            self._handle(self._queued_events.popleft())
 
     def _handle(self, event: events.Event) -> None:
         if self.node is None:
             return
-        self._carry_out(deque(self.node.handle(event, self.now_us)))
+        self._execute(deque(self.node.handle(event, self.now_us)))
 
-    def _carry_out(self, due: deque[effects.Effect]) -> None:
+    def _execute(self, pending: deque[effects.Effect]) -> None:
         """Execute effects in order. A pause defers the remaining effects."""
-        life = self._life
-        while due:
-            effect = due.popleft()
-            if not self._wires.before(self, effect) or life != self._life:
+        generation = self._generation
+        while pending:
+            effect = pending.popleft()
+            if not self._services.before(self, effect) or generation != self._generation:
                 return
             if self.is_paused:
-                due.appendleft(effect)
-                self._rest.extend(due)
+                pending.appendleft(effect)
+                self._remaining_effects.extend(pending)
                 self._resume_later()
                 return
             assert self.node is not None, "the process is still running"
             lineage = self.node.lineage
             self._perform(effect)
-            self._wires.observe(self, effect, lineage)
-            if life != self._life:
+            self._services.observe(self, effect, lineage)
+            if generation != self._generation:
                 return
 
-    def _forget(self) -> None:
-        self.data.forget()
+    def _reset(self) -> None:
+        self.data.reset()
         for job in tuple(self.workers):
             self._unload(job)
         self.failed_jobs.clear()
-        self.states.forget()
-        self._bulk.forget()
-        self._saver.forget()
-        self._waiting.clear()
-        self._rest.clear()
-        self._held_up.clear()
-        self._heard.clear()
+        self.states.reset()
+        self._data_plane.reset()
+        self._checkpoint_writer.reset()
+        self._queued_events.clear()
+        self._remaining_effects.clear()
+        self._deferred_actions.clear()
+        self._received_from.clear()
         self._lag_us = 0
 
     # -- workers ----------------------------------------------------------------------------------
 
-    def load_here(self, spec: JobSpec, state: StateDigest) -> None:
+    def load_for_submission(self, spec: JobSpec, state: StateDigest) -> None:
         """Load a job on the submitting host, which has the data, before it is submitted."""
-        self.data.is_here = True
-        self._begin_worker(spec, state).open()
+        self.data.is_present = True
+        self._start_worker(spec, state).open()
 
     def kill_worker(self, job: JobId, reason: str) -> None:
         """Kill a job's worker permanently. Its computation is lost, but its memory remains."""
         self.failed_jobs.add(job)
         self.workers[job].fail(reason)
 
-    def lose_worker(self, job: JobId, reason: str, *, back_us: int) -> None:
+    def crash_worker(self, job: JobId, reason: str, *, restart_after_us: int) -> None:
         """Crash a job's worker; the daemon starts a replacement on the same memory."""
-        self.workers[job].lose(reason, back_us)
+        self.workers[job].crash(reason, restart_after_us)
 
-    def _begin_worker(self, spec: JobSpec, state: StateDigest) -> SimWorker:
-        worker = self.workers[spec.id] = SimWorker(self, self._bulk, spec, state, self.results_kept)
+    def _start_worker(self, spec: JobSpec, state: StateDigest) -> SimWorker:
+        worker = self.workers[spec.id] = SimWorker(
+            self, self._data_plane, spec, state, self.results_kept
+        )
         return worker
 
     def _unload(self, job: JobId) -> None:
         self.data.drop(job)
         worker = self.workers.pop(job, None)
         if worker is not None:
-            self._worked_before += worker.work.progress
-            if worker.memory.differences > 1:  # the job may end before the host reports this
+            self._past_progress += worker.work.progress
+            if worker.memory.divergences > 1:  # the job may end before the host reports this
                 self.failed_jobs.add(job)
-            worker.end()
+            worker.close()
 
     @property
     def has_live_workers(self) -> bool:
         """Whether all of this host's workers are alive; true if there are none."""
-        return all(worker.lives for worker in self.workers.values())
+        return all(worker.is_alive for worker in self.workers.values())
 
     @property
-    def is_spoiled(self) -> bool:
+    def is_corrupted(self) -> bool:
         """Whether a bit flip has made one of this host's states diverge from the replicas."""
-        return any(worker.is_spoiled for worker in self.workers.values())
+        return any(worker.is_corrupted for worker in self.workers.values())
 
-    def spoil(self, job: JobId) -> None:
+    def corrupt_next_state(self, job: JobId) -> None:
         """Inject a bit flip into the next state that this host computes."""
-        self.workers[job].memory.goes_wrong = True
+        self.workers[job].memory.corrupts_next_state = True
 
     def serve(self, digest: bytes) -> Sums | None:
         """Return the result with this digest, or None if this host does not have it."""
-        found = (worker.result(digest) for worker in self.workers.values())
-        return next((values for values in found if values is not None), None)
+        candidates = (worker.result(digest) for worker in self.workers.values())
+        return next((values for values in candidates if values is not None), None)
 
-    def fetch(self, order: effects.FetchResult) -> None:
+    def fetch(self, request: effects.FetchResult) -> None:
         """Start fetching a result's bytes."""
-        self._wires.fetch(self, order)
+        self._services.fetch(self, request)
 
-    def order_data(self, order: effects.FetchData) -> None:
+    def request_data(self, request: effects.FetchData) -> None:
         """Start fetching a job's data."""
-        self._wires.fetch_data(self, order)
+        self._services.fetch_data(self, request)
 
-    def fetched(self, effect: effects.FetchResult, values: Sums) -> None:
+    def on_result_fetched(self, effect: effects.FetchResult, values: Sums) -> None:
         """Pass a fetched result to the workers."""
         for worker in tuple(self.workers.values()):
-            worker.fetched(effect, values)
+            worker.on_result_fetched(effect, values)
 
-    def fetch_failed(self, effect: effects.FetchResult, reason: str) -> None:
+    def on_result_fetch_failed(self, effect: effects.FetchResult, reason: str) -> None:
         """Notify the workers that fetching a result failed."""
-        told = events.ResultNotFetched(effect.index, effect.digest, effect.holder, reason)
+        on_stealing_message = events.ResultNotFetched(
+            effect.index, effect.digest, effect.holder, reason
+        )
         for worker in tuple(self.workers.values()):
-            worker.tell(told)
+            worker.post(on_stealing_message)
 
-    def installed(self, effect: effects.InstallState, elapsed_us: int) -> None:
+    def on_state_fetched(self, effect: effects.InstallState, elapsed_us: int) -> None:
         """Handle a fetched state."""
         job, worker = effect.spec.id, self.workers.get(effect.spec.id)
         if effect.is_last:
-            self.states.brought(effect.state)
-            self.later(0, events.StateInstalled(job, effect.state, elapsed_us))
+            self.states.add_final_state(effect.state)
+            self.deliver_later(0, events.StateInstalled(job, effect.state, elapsed_us))
         elif worker is not None:  # the job may have been unloaded meanwhile
-            worker.installed(effect, elapsed_us)
+            worker.on_state_fetched(effect, elapsed_us)
 
-    def not_installed(self, effect: effects.InstallState, reason: str) -> None:
+    def on_state_fetch_failed(self, effect: effects.InstallState, reason: str) -> None:
         """Notify the node that fetching a state failed."""
         job, state, holder = effect.spec.id, effect.state, effect.holder
-        self.later(0, events.StateNotInstalled(job, state, holder, reason))
+        self.deliver_later(0, events.StateNotInstalled(job, state, holder, reason))
 
     # -- the data plane -------------------------------------------------------------------------
 
-    def tell(self, to: MemberId, message: StealingMessage) -> None:
+    def send_stealing_message(self, to: MemberId, message: StealingMessage) -> None:
         """Send a work-stealing message to another participant."""
-        self._wires.tell(self, to, message)
+        self._services.tell(self, to, message)
 
-    def told(self, sender: MemberId, message: StealingMessage) -> None:
+    def on_stealing_message(self, sender: MemberId, message: StealingMessage) -> None:
         """Receive a work-stealing message, deferring it while the host is paused."""
-        self._heard.add(sender.node)
-        self.when_running(0, lambda: self._bulk.told(sender, message))
+        self._received_from.add(sender.node)
+        self.when_running(0, lambda: self._data_plane.on_stealing_message(sender, message))
 
     def at_step(self, step: str) -> bool:
         """Run the fault hook for a step; return False if the host crashed."""
-        return self._wires.at_step(self, step)
+        return self._services.at_step(self, step)
 
-    def refused(self, reason: str) -> None:
+    def report_rejected_sum(self, reason: str) -> None:
         """Report to the oracle that the reduced sums were rejected as not matching the round."""
-        self._wires.refused(self, reason)
+        self._services.refused(self, reason)
 
     def at_result(self) -> bool:
         """Run the fault hook for a complete result; return False if the host crashed."""
-        return self._wires.at_step(self, "result")
+        return self._services.at_step(self, "result")
 
-    def summed(self, attempt: SimAttempt) -> None:
+    def report_partial_sum(self, attempt: SimAttempt) -> None:
         """Report this host's partial sum to the oracle, and run the fault hook."""
-        self._wires.summed(self, attempt)
+        self._services.summed(self, attempt)
 
-    def trained_alone(self, effect: work.StretchEnded) -> None:
+    def report_solo_segment(self, effect: work.SegmentEnded) -> None:
         """Report a solo segment that this host trained to the oracle."""
-        self._wires.trained_alone(self, effect)
+        self._services.trained_alone(self, effect)
 
     def send_bulk(self, to: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
         """Send a chunk or a summary on a tree edge."""
-        self._wires.send_bulk(self, to, attempt, item)
+        self._services.send_bulk(self, to, attempt, item)
 
     def allowed_percent_of(self, node: NodeId) -> int:
         """Return a host's CPU throttle limit, in percent of its full speed."""
-        return self._wires.allowed_percent_of(node)
+        return self._services.allowed_percent_of(node)
 
     def unit_us_of(self, node: NodeId) -> int:
         """Return another host's time per sample."""
-        return self._wires.unit_us_of(node)
+        return self._services.unit_us_of(node)
 
     def fault_at(self, node: NodeId) -> str:
         """Return the fault of a host's newest share, for the report it sends up the tree."""
-        return self._wires.fault_at(node)
+        return self._services.fault_at(node)
 
     def is_finite_at(self, node: NodeId, round_number: int) -> bool:
         """Return whether a round's gradients are finite on the given host."""
-        return self._wires.is_finite_at(node, round_number)
+        return self._services.is_finite_at(node, round_number)
 
-    def bulk_arrived(self, sender: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
+    def on_bulk_item(self, sender: NodeId, attempt: AttemptKey, item: BulkItem) -> None:
         """Receive an item from a tree neighbor."""
-        self._heard.add(sender)
-        self._bulk.arrived(sender, attempt, item)
+        self._received_from.add(sender)
+        self._data_plane.on_item(sender, attempt, item)
 
-    def bulk_lost(self, peer: NodeId) -> None:
+    def on_bulk_connection_lost(self, peer: NodeId) -> None:
         """Fail the running attempt if it uses the edge to ``peer``."""
-        self._bulk.lost(peer)
+        self._data_plane.on_connection_lost(peer)
 
-    def _saved(self, event: events.CheckpointEnded) -> None:
+    def _on_checkpoint_ended(self, event: events.CheckpointEnded) -> None:
         if not event.error:
-            self._wires.saved(self, event.index)
+            self._services.saved(self, event.index)
         self.deliver(event)
 
     # -- effects --------------------------------------------------------------------------------
 
     def _perform(self, effect: effects.Effect) -> None:
         match effect:
-            case OwnSend():
-                self._wires.own_message(self, effect)
+            case SendToSelf():
+                self._services.own_message(self, effect)
             case effects.Send():
-                self._wires.send_control(self, effect)
+                self._services.send_control(self, effect)
             case effects.Dial():
-                self._wires.dial(self, effect)
+                self._services.dial(self, effect)
             case effects.WakeAfter(delay_us):
-                self.later(delay_us, events.Woken())
+                self.deliver_later(delay_us, events.Woken())
             case effects.GiveUpOn():
-                self._wires.give_up_on(self, effect)
+                self._services.give_up_on(self, effect)
             case effects.Persist(durable):
                 self.disk.durable = durable
             case effects.LoadJob():
@@ -432,29 +443,29 @@ class SimHost:
                 self.data.fetch(effect)
             case effects.UnloadJob(job, _):
                 self._unload(job)
-            case effects.EndStretch(job):
+            case effects.EndSegment(job):
                 if job in self.workers:
-                    self.workers[job].tell(effect)
+                    self.workers[job].post(effect)
             case effects.KeepState(state):
                 self.states.keep(state)
             case effects.InstallState(spec=spec):
                 if spec.id in self.workers:
-                    self._acting = spec.id
-                    self.workers[spec.id].install_instead()
-                self._wires.install(self, effect)
+                    self._running_job = spec.id
+                    self.workers[spec.id].cancel_install()
+                self._services.install(self, effect)
             case effects.WriteCheckpoint():
                 self._write_checkpoint(effect)
             case effects.BeginAttempt():
-                self._begin(effect)
+                self._begin_attempt(effect)
             case effects.CancelAttempt(index, ballot):
-                self._bulk.cancel(index, ballot)
+                self._data_plane.cancel(index, ballot)
             case effects.FetchResult():
                 self._fetch(effect)
             case effects.ApplyResult(spec=spec):
-                self._worker_of(spec, "applies a result of").tell(effect)
+                self._worker_of(spec, "applies a result of").post(effect)
             case effects.FlipState():
                 for worker in tuple(self.workers.values()):
-                    worker.tell(effect)
+                    worker.post(effect)
             case effects.Reply():
                 self.replies.append(effect)
             case effects.Note():
@@ -464,51 +475,55 @@ class SimHost:
             case effects.Committed():
                 pass
 
-    def _write_checkpoint(self, order: effects.WriteCheckpoint) -> None:
-        checkpoint = order.checkpoint
+    def _write_checkpoint(self, request: effects.WriteCheckpoint) -> None:
+        checkpoint = request.checkpoint
         if self.states.read(checkpoint.state) or not checkpoint.state:
-            self._saver.write(order)
+            self._checkpoint_writer.write(request)
         else:
-            self.later(0, events.CheckpointEnded(checkpoint.index, "it is not in memory"))
+            self.deliver_later(0, events.CheckpointEnded(checkpoint.index, "it is not in memory"))
 
-    def open_later(self, order: effects.LoadJob) -> None:
+    def load_later(self, request: effects.LoadJob) -> None:
         """Load a job whose data is present; the worker is ready after ``load_us``."""
-        spec = order.spec
-        worker = self._begin_worker(spec, order.state)
+        spec = request.spec
+        worker = self._start_worker(spec, request.state)
 
         def loaded() -> None:
-            if self.workers.get(spec.id) is worker and worker.is_coming:
+            if self.workers.get(spec.id) is worker and worker.is_loading:
                 worker.open()
-                worker.tell(order)
+                worker.post(request)
 
         self.when_running(self.load_us, loaded)
 
-    def _fetch(self, order: effects.FetchResult) -> None:
+    def _fetch(self, request: effects.FetchResult) -> None:
         """Fetch a result for the running job."""
-        job = self._acting if self._acting in self.workers else max(self.workers, default=None)
+        job = (
+            self._running_job
+            if self._running_job in self.workers
+            else max(self.workers, default=None)
+        )
         worker = None if job is None else self.workers[job]
         if worker is None:
-            self.later(
-                0, events.ResultNotFetched(order.index, order.digest, order.holder, "no job")
+            self.deliver_later(
+                0, events.ResultNotFetched(request.index, request.digest, request.holder, "no job")
             )
         else:
-            worker.tell(order)
+            worker.post(request)
 
-    def _worker_of(self, spec: JobSpec, does: str) -> SimWorker:
+    def _worker_of(self, spec: JobSpec, action: str) -> SimWorker:
         worker = self.workers.get(spec.id)
-        assert worker is not None, f"{self.name} {does} {spec.id}, which it has not loaded"
-        self._acting = spec.id
+        assert worker is not None, f"{self.name} {action} {spec.id}, which it has not loaded"
+        self._running_job = spec.id
         return worker
 
-    def _begin(self, order: effects.BeginAttempt) -> None:
-        worker = self._worker_of(order.spec, "joins a round of")
-        self._bulk.make_way()
-        worker.tell(work.AttemptBegan(order, 0, self.allowed_percent))
+    def _begin_attempt(self, attempt: effects.BeginAttempt) -> None:
+        worker = self._worker_of(attempt.spec, "joins a round of")
+        self._data_plane.abort()
+        worker.post(work.AttemptStarted(attempt, 0, self.allowed_percent))
 
     def _stop(self, effect: effects.Stopped) -> None:
         self.stopped = effect
         self.crash()
-        if effect.reborn:
-            self._wires.reborn(self)
+        if effect.reincarnates:
+            self._services.reborn(self)
         else:
-            self._wires.ended(self)
+            self._services.ended(self)

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry
-from greedw_p2p.testing.books import Chain, running
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.testing.successions import Successions
+from greedw_p2p.testing.oracle_history import LineageHistory, running_job
+from greedw_p2p.testing.recovery_oracle import RecoveryOracle
 
 
 class LivenessCheck:
@@ -15,43 +15,43 @@ class LivenessCheck:
     def __init__(
         self,
         hosts: list[SimHost],
-        chains: dict[LineageId, Chain],
+        histories: dict[LineageId, LineageHistory],
         committed: dict[MemberId, tuple[LineageId, EntryIndex]],
-        successions: Successions,
-        are_apart: Callable[[NodeId, NodeId], bool],
+        recovery: RecoveryOracle,
+        is_unreachable_pair: Callable[[NodeId, NodeId], bool],
     ) -> None:
         self._hosts = hosts
-        self._chains = chains
+        self._histories = histories
         self._committed = committed
-        self._successions = successions
-        self._are_apart = are_apart
+        self._recovery = recovery
+        self._is_unreachable_pair = is_unreachable_pair
 
     def running_job(self) -> JobId | None:
         """Return the job that is running in the newest lineage, if any."""
-        job = running(self._newest())
+        job = running_job(self._newest_entry())
         return None if job is None else job.spec.id
 
-    def all_have_last_state(self) -> bool:
+    def all_have_final_state(self) -> bool:
         """Return whether all members that could run the last job have its final checkpoint.
 
         A member is exempt if no host that it can reach has that checkpoint.
         """
-        chain, job = self._chains[self._successions.newest], self._newest().job
-        state = chain.states[chain.chosen[chain.newest]]
-        having = {host.member.id for host in self._hosts if host.disk.has_state(state)}
+        history, job = self._histories[self._recovery.newest], self._newest_entry().job
+        state = history.states[history.chosen[history.newest]]
+        holders = {host.member.id for host in self._hosts if host.disk.has_state(state)}
         return job is not None and all(
-            host.member.id in having
+            host.member.id in holders
             or job.spec.id in host.failed_jobs
-            or not having.intersection(self.in_reach(host))
+            or not holders.intersection(self.reachable_members(host))
             for host in self._hosts
             if self.is_member(host)
         )
 
-    def none_hangs(self) -> bool:
+    def no_worker_hangs(self) -> bool:
         """Return whether every hanging worker has been killed."""
         return not any(worker.hangs for host in self._hosts for worker in host.workers.values())
 
-    def able(self) -> frozenset[MemberId]:
+    def capable_quorum(self) -> frozenset[MemberId]:
         """Return a quorum of members that could continue the running job now, or an empty set.
 
         These members are running and unpaused, reach all other such members, and have the data and
@@ -60,39 +60,39 @@ class LivenessCheck:
         quorum. The set is empty while a hanging worker is undetected, because detection takes a
         silence much longer than usual.
         """
-        newest = self._newest()
-        job = running(newest)
+        newest = self._newest_entry()
+        job = running_job(newest)
         workers = [worker for host in self._hosts for worker in host.workers.values()]
-        if job is None or any(worker.is_awaited for worker in workers):
+        if job is None or any(worker.has_undetected_hang for worker in workers):
             return frozenset()
-        awake = [h for h in self._hosts if self.is_member(h) and not h.is_paused]
-        fit = [
+        unpaused = [h for h in self._hosts if self.is_member(h) and not h.is_paused]
+        healthy = [
             h
-            for h in awake
-            if job.spec.id not in h.failed_jobs and h.has_live_workers and h.data.is_here
+            for h in unpaused
+            if job.spec.id not in h.failed_jobs and h.has_live_workers and h.data.is_present
         ]
-        joined = [
+        connected = [
             host
-            for host in fit
-            if not any(self._are_apart(host.node_id, other.node_id) for other in awake)
+            for host in healthy
+            if not any(self._is_unreachable_pair(host.node_id, other.node_id) for other in unpaused)
         ]
-        able = frozenset(host.member.id for host in joined)
-        chain = self._chains[self._successions.newest]
-        state = chain.states[chain.chosen[chain.newest]]
-        has_state = any(worker.current == state for h in joined for worker in h.workers.values())
-        is_quorum = has_state and newest.config.is_quorum(able)
-        reached = self._reached(joined)
-        is_known = reached is None or chain.can_be_voted_on(reached, able)
-        is_found = is_quorum and is_known and self._can_be_learnt(joined)
-        return able if is_found else frozenset()
+        members = frozenset(host.member.id for host in connected)
+        history = self._histories[self._recovery.newest]
+        state = history.states[history.chosen[history.newest]]
+        has_state = any(worker.current == state for h in connected for worker in h.workers.values())
+        is_quorum = has_state and newest.config.is_quorum(members)
+        committed_index = self._highest_committed(connected)
+        is_known = committed_index is None or history.can_be_voted_on(committed_index, members)
+        is_found = is_quorum and is_known and self._can_learn_newest(connected)
+        return members if is_found else frozenset()
 
     def can_spare(self, host: SimHost) -> bool:
         """Return whether the running job could continue without a host."""
-        return self._newest().config.is_quorum(self.able() - {host.member.id})
+        return self._newest_entry().config.is_quorum(self.capable_quorum() - {host.member.id})
 
     def is_member(self, host: SimHost) -> bool:
         """Return whether a host's current incarnation is a member of the newest config."""
-        return host.is_up and host.member.id in self._newest().config
+        return host.is_up and host.member.id in self._newest_entry().config
 
     def all_are_members(self) -> bool:
         """Return whether every running host is a member of the newest config.
@@ -101,41 +101,43 @@ class LivenessCheck:
         the job ends. A host that no possible leader can reach is never admitted, and neither is one
         without a running contact.
         """
-        job = running(self._newest())
+        job = running_job(self._newest_entry())
         return all(
             self.is_member(host)
-            or (job is not None and _has_given_up(host, job.spec.id))
-            or not (self._knows_anybody(host) and self._may_be_admitted(host))
+            or (job is not None and _has_abandoned(host, job.spec.id))
+            or not (self._has_running_contact(host) and self._may_be_admitted(host))
             for host in self._hosts
             if host.is_up
         )
 
-    def _knows_anybody(self, host: SimHost) -> bool:
+    def _has_running_contact(self, host: SimHost) -> bool:
         """Return whether any of a host's contacts is running.
 
         A joining node that leaves before its admission and then restarts knows only the contacts in
         its invitation. If they have all left, it needs a new invitation.
         """
         return any(
-            other.node_id in host.acquaintances
+            other.node_id in host.known_peers
             for other in self._hosts
             if other.is_up and other is not host
         )
 
     def _may_be_admitted(self, host: SimHost) -> bool:
-        config, near = self._newest().config, self.in_reach(host)
+        config, reachable = self._newest_entry().config, self.reachable_members(host)
         return any(
-            other.member.id in near and config.is_quorum(self.in_reach(other))
+            other.member.id in reachable and config.is_quorum(self.reachable_members(other))
             for other in self._hosts
             if self.is_member(other)
         )
 
-    def in_reach(self, host: SimHost) -> list[MemberId]:
+    def reachable_members(self, host: SimHost) -> list[MemberId]:
         """Return the incarnations that a host reaches in both directions, including itself."""
         others = (other for other in self._hosts if other.is_up)
-        return [o.member.id for o in others if not self._are_apart(o.node_id, host.node_id)]
+        return [
+            o.member.id for o in others if not self._is_unreachable_pair(o.node_id, host.node_id)
+        ]
 
-    def may_go_on(self, *, all_are_up: bool) -> bool:
+    def must_make_progress(self, *, all_are_up: bool) -> bool:
         """Return whether the running hosts are required to make progress.
 
         If all hosts are running and no pair is permanently unreachable, progress is required unless
@@ -146,42 +148,49 @@ class LivenessCheck:
         these configs, counted by node.
         """
         up = [host for host in self._hosts if host.is_up]
-        apart = any(len(self.in_reach(host)) < len(up) for host in up)
-        left = [host.member.id for host in self._hosts if host.stopped is not None]
-        must = bool(up) and all_are_up and not apart and not {*self._newest().config.ids} <= {*left}
-        if must or not self._can_be_learnt(up):
-            return must
+        is_partitioned = any(len(self.reachable_members(host)) < len(up) for host in up)
+        stopped = [host.member.id for host in self._hosts if host.stopped is not None]
+        is_required = (
+            bool(up)
+            and all_are_up
+            and not is_partitioned
+            and not {*self._newest_entry().config.ids} <= {*stopped}
+        )
+        if is_required or not self._can_learn_newest(up):
+            return is_required
         accepted = [h.disk.durable.accepted for h in up if h.disk.durable is not None]
-        configs = [self._newest().config, *(a.config for a in accepted if a is not None)]
-        for middle in (host for host in up if host.member.id in configs[0]):
-            if all(config.is_quorum(self.in_reach(middle)) for config in configs):
+        configs = [self._newest_entry().config, *(a.config for a in accepted if a is not None)]
+        for candidate in (host for host in up if host.member.id in configs[0]):
+            if all(config.is_quorum(self.reachable_members(candidate)) for config in configs):
                 return True
         # Otherwise the surviving members must start new incarnations to enable recovery.
-        here = {host.node_id for host in up}
-        return not apart and all(
-            config.is_quorum(m for m in config.ids if m.node in here) for config in configs
+        running_nodes = {host.node_id for host in up}
+        return not is_partitioned and all(
+            config.is_quorum(m for m in config.ids if m.node in running_nodes) for config in configs
         )
 
-    def _can_be_learnt(self, up: list[SimHost]) -> bool:
+    def _can_learn_newest(self, up: list[SimHost]) -> bool:
         """Return whether the running hosts know the newest entry or can learn it."""
-        chain = self._chains[self._successions.newest]
-        lives = {host.node_id: host.member.incarnation for host in up}
-        reached = self._reached(up)
-        found = self._successions.can_be_found(chain.lineage, up)
-        return found and (reached is None or chain.can_be_decided(reached, lives))
+        history = self._histories[self._recovery.newest]
+        incarnations = {host.node_id: host.member.incarnation for host in up}
+        committed_index = self._highest_committed(up)
+        found = self._recovery.can_be_discovered(history.lineage, up)
+        return found and (
+            committed_index is None or history.can_be_decided(committed_index, incarnations)
+        )
 
-    def _reached(self, up: list[SimHost]) -> EntryIndex | None:
+    def _highest_committed(self, up: list[SimHost]) -> EntryIndex | None:
         """Return the highest index in the newest lineage that any of the hosts has committed."""
         known = [at for host in up if (at := self._committed.get(host.member.id)) is not None]
-        newest = self._successions.newest
+        newest = self._recovery.newest
         return max((index for lineage, index in known if lineage == newest), default=None)
 
-    def _newest(self) -> Entry:
-        chain = self._chains[self._successions.newest]
-        return chain.entries[chain.chosen[chain.newest]]
+    def _newest_entry(self) -> Entry:
+        history = self._histories[self._recovery.newest]
+        return history.entries[history.chosen[history.newest]]
 
 
-def _has_given_up(host: SimHost, job: JobId) -> bool:
+def _has_abandoned(host: SimHost, job: JobId) -> bool:
     """Return whether a host has abandoned a job. Only a member has to announce that."""
     worker = host.workers.get(job)
-    return job in host.failed_jobs or (worker is not None and worker.memory.differences > 1)
+    return job in host.failed_jobs or (worker is not None and worker.memory.divergences > 1)

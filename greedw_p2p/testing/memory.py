@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.testing.numbers import SIM_VALUES, told
+from greedw_p2p.testing.arithmetic import SIM_VALUES, with_corruption_bit
 from greedw_p2p.testing.share import SimShare
 
 
@@ -17,24 +17,24 @@ class SimState(NamedTuple):
     """One copy of the state. A flipped bit changes its digest but does not affect any sum."""
 
     value: StateDigest
-    is_spoiled: bool = False
+    is_corrupted: bool = False
 
     @classmethod
     def of(cls, digest: StateDigest) -> "SimState":
         """Return the state copy that has the given digest."""
-        value = told(digest, is_spoiled=False)
-        return cls(value, is_spoiled=value != digest)
+        value = with_corruption_bit(digest, is_corrupted=False)
+        return cls(value, is_corrupted=value != digest)
 
     @property
     def digest(self) -> StateDigest:
         """The digest of this copy's bytes."""
-        return told(self.value, is_spoiled=self.is_spoiled)
+        return with_corruption_bit(self.value, is_corrupted=self.is_corrupted)
 
 
 HALF_WRITTEN: Final = SimState(StateDigest(b"half a state ..."))
 
 
-def nonsense() -> list[int]:
+def garbage() -> list[int]:
     """Return the content of a vector that is being written."""
     return [-1] * SIM_VALUES
 
@@ -45,21 +45,21 @@ class SimMemory:
 
     states: list[SimState]
     results: list[list[int]]
-    sums: list[list[int]] = field(default_factory=lambda: [nonsense(), nonsense()])
+    sums: list[list[int]] = field(default_factory=lambda: [garbage(), garbage()])
     share: SimShare | None = None
-    goes_wrong: bool = False
+    corrupts_next_state: bool = False
     """Whether the next computed state gets a flipped bit."""
 
-    differences: int = 0
+    divergences: int = 0
     """Number of times that this replica has diverged from the others."""
 
     @classmethod
     def of(cls, state: StateDigest, results: int) -> "SimMemory":
         """Return a memory whose first state copy holds the given state."""
-        regions = [nonsense() for _ in range(results)]
+        regions = [garbage() for _ in range(results)]
         return cls([SimState.of(state), HALF_WRITTEN], regions)
 
-    def note_difference(self, current: int) -> None:
+    def record_divergence(self, current: int) -> None:
         """Record that the state computed from the copy ``current`` diverges from the others."""
-        self.goes_wrong = False
-        self.differences += not self.states[current].is_spoiled
+        self.corrupts_next_state = False
+        self.divergences += not self.states[current].is_corrupted

@@ -61,13 +61,13 @@ class Agenda:
 class _Channel:
     """One direction of a connection, with its messages in flight, oldest first."""
 
-    under_way: deque[Action] = field(default_factory=deque[Action])
+    in_flight: deque[Action] = field(default_factory=deque[Action])
     held: deque[tuple[Action, int]] = field(default_factory=deque[tuple[Action, int]])
     generation: int = 0
-    free_us: int = 0
+    last_arrival_us: int = 0
     """Arrival time of the last message sent. No later message arrives before it."""
 
-    sent_us: int = 0
+    busy_until_us: int = 0
     """Time at which the last bulk data has been transmitted."""
 
 
@@ -81,18 +81,18 @@ class SimNetwork:
     blocked: set[Direction] = field(default_factory=set[Direction])
     """Link directions that are currently blocked."""
 
-    slowness: dict[Direction, int] = field(default_factory=dict[Direction, int])
+    congestion: dict[Direction, int] = field(default_factory=dict[Direction, int])
     """Factor on the latency and transfer time of each congested link direction."""
 
-    far_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
+    extra_latency_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     """Extra one-way latency to and from each distant node, in microseconds."""
 
-    _coming: dict[NodeId, dict[NodeId, int]] = field(
+    _receiving_until_us: dict[NodeId, dict[NodeId, int]] = field(
         default_factory=dict[NodeId, "dict[NodeId, int]"]
     )
     """Time until which bulk data is arriving, by receiver and sender."""
 
-    _base: dict[Direction, int] = field(default_factory=dict[Direction, int])
+    _base_delay_us: dict[Direction, int] = field(default_factory=dict[Direction, int])
     _channels: dict[tuple[NodeId, NodeId, str], _Channel] = field(
         default_factory=dict[tuple[NodeId, NodeId, str], _Channel]
     )
@@ -101,11 +101,11 @@ class SimNetwork:
         self, source: NodeId, target: NodeId, channel: str, deliver: Action, nbytes: int = 0
     ) -> None:
         """Deliver a message after the link's delay, behind earlier ones on its channel."""
-        line = self._channel(source, target, channel)
-        if line.held or (source, target) in self.blocked:
-            line.held.append((deliver, nbytes))
+        queue = self._channel(source, target, channel)
+        if queue.held or (source, target) in self.blocked:
+            queue.held.append((deliver, nbytes))
             return
-        self._transmit(source, target, line, deliver, nbytes)
+        self._transmit(source, target, queue, deliver, nbytes)
 
     def block(self, source: NodeId, target: NodeId) -> None:
         """Block one link direction; new messages are held until it is unblocked."""
@@ -115,35 +115,35 @@ class SimNetwork:
         """Unblock a link direction, and transmit its held messages in order."""
         self.blocked.discard((source, target))
         for key in sorted(self._channels):
-            line = self._channels[key]
+            queue = self._channels[key]
             if key[:2] != (source, target):
                 continue
-            held, line.held = line.held, deque()
+            held, queue.held = queue.held, deque()
             for deliver, nbytes in held:
-                self._transmit(source, target, line, deliver, nbytes)
+                self._transmit(source, target, queue, deliver, nbytes)
 
-    def unclog(self, source: NodeId, target: NodeId) -> None:
+    def clear_congestion(self, source: NodeId, target: NodeId) -> None:
         """Restore a congested link direction to normal speed, also for messages in flight."""
-        self.slowness.pop((source, target), None)
+        self.congestion.pop((source, target), None)
         for key in sorted(self._channels):
-            line = self._channels[key]
+            queue = self._channels[key]
             if key[:2] != (source, target):
                 continue
-            late, line.under_way = line.under_way, deque()
-            line.generation += 1
-            line.free_us = line.sent_us = 0
-            for deliver in late:
-                self._transmit(source, target, line, deliver, 0)
+            delayed, queue.in_flight = queue.in_flight, deque()
+            queue.generation += 1
+            queue.last_arrival_us = queue.busy_until_us = 0
+            for deliver in delayed:
+                self._transmit(source, target, queue, deliver, 0)
 
     def is_blocked(self, one: NodeId, other: NodeId) -> bool:
         """Return whether either direction is blocked, so that the nodes cannot connect."""
         return (one, other) in self.blocked or (other, one) in self.blocked
 
-    def coming_to(self, target: NodeId) -> set[NodeId]:
+    def active_senders_to(self, target: NodeId) -> set[NodeId]:
         """Return the nodes from which ``target`` is currently receiving bulk data."""
         now_us = self.agenda.now_us
-        coming = self._coming.get(target, {})
-        return {source for source, until_us in coming.items() if until_us > now_us}
+        receiving = self._receiving_until_us.get(target, {})
+        return {source for source, until_us in receiving.items() if until_us > now_us}
 
     def cut(self, one: NodeId, other: NodeId, channel: str, *, keep: int = 0) -> list[Action]:
         """Close a channel between two nodes, in both directions.
@@ -151,50 +151,54 @@ class SimNetwork:
         The first ``keep`` messages in flight in each direction are returned for the caller to
         deliver. All others are dropped.
         """
-        coming: list[Action] = []
+        delivered: list[Action] = []
         for source, target in ((one, other), (other, one)):
-            line = self._channels.get((source, target, channel))
-            if line is None:
+            queue = self._channels.get((source, target, channel))
+            if queue is None:
                 continue
-            coming += [deliver for deliver, _ in zip(line.under_way, range(keep), strict=False)]
-            line.under_way.clear()
-            line.held.clear()
-            line.generation += 1
-            line.free_us = line.sent_us = 0
-            self._coming.get(target, {}).pop(source, None)
-        return coming
+            delivered += [deliver for deliver, _ in zip(queue.in_flight, range(keep), strict=False)]
+            queue.in_flight.clear()
+            queue.held.clear()
+            queue.generation += 1
+            queue.last_arrival_us = queue.busy_until_us = 0
+            self._receiving_until_us.get(target, {}).pop(source, None)
+        return delivered
 
     def _transmit(
-        self, source: NodeId, target: NodeId, line: _Channel, deliver: Action, nbytes: int
+        self, source: NodeId, target: NodeId, queue: _Channel, deliver: Action, nbytes: int
     ) -> None:
         pair = (source, target)
-        if pair not in self._base:
+        if pair not in self._base_delay_us:
             options = self.options
-            self._base[pair] = self.rng.randint(options.delay_us_min, options.delay_us_max)
-        factor = self.slowness.get(pair, 1)
+            self._base_delay_us[pair] = self.rng.randint(options.delay_us_min, options.delay_us_max)
+        factor = self.congestion.get(pair, 1)
         now_us = self.agenda.now_us
         # Avoid randint, which is several times slower: this runs for millions of messages.
         jitter_us = int(self.rng.random() * (self.options.jitter_us_max + 1))
-        far_us = self.far_us.get(source, 0) + self.far_us.get(target, 0) if self.far_us else 0
-        delay = (self._base[pair] + jitter_us) * factor + far_us
+        extra_us = (
+            self.extra_latency_us.get(source, 0) + self.extra_latency_us.get(target, 0)
+            if self.extra_latency_us
+            else 0
+        )
+        delay = (self._base_delay_us[pair] + jitter_us) * factor + extra_us
         if nbytes:
-            begins_us = max(now_us, line.sent_us)
-            line.sent_us = begins_us + nbytes * factor // self.options.bytes_per_us
-            self._coming.setdefault(target, {})[source] = line.sent_us
-            delay += line.sent_us - now_us
-        line.free_us = max(now_us + delay, line.free_us)
-        line.under_way.append(deliver)
-        generation = line.generation
+            start_us = max(now_us, queue.busy_until_us)
+            queue.busy_until_us = start_us + nbytes * factor // self.options.bytes_per_us
+            self._receiving_until_us.setdefault(target, {})[source] = queue.busy_until_us
+            delay += queue.busy_until_us - now_us
+        queue.last_arrival_us = max(now_us + delay, queue.last_arrival_us)
+        queue.in_flight.append(deliver)
+        generation = queue.generation
 
         def arrive() -> None:
-            if line.generation == generation:
-                line.under_way.popleft()()
+            if queue.generation == generation:
+                queue.in_flight.popleft()()
 
-        self.agenda.at(line.free_us, arrive)
+        self.agenda.at(queue.last_arrival_us, arrive)
 
     def _channel(self, source: NodeId, target: NodeId, channel: str) -> _Channel:
         key = (source, target, channel)
-        line = self._channels.get(key)
-        if line is None:
-            line = self._channels[key] = _Channel()
-        return line
+        queue = self._channels.get(key)
+        if queue is None:
+            queue = self._channels[key] = _Channel()
+        return queue

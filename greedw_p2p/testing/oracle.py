@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from greedw_p2p.config import Config
+from greedw_p2p.executor.events import SegmentEnded
 from greedw_p2p.ids import (
     Ballot,
     EntryId,
@@ -25,19 +26,23 @@ from greedw_p2p.log.durable import Durable
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.ledger import genesis
 from greedw_p2p.node import effects
+from greedw_p2p.testing.arithmetic import gradient
 from greedw_p2p.testing.attempt import SimAttempt
-from greedw_p2p.testing.books import Chain, check_entry, check_passing, state_after
-from greedw_p2p.testing.books import ViolationError as ViolationError
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.liveness import LivenessCheck
-from greedw_p2p.testing.numbers import gradient
-from greedw_p2p.testing.successions import Successions
+from greedw_p2p.testing.oracle_history import (
+    LineageHistory,
+    check_entry,
+    check_skipped_round,
+    state_after,
+)
+from greedw_p2p.testing.oracle_history import ViolationError as ViolationError
+from greedw_p2p.testing.recovery_oracle import RecoveryOracle
 from greedw_p2p.wire import messages as m
-from greedw_p2p.work.events import StretchEnded
 
-_NONE: Final = StateDigest(b"")
+_NO_STATE: Final = StateDigest(b"")
 
-_BEFORE_A_COMMIT: Final = (
+_ALLOWED_BEFORE_COMMIT: Final = (
     effects.CancelAttempt,
     effects.Note,
     effects.WriteCheckpoint,
@@ -54,115 +59,116 @@ class Oracle:
         self,
         replay: Callable[[], str],
         hosts: list[SimHost],
-        are_apart: Callable[[NodeId, NodeId], bool],
+        is_unreachable_pair: Callable[[NodeId, NodeId], bool],
     ) -> None:
         self._replay = replay
         self._hosts = hosts
-        self._chains: dict[LineageId, Chain] = {}
+        self._histories: dict[LineageId, LineageHistory] = {}
         self._ids: dict[EntryIndex, list[tuple[Entry, EntryId]]] = {}
-        self._flips: dict[MemberId, EntryId] = {}
+        self._pending_flips: dict[MemberId, EntryId] = {}
         self._committed: dict[MemberId, tuple[LineageId, EntryIndex]] = {}
-        self._faulty: set[tuple[JobId, int]] = set()
+        self._non_finite_rounds: set[tuple[JobId, int]] = set()
         """Rounds whose gradients were not finite on some host."""
 
-        self._saved: set[NodeId] = set()
+        self._has_checkpoint: set[NodeId] = set()
         self._durable: dict[NodeId, Durable] = {}
-        self.successions = Successions(self._chains, hosts, self._demand, self.id_of)
+        self.recovery = RecoveryOracle(self._histories, hosts, self._require, self.id_of)
         self.liveness = LivenessCheck(
-            hosts, self._chains, self._committed, self.successions, are_apart
+            hosts, self._histories, self._committed, self.recovery, is_unreachable_pair
         )
         self.rounds = 0
         self.entries = 0
-        self._on_message: dict[type, Callable[[SimHost, Chain, Any], None]] = {
-            m.Prepare: self._instance,
-            m.Promise: self._promise,
-            m.Start: self._start,
-            m.Accept: self._accept,
-            m.Ack: self._ack,
-            m.Nack: self._instance,
-            m.Broken: self._instance,
-            m.Commit: self._commit_sent,
-            m.Entries: self._entries_sent,
-            m.Heartbeat: self._heartbeat,
-            m.Propose: self._proposed,
-            m.Snapshot: self._snapshot,
-            m.RecoveryPromise: self.successions.promise,
-            m.RecoveryAccept: self.successions.accept,
-            m.RecoveryAck: self.successions.ack,
-            m.NewLineage: self.successions.announced,
+        self._message_checks: dict[type, Callable[[SimHost, LineageHistory, Any], None]] = {
+            m.Prepare: self._check_instance,
+            m.Promise: self._check_promise,
+            m.Start: self._check_start,
+            m.Accept: self._check_accept,
+            m.Ack: self._check_ack,
+            m.Nack: self._check_instance,
+            m.AttemptFailureReport: self._check_instance,
+            m.Commit: self._check_commit_message,
+            m.Entries: self._check_entries_message,
+            m.Heartbeat: self._check_heartbeat,
+            m.Propose: self._check_propose,
+            m.Snapshot: self._check_snapshot,
+            m.RecoveryPromise: self.recovery.check_promise,
+            m.RecoveryAccept: self.recovery.check_accept,
+            m.RecoveryAck: self.recovery.check_ack,
+            m.NewLineage: self.recovery.check_new_lineage,
         }
-        self._on_effect: dict[type, Callable[[SimHost, Chain, Any], None]] = {
-            effects.Committed: self._commits,
-            effects.FlipState: self._flips_state,
-            effects.Persist: self._persisted,
-            effects.BeginAttempt: self._begins,
-            effects.WriteCheckpoint: self._checkpoint,
-            effects.Stopped: self._stops,
+        self._effect_checks: dict[type, Callable[[SimHost, LineageHistory, Any], None]] = {
+            effects.Committed: self._check_commit,
+            effects.FlipState: self._check_state_flip,
+            effects.Persist: self._check_persist,
+            effects.BeginAttempt: self._check_attempt_start,
+            effects.WriteCheckpoint: self._check_checkpoint,
+            effects.Stopped: self._check_stop,
         }
 
     # -- observations from the cluster ---------------------------------------------------------
 
-    def founded(self, lineage: LineageId, config: Config) -> None:
+    def on_founded(self, lineage: LineageId, config: Config) -> None:
         """Record the genesis entry of a newly founded cluster."""
         entry = genesis(lineage, config)
-        self._chain(lineage).begin(entry, self.id_of(entry), _NONE)
-        self.successions.newest = lineage
+        self._history_of(lineage).record_genesis(entry, self.id_of(entry), _NO_STATE)
+        self.recovery.newest = lineage
 
-    def sent(self, host: SimHost, lineage: LineageId, message: m.ControlMessage) -> None:
+    def on_send(self, host: SimHost, lineage: LineageId, message: m.ControlMessage) -> None:
         """Check a message as it is sent."""
-        check = self._on_message.get(type(message))
+        check = self._message_checks.get(type(message))
         if check is not None:
-            check(host, self._chain(lineage), message)
+            check(host, self._history_of(lineage), message)
 
-    def saw(self, host: SimHost, lineage: LineageId, effect: effects.Effect) -> None:
+    def on_effect(self, host: SimHost, lineage: LineageId, effect: effects.Effect) -> None:
         """Check an effect that was just performed."""
-        if self._flips and not isinstance(effect, effects.FlipState | effects.Committed):
-            self._demand(
-                host.member.id not in self._flips or isinstance(effect, _BEFORE_A_COMMIT),
+        if self._pending_flips and not isinstance(effect, effects.FlipState | effects.Committed):
+            self._require(
+                host.member.id not in self._pending_flips
+                or isinstance(effect, _ALLOWED_BEFORE_COMMIT),
                 f"{host.name} uses a state that is not committed",
             )
-        check = self._on_effect.get(type(effect))
+        check = self._effect_checks.get(type(effect))
         if check is not None:
-            check(host, self._chain(lineage), effect)
+            check(host, self._history_of(lineage), effect)
 
-    def summed(self, host: SimHost, attempt: SimAttempt) -> None:
+    def on_partial_sum(self, host: SimHost, attempt: SimAttempt) -> None:
         """Check that a host's partial sum is the gradient of its samples on the base state."""
-        order = attempt.order
-        if order.kind is not EntryKind.ROUND:
+        attempt_spec = attempt.attempt_spec
+        if attempt_spec.kind is not EntryKind.ROUND:
             return
-        if not host.is_finite_at(host.node_id, order.round_number):
-            self._faulty.add((order.spec.id, order.round_number))
-        if order.round_number in host.program.faulty_rounds:
+        if not host.is_finite_at(host.node_id, attempt_spec.round_number):
+            self._non_finite_rounds.add((attempt_spec.spec.id, attempt_spec.round_number))
+        if attempt_spec.round_number in host.program.faulty_rounds:
             return  # the program raised, so the sum is arbitrary and must never be applied
-        epoch = order.spec.epoch_of(order.round_number)
+        epoch = attempt_spec.spec.epoch_of(attempt_spec.round_number)
         parts = [gradient(attempt.base, epoch, run.start, run.units) for run in attempt.runs]
         expected = [sum(column) for column in zip(*parts, strict=True)] or [0] * len(attempt.own)
-        self._demand(
+        self._require(
             attempt.own == expected, f"{host.name} has a partial sum of the wrong state or samples"
         )
 
-    def trained_alone(self, host: SimHost, effect: StretchEnded) -> None:
+    def on_solo_segment(self, host: SimHost, effect: SegmentEnded) -> None:
         """Record the round at which a solo segment failed because of non-finite gradients."""
         if not effect.report.rounds:
-            self._faulty.add((effect.order.spec.id, effect.order.round_number))
+            self._non_finite_rounds.add((effect.attempt.spec.id, effect.attempt.round_number))
 
-    def refused(self, host: SimHost, reason: str) -> None:
+    def on_rejected_sum(self, host: SimHost, reason: str) -> None:
         """Raise a violation for a rejected partial sum, which honest nodes never produce."""
         raise ViolationError(f"{host.name} rejected a partial sum: {reason}\n{self._replay()}")
 
-    def disk_changed(self, host: SimHost) -> None:
+    def on_disk_changed(self, host: SimHost) -> None:
         """Check that a host that has written a checkpoint always has a durable one."""
-        if host.node_id in self._saved:
-            self._demand(
-                host.disk.newest_for_sure() is not None,
+        if host.node_id in self._has_checkpoint:
+            self._require(
+                host.disk.newest_durable_index() is not None,
                 f"{host.name} has no durable checkpoint left",
             )
 
-    def saved(self, host: SimHost, index: EntryIndex) -> None:
+    def on_checkpoint_written(self, host: SimHost, index: EntryIndex) -> None:
         """Check that a checkpoint that was reported as written is durable."""
-        self._saved.add(host.node_id)
-        found = host.disk.newest_for_sure()
-        self._demand(
+        self._has_checkpoint.add(host.node_id)
+        found = host.disk.newest_durable_index()
+        self._require(
             found is not None and found >= index,
             f"the checkpoint of {host.name} after entry {index} would not survive a power loss",
         )
@@ -178,337 +184,366 @@ class Oracle:
 
     # -- votes ----------------------------------------------------------------------------------
 
-    def _instance(
+    def _check_instance(
         self,
         host: SimHost,
-        chain: Chain,
-        message: m.Prepare | m.Promise | m.Nack | m.Broken | m.Ack,
+        history: LineageHistory,
+        message: m.Prepare | m.Promise | m.Nack | m.AttemptFailureReport | m.Ack,
     ) -> None:
         """Check that a message about an entry is sent only after the previous one is chosen."""
-        self._after(host, chain, message.index, message.previous)
+        self._check_predecessor(host, history, message.index, message.previous)
 
-    def _after(self, host: SimHost, chain: Chain, index: EntryIndex, previous: EntryId) -> None:
-        self._demand(
-            chain.chosen.get(EntryIndex(index - 1)) == previous,
+    def _check_predecessor(
+        self, host: SimHost, history: LineageHistory, index: EntryIndex, previous: EntryId
+    ) -> None:
+        self._require(
+            history.chosen.get(EntryIndex(index - 1)) == previous,
             f"{host.name} continues from a value of entry {index - 1} that was not chosen",
         )
 
-    def _promise(self, host: SimHost, chain: Chain, promise: m.Promise) -> None:
-        self._instance(host, chain, promise)
-        me, at = host.member.id, f"the promise of {host.name} for entry {promise.index}"
-        vote = chain.vote_of(me, promise.index)
-        self._demand(
+    def _check_promise(self, host: SimHost, history: LineageHistory, promise: m.Promise) -> None:
+        self._check_instance(host, history, promise)
+        me, label = host.member.id, f"the promise of {host.name} for entry {promise.index}"
+        vote = history.vote_of(me, promise.index)
+        self._require(
             vote.promised is None or promise.ballot >= vote.promised,
-            f"{at} violates an earlier promise",
+            f"{label} violates an earlier promise",
         )
-        told = None if promise.accepted is None else self.id_of(promise.accepted)
-        self._demand(
-            (promise.accepted_ballot, told) == (vote.ballot, vote.entry_id),
-            f"{at} misreports the accepted value",
+        reported = None if promise.accepted is None else self.id_of(promise.accepted)
+        self._require(
+            (promise.accepted_ballot, reported) == (vote.ballot, vote.entry_id),
+            f"{label} misreports the accepted value",
         )
         vote.promised = promise.ballot
-        chain.promises.setdefault((promise.index, promise.ballot), set()).add(me)
+        history.promises.setdefault((promise.index, promise.ballot), set()).add(me)
         accepted = promise.accepted
         if accepted is not None and accepted.kind.trains:
-            self._demand(
+            self._require(
                 host.serve(accepted.result) is not None,
-                f"{at} names a result that the node does not hold",
+                f"{label} names a result that the node does not hold",
             )
 
-    def _start(self, host: SimHost, chain: Chain, start: m.Start) -> None:
-        self._after(host, chain, start.index, start.previous)
-        config = chain.config_after(start.index - 1)
+    def _check_start(self, host: SimHost, history: LineageHistory, start: m.Start) -> None:
+        self._check_predecessor(host, history, start.index, start.previous)
+        config = history.config_after(start.index - 1)
         assert config is not None, "checked above"
-        self._demand(
+        self._require(
             all(member in config for member in start.participants),
             f"{host.name} starts a round of entry {start.index} with a participant that is not a "
             "member",
         )
-        known = chain.starts.setdefault((start.index, start.ballot), start)
-        at = f"ballot {start.ballot.number} of {host.name} for entry {start.index}"
-        self._demand(known == start, f"two different plans in {at}")
-        self._demand(start.ballot.owner == host.node_id, f"{at} belongs to another node")
+        known = history.starts.setdefault((start.index, start.ballot), start)
+        label = f"ballot {start.ballot.number} of {host.name} for entry {start.index}"
+        self._require(known == start, f"two different plans in {label}")
+        self._require(start.ballot.owner == host.node_id, f"{label} belongs to another node")
 
-    def _accept(self, host: SimHost, chain: Chain, accept: m.Accept) -> None:
+    def _check_accept(self, host: SimHost, history: LineageHistory, accept: m.Accept) -> None:
         entry, ballot = accept.entry, accept.ballot
-        self._after(host, chain, entry.index, entry.previous)
-        before = chain.entry_at(entry.index - 1)
+        self._check_predecessor(host, history, entry.index, entry.previous)
+        before = history.entry_at(entry.index - 1)
         assert before is not None, "checked above"
         entry_id, key = self.id_of(entry), (entry.index, ballot)
-        at = f"ballot {ballot.number} of {host.name} for entry {entry.index}"
-        self._demand(ballot.owner == host.node_id, f"{at} belongs to another node")
-        self._demand(
-            chain.values.setdefault(key, entry_id) == entry_id, f"two different values in {at}"
+        label = f"ballot {ballot.number} of {host.name} for entry {entry.index}"
+        self._require(ballot.owner == host.node_id, f"{label} belongs to another node")
+        self._require(
+            history.values.setdefault(key, entry_id) == entry_id, f"two different values in {label}"
         )
-        chain.entries[entry_id] = entry
+        history.entries[entry_id] = entry
         if ballot.number == 0:
-            self._demand(before.leader == host.node_id, f"{at} is reserved for the leader")
+            self._require(before.leader == host.node_id, f"{label} is reserved for the leader")
         else:
-            self._demand(
-                before.config.is_quorum(chain.promises.get(key, ())),
-                f"{at} was not promised by a quorum",
+            self._require(
+                before.config.is_quorum(history.promises.get(key, ())),
+                f"{label} was not promised by a quorum",
             )
 
-    def _ack(self, host: SimHost, chain: Chain, ack: m.Ack) -> None:
-        self._instance(host, chain, ack)
+    def _check_ack(self, host: SimHost, history: LineageHistory, ack: m.Ack) -> None:
+        self._check_instance(host, history, ack)
         me, key = host.member.id, (ack.index, ack.ballot)
-        at = f"the vote of {host.name} for entry {ack.index}"
-        self._demand(
-            chain.values.get(key) == ack.entry_id, f"{at} is for a value that no node proposed"
+        label = f"the vote of {host.name} for entry {ack.index}"
+        self._require(
+            history.values.get(key) == ack.entry_id, f"{label} is for a value that no node proposed"
         )
-        vote = chain.vote_of(me, ack.index)
-        self._demand(
-            vote.promised is None or ack.ballot >= vote.promised, f"{at} violates its promise"
+        vote = history.vote_of(me, ack.index)
+        self._require(
+            vote.promised is None or ack.ballot >= vote.promised, f"{label} violates its promise"
         )
         vote.promised = vote.ballot = ack.ballot
         vote.entry_id = ack.entry_id
-        entry, before = chain.entries[ack.entry_id], chain.entry_at(ack.index - 1)
+        entry, before = history.entries[ack.entry_id], history.entry_at(ack.index - 1)
         assert before is not None, "checked above"
-        self._demand(me in before.config, f"{at} was cast by a non-member")
+        self._require(me in before.config, f"{label} was cast by a non-member")
         if entry.kind.trains:
-            self._check_memory(host, entry, at)
-        self._check_disk(host, entry, before, ack.ballot, at)
-        voters = chain.acks.setdefault(key, set())
+            self._check_memory(host, entry, label)
+        self._check_disk(host, entry, before, ack.ballot, label)
+        voters = history.acks.setdefault(key, set())
         voters.add(me)
         if before.config.is_quorum(voters):
-            self._choose(chain, entry, ack.entry_id, before)
+            self._record_chosen(history, entry, ack.entry_id, before)
 
-    def _check_memory(self, host: SimHost, entry: Entry, at: str) -> None:
+    def _check_memory(self, host: SimHost, entry: Entry, label: str) -> None:
         """Check that a voter holds a round's result and the state that it starts from."""
         assert entry.job is not None, "a round belongs to a job"
         worker = host.workers.get(entry.job.spec.id)
-        self._demand(
+        self._require(
             worker is not None and worker.digest == entry.state,
-            f"{at} was cast without holding the previous state",
+            f"{label} was cast without holding the previous state",
         )
-        self._demand(
-            host.serve(entry.result) is not None, f"{at} was cast without holding the result"
+        self._require(
+            host.serve(entry.result) is not None, f"{label} was cast without holding the result"
         )
 
     def _check_disk(
-        self, host: SimHost, entry: Entry, before: Entry, ballot: Ballot, at: str
+        self, host: SimHost, entry: Entry, before: Entry, ballot: Ballot, label: str
     ) -> None:
         """Check that a voter has synced the voting config and any proposed config."""
         durable = host.disk.durable
-        self._demand(
+        self._require(
             durable is not None
             and durable.lineage == entry.lineage
             and durable.config == before.config,
-            f"{at} was cast before the config was on disk",
+            f"{label} was cast before the config was on disk",
         )
         if entry.config != before.config:
             accepted = None if durable is None else durable.accepted
-            self._demand(
+            self._require(
                 accepted is not None
                 and (accepted.index, accepted.ballot, accepted.config)
                 == (entry.index, ballot, entry.config),
-                f"{at} was cast before the membership change was on disk",
+                f"{label} was cast before the membership change was on disk",
             )
 
-    def _choose(self, chain: Chain, entry: Entry, entry_id: EntryId, before: Entry) -> None:
-        known = chain.chosen.get(entry.index)
-        at = f"entry {entry.index} of {short(chain.lineage)}"
+    def _record_chosen(
+        self, history: LineageHistory, entry: Entry, entry_id: EntryId, before: Entry
+    ) -> None:
+        known = history.chosen.get(entry.index)
+        label = f"entry {entry.index} of {short(history.lineage)}"
         if known is not None:
-            self._demand(known == entry_id, f"two values were chosen for {at}")
+            self._require(known == entry_id, f"two values were chosen for {label}")
             return
-        self._demand(
-            not self.successions.has_successor(chain.lineage),
-            f"{at} was chosen after the lineage had a successor",
+        self._require(
+            not self.recovery.has_successor(history.lineage),
+            f"{label} was chosen after the lineage had a successor",
         )
-        before_id = chain.chosen[before.index]
-        check_entry(self._demand, before, before_id, entry)
-        check_passing(self._demand, before, entry, self._faulty)
-        chain.chosen[entry.index] = entry_id
-        chain.newest = entry.index
-        state = state_after(self._demand, before, chain.states[before_id], entry)
-        chain.states[entry_id] = state
+        before_id = history.chosen[before.index]
+        check_entry(self._require, before, before_id, entry)
+        check_skipped_round(self._require, before, entry, self._non_finite_rounds)
+        history.chosen[entry.index] = entry_id
+        history.newest = entry.index
+        state = state_after(self._require, before, history.states[before_id], entry)
+        history.states[entry_id] = state
         self.entries += 1
         self.rounds += entry.kind.trains
 
     # -- other messages and effects ------------------------------------------------------------
 
-    def _commit_sent(self, host: SimHost, chain: Chain, commit: m.Commit) -> None:
-        self._is_chosen(host, chain, commit.entry, "announces")
+    def _check_commit_message(
+        self, host: SimHost, history: LineageHistory, commit: m.Commit
+    ) -> None:
+        self._check_chosen(host, history, commit.entry, "announces")
 
-    def _entries_sent(self, host: SimHost, chain: Chain, message: m.Entries) -> None:
+    def _check_entries_message(
+        self, host: SimHost, history: LineageHistory, message: m.Entries
+    ) -> None:
         for entry in message.entries:
-            self._is_chosen(host, chain, entry, "serves")
+            self._check_chosen(host, history, entry, "serves")
 
-    def _is_chosen(self, host: SimHost, chain: Chain, entry: Entry, does: str) -> None:
-        self._demand(
-            chain.chosen.get(entry.index) == self.id_of(entry),
-            f"{host.name} {does} entry {entry.index} of {short(chain.lineage)} without a quorum",
+    def _check_chosen(
+        self, host: SimHost, history: LineageHistory, entry: Entry, verb: str
+    ) -> None:
+        self._require(
+            history.chosen.get(entry.index) == self.id_of(entry),
+            f"{host.name} {verb} entry {entry.index} of {short(history.lineage)} without a quorum",
         )
 
-    def _heartbeat(self, host: SimHost, chain: Chain, heartbeat: m.Heartbeat) -> None:
+    def _check_heartbeat(
+        self, host: SimHost, history: LineageHistory, heartbeat: m.Heartbeat
+    ) -> None:
         if not heartbeat.entry_id:
             return
         # Most messages are heartbeats, so format the error text only on a violation.
-        if chain.chosen.get(heartbeat.committed) != heartbeat.entry_id:
-            raise self._violated(
+        if history.chosen.get(heartbeat.committed) != heartbeat.entry_id:
+            raise self._violation(
                 f"{host.name} reports a value of entry {heartbeat.committed} that was not chosen"
             )
-        is_right = heartbeat.state in (_NONE, chain.states.get(heartbeat.entry_id))
-        if not is_right and not host.is_spoiled:
-            raise self._violated(
+        is_correct = heartbeat.state in (_NO_STATE, history.states.get(heartbeat.entry_id))
+        if not is_correct and not host.is_corrupted:
+            raise self._violation(
                 f"{host.name} reports a wrong state after entry {heartbeat.committed}"
             )
         # A node that jumps to a later entry because it lacks those in between emits no commit.
-        me, at = host.member.id, (chain.lineage, heartbeat.committed)
+        me, position = host.member.id, (history.lineage, heartbeat.committed)
         last = self._committed.get(me)
-        if last is None or last[0] != chain.lineage or last[1] < heartbeat.committed:
-            self._committed[me] = at
+        if last is None or last[0] != history.lineage or last[1] < heartbeat.committed:
+            self._committed[me] = position
 
-    def _proposed(self, host: SimHost, _chain: Chain, message: m.Propose) -> None:
+    def _check_propose(
+        self, host: SimHost, _history_of: LineageHistory, message: m.Propose
+    ) -> None:
         """Check that a node abandons a job only with cause, and record that it did."""
         if message.kind is not m.RequestKind.FAIL_JOB or message.job in host.failed_jobs:
             return
         worker = host.workers.get(message.job)
-        has_differed = worker is not None and worker.memory.differences > 1
-        self._demand(
-            has_differed or bool(host.refusal), f"{host.name} abandons {message.job} without cause"
+        has_diverged = worker is not None and worker.memory.divergences > 1
+        self._require(
+            has_diverged or bool(host.refusal), f"{host.name} abandons {message.job} without cause"
         )
         host.failed_jobs.add(message.job)
 
-    def _snapshot(self, host: SimHost, chain: Chain, message: m.Snapshot) -> None:
-        self._is_committed(host, chain, message.checkpoint, "a snapshot")
+    def _check_snapshot(self, host: SimHost, history: LineageHistory, message: m.Snapshot) -> None:
+        self._check_committed_state(host, history, message.checkpoint, "a snapshot")
 
-    def _checkpoint(self, host: SimHost, chain: Chain, effect: effects.WriteCheckpoint) -> None:
-        self._is_committed(host, chain, effect.checkpoint, "a checkpoint")
+    def _check_checkpoint(
+        self, host: SimHost, history: LineageHistory, effect: effects.WriteCheckpoint
+    ) -> None:
+        self._check_committed_state(host, history, effect.checkpoint, "a checkpoint")
 
-    def _is_committed(self, host: SimHost, chain: Chain, found: Checkpoint, what: str) -> None:
+    def _check_committed_state(
+        self, host: SimHost, history: LineageHistory, found: Checkpoint, description: str
+    ) -> None:
         """Check that a snapshot or checkpoint holds the state after a chosen entry."""
-        if found.lineage != chain.lineage:
-            chain = self._chain(found.lineage)
-        self._is_chosen(host, chain, found.entry, f"creates {what} of")
+        if found.lineage != history.lineage:
+            history = self._history_of(found.lineage)
+        self._check_chosen(host, history, found.entry, f"creates {description} of")
         entry_id = self.id_of(found.entry)
         job = found.entry.job
-        self._demand(
-            found.state == chain.states[entry_id]
+        self._require(
+            found.state == history.states[entry_id]
             or (job is None and not found.state)
-            or host.is_spoiled,
-            f"{host.name} creates {what} with a wrong state after entry {found.index}",
+            or host.is_corrupted,
+            f"{host.name} creates {description} with a wrong state after entry {found.index}",
         )
 
-    def _commits(self, host: SimHost, chain: Chain, effect: effects.Committed) -> None:
+    def _check_commit(
+        self, host: SimHost, history: LineageHistory, effect: effects.Committed
+    ) -> None:
         me, entry = host.member.id, effect.entry
         entry_id = self.id_of(entry)
-        self._is_chosen(host, chain, entry, "commits")
-        flipped = self._flips.pop(me, None)
-        self._demand(
+        self._check_chosen(host, history, entry, "commits")
+        flipped = self._pending_flips.pop(me, None)
+        self._require(
             flipped in (None, entry_id),
             f"{host.name} switched to the state of an entry other than the committed one",
         )
         last = self._committed.get(me)
-        self._demand(
-            last is None or last[0] != chain.lineage or last[1] < entry.index,
+        self._require(
+            last is None or last[0] != history.lineage or last[1] < entry.index,
             f"{host.name} commits entry {entry.index} after a later one",
         )
-        self._committed[me] = (chain.lineage, entry.index)
+        self._committed[me] = (history.lineage, entry.index)
 
-    def _flips_state(self, host: SimHost, chain: Chain, effect: effects.FlipState) -> None:
+    def _check_state_flip(
+        self, host: SimHost, history: LineageHistory, effect: effects.FlipState
+    ) -> None:
         """Check that the copy that becomes current holds the state after a chosen entry."""
         me, entry_id = host.member.id, effect.entry_id
-        self._demand(me not in self._flips, f"{host.name} switched states twice for one entry")
-        self._flips[me] = entry_id
-        state = chain.states.get(entry_id)
-        self._demand(
+        self._require(
+            me not in self._pending_flips, f"{host.name} switched states twice for one entry"
+        )
+        self._pending_flips[me] = entry_id
+        state = history.states.get(entry_id)
+        self._require(
             state is not None, f"{host.name} switched to the state of an entry that was not chosen"
         )
-        entry = chain.entries[entry_id]
+        entry = history.entries[entry_id]
         assert entry.job is not None, "only a round writes the second state copy"
         worker = host.workers.get(entry.job.spec.id)
-        self._demand(
+        self._require(
             worker is not None and worker.current == state,
             f"{host.name} has a wrong state after entry {entry.index}",
         )
 
-    def _begins(self, host: SimHost, chain: Chain, effect: effects.BeginAttempt) -> None:
+    def _check_attempt_start(
+        self, host: SimHost, history: LineageHistory, effect: effects.BeginAttempt
+    ) -> None:
         """Check that a round is computed on the committed state."""
         if not host.is_up:
             return  # its share was ready, and a fault crashed the host as the attempt started
-        before = chain.entry_at(effect.index - 1)
-        self._demand(
+        before = history.entry_at(effect.index - 1)
+        self._require(
             before is not None,
             f"{host.name} computes entry {effect.index} before the previous entry was chosen",
         )
         assert before is not None, "checked above"
         worker = host.workers.get(effect.spec.id)
-        state = chain.states[chain.chosen[before.index]]
-        self._demand(
+        state = history.states[history.chosen[before.index]]
+        self._require(
             worker is not None and worker.current == state,
             f"{host.name} computes entry {effect.index} on a state that is not committed",
         )
 
-    def _persisted(self, host: SimHost, chain: Chain, effect: effects.Persist) -> None:
+    def _check_persist(
+        self, host: SimHost, history: LineageHistory, effect: effects.Persist
+    ) -> None:
         durable, before = effect.durable, self._durable.get(host.node_id)
         self._durable[host.node_id] = durable
         if before is not None and before.lineage == durable.lineage:
-            self._demand(
+            self._require(
                 durable.index >= before.index
                 and (before.config is None or durable.config is not None)
                 and (before.promised is None or durable.promised is not None)
                 and (before.succession is None or durable.succession is not None),
                 f"{host.name} erases a promise, vote or config from its disk",
             )
-        self.successions.persisted(host, durable)
-        chain = self._chain(durable.lineage)
+        self.recovery.check_persist(host, durable)
+        history = self._history_of(durable.lineage)
         if durable.config is not None:
-            self._demand(
-                chain.config_after(durable.index) == durable.config,
+            self._require(
+                history.config_after(durable.index) == durable.config,
                 f"{host.name} writes a config that was never committed",
             )
 
-    def _stops(self, host: SimHost, chain: Chain, effect: effects.Stopped) -> None:
+    def _check_stop(self, host: SimHost, history: LineageHistory, effect: effects.Stopped) -> None:
         """Check that a leaving node was removed, and that a quorum of the others knows it."""
-        if effect.reborn:
+        if effect.reincarnates:
             return
-        self._demand(not effect.failed, f"{host.name} stopped with an error: {effect.reason}")
+        self._require(not effect.failed, f"{host.name} stopped with an error: {effect.reason}")
         me = host.member.id
         last = self._committed.get(me)
-        if last is None or last[0] != chain.lineage:
+        if last is None or last[0] != history.lineage:
             return
         removed = next(
             (
                 index
-                for index in sorted(chain.chosen)
-                if me not in chain.entries[chain.chosen[index]].config
-                and me in (chain.config_after(index - 1) or ())
+                for index in sorted(history.chosen)
+                if me not in history.entries[history.chosen[index]].config
+                and me in (history.config_after(index - 1) or ())
             ),
             None,
         )
-        config = chain.config_after(chain.newest)
+        config = history.config_after(history.newest)
         assert config is not None, "a lineage has a genesis entry"
         if removed is None:
-            known = chain.config_after(last[1]) or ()
-            self._demand(
+            known = history.config_after(last[1]) or ()
+            self._require(
                 # A node that is admitted while it is leaving cannot know about it.
                 me not in config or me not in known or len(config.members) == 1,
                 f"{host.name} stops while it is still a member",
             )
-        elif chain.newest == removed:
-            knowing = [
+        elif history.newest == removed:
+            informed = [
                 member
                 for member, (lineage, index) in self._committed.items()
-                if lineage == chain.lineage and index >= removed
+                if lineage == history.lineage and index >= removed
             ]
-            self._demand(
+            self._require(
                 # A partitioned node need not wait forever: the others learn the entry anyway.
-                config.is_quorum(knowing) or not config.is_quorum(self.liveness.in_reach(host)),
+                config.is_quorum(informed)
+                or not config.is_quorum(self.liveness.reachable_members(host)),
                 f"{host.name} stops before a quorum of the remaining members knows of its removal",
             )
 
     # -- internals -----------------------------------------------------------------------------
 
-    def _chain(self, lineage: LineageId) -> Chain:
-        chain = self._chains.get(lineage)
-        if chain is None:
-            chain = self._chains[lineage] = Chain(lineage)
-        return chain
+    def _history_of(self, lineage: LineageId) -> LineageHistory:
+        history = self._histories.get(lineage)
+        if history is None:
+            history = self._histories[lineage] = LineageHistory(lineage)
+        return history
 
-    def _demand(self, holds: bool, fault: str) -> None:  # noqa: FBT001 - same signature as an assertion
-        if not holds:
-            raise self._violated(fault)
+    def _require(self, condition: bool, message: str) -> None:  # noqa: FBT001 - same signature as an assertion
+        if not condition:
+            raise self._violation(message)
 
-    def _violated(self, fault: str) -> ViolationError:
-        return ViolationError(f"{fault}\n{self._replay()}")
+    def _violation(self, message: str) -> ViolationError:
+        return ViolationError(f"{message}\n{self._replay()}")

@@ -8,14 +8,14 @@ from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.wire.messages import ControlMessage
 
 
-class OwnSend(effects.Send, frozen=True):
+class SendToSelf(effects.Send, frozen=True):
     """Effect that records a node's message to itself, in order with its other effects."""
 
     lineage: LineageId
 
 
 class ObservedOutbox(Outbox):
-    """An outbox that emits an ``OwnSend`` effect for every message of a node to itself."""
+    """An outbox that emits an ``SendToSelf`` effect for every message of a node to itself."""
 
     def __init__(self, me: MemberId, lineage: Callable[[], LineageId]) -> None:
         super().__init__(me)
@@ -26,4 +26,4 @@ class ObservedOutbox(Outbox):
         """Send a message, and also emit it as an effect if the node is its receiver."""
         super().send(to, message)
         if to == self._owner:
-            self.emit(OwnSend(to, message, self._lineage()))
+            self.emit(SendToSelf(to, message, self._lineage()))

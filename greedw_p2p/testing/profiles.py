@@ -6,17 +6,17 @@ The ``mixed`` profile is not enough: each profile has exposed protocol bugs that
 from dataclasses import dataclass, field
 from typing import Final
 
+from greedw_p2p.executor.job_executor import RESTARTS_MAX
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import RECOVER_AFTER_US
 from greedw_p2p.testing.network import NetworkOptions
-from greedw_p2p.testing.programs import ANY_NUMBER
-from greedw_p2p.testing.steps import (
+from greedw_p2p.testing.programs import UNLIMITED_RESTARTS
+from greedw_p2p.testing.targeted_faults import (
     ACTIONS,
     STEALING_STEPS,
     STEPS,
     STRAND,
 )
-from greedw_p2p.work.job_work import REVIVALS_MAX
 
 MILLI: Final = 1_000
 SECOND: Final = 1_000_000
@@ -30,7 +30,7 @@ FAST: Final = NetworkOptions(
 SLOW: Final = NetworkOptions(
     delay_us_min=5_000, delay_us_max=80_000, jitter_us_max=20_000, bytes_per_us=2
 )
-USUAL_STEPS: Final = (
+COMMON_STEPS: Final = (
     "prepare",
     "promise",
     "start",
@@ -53,11 +53,11 @@ class RunProfile:
     """
 
     name: str
-    what: str
+    description: str
     hosts: tuple[int, int]
     weights: dict[str, int]
-    outsiders: int = 0
-    opening: tuple[str, ...] = ()
+    spare_hosts: int = 0
+    initial_faults: tuple[str, ...] = ()
     """Fault kinds that are injected early in every run, around the start of training."""
 
     faults: tuple[int, int] = (3, 9)
@@ -66,14 +66,14 @@ class RunProfile:
     """Latest start of a fault; by default the horizon. An earlier limit leaves time for the faults'
     consequences."""
 
-    aims: tuple[int, int] = (1, 4)
-    aimed_at: tuple[str, ...] = (*USUAL_STEPS, *STEPS)
+    targeted_faults: tuple[int, int] = (1, 4)
+    targeted_steps: tuple[str, ...] = (*COMMON_STEPS, *STEPS)
     actions: tuple[str, ...] = ACTIONS
     horizon_us: int = 9 * SECOND
     left_down_percent: int = 15
     network: NetworkOptions = field(default_factory=NetworkOptions)
     bad_link: bool = False
-    far: bool = False
+    has_distant_hosts: bool = False
     """Whether a minority of the initial hosts is distant from the others."""
 
     data_percent: int = 100
@@ -82,7 +82,7 @@ class RunProfile:
     rounds: int = 3
     """Number of rounds that must complete after the faults end."""
 
-    paces_us: tuple[int, ...] = (30 * MILLI, 60 * MILLI, 120 * MILLI)
+    unit_us_choices: tuple[int, ...] = (30 * MILLI, 60 * MILLI, 120 * MILLI)
     """Choices for the compute time per sample, drawn once per run. Some hosts are two or three
     times slower."""
 
@@ -92,25 +92,25 @@ class RunProfile:
     styles: tuple[PlanStyle, ...] = (PlanStyle.AUTO,)
     """Plan styles that jobs may request, drawn once per run."""
 
-    plots: tuple[int, int] = (0, 0)
+    scenarios: tuple[int, int] = (0, 0)
     """Range of the number of fault scenarios."""
 
     train_rounds: int = 0
     """Minimum number of rounds before the faults end, in addition to the time horizon."""
 
-    trains_alone: bool = False
+    solo_enabled: bool = False
     """Whether single-node mode is allowed."""
 
     batches: int = 5
     """Number of rounds per epoch, and thus between evaluations."""
 
-    revivals_max: int = ANY_NUMBER
+    worker_restarts_max: int = UNLIMITED_RESTARTS
     """Maximum number of worker restarts per job and host."""
 
     allowed_percent: int = 100
     """CPU limit of each host, in percent. A limit below 100 disables speculative rounds."""
 
-    shares_lost: int = 0
+    recomputed_shares_max: int = 0
     """Number of shares that may be recomputed after a fault before the job counts as stalled."""
 
     stall_us: int = 150 * SECOND
@@ -158,8 +158,8 @@ _LEAVE: Final = {
     "pauses": 2,
     "partitions": 1,
 }
-_CHANGES: Final = {"leaves": 5, "joins": 4, "evictions": 2, "crashes": 2, "resets": 1}
-_SLOWNESS: Final = {
+_MEMBERSHIP_CHANGES: Final = {"leaves": 5, "joins": 4, "evictions": 2, "crashes": 2, "resets": 1}
+_STRAGGLERS: Final = {
     "slow-nodes": 12,
     "resets": 3,
     "delays": 1,
@@ -168,7 +168,7 @@ _SLOWNESS: Final = {
     "crashes": 1,
     "workers": 1,
 }
-_HURRY: Final = {
+_SHORT_ROUNDS: Final = {
     "clogs": 5,
     "pauses": 5,
     "crashes": 4,
@@ -186,32 +186,45 @@ _LONG_ROUNDS: Final = {"crashes": 5, "pauses": 5, "joins": 3, "workers": 3, "par
 _BAD_MEMORY: Final = {"bit-flips": 6, "resets": 3, "partial-writes": 3, "delays": 1}
 _LINKS: Final = {"resets": 3, "partial-writes": 3, "crashes": 2, "pauses": 2, "joins": 1}
 
-_ALONE: Final = {**_MIXED, "slow-nodes": 8, "clogs": 6, "workers": 6}
+_SOLO: Final = {**_MIXED, "slow-nodes": 8, "clogs": 6, "workers": 6}
 
 PROFILES: Final = (
-    RunProfile("mixed", "all faults, with 3 to 7 nodes", (3, 7), _MIXED, outsiders=2, aims=(1, 6)),
+    RunProfile(
+        "mixed",
+        "all faults, with 3 to 7 nodes",
+        (3, 7),
+        _MIXED,
+        spare_hosts=2,
+        targeted_faults=(1, 6),
+    ),
     RunProfile(
         "power",
         "simultaneous power loss of many nodes, with partitions",
         (1, 6),
         _POWER,
-        outsiders=1,
-        opening=("power",),
+        spare_hosts=1,
+        initial_faults=("power",),
         faults=(1, 6),
         faults_from_us=12 * SECOND,
-        aims=(1, 5),
-        aimed_at=(*RECOVERY_STEPS, *RECOVERY_STEPS, *STEPS, "change", "change"),
+        targeted_faults=(1, 5),
+        targeted_steps=(*RECOVERY_STEPS, *RECOVERY_STEPS, *STEPS, "change", "change"),
         actions=(*ACTIONS, STRAND),
         horizon_us=RECOVER_AFTER_US + 25 * SECOND,
         left_down_percent=10,
     ),
     RunProfile(
-        "leave", "bursts of leaving, crashing and joining nodes", (3, 6), _LEAVE, outsiders=2
+        "leave", "bursts of leaving, crashing and joining nodes", (3, 6), _LEAVE, spare_hosts=2
     ),
     RunProfile(
-        "one", "a one-node cluster", (1, 1), _MIXED, outsiders=1, faults=(1, 4), aims=(0, 2)
+        "one",
+        "a one-node cluster",
+        (1, 1),
+        _MIXED,
+        spare_hosts=1,
+        faults=(1, 4),
+        targeted_faults=(0, 2),
     ),
-    RunProfile("two", "a two-node cluster", (2, 2), _MIXED, outsiders=1, faults=(1, 5)),
+    RunProfile("two", "a two-node cluster", (2, 2), _MIXED, spare_hosts=1, faults=(1, 5)),
     RunProfile("three", "a three-node cluster", (3, 3), _MIXED, faults=(1, 6)),
     RunProfile(
         "bad-link",
@@ -228,48 +241,48 @@ PROFILES: Final = (
         (3, 5),
         _MIXED,
         network=SLOW,
-        outsiders=1,
+        spare_hosts=1,
     ),
     RunProfile(
         "stripes",
         "plans with several stripes, and different reduce and broadcast trees",
         (2, 7),
         _MIXED,
-        outsiders=1,
+        spare_hosts=1,
         styles=(PlanStyle.RING, PlanStyle.RING, PlanStyle.STRIPED, PlanStyle.SHARDED_STAR),
     ),
     RunProfile(
         "stealing",
         "nodes slow down during rounds, and other nodes steal their work",
         (2, 6),
-        _SLOWNESS,
+        _STRAGGLERS,
         faults=(6, 14),
-        aims=(2, 5),
-        aimed_at=STEALING_STEPS,
-        paces_us=(10 * MILLI, 20 * MILLI, 40 * MILLI),
+        targeted_faults=(2, 5),
+        targeted_steps=STEALING_STEPS,
+        unit_us_choices=(10 * MILLI, 20 * MILLI, 40 * MILLI),
         share=(8, 16),
     ),
     RunProfile(
         "plots",
         "multi-stage fault scenarios during membership changes",
         (3, 5),
-        _CHANGES,
-        outsiders=1,
+        _MEMBERSHIP_CHANGES,
+        spare_hosts=1,
         faults=(2, 5),
-        aims=(0, 1),
+        targeted_faults=(0, 1),
         faults_until_us=9 * SECOND,
-        plots=(2, 4),
+        scenarios=(2, 4),
         horizon_us=RECOVER_AFTER_US + 17 * SECOND,
     ),
     RunProfile(
         "hurry",
         "rounds so short that a returning node can barely catch up",
         (2, 5),
-        _HURRY,
-        outsiders=1,
+        _SHORT_ROUNDS,
+        spare_hosts=1,
         faults=(4, 10),
-        aims=(0, 2),
-        paces_us=(3 * MILLI, 6 * MILLI),
+        targeted_faults=(0, 2),
+        unit_us_choices=(3 * MILLI, 6 * MILLI),
         network=NetworkOptions(bytes_per_us=20),
     ),
     RunProfile(
@@ -278,8 +291,8 @@ PROFILES: Final = (
         (3, 5),
         _BAD_MEMORY,
         faults=(4, 9),
-        aims=(0, 0),
-        paces_us=(10 * MILLI, 20 * MILLI),
+        targeted_faults=(0, 0),
+        unit_us_choices=(10 * MILLI, 20 * MILLI),
         left_down_percent=0,
     ),
     RunProfile(
@@ -288,29 +301,29 @@ PROFILES: Final = (
         (2, 4),
         _WORKERS,
         faults=(10, 25),
-        aims=(0, 2),
+        targeted_faults=(0, 2),
     ),
     RunProfile(
         "programs",
         "a user's program raises, crashes or hangs, on one machine or on certain samples",
         (2, 5),
         _PROGRAMS,
-        outsiders=1,
+        spare_hosts=1,
         faults=(3, 8),
-        aims=(0, 1),
-        revivals_max=REVIVALS_MAX,
+        targeted_faults=(0, 1),
+        worker_restarts_max=RESTARTS_MAX,
     ),
     RunProfile(
         "alone",
         "single-node mode, with changing links and machine speeds",
         (1, 5),
-        _ALONE,
-        outsiders=1,
+        _SOLO,
+        spare_hosts=1,
         faults=(4, 10),
-        paces_us=(MILLI // 2, 2 * MILLI, 8 * MILLI),
+        unit_us_choices=(MILLI // 2, 2 * MILLI, 8 * MILLI),
         share=(4, 8),
         horizon_us=20 * SECOND,
-        trains_alone=True,
+        solo_enabled=True,
         batches=300,
     ),
     RunProfile(
@@ -318,13 +331,13 @@ PROFILES: Final = (
         "distant nodes are on standby while the others train",
         (3, 6),
         _MIXED,
-        outsiders=1,
-        aims=(1, 4),
-        far=True,
-        paces_us=(4 * MILLI, 8 * MILLI, 16 * MILLI),
+        spare_hosts=1,
+        targeted_faults=(1, 4),
+        has_distant_hosts=True,
+        unit_us_choices=(4 * MILLI, 8 * MILLI, 16 * MILLI),
         share=(4, 8),
         horizon_us=14 * SECOND,
-        trains_alone=True,
+        solo_enabled=True,
         batches=300,
     ),
     RunProfile(
@@ -332,7 +345,7 @@ PROFILES: Final = (
         "most hosts must download the job's data from other members",
         (2, 6),
         _LINKS,
-        outsiders=1,
+        spare_hosts=1,
         faults=(2, 8),
         horizon_us=15 * SECOND,
         data_percent=30,
@@ -345,12 +358,12 @@ CHURN: Final = RunProfile(
     "64 nodes that constantly join, leave, crash and return, for 100 rounds",
     (64, 64),
     {"crashes": 6, "leaves": 3, "joins": 3, "resets": 3, "pauses": 2, "slow-nodes": 1},
-    outsiders=0,
+    spare_hosts=0,
     faults=(40, 60),
-    aims=(0, 0),
+    targeted_faults=(0, 0),
     horizon_us=13 * SECOND,
     left_down_percent=0,
-    paces_us=(5 * MILLI,),
+    unit_us_choices=(5 * MILLI,),
     train_rounds=100,
     network=FAST,
 )
@@ -362,14 +375,14 @@ LONG_ROUNDS: Final = RunProfile(
     "rounds of up to several minutes, as with local SGD, during failures and membership changes",
     (2, 4),
     _LONG_ROUNDS,
-    outsiders=1,
+    spare_hosts=1,
     faults=(5, 12),
-    aims=(0, 3),
+    targeted_faults=(0, 3),
     horizon_us=120 * SECOND,
     rounds=2,
-    paces_us=(SECOND, 2 * SECOND),
+    unit_us_choices=(SECOND, 2 * SECOND),
     share=(8, 16),
-    shares_lost=1,
+    recomputed_shares_max=1,
     allowed_percent=99,  # no speculative rounds, as with local SGD
     stall_us=1500 * SECOND,
 )

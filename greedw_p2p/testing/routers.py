@@ -6,31 +6,31 @@ from itertools import permutations
 
 import msgspec
 
-from greedw_p2p.plan.choice import decide
+from greedw_p2p.plan.stripe_selection import select_stripes
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.draws import Planned
+from greedw_p2p.testing.run_plan import RunPlan
 from greedw_p2p.testing.views import node_id
 from greedw_p2p.view import View
 
 
-def put_behind_routers(cluster: SimCluster, closed: Collection[int]) -> None:
+def put_behind_routers(cluster: SimCluster, behind_nat: Collection[int]) -> None:
     """Block all traffic between any two of the given hosts."""
-    for one, other in permutations(closed, 2):
+    for one, other in permutations(behind_nat, 2):
         cluster.block(one, other)
 
 
-def planned_behind_routers(planned: Planned, open_hosts: int) -> Planned:
+def plan_behind_routers(plan: RunPlan, open_hosts: int) -> RunPlan:
     """Return a run plan with all hosts after the first ``open_hosts`` permanently behind NAT."""
-    total = planned.hosts + planned.outsiders
-    return replace(planned, bad_link=tuple(permutations(range(open_hosts, total), 2)))
+    total = plan.hosts + plan.spare_hosts
+    return replace(plan, bad_link=tuple(permutations(range(open_hosts, total), 2)))
 
 
-def view_behind_routers(view: View, closed: Collection[int]) -> View:
+def view_behind_routers(view: View, behind_nat: Collection[int]) -> View:
     """Return a replanned view in which the given nodes cannot connect to each other."""
-    shut = {(node_id(one), node_id(other)) for one, other in permutations(closed, 2)}
+    unreachable = {(node_id(one), node_id(other)) for one, other in permutations(behind_nat, 2)}
     links = tuple(
-        msgspec.structs.replace(cell, is_shut=(cell.writer, cell.peer) in shut)
+        msgspec.structs.replace(cell, is_unreachable=(cell.writer, cell.peer) in unreachable)
         for cell in view.links
     )
-    stripes = decide(view.members, links, view.traffic, (), since=view.since)
+    stripes = select_stripes(view.members, links, view.traffic, (), since=view.since)
     return msgspec.structs.replace(view, links=links, stripes=stripes)

@@ -15,18 +15,18 @@ from typing import Final
 from greedw_p2p.ids import MemberId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.draws import Planned, plan_seed
-from greedw_p2p.testing.faults import KINDS, Faults, PlannedFault
+from greedw_p2p.testing.faults import KINDS, FaultInjector, PlannedFault
+from greedw_p2p.testing.memoization import memoized_plans
 from greedw_p2p.testing.mutants.mutant import SEEDS_BUDGET, Mutant
 from greedw_p2p.testing.oracle import ViolationError
-from greedw_p2p.testing.plots import Both, Plot, Plotted
 from greedw_p2p.testing.profiles import profile_named
-from greedw_p2p.testing.sharing import shared_plans
-from greedw_p2p.testing.steps import Aim, AimedFaults
+from greedw_p2p.testing.run_plan import RunPlan, plan_seed
+from greedw_p2p.testing.scenarios import ChainedFaultHooks, FaultScenario, ScenarioInjector
+from greedw_p2p.testing.targeted_faults import TargetedFault, TargetedFaultInjector
 
 SECOND: Final = 1_000_000
-LOOK_EVERY_US: Final = 100_000
-ASK_AGAIN_US: Final = 2 * SECOND
+POLL_INTERVAL_US: Final = 100_000
+REQUEST_INTERVAL_US: Final = 2 * SECOND
 EPOCHS: Final = 100_000
 
 
@@ -38,111 +38,120 @@ class RunOutcome:
     profile: str
     fault: str
     stalled: bool
-    demanded: bool
+    progress_required: bool
     """Whether progress was required after the repair, because enough hosts were running."""
 
     rounds: int
     entries: int
     recoveries: int
-    struck: tuple[str, ...]
+    triggered: tuple[str, ...]
     """Steps at which a targeted fault was injected, and the fault scenarios that started."""
 
     virtual_us: int
     trace: str
-    waited_us: int = 0
+    longest_stall_us: int = 0
     """Longest stall of the job while a quorum could have continued it."""
 
 
 class Run:
     """Executes one run plan."""
 
-    def __init__(self, planned: Planned) -> None:
-        self._planned = planned
+    def __init__(self, planned: RunPlan) -> None:
+        self._plan = planned
         profile = planned.profile
-        total = planned.hosts + planned.outsiders
+        total = planned.hosts + planned.spare_hosts
         cluster = self.cluster = SimCluster(total, planned.seed, profile.network, planned.replay)
         for host, unit_us in zip(cluster.hosts, planned.unit_us, strict=True):
             host.unit_us = unit_us
             host.allowed_percent = profile.allowed_percent
-            host.program.revivals_max = profile.revivals_max
-        if profile.trains_alone:  # inject faults while a slow member loads the job, too
+            host.program.restarts_max = profile.worker_restarts_max
+        if profile.solo_enabled:  # inject faults while a slow member loads the job, too
             cluster.hosts[planned.seed % total].load_us += planned.seed % 7 * SECOND
-        for number, far_us in planned.far_us.items():
-            cluster.network.far_us[cluster.hosts[number].node_id] = far_us
-        for number in planned.lacking:
-            cluster.hosts[number].data.is_here = False
-        self._faults = Faults(cluster, tears=planned.tears)
-        aims = tuple(item for item in planned.faults if isinstance(item, Aim))
-        self._aimed = AimedFaults(cluster, self._faults, aims)
-        plots = tuple(item for item in planned.faults if isinstance(item, Plot))
-        self._plotted = Plotted(cluster, self._faults, plots)
-        cluster.strikes = Both(self._aimed, self._plotted) if plots else self._aimed
-        self._faults.plan(tuple(item for item in planned.faults if isinstance(item, PlannedFault)))
-        self._asked_us = 0
-        self._demanded = True
+        for number, extra_latency_us in planned.extra_latency_us.items():
+            cluster.network.extra_latency_us[cluster.hosts[number].node_id] = extra_latency_us
+        for number in planned.without_data:
+            cluster.hosts[number].data.is_present = False
+        self._faults = FaultInjector(cluster, torn_writes=planned.torn_writes)
+        targeted = tuple(item for item in planned.faults if isinstance(item, TargetedFault))
+        self._targeted = TargetedFaultInjector(cluster, self._faults, targeted)
+        scenarios = tuple(item for item in planned.faults if isinstance(item, FaultScenario))
+        self._scenarios = ScenarioInjector(cluster, self._faults, scenarios)
+        cluster.strikes = (
+            ChainedFaultHooks(self._targeted, self._scenarios) if scenarios else self._targeted
+        )
+        self._faults.schedule(
+            tuple(item for item in planned.faults if isinstance(item, PlannedFault))
+        )
+        self._next_request_us = 0
+        self._progress_required = True
         round_us = max(planned.unit_us) * planned.batch
-        self._waits = Waits(cluster, round_us * (1 + profile.shares_lost))
+        self._stall_monitor = JobStallMonitor(
+            cluster, round_us * (1 + profile.recomputed_shares_max)
+        )
 
     def go(self) -> RunOutcome:
         """Run the simulation to its end and return the outcome."""
         fault, stalled = "", False
         try:
             self._train()
-            stalled = not self._goes_on()
+            stalled = not self._recovers_after_repair()
             if stalled:
-                stalled_s = self._planned.profile.stall_us // SECOND
-                fault = self._standstill(f"stalled for {stalled_s} s")
-            elif self._demanded and not self._ends_whole():
-                stalled, fault = True, self._standstill("a member lacks the job's last state")
-        except StandstillError as standstill:
-            stalled, fault = True, self._standstill(str(standstill))
+                stalled_s = self._plan.profile.stall_us // SECOND
+                fault = self._describe_stall(f"stalled for {stalled_s} s")
+            elif self._progress_required and not self._replicates_final_state():
+                stalled, fault = True, self._describe_stall("a member lacks the job's last state")
+        except JobStalledError as stall:
+            stalled, fault = True, self._describe_stall(str(stall))
         except ViolationError as violation:
             fault = str(violation)
         except Exception as error:  # noqa: BLE001 - any exception in a node is a finding
-            where = traceback.extract_tb(error.__traceback__)[-1]
+            frame = traceback.extract_tb(error.__traceback__)[-1]
             fault = (
-                f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})\n"
-                f"replay: {self._planned.replay}"
+                f"{type(error).__name__}: {error} ({frame.name}, line {frame.lineno})\n"
+                f"replay: {self._plan.replay}"
             )
         oracle = self.cluster.oracle
         return RunOutcome(
-            seed=self._planned.seed,
-            profile=self._planned.profile.name,
+            seed=self._plan.seed,
+            profile=self._plan.profile.name,
             fault=fault,
             stalled=stalled,
-            demanded=self._demanded,
+            progress_required=self._progress_required,
             rounds=oracle.rounds,
             entries=oracle.entries,
-            recoveries=oracle.successions.count,
-            struck=(*(aim.step for aim in self._aimed.struck), *self._plotted.begun),
+            recoveries=oracle.recovery.count,
+            triggered=(
+                *(targeted_fault.step for targeted_fault in self._targeted.injected),
+                *self._scenarios.started,
+            ),
             virtual_us=self.cluster.agenda.now_us,
             trace=self.cluster.trace_digest(),
-            waited_us=self._waits.worst_us,
+            longest_stall_us=self._stall_monitor.longest_stall_us,
         )
 
-    def _standstill(self, what: str) -> str:
-        return f"{what}\n{self.cluster.describe()}\nreplay: {self._planned.replay}"
+    def _describe_stall(self, summary: str) -> str:
+        return f"{summary}\n{self.cluster.describe()}\nreplay: {self._plan.replay}"
 
     def _train(self) -> None:
         """Form the cluster, start a job and inject the planned faults."""
-        cluster, planned = self.cluster, self._planned
+        cluster, plan = self.cluster, self._plan
         cluster.found()
-        for number, at_us in enumerate(planned.joins_us, start=1):
+        for number, at_us in enumerate(plan.join_times_us, start=1):
             cluster.agenda.at(at_us, functools.partial(self._join, number))
-        for one, other in planned.bad_link:
+        for one, other in plan.bad_link:
             cluster.block(one, other)
-        profile = planned.profile
+        profile = plan.profile
         while (
             cluster.agenda.now_us < profile.horizon_us
             or cluster.oracle.rounds < profile.train_rounds
         ):
-            self._ask_for_a_job()
-            self._let_pass()
+            self._submit_job_if_idle()
+            self._advance()
 
-    def _let_pass(self) -> None:
+    def _advance(self) -> None:
         """Advance virtual time by one poll interval, and check that the job is not stalled."""
-        self.cluster.run_for(LOOK_EVERY_US)
-        self._waits.look()
+        self.cluster.run_for(POLL_INTERVAL_US)
+        self._stall_monitor.check()
 
     def _join(self, number: int) -> None:
         """Join a host to the cluster as soon as a running host can serve as its contact."""
@@ -152,99 +161,103 @@ class Run:
         if any(host.is_up for host in cluster.hosts):
             cluster.join(number)
         else:
-            later_us = cluster.agenda.now_us + LOOK_EVERY_US
+            later_us = cluster.agenda.now_us + POLL_INTERVAL_US
             cluster.agenda.at(later_us, functools.partial(self._join, number))
 
-    def _goes_on(self) -> bool:
+    def _recovers_after_repair(self) -> bool:
         """Repair all faults, and return whether the cluster makes progress in time."""
-        cluster, planned = self.cluster, self._planned
-        self._aimed.heal()
-        self._plotted.heal()
-        left_down = planned.left_down | self._plotted.for_good
+        cluster, plan = self.cluster, self._plan
+        self._targeted.heal()
+        self._scenarios.heal()
+        left_down = plan.left_down | self._scenarios.permanently_down
         self._faults.heal(left_down)
-        for one, other in planned.bad_link:
+        for one, other in plan.bad_link:
             cluster.block(one, other)
-        deadline_us = cluster.agenda.now_us + planned.profile.stall_us
+        deadline_us = cluster.agenda.now_us + plan.profile.stall_us
         started_at: int | None = None
         while cluster.agenda.now_us < deadline_us:
-            self._let_pass()
-            if any(host.stopped is not None and host.stopped.reborn for host in cluster.hosts):
+            self._advance()
+            if any(
+                host.stopped is not None and host.stopped.reincarnates for host in cluster.hosts
+            ):
                 continue  # the host is about to restart as a new incarnation
-            self._demanded = cluster.oracle.liveness.may_go_on(all_are_up=not left_down)
-            if not self._demanded:
+            self._progress_required = cluster.oracle.liveness.must_make_progress(
+                all_are_up=not left_down
+            )
+            if not self._progress_required:
                 return True
-            self._ask_for_a_job()
+            self._submit_job_if_idle()
             admitted = cluster.oracle.liveness.all_are_members()
             settled = admitted and cluster.oracle.liveness.running_job() is not None
-            if not settled or not cluster.oracle.liveness.none_hangs():
+            if not settled or not cluster.oracle.liveness.no_worker_hangs():
                 continue
             if started_at is None:
                 started_at = cluster.oracle.rounds
-            if cluster.oracle.rounds >= started_at + planned.profile.rounds:
+            if cluster.oracle.rounds >= started_at + plan.profile.rounds:
                 return True
         return False
 
-    def _ends_whole(self) -> bool:
+    def _replicates_final_state(self) -> bool:
         """Stop the job, and return whether all members obtain its final state in time."""
         cluster, liveness = self.cluster, self.cluster.oracle.liveness
-        deadline_us = cluster.agenda.now_us + self._planned.profile.stall_us
+        deadline_us = cluster.agenda.now_us + self._plan.profile.stall_us
         while cluster.agenda.now_us < deadline_us:
             job = liveness.running_job()
-            if job is None and liveness.all_have_last_state():
+            if job is None and liveness.all_have_final_state():
                 return True
-            number = None if job is None else self._whom_to_ask()
+            number = None if job is None else self._pick_member()
             if job is not None and number is not None:
                 cluster.stop_job(number, job)
-            cluster.run_for(LOOK_EVERY_US)
+            cluster.run_for(POLL_INTERVAL_US)
         return False
 
-    def _whom_to_ask(self) -> int | None:
-        """Pick a running member to send a request to, at most once per ``ASK_AGAIN_US``."""
+    def _pick_member(self) -> int | None:
+        """Pick a running member to send a request to, at most once per ``REQUEST_INTERVAL_US``."""
         cluster = self.cluster
-        if cluster.agenda.now_us < self._asked_us:
+        if cluster.agenda.now_us < self._next_request_us:
             return None
-        self._asked_us = cluster.agenda.now_us + ASK_AGAIN_US
+        self._next_request_us = cluster.agenda.now_us + REQUEST_INTERVAL_US
         is_member = cluster.oracle.liveness.is_member
         members = [number for number, host in enumerate(cluster.hosts) if is_member(host)]
         return members[cluster.agenda.now_us // TICK_US % len(members)] if members else None
 
-    def _ask_for_a_job(self) -> None:
+    def _submit_job_if_idle(self) -> None:
         """If no job is running, submit one on a running member, at a limited rate."""
-        cluster, planned = self.cluster, self._planned
+        cluster, plan = self.cluster, self._plan
         if cluster.oracle.liveness.running_job() is not None:
             return
-        number = self._whom_to_ask()
+        number = self._pick_member()
         if number is not None:
-            samples = planned.batch * planned.profile.batches
+            samples = plan.batch * plan.profile.batches
             cluster.submit(
                 number,
                 samples=samples,
                 epochs=EPOCHS,
-                batch=planned.batch,
-                style=planned.style,
-                grain=planned.grain,
-                alone=planned.profile.trains_alone,
+                batch=plan.batch,
+                style=plan.style,
+                grain=plan.micro_batch_size,
+                alone=plan.profile.solo_enabled,
             )
 
 
-def run(planned: Planned) -> RunOutcome:
+def run(plan: RunPlan) -> RunOutcome:
     """Execute a run plan.
 
     Python's cyclic garbage collector is disabled during the run. It would take a third of the time,
     and a run creates few cycles.
     """
-    searches = gc.isenabled()
+    gc_was_enabled = gc.isenabled()
     gc.disable()
     try:
-        with shared_plans():
-            return Run(planned).go()
+        with memoized_plans():
+            return Run(plan).go()
     finally:
-        if searches:
+        if gc_was_enabled:
             gc.enable()
 
 
 @dataclass(frozen=True, slots=True)
-class Kill:
+class MutantResult:
     """Result of testing a mutant.
 
     ``seeds`` is the number of runs up to the first failure, or None if all ``runs`` passed.
@@ -256,7 +269,7 @@ class Kill:
     runs: tuple[RunOutcome, ...]
 
 
-def hunt(mutant: Mutant, *, first: int = 0, budget: int = SEEDS_BUDGET) -> Kill:
+def find_mutant(mutant: Mutant, *, first: int = 0, budget: int = SEEDS_BUDGET) -> MutantResult:
     """Run seeds from ``first`` with a mutant until a run fails or the budget is used up."""
     kinds, runs = frozenset(KINDS), list[RunOutcome]()
     with mutant.apply():
@@ -267,19 +280,19 @@ def hunt(mutant: Mutant, *, first: int = 0, budget: int = SEEDS_BUDGET) -> Kill:
             runs.append(outcome)
             if outcome.fault:
                 fault = outcome.fault.splitlines()[0]
-                return Kill(mutant.name, len(runs), fault, tuple(runs))
-    return Kill(mutant.name, None, "", tuple(runs))
+                return MutantResult(mutant.name, len(runs), fault, tuple(runs))
+    return MutantResult(mutant.name, None, "", tuple(runs))
 
 
-STANDSTILL_US: Final = 6_000_000
+STALL_US_MAX: Final = 6_000_000
 """Longest permitted stall, in addition to a round's duration, while a quorum could continue."""
 
 
-class StandstillError(Exception):
+class JobStalledError(Exception):
     """The job stalled although a quorum could have continued it."""
 
 
-class Waits:
+class JobStallMonitor:
     """Detects stalls by monitoring the time between committed entries."""
 
     def __init__(self, cluster: SimCluster, round_us: int) -> None:
@@ -289,25 +302,29 @@ class Waits:
 
         self._entries: int = 0
         self._since_us = 0
-        self._able: frozenset[MemberId] = frozenset()
-        self.worst_us = 0
+        self._capable: frozenset[MemberId] = frozenset()
+        self.longest_stall_us = 0
         """The longest stall so far."""
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check whether the job has made progress, and whether it could have.
 
         Raises:
-            StandstillError: the job stalled for longer than ``STANDSTILL_US`` without cause.
+            JobStalledError: the job stalled for longer than ``STALL_US_MAX`` without cause.
         """
         cluster = self._cluster
         now_us, entries = cluster.agenda.now_us, cluster.oracle.entries
-        able = frozenset[MemberId]() if cluster.network.slowness else cluster.oracle.liveness.able()
-        if entries != self._entries or not able or not able >= self._able:
+        capable = (
+            frozenset[MemberId]()
+            if cluster.network.congestion
+            else cluster.oracle.liveness.capable_quorum()
+        )
+        if entries != self._entries or not capable or not capable >= self._capable:
             self._entries, self._since_us = entries, now_us
-        self._able = able
-        self.worst_us = max(self.worst_us, now_us - self._since_us - self._round_us)
-        if self.worst_us > STANDSTILL_US:
-            seconds = STANDSTILL_US // 1_000_000
-            raise StandstillError(
+        self._capable = capable
+        self.longest_stall_us = max(self.longest_stall_us, now_us - self._since_us - self._round_us)
+        if self.longest_stall_us > STALL_US_MAX:
+            seconds = STALL_US_MAX // 1_000_000
+            raise JobStalledError(
                 f"the job made no progress for {seconds} s although a quorum could continue"
             )

@@ -3,95 +3,99 @@
 from collections.abc import Callable
 
 from greedw_p2p.node.jobs.stealing import ShareProgress
-from greedw_p2p.plan.shares.division import Division
+from greedw_p2p.plan.shares.stealable_blocks import StealableBlocks
 from greedw_p2p.reduction.parts import UnitRun
 
 
 class SimShare:
-    """Implementation of ``greedw_p2p.node.jobs.stealing.OpenShare`` in virtual time.
+    """Implementation of ``greedw_p2p.node.jobs.stealing.StealableShare`` in virtual time.
 
     ``runs`` are the share's current units, relative to the round's first unit.
     """
 
     def __init__(
         self,
-        division: Division,
+        blocks: StealableBlocks,
         runs: list[UnitRun],
         now_us: Callable[[], int],
-        go_on: Callable[[], None],
+        wake: Callable[[], None],
         first: int = 0,
         ticket: int = 0,
     ) -> None:
         """Create the share for the next computation.
 
         Args:
-            division: the block sizes of the share.
+            blocks: the block sizes of the share.
             runs: the planned units.
             now_us: returns the current time.
-            go_on: wakes a worker that became idle while the share was held.
+            wake: wakes a worker that became idle while the share was held.
             first: position of the round's first unit.
             ticket: identifier of the computation.
         """
         self.ticket = ticket
         self.runs = runs
         self.is_closed = False
-        self._division = division
+        self._blocks = blocks
         self._now_us = now_us
-        self._go_on = go_on
+        self._wake = wake
         self._first = first
-        self._is_begun = False
+        self._is_started = False
         """Whether the worker has started the share. No units can be stolen before that."""
 
-        self._begun = 0
+        self._block_start = 0
         """First unit of the block that is being computed."""
 
-        self._left = list(runs)
+        self._remaining = list(runs)
         self._is_held = False
         self._is_idle = False
-        self._done = self._block = 0
-        self._opened_us = self._began_us = now_us()
+        self._done = self._block_units = 0
+        self._opened_us = self._block_started_us = now_us()
         self._unit_ns = 0
 
     def skip(self, units: int) -> None:
         """Mark the first ``units`` units of the first run as already computed."""
         if units:
-            self._left[0] = _without(self._left[0], units)
+            self._remaining[0] = _drop_prefix(self._remaining[0], units)
             self._done = units
 
     def next_run(self) -> UnitRun | None:
         """Start the next block and return its samples, or None if no block is available."""
         units = self.next()
-        return UnitRun(self._first + self._begun, units) if units else None
+        return UnitRun(self._first + self._block_start, units) if units else None
 
     def next(self) -> int:
         """Start the next block and return its size, or 0 if the share is finished or held idle."""
         now_us = self._now_us()
-        if not self._is_begun:
-            self._is_begun, self._opened_us = True, now_us
-        if self._block:
-            self._unit_ns = (now_us - self._began_us) * 1000 // self._block
-            self._done += self._block
-            self._block = 0
-        self._left = [run for run in self._left if run.units]
-        if not self._left:
+        if not self._is_started:
+            self._is_started, self._opened_us = True, now_us
+        if self._block_units:
+            self._unit_ns = (now_us - self._block_started_us) * 1000 // self._block_units
+            self._done += self._block_units
+            self._block_units = 0
+        self._remaining = [run for run in self._remaining if run.units]
+        if not self._remaining:
             self.is_closed, self._is_idle = not self._is_held, self._is_held
             return 0
-        run, *others = self._left
-        division = self._division
-        is_last = not self._is_held and not others and run.units < division.block + division.last
-        size = run.units if is_last else min(division.block, run.units)
-        self._left[0] = _without(run, size)
-        self._begun = run.start
-        self._block, self._began_us, self.is_closed = size, now_us, is_last
+        run, *others = self._remaining
+        blocks = self._blocks
+        is_last = (
+            not self._is_held
+            and not others
+            and run.units < blocks.block_units + blocks.last_block_units
+        )
+        size = run.units if is_last else min(blocks.block_units, run.units)
+        self._remaining[0] = _drop_prefix(run, size)
+        self._block_start = run.start
+        self._block_units, self._block_started_us, self.is_closed = size, now_us, is_last
         return size
 
     def progress(self) -> ShareProgress | None:
         """Return the worker's progress, or None unless it is computing a non-final block."""
-        if self.is_closed or not self._block:
+        if self.is_closed or not self._block_units:
             return None
-        left = sum(run.units for run in self._left)
-        began = self._opened_us, self._began_us
-        return ShareProgress(left, self._done, self._block, *began, self._unit_ns)
+        remaining = sum(run.units for run in self._remaining)
+        start_times = self._opened_us, self._block_started_us
+        return ShareProgress(remaining, self._done, self._block_units, *start_times, self._unit_ns)
 
     def hold(self) -> bool:
         """Keep the worker from closing the share; return False if it is already closed."""
@@ -103,33 +107,33 @@ class SimShare:
         self._is_held = False
         if self._is_idle:
             self._is_idle = False
-            self._go_on()
+            self._wake()
 
     def cede(self, units: int) -> UnitRun | None:
         """Remove up to ``units`` units from the end of the share, and return them."""
-        if self.is_closed or not self._is_begun or not self._left:
+        if self.is_closed or not self._is_started or not self._remaining:
             return None
-        left, grain = self._left[-1], self._division.grain
-        stop = left.start + left.units
-        first = -(-(stop - min(units, left.units)) // grain) * grain
+        remaining, micro_batch_size = self._remaining[-1], self._blocks.micro_batch_size
+        stop = remaining.start + remaining.units
+        first = -(-(stop - min(units, remaining.units)) // micro_batch_size) * micro_batch_size
         if first >= stop:
             return None
         start = self.runs.pop().start
-        del self._left[-1]
+        del self._remaining[-1]
         if first > start:
             self.runs.append(UnitRun(start, first - start))
-            self._left.append(UnitRun(left.start, first - left.start))
+            self._remaining.append(UnitRun(remaining.start, first - remaining.start))
         return UnitRun(first, stop - first)
 
     def add(self, run: UnitRun) -> bool:
         """Add units to the share; return False unless the share is held."""
         if not self._is_held:
             return False
-        self._left.append(run)
+        self._remaining.append(run)
         self.runs.append(run)
         return True
 
 
-def _without(run: UnitRun, units: int) -> UnitRun:
+def _drop_prefix(run: UnitRun, units: int) -> UnitRun:
     """Return a run without its first ``units`` units."""
     return UnitRun(run.start + units, run.units - units)

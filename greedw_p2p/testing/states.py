@@ -12,39 +12,39 @@ class SimStates:
         self._name = name
         self._workers = workers
         self._disk = disk
-        self._loose: set[StateDigest] = set()
+        self._without_worker: set[StateDigest] = set()
         """States in memory that belong to no worker, such as the final states of finished jobs."""
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the states in memory, because the process has exited."""
-        self._loose.clear()
+        self._without_worker.clear()
 
-    def brought(self, state: StateDigest) -> None:
+    def add_final_state(self, state: StateDigest) -> None:
         """Store the fetched final state of a job that has no worker on this host."""
-        self._loose.add(state)
+        self._without_worker.add(state)
 
     def keep(self, state: StateDigest) -> None:
         """Copy a state so that other hosts can fetch it."""
-        holding = [worker for worker in self._workers.values() if worker.digest == state]
-        for worker in holding:
+        holders = [worker for worker in self._workers.values() if worker.digest == state]
+        for worker in holders:
             worker.keep_state(state)
-        if not holding and state:
+        if not holders and state:
             assert self._disk.has_state(state), (
                 f"{self._name} is asked to keep a state that it does not have"
             )
-            self._loose.add(state)
+            self._without_worker.add(state)
 
     def read(self, state: StateDigest) -> bool:
         """Copy a state for a checkpoint; return False if it is not in memory."""
-        holding = [worker for worker in self._workers.values() if worker.digest == state]
-        for worker in holding:
+        holders = [worker for worker in self._workers.values() if worker.digest == state]
+        for worker in holders:
             worker.read_state()
-        return bool(holding) or state in self._loose
+        return bool(holders) or state in self._without_worker
 
     def serves(self, job: JobId, state: StateDigest) -> bool:
         """Return whether other hosts can fetch a state from this host."""
         worker = self._workers.get(job)
-        return state in self._loose or (worker is not None and worker.has_state(state))
+        return state in self._without_worker or (worker is not None and worker.has_state(state))
 
     def has(self, job: JobId, state: StateDigest) -> bool:
         """Return whether this host has a state, in memory or in a checkpoint."""

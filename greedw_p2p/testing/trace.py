@@ -19,19 +19,19 @@ class Trace:
 
     def __init__(self) -> None:
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
-        self._told: tuple[ControlMessage | None, bytes] = (None, b"")
+        self._last_message: tuple[ControlMessage | None, bytes] = (None, b"")
         """The latest message and its encoding, cached because multicasts send it repeatedly."""
 
     def add(self, now_us: int, node: NodeId, effect: effects.Effect) -> None:
         """Add an effect to the digest."""
         if isinstance(effect, effects.Send):
-            if self._told[0] is not effect.message:
-                self._told = effect.message, _message_in_short(effect.message)
-            told = effect.to.node.encode() + self._told[1]
+            if self._last_message[0] is not effect.message:
+                self._last_message = effect.message, _summarize_message(effect.message)
+            encoded = effect.to.node.encode() + self._last_message[1]
         else:
-            told = _in_short(effect)
+            encoded = _summarize_effect(effect)
         kind = type(effect).__name__
-        self._hash.update(b"%d %s %s %s" % (now_us, node.encode(), kind.encode(), told))
+        self._hash.update(b"%d %s %s %s" % (now_us, node.encode(), kind.encode(), encoded))
 
     def hexdigest(self) -> str:
         """Return the digest of all effects so far."""
@@ -42,12 +42,12 @@ class Trace:
 # of kilobytes per round in a large cluster.
 
 
-def _in_short(effect: effects.Effect) -> bytes:
+def _summarize_effect(effect: effects.Effect) -> bytes:
     match effect:
         case effects.Committed(entry):
             return entry.id()
         case effects.WriteCheckpoint(checkpoint):
-            return _checkpoint_in_short(checkpoint)
+            return _summarize_checkpoint(checkpoint)
         case effects.BeginAttempt():
             own = effect.index, effect.ballot, effect.start, effect.stop, effect.links
             return _encode(own) + effect.plan.digest()
@@ -55,15 +55,15 @@ def _in_short(effect: effects.Effect) -> bytes:
             return _encode(effect)
 
 
-def _message_in_short(message: ControlMessage) -> bytes:
+def _summarize_message(message: ControlMessage) -> bytes:
     match message:
-        case Gossip(rumours, links):
-            return b"gossip %d %d" % (len(rumours), len(links))
+        case Gossip(updates, links):
+            return b"gossip %d %d" % (len(updates), len(links))
         case Entries(entries, view):
             ids = b"".join(entry.id() for entry in entries)
             return ids if view is None else ids + view.digest()
         case Snapshot(checkpoint):
-            return _checkpoint_in_short(checkpoint)
+            return _summarize_checkpoint(checkpoint)
         case Accept(ballot, entry):
             return _encode(ballot) + entry.id()
         case Commit(entry):
@@ -72,5 +72,5 @@ def _message_in_short(message: ControlMessage) -> bytes:
             return _encode(message)
 
 
-def _checkpoint_in_short(checkpoint: Checkpoint) -> bytes:
+def _summarize_checkpoint(checkpoint: Checkpoint) -> bytes:
     return checkpoint.entry.id() + checkpoint.view.digest() + checkpoint.state

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.node import effects
-from greedw_p2p.testing.data import DATA_BYTES
 from greedw_p2p.testing.host import SimHost
+from greedw_p2p.testing.job_data import DATA_BYTES
 from greedw_p2p.testing.network import SimNetwork
 
-Order = effects.FetchResult | effects.InstallState | effects.FetchData
+TransferRequest = effects.FetchResult | effects.InstallState | effects.FetchData
 CHANNEL = "content"
 
 
@@ -17,7 +17,7 @@ CHANNEL = "content"
 class _Transfer:
     """A transfer in progress. A later request of the same kind on that host replaces it."""
 
-    order: Order
+    request: TransferRequest
     holder: SimHost
 
 
@@ -28,89 +28,91 @@ class Transfers:
         self._network = network
         self._result_bytes = result_bytes
         self._state_bytes = state_bytes
-        self._under_way: dict[tuple[NodeId, type[Order]], _Transfer] = {}
+        self._active: dict[tuple[NodeId, type[TransferRequest]], _Transfer] = {}
 
-    def fetch(self, host: SimHost, holder: SimHost, order: effects.FetchResult) -> None:
+    def fetch(self, host: SimHost, holder: SimHost, request: effects.FetchResult) -> None:
         """Fetch a result from ``holder``, or fail if it does not have the result."""
 
         def serve() -> Callable[[], None] | None:
-            values = holder.serve(order.digest)
-            return None if values is None else lambda: host.fetched(order, values)
+            values = holder.serve(request.digest)
+            return None if values is None else lambda: host.on_result_fetched(request, values)
 
-        self._begin(host, holder, order, serve, self._result_bytes)
+        self._start(host, holder, request, serve, self._result_bytes)
 
-    def install(self, host: SimHost, holder: SimHost, order: effects.InstallState) -> None:
+    def install(self, host: SimHost, holder: SimHost, request: effects.InstallState) -> None:
         """Fetch a state from ``holder``, or fail if it does not serve the state."""
-        began_us = self._network.agenda.now_us
+        started_us = self._network.agenda.now_us
 
         def serve() -> Callable[[], None] | None:
-            if not holder.states.serves(order.spec.id, order.state):
+            if not holder.states.serves(request.spec.id, request.state):
                 return None
-            now = self._network.agenda
-            return lambda: host.installed(order, now.now_us - began_us)
+            agenda = self._network.agenda
+            return lambda: host.on_state_fetched(request, agenda.now_us - started_us)
 
-        self._begin(host, holder, order, serve, self._state_bytes)
+        self._start(host, holder, request, serve, self._state_bytes)
 
-    def fetch_data(self, host: SimHost, holder: SimHost, order: effects.FetchData) -> None:
+    def fetch_data(self, host: SimHost, holder: SimHost, request: effects.FetchData) -> None:
         """Fetch a job's data from ``holder``, or fail if it does not have the data."""
-        self._begin(host, holder, order, lambda: holder.data.served(host.data.fetched), DATA_BYTES)
+        self._start(
+            host, holder, request, lambda: holder.data.serve(host.data.on_fetched), DATA_BYTES
+        )
 
-    def forget(self, host: SimHost) -> None:
+    def cancel_all(self, host: SimHost) -> None:
         """Cancel all transfers to a host, without notifying it."""
-        for key in [key for key in self._under_way if key[0] == host.node_id]:
-            del self._under_way[key]
+        for key in [key for key in self._active if key[0] == host.node_id]:
+            del self._active[key]
 
-    def replace(self, host: SimHost, kind: type[Order]) -> None:
+    def cancel(self, host: SimHost, kind: type[TransferRequest]) -> None:
         """Cancel a host's transfer of one kind, because a later request replaces it."""
-        self._under_way.pop((host.node_id, kind), None)
+        self._active.pop((host.node_id, kind), None)
 
-    def given_up(self, near: SimHost, far: SimHost, reason: str) -> None:
-        """Fail all transfers from ``far`` to ``near``."""
+    def abort(self, receiver: SimHost, sender: SimHost, reason: str) -> None:
+        """Fail all transfers from ``sender`` to ``receiver``."""
         for kind in (effects.FetchResult, effects.InstallState, effects.FetchData):
-            transfer = self._under_way.get((near.node_id, kind))
-            if transfer is not None and transfer.holder is far:
-                del self._under_way[near.node_id, kind]
-                fail(near, transfer.order, reason)
+            transfer = self._active.get((receiver.node_id, kind))
+            if transfer is not None and transfer.holder is sender:
+                del self._active[receiver.node_id, kind]
+                fail(receiver, transfer.request, reason)
 
-    def _begin(
+    def _start(
         self,
         host: SimHost,
         holder: SimHost,
-        order: Order,
+        request: TransferRequest,
         serve: Callable[[], Callable[[], None] | None],
         nbytes: int,
     ) -> None:
-        transfer = _Transfer(order, holder)
-        key = (host.node_id, type(order))
-        self._under_way[key] = transfer
+        transfer = _Transfer(request, holder)
+        key = (host.node_id, type(request))
+        self._active[key] = transfer
 
-        def end(action: Callable[[], None] | None) -> None:
-            if self._under_way.get(key) is not transfer:
+        def finish(action: Callable[[], None] | None) -> None:
+            if self._active.get(key) is not transfer:
                 return
-            del self._under_way[key]
+            del self._active[key]
             if action is None:
-                fail(host, order, "it does not have the bytes")
+                fail(host, request, "it does not have the bytes")
             else:
                 action()
 
-        def answer() -> None:
+        def respond() -> None:
             action = serve()
             size = 0 if action is None else nbytes
             self._network.send(
-                holder.node_id, host.node_id, CHANNEL, lambda: end(action), nbytes=size
+                holder.node_id, host.node_id, CHANNEL, lambda: finish(action), nbytes=size
             )
 
-        def ask() -> None:
-            holder.when_running(0, answer)
+        def on_request() -> None:
+            holder.when_running(0, respond)
 
-        self._network.send(host.node_id, holder.node_id, "control", ask)
+        self._network.send(host.node_id, holder.node_id, "control", on_request)
 
 
-def fail(host: SimHost, order: Order, reason: str) -> None:
+def fail(host: SimHost, request: TransferRequest, reason: str) -> None:
     """Notify a host that a requested transfer failed."""
-    if isinstance(order, effects.InstallState):
-        host.not_installed(order, reason)
-    elif isinstance(order, effects.FetchData):
-        host.data.not_fetched(order, reason)
+    if isinstance(request, effects.InstallState):
+        host.on_state_fetch_failed(request, reason)
+    elif isinstance(request, effects.FetchData):
+        host.data.on_fetch_failed(request, reason)
     else:
-        host.fetch_failed(order, reason)
+        host.on_result_fetch_failed(request, reason)

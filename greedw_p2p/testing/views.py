@@ -7,7 +7,7 @@ from greedw_p2p.ids import EntryIndex, Incarnation, NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.scale import code_of_cost, code_of_latency
-from greedw_p2p.plan.choice import decide
+from greedw_p2p.plan.stripe_selection import select_stripes
 from greedw_p2p.view import Traffic, View
 
 NBYTES: Final = 6_650_000
@@ -24,7 +24,7 @@ def code_of_mbit(mbit: float) -> int:
     return code_of_cost(round(MIB * 8000 / mbit))
 
 
-def own_word(number: int, up: float, down: float, source: Source = Source.TRAFFIC) -> LinkCell:
+def node_cell(number: int, up: float, down: float, source: Source = Source.TRAFFIC) -> LinkCell:
     """Return a node's report of its own total uplink and downlink bandwidth, in Mbit/s."""
     node = node_id(number)
     costs = code_of_mbit(down), code_of_mbit(up)
@@ -44,35 +44,36 @@ def pair_cell(
 
 
 def view_of(
-    rates: Sequence[tuple[float, float]],
+    bandwidths: Sequence[tuple[float, float]],
     *,
     pairs: Mapping[tuple[int, int], float] | None = None,
     traffic: Traffic = Traffic(NBYTES),  # noqa: B008 - frozen
-    words: bool = True,
+    with_node_cells: bool = True,
 ) -> View:
     """Return a planned view of nodes with the given (uplink, downlink) bandwidths in Mbit/s.
 
     ``pairs`` gives the bandwidth of slow (sender, receiver) pairs. All other pairs are limited only
-    by their two ends. If ``words`` is false, no node has reported the total bandwidth of its links.
+    by their two ends. If ``with_node_cells`` is false, no node has reported the total bandwidth of
+    its links.
     """
-    count = len(rates)
+    count = len(bandwidths)
     slow = pairs or {}
     cells = [
         pair_cell(
             receiver,
             sender,
-            min(rates[sender][0], rates[receiver][1], slow.get((sender, receiver), 1e9)),
+            min(bandwidths[sender][0], bandwidths[receiver][1], slow.get((sender, receiver), 1e9)),
         )
         for sender in range(count)
         for receiver in range(count)
         if sender != receiver
     ]
-    if words:
-        cells += [own_word(number, *rate) for number, rate in enumerate(rates)]
+    if with_node_cells:
+        cells += [node_cell(number, *bandwidth) for number, bandwidth in enumerate(bandwidths)]
     links = tuple(sorted(cells))
     members = tuple(node_id(number) for number in range(count))
     since = (EntryIndex(1),) * len(links)
-    stripes = decide(members, links, traffic, (), since=since)
+    stripes = select_stripes(members, links, traffic, (), since=since)
     return View(
         entry=EntryIndex(9),
         members=members,

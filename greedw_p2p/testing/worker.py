@@ -5,17 +5,17 @@ from typing import Final, Protocol
 
 import msgspec
 
+from greedw_p2p.executor import events as work
+from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
+from greedw_p2p.executor.requests import BeginSpeculation
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node import effects, events
-from greedw_p2p.testing.bulk import SimBulk
+from greedw_p2p.testing.arithmetic import Sums, digest_of, next_state, state_of
+from greedw_p2p.testing.data_plane import SimBulk
 from greedw_p2p.testing.memory import HALF_WRITTEN, SimMemory, SimState
-from greedw_p2p.testing.numbers import Sums, digest_of, next_state, state_of
 from greedw_p2p.testing.process import FIXED_US, ProcessHost, SimProcess
 from greedw_p2p.testing.programs import SimProgram
-from greedw_p2p.work import events as work
-from greedw_p2p.work.job_work import JobWork, WorkerState
-from greedw_p2p.work.requests import BeginEarly
 
 RESULTS_MIN: Final = 3
 """Minimum number of result regions: for the incoming, the accepted and the newest committed result.
@@ -27,7 +27,7 @@ COPY_UNITS: Final = 5
 """Copying a state takes as long as computing this many samples, because a slow machine also copies
 slowly. It takes at least ``COPY_US``."""
 
-CROWDED_EVERY: Final = 8
+CONTENDED_ROUND_INTERVAL: Final = 8
 """One in this many speculative rounds is declined, to simulate contention for the host's cores."""
 
 
@@ -37,11 +37,11 @@ class WorkerHost(ProcessHost, Protocol):
     program: SimProgram
     failed_jobs: set[JobId]
 
-    def later(self, delay_us: int, event: events.Event) -> None:
+    def deliver_later(self, delay_us: int, event: events.Event) -> None:
         """Deliver a local event to the host's node after a delay."""
         ...
 
-    def fetch(self, order: effects.FetchResult) -> None:
+    def fetch(self, request: effects.FetchResult) -> None:
         """Start fetching a result."""
         ...
 
@@ -57,69 +57,73 @@ class SimWorker:
         self, host: WorkerHost, bulk: SimBulk, spec: JobSpec, state: StateDigest, results: int
     ) -> None:
         self.spec: Final = spec
-        self.work: Final = JobWork(spec.id, host.node_id, host.program.revivals_max)
+        self.work: Final = JobExecutor(spec.id, host.node_id, host.program.restarts_max)
         self.memory: Final = SimMemory.of(state, max(results, RESULTS_MIN))
-        self.kept: deque[StateDigest] = deque(maxlen=STATES_KEPT)
+        self.kept_states: deque[StateDigest] = deque(maxlen=STATES_KEPT)
         """States that were copied for other hosts to fetch."""
 
         self._host = host
         self._bulk = bulk
-        self._first_state = state
+        self._initial_state = state
         self._process: SimProcess | None = None
-        self._back_us = 0
-        self._killed_for = ""
-        self._lost = 0
+        self._restart_after_us = 0
+        self._kill_reason = ""
+        self._crash_count = 0
         self._events: deque[work.Event] = deque()
         self._fetching: work.FetchInto | None = None
         self._installing: tuple[effects.InstallState, int] | None = None
-        self._is_gone = False
+        self._is_closed = False
 
     # -- status --------------------------------------------------------------------------------
 
     @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether the process is responsive, or the first process has yet to start."""
         process, is_silent = self._process, self.work.worker is WorkerState.SILENT
-        return process is None or (process.lives and not process.is_stopped and not is_silent)
+        return process is None or (process.is_alive and not process.is_stopped and not is_silent)
 
     @property
     def hangs(self) -> bool:
         """Whether the process hangs permanently and has not been killed yet."""
-        return self._process is not None and self._process.lives and self._process.hangs
+        return self._process is not None and self._process.is_alive and self._process.hangs
 
     @property
-    def is_awaited(self) -> bool:
+    def has_undetected_hang(self) -> bool:
         """Whether the process hangs and the executor has not detected that yet."""
         return self.hangs and self.work.worker is not WorkerState.SILENT
 
     @property
-    def is_coming(self) -> bool:
+    def is_loading(self) -> bool:
         """Whether the job is still loading."""
         return self._process is None
 
     @property
     def current(self) -> StateDigest:
         """The committed state, even while the worker is still computing it."""
-        state, due = self.memory.states[self.work.copy], self.work.due_region
-        if due is None:
+        state, pending_region = self.memory.states[self.work.copy], self.work.pending_region
+        if pending_region is None:
             return state.value
-        values = self._values(due)
-        return state_of(values) if self.work.holds_state(due) else next_state(state.value, values)
+        values = self._values(pending_region)
+        return (
+            state_of(values)
+            if self.work.holds_state(pending_region)
+            else next_state(state.value, values)
+        )
 
     @property
     def digest(self) -> StateDigest:
         """The digest of the committed state's bytes, which reflects any corruption."""
         state = self.memory.states[self.work.copy]
-        return SimState(self.current, state.is_spoiled).digest
+        return SimState(self.current, state.is_corrupted).digest
 
     @property
-    def is_spoiled(self) -> bool:
+    def is_corrupted(self) -> bool:
         """Whether the committed state has a flipped bit."""
-        return self.memory.states[self.work.copy].is_spoiled
+        return self.memory.states[self.work.copy].is_corrupted
 
     def has_state(self, state: StateDigest) -> bool:
         """Return whether this job can serve a state."""
-        return state in (self.digest, *self.kept)
+        return state in (self.digest, *self.kept_states)
 
     def result(self, digest: bytes) -> Sums | None:
         """Return the result with a digest, or None if it is missing or was overwritten."""
@@ -135,113 +139,113 @@ class SimWorker:
         return tuple(self.memory.results[region])
 
     @property
-    def _is_lost_for_good(self) -> bool:
-        return self._lost > self._host.program.revivals_max
+    def _exceeded_restart_limit(self) -> bool:
+        return self._crash_count > self._host.program.restarts_max
 
     # -- process lifecycle ---------------------------------------------------------------------
 
     def open(self) -> None:
         """Start the first process, and report the job as loaded."""
         copy = self.work.copy
-        self._begin_process(copy)
-        self.tell(work.Opened(self.spec, len(self.memory.results), copy, begins_early=True))
-        self.tell(work.Loaded(self._first_state))
+        self._start_process(copy)
+        self.post(work.Opened(self.spec, len(self.memory.results), copy, can_speculate=True))
+        self.post(work.Loaded(self._initial_state))
 
-    def lose(self, reason: str, back_us: int) -> None:
-        """Kill the process; its replacement starts after ``back_us`` microseconds."""
-        if self._process is not None and self._process.lives:
-            self._process.lives = False
-            self._back_us = back_us
-            self._lost += 1
-            self.tell(work.WorkerGone(reason))
+    def crash(self, reason: str, restart_after_us: int) -> None:
+        """Kill the process; its replacement starts after ``restart_after_us`` microseconds."""
+        if self._process is not None and self._process.is_alive:
+            self._process.is_alive = False
+            self._restart_after_us = restart_after_us
+            self._crash_count += 1
+            self.post(work.WorkerExited(reason))
 
     def fail(self, reason: str) -> None:
         """Kill the process permanently."""
         if self._process is None:
             self.open()
         assert self._process is not None, "the process was started above"
-        self._process.lives = False
-        self._killed_for = reason
-        self.tell(work.WorkerGone(reason, for_good=True))
+        self._process.is_alive = False
+        self._kill_reason = reason
+        self.post(work.WorkerExited(reason, is_permanent=True))
 
-    def freeze(self, for_us: int) -> None:
-        """Suspend only the worker process, for ``for_us`` microseconds."""
+    def freeze(self, duration_us: int) -> None:
+        """Suspend only the worker process, for ``duration_us`` microseconds."""
         process = self._process
-        if process is not None and process.lives:
+        if process is not None and process.is_alive:
             process.stop()
-            self._host.when_running(for_us, process.resume)
+            self._host.when_running(duration_us, process.resume)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Shut down, because the job was unloaded or the host's process has exited."""
-        self._is_gone = True
+        self._is_closed = True
         if self._process is not None:
-            self._process.lives = False
+            self._process.is_alive = False
 
-    def _begin_process(self, copy: int) -> None:
+    def _start_process(self, copy: int) -> None:
         self._process = SimProcess(
-            self._host, self.spec, self.memory, copy, self.tell, self._host.program
+            self._host, self.spec, self.memory, copy, self.post, self._host.program
         )
 
-    def _start_again(self) -> None:
+    def _restart(self) -> None:
         """Load the job in a new process, which starts from the currently committed copy."""
-        assert not self._killed_for, "a worker was restarted after it failed permanently"
-        assert not self._is_lost_for_good, "a crashing worker was restarted beyond the limit"
+        assert not self._kill_reason, "a worker was restarted after it failed permanently"
+        assert not self._exceeded_restart_limit, "a crashing worker was restarted beyond the limit"
         copy = self.work.copy
 
-        def back() -> None:
-            if not self._is_gone and self.work.worker is WorkerState.AWAY:
-                self._begin_process(copy)
-                self.tell(work.Opened(self.spec, len(self.memory.results), copy))
+        def restart() -> None:
+            if not self._is_closed and self.work.worker is WorkerState.ABSENT:
+                self._start_process(copy)
+                self.post(work.Opened(self.spec, len(self.memory.results), copy))
 
-        self._host.when_running(self._back_us, back)
+        self._host.when_running(self._restart_after_us, restart)
 
     # -- memory access by the host -------------------------------------------------------------
 
     def keep_state(self, state: StateDigest) -> None:
         """Copy the committed state so that other hosts can fetch it."""
         assert self.digest == state, "only the committed state can be kept"
-        if state not in self.kept:
-            self.kept.append(state)
+        if state not in self.kept_states:
+            self.kept_states.append(state)
             self.read_state()
 
     def read_state(self) -> None:
         """Simulate a read of the committed copy, and check that it is not overwritten."""
         copy = self.work.copy
         state = self.memory.states[copy]
-        self.tell(work.ReadBegan(copy))
+        self.post(work.ReadStarted(copy))
 
         def done() -> None:
             is_same = self.memory.states[copy] == state
-            assert self._is_gone or is_same, "a state was overwritten while it was being read"
-            self.tell(work.ReadEnded(copy))
+            assert self._is_closed or is_same, "a state was overwritten while it was being read"
+            self.post(work.ReadEnded(copy))
 
         self._host.when_running(self._copy_us, done)
 
-    def install_instead(self) -> None:
+    def cancel_install(self) -> None:
         """Cancel the pending installation of a state, because another state replaces it."""
         self._installing = None
 
-    def installed(self, order: effects.InstallState, elapsed_us: int) -> None:
+    def on_state_fetched(self, request: effects.InstallState, elapsed_us: int) -> None:
         """Start installing a fetched state."""
-        self._installing = order, elapsed_us
-        self.tell(work.StateBrought(order.state))
+        self._installing = request, elapsed_us
+        self.post(work.StateReceived(request.state))
 
-    def fetched(self, order: effects.FetchResult, values: Sums) -> None:
+    def on_result_fetched(self, request: effects.FetchResult, values: Sums) -> None:
         """Store a fetched result in its region, unless its request was replaced."""
-        if self._fetching is not None and self._fetching.order is order:
+        if self._fetching is not None and self._fetching.request is request:
             self.memory.results[self._fetching.region][:] = values
-            self.tell(events.ResultFetched(order.index, order.digest))
+            self.post(events.ResultFetched(request.index, request.digest))
 
     # -- executor events and effects -----------------------------------------------------------
 
-    def tell(self, event: work.Event) -> None:
+    def post(self, event: work.Event) -> None:
         """Pass an event to the executor, after all effects of earlier events are performed."""
         self._events.append(event)
         if len(self._events) > 1:
             return
-        while self._events and not self._is_gone:
+        while self._events and not self._is_closed:
             for effect in self.work.handle(self._events[0]):
-                if not self._is_gone:
+                if not self._is_closed:
                     self._perform(effect)
             self._events.popleft()
 
@@ -254,33 +258,34 @@ class SimWorker:
                 self.memory.share = bulk.open_share(effect, self._wake)
             case work.CloseShare():
                 bulk.close_share(self)
-            case work.OwnReady(bucket):
-                bulk.own_ready(bucket)
-            case work.AddOwnSums():
-                bulk.own_finished(effect)
-            case work.OwnLost(order):
-                bulk.own_lost(order)
-            case work.StretchEnded():
-                bulk.trained_alone(effect)
-            case work.FetchInto(order):
+            case work.OwnBucketReady(bucket):
+                bulk.on_bucket_ready(bucket)
+            case work.AddOwnMetrics():
+                bulk.on_share_finished(effect)
+            case work.OwnShareLost(request):
+                bulk.on_share_lost(request)
+            case work.SegmentEnded():
+                bulk.finish_solo_segment(effect)
+            case work.FetchInto(request):
                 self._fetching = effect
-                host.fetch(order)
+                host.fetch(request)
             case work.WriteCopy():
                 self._write_copy(effect)
             case work.Installed():
-                self._tell_installed()
+                self._notify_installed()
             case work.StartWorker():
-                self._start_again()
+                self._restart()
             case work.EndWorker(reason):
-                self.lose(reason, self._back_us)
+                self.crash(reason, self._restart_after_us)
             case events.WorkerFailed(reason=reason):
-                is_due = reason == self._killed_for or self._is_lost_for_good
-                assert is_due, f"a job was abandoned without cause: {reason}"
+                is_justified = reason == self._kill_reason or self._exceeded_restart_limit
+                assert is_justified, f"a job was abandoned without cause: {reason}"
                 host.failed_jobs.add(self.spec.id)
-                host.later(0, effect)
+                host.deliver_later(0, effect)
             case events.JobLoaded(spec=spec):
-                host.later(
-                    0, msgspec.structs.replace(effect, round_us=timed_us(spec, host.unit_us))
+                host.deliver_later(
+                    0,
+                    msgspec.structs.replace(effect, round_us=measured_round_us(spec, host.unit_us)),
                 )
             case (
                 events.StateApplied()
@@ -288,12 +293,12 @@ class SimWorker:
                 | events.ResultNotFetched()
                 | events.WorkerLost()
             ):
-                host.later(0, effect)
-            case BeginEarly(ticket=ticket) if not ticket % CROWDED_EVERY:
-                self.tell(work.Crowded(ticket))
+                host.deliver_later(0, effect)
+            case BeginSpeculation(ticket=ticket) if not ticket % CONTENDED_ROUND_INTERVAL:
+                self.post(work.SpeculationSkipped(ticket))
             case _:
                 assert self._process is not None, "a worker request requires a process"
-                self._process.ask(effect)
+                self._process.submit(effect)
 
     def _wake(self) -> None:
         if self._process is not None:
@@ -301,28 +306,28 @@ class SimWorker:
 
     def _write_copy(self, effect: work.WriteCopy) -> None:
         self.memory.states[effect.copy] = HALF_WRITTEN
-        order = self._installing
+        request = self._installing
 
         def written() -> None:
-            if order is not None and self._installing is order:
+            if request is not None and self._installing is request:
                 state = self.memory.states[effect.copy] = SimState.of(effect.state)
-                self.memory.differences += state.is_spoiled
-                self.tell(work.CopyWritten(effect.state))
+                self.memory.divergences += state.is_corrupted
+                self.post(work.CopyWritten(effect.state))
 
         self._host.when_running(self._copy_us, written)
 
-    def _tell_installed(self) -> None:
+    def _notify_installed(self) -> None:
         assert self._installing is not None, "a state is being installed"
-        (order, elapsed_us), self._installing = self._installing, None
+        (request, elapsed_us), self._installing = self._installing, None
         if self._host.at_step("installed"):
-            told = events.StateInstalled(self.spec.id, order.state, elapsed_us)
-            self._host.later(0, told)
+            event = events.StateInstalled(self.spec.id, request.state, elapsed_us)
+            self._host.deliver_later(0, event)
 
 
-def timed_us(spec: JobSpec, unit_us: int) -> int:
+def measured_round_us(spec: JobSpec, unit_us: int) -> int:
     """Return the round time measured when a job is loaded, if single-node mode is allowed.
 
     Other jobs return 0 and start without a measured throughput, like real jobs that are too small
     to time.
     """
-    return FIXED_US + spec.batch * unit_us if spec.trains_alone else 0
+    return FIXED_US + spec.batch * unit_us if spec.solo_enabled else 0

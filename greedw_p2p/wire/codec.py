@@ -62,9 +62,9 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.ProbeChunk: 18,
     messages.Ping: 19,
     messages.Pong: 20,
-    messages.PingFor: 21,
-    messages.PongFor: 22,
-    messages.ProbeTimed: 23,
+    messages.IndirectPing: 21,
+    messages.IndirectPong: 22,
+    messages.ProbeTiming: 23,
     messages.Prepare: 24,
     messages.Promise: 25,
     messages.Start: 26,
@@ -75,20 +75,20 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.CatchUp: 31,
     messages.Entries: 32,
     messages.NewLineage: 33,
-    messages.Broken: 34,
+    messages.AttemptFailureReport: 34,
     messages.GetSnapshot: 35,
     messages.Snapshot: 36,
-    messages.FlowHeld: 37,
-    messages.FlowJudged: 38,
-    messages.ProbeRated: 39,
+    messages.FlowLimited: 37,
+    messages.FlowAttributed: 38,
+    messages.ProbeResult: 39,
     messages.Propose: 40,
     messages.Declined: 41,
     messages.PrepareJob: 42,
     messages.JobPrepared: 43,
     messages.Evict: 44,
-    messages.ProbeMe: 45,
-    messages.TryInstalled: 46,
-    messages.Tried: 47,
+    messages.ProbeRequest: 45,
+    messages.UpgradeCheck: 46,
+    messages.UpgradeCheckResult: 47,
     messages.RecoveryPrepare: 50,
     messages.RecoveryPromise: 51,
     messages.RecoveryAccept: 52,
@@ -97,13 +97,13 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.GetBytes: 48,
     messages.Bytes: 49,
     messages.RestartAfter: 55,
-    messages.ExamineMe: 56,
-    messages.Examined: 57,
-    messages.FellBehind: 58,
-    messages.TakeUnits: 59,
-    messages.UnitsCeded: 60,
-    messages.TraceOrder: 61,
-    messages.TraceAnswer: 62,
+    messages.DialBackRequest: 56,
+    messages.DialBackResult: 57,
+    messages.StragglerNotice: 58,
+    messages.StealRequest: 59,
+    messages.StealGrant: 60,
+    messages.TraceRequest: 61,
+    messages.TraceResponse: 62,
     messages.Evicted: 63,
     # Bulk connections: 64 to 79.
     messages.StreamOpen: 64,
@@ -112,7 +112,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.ResultSummary: 67,
     messages.ResultChunk: 68,
     # Further control messages, because 16 to 63 are all taken: 80 to 127.
-    messages.DataLacking: 80,
+    messages.DataFetchStatus: 80,
     messages.JobExpected: 81,
 }
 """The wire number of each message type.
@@ -134,8 +134,8 @@ TYPES_WITH_BODY: Final[frozenset[type[Record]]] = frozenset(
     {
         messages.ProbeChunk,
         messages.Bytes,
-        messages.ExamineMe,
-        messages.Examined,
+        messages.DialBackRequest,
+        messages.DialBackResult,
         messages.PartChunk,
         messages.ResultChunk,
     }
@@ -206,7 +206,7 @@ def _check_body(message: ControlMessage | ContentMessage, body_bytes: int) -> No
             least = most = size
         case messages.Bytes(offset=offset, total=total):
             most = max(total - offset, 0)
-        case messages.ExamineMe() | messages.Examined():
+        case messages.DialBackRequest() | messages.DialBackResult():
             most = CONTROL_BODY_BYTES_MAX
         case _:
             pass

@@ -132,7 +132,7 @@ class FrameDecoder:
             raise self._failure
         self._pending += data
         try:
-            return self._cut()
+            return self._extract_frames()
         except PeerError as error:
             # Store a copy: the error's traceback refers to this decoder, so every connection that
             # sends garbage would leave a reference cycle for the garbage collector.
@@ -140,7 +140,7 @@ class FrameDecoder:
             self._pending.clear()
             raise
 
-    def _cut(self) -> list[Frame]:
+    def _extract_frames(self) -> list[Frame]:
         """Remove and return all complete frames at the front of the buffer."""
         frames: list[Frame] = []
         begin = 0

@@ -36,14 +36,14 @@ from greedw_p2p.limits import (
     NAME_CHARS_MAX,
     STRIPES_MAX,
 )
-from greedw_p2p.links.blame import Blame
+from greedw_p2p.links.attribution import FlowBottleneck
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.links.probe import ELAPSED_US_MAX, Trust
+from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Ancestors, Durable, Succession
 from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind
+from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
 from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
-from greedw_p2p.membership.rumour import Rumour as Rumour
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, Tally
 from greedw_p2p.view import RoundReport, View
@@ -189,10 +189,10 @@ class Evicted(Record, frozen=True):
 # of the refusal reason must therefore never change: each side parses the other's protocol version
 # from that reason.
 
-_SPEAKS: Final = re.compile(r"it speaks version (\d{1,5}) of the protocol")
+_REFUSED_VERSION_PATTERN: Final = re.compile(r"it speaks version (\d{1,5}) of the protocol")
 
 
-class TryInstalled(Record, frozen=True):
+class UpgradeCheck(Record, frozen=True):
     """Request to test-start the greedw installed on the peer, alongside the running daemon.
 
     A repeated request with the same ``number`` starts no new test.
@@ -201,8 +201,8 @@ class TryInstalled(Record, frozen=True):
     number: Counter
 
 
-class Tried(Record, frozen=True):
-    """Response to ``TryInstalled``: the build that started, or the error in ``failure``.
+class UpgradeCheckResult(Record, frozen=True):
+    """Response to ``UpgradeCheck``: the build that started, or the error in ``failure``.
 
     ``running`` and ``installed`` each consist of a version and the digest of its code.
     """
@@ -219,7 +219,7 @@ class RestartAfter(Record, frozen=True):
     index: EntryIndexField
 
 
-def refusal_of_version(own: int, theirs: int) -> str:
+def version_refusal_reason(own: int, theirs: int) -> str:
     """Return the refusal reason that protocol version ``own`` sends to version ``theirs``."""
     speaks = f"it speaks version {own} of the protocol, you speak {theirs}"
     if theirs < own:
@@ -227,9 +227,9 @@ def refusal_of_version(own: int, theirs: int) -> str:
     return f"{speaks}: it runs an older greedw and must be upgraded"
 
 
-def version_spoken(reason: str) -> int | None:
+def parse_refusal_version(reason: str) -> int | None:
     """Return the protocol version stated in a refusal reason, or None if there is none."""
-    found = _SPEAKS.search(reason)
+    found = _REFUSED_VERSION_PATTERN.search(reason)
     return None if found is None else int(found[1])
 
 
@@ -239,12 +239,12 @@ def version_spoken(reason: str) -> int | None:
 class Gossip(Record, frozen=True):
     """Gossip updates and link cells that the receiver may lack.
 
-    If ``answer`` is set, the receiver responds with its own.
+    If ``requests_reply`` is set, the receiver responds with its own.
     """
 
-    rumours: Annotated[tuple[Rumour, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
+    updates: Annotated[tuple[GossipUpdate, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
     links: Annotated[tuple[LinkCell, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)]
-    answer: bool
+    requests_reply: bool
 
 
 class ProbeChunk(Record, frozen=True):
@@ -271,15 +271,15 @@ class Pong(Record, frozen=True):
     nonce: Counter
 
 
-class PingFor(Record, frozen=True):
+class IndirectPing(Record, frozen=True):
     """Request that a third node ping ``target``, which is silent toward the sender (SWIM)."""
 
     nonce: Counter
     target: MemberId
 
 
-class PongFor(Record, frozen=True):
-    """Response to ``PingFor``: ``target`` responded to the third node."""
+class IndirectPong(Record, frozen=True):
+    """Response to ``IndirectPing``: ``target`` responded to the third node."""
 
     nonce: Counter
     target: MemberId
@@ -292,7 +292,7 @@ ElapsedUs = Annotated[int, msgspec.Meta(ge=1, le=ELAPSED_US_MAX)]
 """A transfer time in microseconds."""
 
 
-class ProbeTimed(Record, frozen=True):
+class ProbeTiming(Record, frozen=True):
     """Response to a complete probe: its second half, ``nbytes``, arrived in ``elapsed_us``."""
 
     probe: Counter
@@ -300,8 +300,8 @@ class ProbeTimed(Record, frozen=True):
     elapsed_us: ElapsedUs
 
 
-class ProbeRated(Record, frozen=True):
-    """Response to ``ProbeTimed``: the measurement, corrected by the prober's kernel statistics.
+class ProbeResult(Record, frozen=True):
+    """Response to ``ProbeTiming``: the measurement, corrected by the prober's kernel statistics.
 
     ``trust`` is the confidence level, which determines what the measurement may be used for.
     """
@@ -309,38 +309,38 @@ class ProbeRated(Record, frozen=True):
     probe: Counter
     nbytes: Counter
     elapsed_us: ElapsedUs
-    trust: Trust
+    trust: ProbeConfidence
 
 
-class ProbeMe(Record, frozen=True):
+class ProbeRequest(Record, frozen=True):
     """Request for a probe toward the sender, which suspects that its download capacity dropped."""
 
 
-class FlowHeld(Record, frozen=True):
+class FlowLimited(Record, frozen=True):
     """Report that the flow from the sender to the receiver was network-limited in an attempt.
 
     A typical window carried ``nbytes`` in ``elapsed_us``, and ``windows`` windows were
-    network-limited. ``own`` is whether the sender considers its own upload capacity the bottleneck.
-    ``alone`` is whether the receiver was its only neighbor in the attempt. ``number`` is the
-    sender's sequence number, which the response echoes.
+    network-limited. ``is_sender_limited`` is whether the sender considers its own upload capacity
+    the bottleneck. ``has_single_neighbor`` is whether the receiver was its only neighbor in the
+    attempt. ``number`` is the sender's sequence number, which the response echoes.
     """
 
     number: Counter
     nbytes: Counter
     elapsed_us: ElapsedUs
     windows: Annotated[int, msgspec.Meta(ge=1, lt=65_536)]
-    own: bool
-    alone: bool
+    is_sender_limited: bool
+    has_single_neighbor: bool
 
 
-class FlowJudged(Record, frozen=True):
-    """Response to ``FlowHeld``: the bottleneck, as far as the receiver can determine it."""
+class FlowAttributed(Record, frozen=True):
+    """Response to ``FlowLimited``: the bottleneck, as far as the receiver can determine it."""
 
     number: Counter
-    blame: Blame
+    bottleneck: FlowBottleneck
 
 
-class ExamineMe(Record, frozen=True):
+class DialBackRequest(Record, frozen=True):
     """Request that a peer dial the sender's address, for ``greedw doctor``.
 
     The request and the response have bodies of equal size, to test that full-size packets pass in
@@ -350,8 +350,8 @@ class ExamineMe(Record, frozen=True):
     number: Counter
 
 
-class Examined(Record, frozen=True):
-    """Response to ``ExamineMe``, with the peer's clock in microseconds since the Unix epoch.
+class DialBackResult(Record, frozen=True):
+    """Response to ``DialBackRequest``, with the peer's clock in microseconds since the Unix epoch.
 
     ``refusal`` is the reason why the sender's address could not be dialed; empty on success.
     """
@@ -397,9 +397,10 @@ class Start(Record, frozen=True):
 
     The plan is not sent. It is derived from the view and these fields, and ``plan`` is its digest.
 
-    ``before`` lists the participants of the earlier attempts at this entry whose shares are reused,
-    oldest attempt first; each list is a subset of the previous one. A participant keeps the samples
-    that it has computed, and only the samples of participants that dropped out are redistributed.
+    ``earlier_participants`` lists the participants of the earlier attempts at this entry whose
+    shares are reused, oldest attempt first; each list is a subset of the previous one. A
+    participant keeps the samples that it has computed, and only the samples of participants that
+    dropped out are redistributed.
 
     ``avoid`` is the sorted list of edges that no tree of this attempt may use. If ``star`` is set,
     every participant sends directly to the root, as far as ``avoid`` allows.
@@ -410,7 +411,9 @@ class Start(Record, frozen=True):
     ballot: Ballot
     kind: EntryKind
     participants: Participants
-    before: Annotated[tuple[Participants, ...], msgspec.Meta(max_length=ATTEMPTS_KEPT)]
+    earlier_participants: Annotated[
+        tuple[Participants, ...], msgspec.Meta(max_length=ATTEMPTS_KEPT)
+    ]
     avoid: Annotated[tuple[NodePair, ...], msgspec.Meta(max_length=MESSAGE_ITEMS_MAX)]
     star: bool
     view: Annotated[bytes, msgspec.Meta(max_length=16)]
@@ -447,7 +450,7 @@ class Nack(Record, frozen=True):
     promised: Ballot
 
 
-class Broken(Record, frozen=True):
+class AttemptFailureReport(Record, frozen=True):
     """A participant's report to the ballot's owner that it cannot complete the attempt.
 
     ``peer`` is the other end of the failed edge, or the sender itself if it cannot take part.
@@ -653,7 +656,7 @@ class JobExpected(Record, frozen=True):
 # sums are combined.
 
 
-class FellBehind(Record, frozen=True):
+class StragglerNotice(Record, frozen=True):
     """Notification that the sender is a straggler and that the receiver may steal its units.
 
     The sender expects to finish in ``ends_in_us``, later than planned. It notifies only
@@ -666,7 +669,7 @@ class FellBehind(Record, frozen=True):
     ends_in_us: Counter
 
 
-class TakeUnits(Record, frozen=True):
+class StealRequest(Record, frozen=True):
     """Request to a straggler for work units that it has not started.
 
     ``number`` is the sender's sequence number within the attempt; each request is answered at most
@@ -679,8 +682,8 @@ class TakeUnits(Record, frozen=True):
     number: Counter
 
 
-class UnitsCeded(Record, frozen=True):
-    """Response to ``TakeUnits``: transfers the units [start, start + units) to the receiver.
+class StealGrant(Record, frozen=True):
+    """Response to ``StealRequest``: transfers the units [start, start + units) to the receiver.
 
     ``units`` is 0 if the sender has already started all its units. ``number`` echoes the request.
     """
@@ -693,7 +696,7 @@ class UnitsCeded(Record, frozen=True):
     units: Counter
 
 
-StealingMessage = FellBehind | TakeUnits | UnitsCeded
+StealingMessage = StragglerNotice | StealRequest | StealGrant
 
 
 # -- content by digest, and traces ------------------------------------------------------------
@@ -715,33 +718,33 @@ class Bytes(Record, frozen=True):
     total: Counter
 
 
-class DataLacking(Record, frozen=True):
+class DataFetchStatus(Record, frozen=True):
     """Report of whether the sender still lacks a job's data, with the download progress.
 
-    ``came`` of ``nbytes`` bytes have arrived; ``nbytes`` is 0 while the size is unknown.
+    ``received_bytes`` of ``nbytes`` bytes have arrived; ``nbytes`` is 0 while the size is unknown.
     """
 
     job: JobIdField
-    came: Counter
+    received_bytes: Counter
     nbytes: Counter
-    lacks: bool
+    is_missing: bool
 
 
-class TraceOrder(Record, frozen=True):
+class TraceRequest(Record, frozen=True):
     """Request that a peer trace the next ``rounds`` rounds and report its clock.
 
     Used by ``greedw trace``. If ``rounds`` is 0 or ``number`` is repeated, only the clock is
-    requested. ``takes`` stops the trace, which can then be fetched.
+    requested. ``collect`` stops the trace, which can then be fetched.
     """
 
     number: Counter
     sent_us: Counter
     rounds: Annotated[int, msgspec.Meta(ge=0, le=1001)]
-    takes: bool
+    collect: bool
 
 
-class TraceAnswer(Record, frozen=True):
-    """Response to ``TraceOrder``, sent at ``clock_us`` on the sender's clock (arbitrary origin).
+class TraceResponse(Record, frozen=True):
+    """Response to ``TraceRequest``, sent at ``clock_us`` on the sender's clock (arbitrary origin).
 
     ``rounds`` is the number of rounds started since tracing began. ``digest`` and ``size`` identify
     the trace if the request stopped it.
@@ -826,22 +829,22 @@ ControlMessage = (
     Heartbeat
     | Gossip
     | ProbeChunk
-    | ProbeTimed
-    | ProbeRated
-    | ProbeMe
-    | FlowHeld
-    | FlowJudged
+    | ProbeTiming
+    | ProbeResult
+    | ProbeRequest
+    | FlowLimited
+    | FlowAttributed
     | Ping
     | Pong
-    | PingFor
-    | PongFor
+    | IndirectPing
+    | IndirectPong
     | Prepare
     | Promise
     | Start
     | Accept
     | Ack
     | Nack
-    | Broken
+    | AttemptFailureReport
     | Commit
     | CatchUp
     | Entries
@@ -858,18 +861,18 @@ ControlMessage = (
     | Declined
     | PrepareJob
     | JobPrepared
-    | DataLacking
+    | DataFetchStatus
 )
 """Messages that the node's state machine sends and receives."""
 
-UpgradeMessage = TryInstalled | Tried | RestartAfter
+UpgradeMessage = UpgradeCheck | UpgradeCheckResult | RestartAfter
 ContentMessage = (
     GetBytes
     | Bytes
-    | ExamineMe
-    | Examined
-    | TraceOrder
-    | TraceAnswer
+    | DialBackRequest
+    | DialBackResult
+    | TraceRequest
+    | TraceResponse
     | StealingMessage
     | Evicted
     | JobExpected

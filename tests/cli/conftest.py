@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from greedw_cli.app import main
-from greedw_cli.seen import JobSeen
+from greedw_cli.status_details import JobDetails
 from greedw_p2p.ids import JobId
 
 
@@ -37,9 +37,9 @@ def greedw(
 
 
 @pytest.fixture
-def make_job() -> Callable[..., JobSeen]:
+def make_job() -> Callable[..., JobDetails]:
     """Make a job in the middle of its training; keywords say what differs."""
-    usual = JobSeen(
+    usual = JobDetails(
         id=JobId("mnist-2nn-3f09ac"),
         kind="mnist-2nn",
         state="running",
@@ -56,7 +56,7 @@ def make_job() -> Callable[..., JobSeen]:
         reason="",
     )
 
-    def make(**changes: Any) -> JobSeen:
+    def make(**changes: Any) -> JobDetails:
         return msgspec.structs.replace(usual, **changes)
 
     return make

@@ -14,7 +14,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from greedw_cli.console import explain, make_console, print_json, print_line, report_error
+from greedw_cli.console import make_console, print_json, print_line, print_stderr, report_error
 from greedw_daemon.system import log_setup
 
 Run = Callable[..., Any]
@@ -28,7 +28,7 @@ def has_controls(text: str) -> bool:
     return not re.sub(r"[\t\n]", "", text).isprintable()
 
 
-@pytest.mark.parametrize("write", [print_line, explain, report_error])
+@pytest.mark.parametrize("write", [print_line, print_stderr, report_error])
 def test_lines_keep_only_newlines_and_tabs(write: Callable[[str], None], capsys: Capture) -> None:
     write(f"{FOREIGN}\r\n\tsecond")
     printed = "".join(capsys.readouterr()).removeprefix("error: ")

@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
-from greedw_cli.seen import lesson_of
-from greedw_p2p.jobs.legend import guess_of
+from greedw_cli.status_details import learning_check
+from greedw_p2p.jobs.model_labels import baseline_from_counts
 
 DIGITS = (200, 225, 198, 206, 196, 173, 203, 214, 189, 196)
 
 
 def a_job(held_out: tuple[int, ...], accuracy: float | None, loss: float | None, **changes: Any):
-    guess = guess_of(held_out)
+    guess = baseline_from_counts(held_out)
     usual = {
         "state": "finished",
         "round": 320,
@@ -49,7 +49,7 @@ def smoothed(mean: float, trend: str = "level") -> dict[str, Any]:
 def test_job_as_good_as_guessing_has_learnt_nothing_and_says_what_to_try(
     job: dict[str, Any], advice: str
 ) -> None:
-    told = lesson_of(job)
+    told = learning_check(job)
     assert told["learnt"] is False
     verdict, what_to_do = told["lesson"].splitlines()
     assert verdict.startswith("Learnt nothing: ")
@@ -79,4 +79,4 @@ def test_job_as_good_as_guessing_has_learnt_nothing_and_says_what_to_try(
 def test_no_alarm_is_given_where_something_was_learnt_or_nobody_can_say(
     job: dict[str, Any], learnt: bool | None
 ) -> None:
-    assert lesson_of(job) == {"learnt": learnt, "lesson": ""}
+    assert learning_check(job) == {"learnt": learnt, "lesson": ""}

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from greedw_cli import waiting
-from greedw_cli.waiting import PatientClient, telling
+from greedw_cli.waiting import WaitingClient, reporting_wait
 from greedw_daemon.control.server import ControlServer
 from greedw_p2p.errors import DaemonError, Exit
 
@@ -48,9 +48,9 @@ def serving(directory: Path, answer: Answer) -> Generator[None]:
 def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Let commands speak up at once, and collect what they say."""
     said: list[str] = []
-    monkeypatch.setattr(waiting, "TOLD_AFTER_S", 0.01)
-    monkeypatch.setattr(waiting, "AGAIN_S", 0.01)
-    monkeypatch.setattr(waiting, "explain", said.append)
+    monkeypatch.setattr(waiting, "REPORT_AFTER_S", 0.01)
+    monkeypatch.setattr(waiting, "REPORT_INTERVAL_S", 0.01)
+    monkeypatch.setattr(waiting, "print_stderr", said.append)
     return said
 
 
@@ -70,7 +70,7 @@ def test_command_waits_for_a_daemon_that_compiles_and_says_so(
         return {"called": name}
 
     with serving(tmp_path, answer):
-        client = PatientClient(tmp_path, WAIT_S)
+        client = WaitingClient(tmp_path, WAIT_S)
         assert client.call("status") == {"called": "status"}
     assert len([line for line in told if "compiles its kernels" in line]) == 1
 
@@ -82,7 +82,7 @@ def test_what_a_call_waits_for_is_said_once(told: list[str], tmp_path: Path) -> 
         return {"text": ""}
 
     with serving(tmp_path, answer):
-        PatientClient(tmp_path, WAIT_S).call("leave")
+        WaitingClient(tmp_path, WAIT_S).call("leave")
     assert [line for line in told if "round in progress" in line] == [
         "Waiting: the round in progress ends first, and the other members must agree ..."
     ]
@@ -100,7 +100,7 @@ def test_command_that_starts_a_job_says_how_far_its_data_is(
         return {"text": "", "jobs": jobs}
 
     with serving(tmp_path, answer):
-        PatientClient(tmp_path, WAIT_S).call("train")
+        WaitingClient(tmp_path, WAIT_S).call("train")
 
 
 def test_reason_that_is_empty_is_not_worth_a_word(told: list[str]) -> None:
@@ -111,18 +111,18 @@ def test_reason_that_is_empty_is_not_worth_a_word(told: list[str]) -> None:
         asked.release()
         return waiting._REASONS["events"]
 
-    with telling(reason):
+    with reporting_wait(reason):
         assert all(asked.acquire(timeout=WAIT_S) for _ in range(3))
     assert told == []
 
 
 def test_nothing_is_said_where_nothing_takes_long(capfd: pytest.CaptureFixture[str]) -> None:
-    with telling(lambda: "nothing"):
+    with reporting_wait(lambda: "nothing"):
         pass
     assert capfd.readouterr() == ("", "")
 
 
 def test_daemon_that_does_not_run_is_told_at_once(tmp_path: Path) -> None:
     with pytest.raises(DaemonError, match="no daemon runs") as failure:
-        PatientClient(tmp_path, WAIT_S).call("status")
+        WaitingClient(tmp_path, WAIT_S).call("status")
     assert failure.value.exit_code == Exit.NOT_RUNNING

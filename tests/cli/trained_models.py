@@ -9,7 +9,7 @@ import xxhash
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.jobs.kinds import DEFAULTS, TEXT_CNN
-from greedw_p2p.jobs.legend import Legend, as_text
+from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.kernels.arrays import aligned_floats
@@ -19,7 +19,7 @@ from tests.daemon.checkpoint_victim import checkpoint_at
 
 
 def leave_model(
-    state_dir: Path, kind: str, rounds: int, data: str = "", legend: Legend | None = None
+    state_dir: Path, kind: str, rounds: int, data: str = "", legend: ModelLabels | None = None
 ) -> JobSpec:
     """Train a model for some rounds and leave its checkpoint in a state directory.
 
@@ -60,6 +60,6 @@ def leave_model(
         job=msgspec.structs.replace(JobState.started(spec, digest), next_round=rounds),
     )
     checkpoint = msgspec.structs.replace(begun, entry=entry, state=digest)
-    kept = "" if legend is None else as_text(legend)
+    kept = "" if legend is None else encode_labels(legend)
     CheckpointStore(state_dir).write(checkpoint, state.data, legend=kept)
     return spec

@@ -14,8 +14,8 @@ from greedw_p2p.jobs.kinds import TEXT_CNN, training_kinds
 from greedw_p2p.jobs.registry import open_model
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.dropout import sample_keys
-from greedw_p2p.kernels.over_time import Spans
-from greedw_p2p.kernels.vectors import LANES
+from greedw_p2p.kernels.simd import LANES
+from greedw_p2p.kernels.time_pooling import Spans
 from greedw_p2p.models.text_cnn import Texts
 from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.optimizer import Optimizer, Step

@@ -11,7 +11,7 @@ from greedw_p2p.errors import JobError
 from greedw_p2p.ids import NO_CONTENT, JobId
 from greedw_p2p.jobs.allreduce import UNITS_MAX, AllReduceJob, allreduce_layout
 from greedw_p2p.jobs.job import Gradient, StateBytes
-from greedw_p2p.jobs.kinds import ALLREDUCE, only_measures
+from greedw_p2p.jobs.kinds import ALLREDUCE, is_benchmark
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_arrays
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
@@ -186,5 +186,5 @@ def test_the_registry_knows_it_as_a_job_that_only_measures() -> None:
         open_data(ALLREDUCE, "")
     assert open_job(spec).layout == layout_of(spec)
     assert sum(array.nbytes for array in state_arrays(spec)) <= layout_of(spec).state_bytes
-    assert only_measures(ALLREDUCE)
-    assert not only_measures("mnist-2nn")
+    assert is_benchmark(ALLREDUCE)
+    assert not is_benchmark("mnist-2nn")

@@ -37,8 +37,8 @@ def test_every_size_gives_the_twins_sums_and_writes_nothing_else(axis: str) -> N
         out, memory = within_more((images, lines, positions, channels))
         expected = np.empty_like(out)
         for adds in (False, True):
-            contract_reference(windows, weights, expected, adds=adds)
-            contract(windows, weights, out, adds=adds)
+            contract_reference(windows, weights, expected, accumulate=adds)
+            contract(windows, weights, out, accumulate=adds)
             assert np.array_equal(out, expected), (axis, size, adds)
         out[...] = UNTOUCHED
         assert (memory == UNTOUCHED).all(), (axis, size)
@@ -51,7 +51,7 @@ def test_sums_longer_than_a_panel_are_whole(steps: int, rows: int) -> None:
     windows, weights = whole_numbers(rng, 1, 2, 17, rows, steps), whole_numbers(rng, rows, steps, 9)
     out, expected = np.empty((1, 2, 17, 9), np.float32), np.empty((1, 2, 17, 9), np.float32)
     contract(windows, weights, out)
-    contract_reference(windows, weights, expected, adds=False)
+    contract_reference(windows, weights, expected, accumulate=False)
     assert np.array_equal(out, expected)
 
 
@@ -71,7 +71,7 @@ def test_a_sum_in_two_parts_has_the_bits_of_the_whole() -> None:
     whole, parts = np.empty((10, 20), np.float32), np.empty((10, 20), np.float32)
     multiply(left, right, whole)
     multiply(left[:, :77], right[:77], parts)
-    multiply(left[:, 77:], right[77:], parts, adds=True)
+    multiply(left[:, 77:], right[77:], parts, accumulate=True)
     assert whole.tobytes() == parts.tobytes()
 
 
@@ -89,7 +89,7 @@ def test_views_need_no_copy() -> None:
     windows = sliding_window_view(image, (5, 5), writeable=True)[None]
     out, expected = np.empty((1, 8, 8, 8), np.float32), np.empty((1, 8, 8, 8), np.float32)
     contract(windows, weights, out)
-    contract_reference(windows, weights, expected, adds=False)
+    contract_reference(windows, weights, expected, accumulate=False)
     assert np.array_equal(out, expected)
     left, right = whole_numbers(rng, 30, 20), whole_numbers(rng, 30, 40)[:, 5:]
     product = np.empty((20, 35), np.float32)

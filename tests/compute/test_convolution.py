@@ -3,13 +3,13 @@ import pytest
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.convolution import (
-    Lists,
+    SparseLists,
     add_weight_gradient,
     image_gradient_reference,
     weight_gradient_reference,
     write_image_gradient,
 )
-from greedw_p2p.kernels.pooling import Winners
+from greedw_p2p.kernels.pooling import ArgmaxIndices
 from greedw_p2p.kernels.sparse_rows import Offsets, add_rows, add_rows_reference
 
 SIZES = [(1, 1, 1, 1, 1), (2, 3, 4, 5, 3), (1, 2, 2, 32, 5), (3, 7, 7, 6, 5)]
@@ -36,7 +36,7 @@ def test_sums_of_rows_of_every_length_and_number_are_the_twins() -> None:
 
 def a_layer(
     images: int, height: int, width: int, channels: int, rows: int, out: int = 9
-) -> tuple[Floats, Floats, Winners, Floats, Lists]:
+) -> tuple[Floats, Floats, ArgmaxIndices, Floats, SparseLists]:
     """Return input, gradient, winners, weights and scratch memory of a convolution."""
     rng = np.random.default_rng(4)
     bordered = (images, 2 * height + rows - 1, 2 * width + rows - 1, channels)
@@ -46,7 +46,7 @@ def a_layer(
         whole_numbers(6, images, height, width, out),
         winners,
         whole_numbers(7, out, rows, rows * channels),
-        Lists.of(4 * height * width, out),
+        SparseLists.allocate(4 * height * width, out),
     )
 
 

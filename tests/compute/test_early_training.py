@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.job import EarlyJob, Gradient, StateBytes
+from greedw_p2p.jobs.job import Gradient, SpeculativeJob, StateBytes
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
@@ -44,16 +44,16 @@ def spec_of(kind: str, optimizer: OptimizerSettings) -> JobSpec:
     )
 
 
-def early_job(kind: str, optimizer: OptimizerKind = OptimizerKind.MOMENTUM) -> EarlyJob:
+def early_job(kind: str, optimizer: OptimizerKind = OptimizerKind.MOMENTUM) -> SpeculativeJob:
     job = open_job(spec_of(kind, OptimizerSettings(optimizer)))
-    assert isinstance(job, EarlyJob)
+    assert isinstance(job, SpeculativeJob)
     return job
 
 
 class Round:
     """A state, the result of round 0, and memory for what comes after it."""
 
-    def __init__(self, job: EarlyJob) -> None:
+    def __init__(self, job: SpeculativeJob) -> None:
         self.job = job
         self.state, self.new_state = self.empty_state(), self.empty_state()
         job.initial_state(self.state)
@@ -148,8 +148,8 @@ def test_a_computation_that_was_called_off_anywhere_changes_nothing_later(round_
 def test_jobs_whose_step_needs_the_whole_result_do_not_begin_early() -> None:
     plain = spec_of(MNIST_2NN, OptimizerSettings())
     clipped = spec_of(MNIST_2NN, OptimizerSettings(clip_norm=1.0))
-    exact = msgspec.structs.replace(plain, reduction=Reduction.EXACT, grain=16)
+    exact = msgspec.structs.replace(plain, reduction=Reduction.EXACT, micro_batch_size=16)
     texts = spec_of(TEXT_CNN, OptimizerSettings())
-    assert isinstance(open_job(plain), EarlyJob)
+    assert isinstance(open_job(plain), SpeculativeJob)
     for spec in (clipped, exact, texts):
-        assert not isinstance(open_job(spec), EarlyJob)
+        assert not isinstance(open_job(spec), SpeculativeJob)

@@ -12,7 +12,7 @@ from greedw_p2p.data.graphs.graph import load_graph
 from greedw_p2p.data.graphs.node_names import name_of, read_names
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.edge_layout import LineLayout
-from greedw_p2p.kernels.edge_text import BadLine, read_edges
+from greedw_p2p.kernels.edge_parser import LineError, read_edges
 
 HEAD = "# A graph\r\n# Nodes: 4 Edges: 3\n"
 
@@ -39,7 +39,7 @@ def test_numbers_are_read_as_python_reads_them(
     numbered = np.empty((0, 2), np.int64)
     characters = np.frombuffer(text.encode(), np.uint8)
     count, lines, fault = read_edges(characters, LineLayout(), ends, numbered, weights)
-    assert (count, fault) == (len(edges), BadLine.NONE)
+    assert (count, fault) == (len(edges), LineError.NONE)
     assert lines == text.count("\n") + 1
     assert ends[:count].tolist() == [[source, target] for source, target, _ in edges]
     if weighted:
@@ -55,7 +55,7 @@ def test_a_file_is_the_same_in_pieces_of_any_size(
     monkeypatch.setattr(edge_list, "PIECE_BYTES", piece)
     content = f"{HEAD}17\t4\n4\t4\n3\t17".encode()
     written.write_bytes(gzip.compress(content) if compressed else content)
-    assert read_edge_list(written, weighted=False).ends.tolist() == [[17, 4], [4, 4], [3, 17]]
+    assert read_edge_list(written, weighted=False).endpoints.tolist() == [[17, 4], [4, 4], [3, 17]]
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_a_weight_that_is_no_number_above_0_is_named(written: Path, weight: str)
     written.write_text(f"1 2 0.5\n1 3 {weight}\n")
     with pytest.raises(DataSetError, match="line 2 is no edge with a weight"):
         read_edge_list(written, weighted=True)
-    assert len(read_edge_list(written, weighted=False).ends) == 2
+    assert len(read_edge_list(written, weighted=False).endpoints) == 2
 
 
 def test_a_file_that_was_cut_short_is_told_by_its_head(written: Path) -> None:

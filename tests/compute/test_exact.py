@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.jobs.around.exact import LOSS_UNIT, RANGE, fraction_bits
 from greedw_p2p.jobs.job import Job
 from greedw_p2p.jobs.kinds import MICRO_BATCH, MNIST_2NN, training_kinds
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.jobs.wrappers.exact_sums import LOSS_UNIT, RANGE, fraction_bits
 from greedw_p2p.kernels import fixed_point
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.compiled import tally
-from greedw_p2p.kernels.summation import OVERFLOWN, sum_integer_parts
+from greedw_p2p.kernels.compiled import count_kernels
+from greedw_p2p.kernels.summation import OVERFLOWED, sum_integer_parts
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.plan.plan import NodeUnits
-from greedw_p2p.plan.shares.allocation import spans_after
+from greedw_p2p.plan.shares.allocation import spans_for_attempt
 from greedw_p2p.view import Speed
 
 from .conftest import initial_state, new_state, share
@@ -49,7 +49,7 @@ def spec_of(kind: str = MNIST_2NN, reduction: Reduction = Reduction.EXACT) -> Jo
         seed=seed,
         text=facts.text,
         reduction=reduction,
-        grain=grain,
+        micro_batch_size=grain,
     )
 
 
@@ -64,7 +64,7 @@ def shares(rng: random.Random, units: int, nodes: int) -> list[NodeUnits]:
     for _ in range(min(2, nodes - 1)):
         lists.append(rng.sample(lists[-1], len(lists[-1]) - 1))
     speeds = [Speed(node, rng.randint(1, 9) * 1000, rng.randrange(99), 0, 0) for node in lists[0]]
-    spans = list(spans_after(lists[: rng.randint(1, len(lists))], units, speeds, MICRO_BATCH))
+    spans = list(spans_for_attempt(lists[: rng.randint(1, len(lists))], units, speeds, MICRO_BATCH))
     rng.shuffle(spans)
     return spans
 
@@ -155,12 +155,12 @@ def test_a_round_has_as_many_bits_as_its_own_micro_batches_leave() -> None:
 
 def test_nothing_compiles_after_warming(job: Job) -> None:
     job.warm()
-    compiled = tally()
+    compiled = count_kernels()
     state, after = initial_state(job), new_state(job)
     _, total = share(job, state, 0, 0, 40)
     job.apply(state, 0, total, after)
     job.evaluate(after, 0, 40)
-    assert tally() == compiled
+    assert count_kernels() == compiled
 
 
 def test_the_sum_takes_twice_the_bytes_and_the_state_stays(job: Job) -> None:
@@ -186,7 +186,7 @@ def test_a_loss_that_is_not_a_number_is_told_as_such(job: Job) -> None:
 
 def test_a_sum_that_no_worker_can_have_made_is_not_applied(job: Job) -> None:
     total = np.zeros(job.layout.gradient.elements // 2, np.int64)
-    total[77] = OVERFLOWN
+    total[77] = OVERFLOWED
     with pytest.raises(JobError, match="the sum of round 6 is out of range"):
         job.apply(initial_state(job), 5, total.view(np.float32), new_state(job))
 

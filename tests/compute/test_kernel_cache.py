@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from greedw_p2p.kernels import cache, places
+from greedw_p2p.kernels import cache, cache_dirs
 from greedw_p2p.kernels.compiled import compiled
 
 FLOATS = np.array([20.5, 1], np.float32)
@@ -104,7 +104,7 @@ def test_code_from_other_sources_or_versions_is_not_taken(monkeypatch: pytest.Mo
 
 def test_code_that_another_user_has_written_is_not_run(monkeypatch: pytest.MonkeyPatch) -> None:
     is_found()
-    monkeypatch.setattr(places, "_OWNERS", {os.geteuid() + 1})
+    monkeypatch.setattr(cache_dirs, "_TRUSTED_OWNERS", {os.geteuid() + 1})
     assert not is_found()
 
 
@@ -148,7 +148,7 @@ def test_process_that_was_stopped_while_it_compiled_is_not_waited_for_forever(
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        monkeypatch.setattr(cache._turns, "_patience_s", 0.1)
+        monkeypatch.setattr(cache._compile_lock, "_wait_left_s", 0.1)
         assert [is_found(), is_found()] == [False, True]
     finally:
         os.close(descriptor)
@@ -172,7 +172,7 @@ def test_full_disk_costs_a_compilation_and_one_warning(
     (record,) = caplog.records
     assert f"cannot be kept, each start compiles them anew: {folder}" in record.getMessage()
     assert list(folder.iterdir()) == [], "a part of a file was left"
-    assert places.writable_place() is None
+    assert cache_dirs.writable_directory() is None
 
 
 def test_folder_that_cannot_be_made_is_replaced_by_the_last_resort(
@@ -181,8 +181,8 @@ def test_folder_that_cannot_be_made_is_replaced_by_the_last_resort(
     folder.write_text("no folder")
     assert not is_found()
     assert len(caplog.records) == 1
-    places.allow(tmp_path / "state" / "kernels")
-    assert places.writable_place() == tmp_path / "state" / "kernels"
+    cache_dirs.set_fallback_directory(tmp_path / "state" / "kernels")
+    assert cache_dirs.writable_directory() == tmp_path / "state" / "kernels"
     assert [is_found(), is_found()] == [False, True]
 
 
@@ -192,4 +192,4 @@ def test_nothing_is_written_into_the_working_directory_where_there_is_no_home(
     monkeypatch.delenv("NUMBA_CACHE_DIR")
     monkeypatch.setenv("XDG_CACHE_HOME", "")
     monkeypatch.setenv("HOME", "~")
-    assert all(place.is_absolute() for place in places.places())
+    assert all(place.is_absolute() for place in cache_dirs.cache_directories())

@@ -7,16 +7,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import JobError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.around.local import LocalJob, lone_spec
 from greedw_p2p.jobs.job import Gradient, StateBytes
 from greedw_p2p.jobs.kinds import MNIST_2NN
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
+from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob, inner_spec
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.compiled import tally
+from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
 
 from .conftest import initial_state, new_state, nobody, share
@@ -26,22 +26,26 @@ STEP = 20
 
 def spec_of(**given: Any) -> JobSpec:
     order = {"kind": MNIST_2NN, "batch": STEP, "local_steps": 4, "members": 2, "epochs": 1} | given
-    return JobOrder.parse(order).spec(JobId("job-1"), open_data(MNIST_2NN, ""))
+    return JobRequest.parse(order).spec(JobId("job-1"), open_data(MNIST_2NN, ""))
 
 
-def opened(spec: JobSpec) -> LocalJob:
+def opened(spec: JobSpec) -> LocalSgdJob:
     job = open_job(spec)
-    assert isinstance(job, LocalJob)
+    assert isinstance(job, LocalSgdJob)
     return job
 
 
-def walk(job: LocalJob, state: StateBytes, round_number: int, *runs: tuple[int, int]) -> Gradient:
+def walk(
+    job: LocalSgdJob, state: StateBytes, round_number: int, *runs: tuple[int, int]
+) -> Gradient:
     """Return the sum over a new share that is computed in these runs."""
     job.begin_share(sum(count for _, count in runs), lambda: None)
     return sum_of(job, state, round_number, *runs)
 
 
-def sum_of(job: LocalJob, state: StateBytes, round_number: int, *runs: tuple[int, int]) -> Gradient:
+def sum_of(
+    job: LocalSgdJob, state: StateBytes, round_number: int, *runs: tuple[int, int]
+) -> Gradient:
     total = aligned_floats(job.layout.gradient.elements)
     for run in runs:
         total += share(job, state, round_number, *run)[1]
@@ -66,7 +70,7 @@ def test_a_share_in_three_computations_has_the_sum_of_one() -> None:
 @pytest.mark.parametrize("optimizer", ["sgd", "adam"])
 def test_a_walk_ends_where_a_lone_node_would_after_rounds_of_one_step(optimizer: str) -> None:
     spec = spec_of(optimizer=optimizer, learning_rate=0.01, members=1)
-    job, alone = opened(spec), open_job(lone_spec(spec))
+    job, alone = opened(spec), open_job(inner_spec(spec))
     state = initial_state(job)
     here, there = initial_state(alone), new_state(alone)
     for step in range(3):
@@ -191,7 +195,7 @@ def test_a_node_that_can_take_no_step_at_all_counts_all_its_samples_as_skipped()
 
 def test_held_out_samples_are_scored_with_the_agreed_parameters() -> None:
     spec = spec_of()
-    job, alone = opened(spec), open_job(lone_spec(spec))
+    job, alone = opened(spec), open_job(inner_spec(spec))
     state, same = initial_state(job), initial_state(alone)
     walk(job, state, 0, (0, 4 * STEP))
     assert job.evaluate(state, 10, 100) == alone.evaluate(same, 10, 100)
@@ -201,11 +205,11 @@ def test_nothing_compiles_after_warming() -> None:
     spec = spec_of()
     job = opened(spec)
     job.warm()
-    compiled = tally()
+    compiled = count_kernels()
     state, after = initial_state(job), new_state(job)
     job.apply(state, 0, walk(job, state, 0, (0, STEP), (STEP, 5)), after)
     job.evaluate(after, 0, 40)
-    assert tally() == compiled
+    assert count_kernels() == compiled
 
 
 def test_the_log_knows_the_same_sizes_and_a_state_has_the_parameters_alone() -> None:
@@ -231,16 +235,16 @@ def held_out_loss(spec: JobSpec, speeds: Sequence[int]) -> float:
     own, total = (aligned_floats(job.layout.gradient.elements) for _ in range(2))
     for number in range(spec.rounds):
         start, stop = spec.batch_range(number)
-        steps = -(-(stop - start) // spec.grain)
+        steps = -(-(stop - start) // spec.micro_batch_size)
         total[...] = 0
         done = 0
         for node, speed in zip(jobs, speeds, strict=True):
             first, done = done, done + speed
             begin, end = (
-                min(start + steps * part // sum(speeds) * spec.grain, stop)
+                min(start + steps * part // sum(speeds) * spec.micro_batch_size, stop)
                 for part in (first, done)
             )
-            if isinstance(node, LocalJob):
+            if isinstance(node, LocalSgdJob):
                 node.begin_share(end - begin, lambda: None)
             node.compute(state, number, begin, end - begin, gradient=own, ready=nobody)
             total += own

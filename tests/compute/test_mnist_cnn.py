@@ -10,7 +10,14 @@ from numpy.typing import NDArray
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.softmax import Labels
 from greedw_p2p.limits import KIB
-from greedw_p2p.models.mnist_cnn import BUCKETS, EARLY_ORDER, ELEMENTS, SHAPES, MnistCnn, arrays_of
+from greedw_p2p.models.mnist_cnn import (
+    BUCKETS,
+    ELEMENTS,
+    SHAPES,
+    SPECULATIVE_ORDER,
+    MnistCnn,
+    arrays_of,
+)
 
 from .conftest import nobody
 
@@ -151,7 +158,7 @@ def test_accumulating_adds_to_what_is_there(model: MnistCnn, parameters: Floats)
 def test_buckets_are_announced_in_order_and_are_final_then(
     parameters: Floats, accumulate: bool, begins_early: bool
 ) -> None:
-    model = MnistCnn(5, begins_early=begins_early)
+    model = MnistCnn(5, speculative=begins_early)
     gradient = aligned_floats(ELEMENTS)
     gradient[...] = 0
     offsets = [sum(BUCKETS[:bucket]) for bucket in range(len(BUCKETS) + 1)]
@@ -161,7 +168,7 @@ def test_buckets_are_announced_in_order_and_are_final_then(
         seen.append((bucket, gradient[offsets[bucket] : offsets[bucket + 1]].tobytes()))
 
     model.gradient(parameters, *batch(2, 5), gradient, ready=ready, accumulate=accumulate)
-    order = EARLY_ORDER if begins_early else tuple(range(len(BUCKETS)))
+    order = SPECULATIVE_ORDER if begins_early else tuple(range(len(BUCKETS)))
     assert tuple(bucket for bucket, _ in seen) == order
     assert b"".join(content for _, content in sorted(seen)) == gradient.tobytes()
     same = aligned_floats(ELEMENTS)

@@ -23,6 +23,6 @@ def test_names_are_numbered_in_the_order_in_which_they_come(
         ends = stops - [len(name) for name in names]
         text = np.frombuffer(b"".join(names), np.uint8)
         ends, stops = ends.astype(np.int64).reshape(-1, 2), stops.reshape(-1, 2)
-        table.number(text, ends, stops)
+        table.intern(text, ends, stops)
         assert ends.ravel().tolist() == [known.setdefault(name, len(known)) for name in names]
     assert table.names() == list(known)

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from greedw_p2p.kernels.adam import adam, adam_reference
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.kernels.descent import sgd, sgd_momentum, sgd_momentum_reference, sgd_reference
+from greedw_p2p.kernels.sgd_update import sgd, sgd_momentum, sgd_momentum_reference, sgd_reference
 from greedw_p2p.optim.arithmetic import power
 from greedw_p2p.optim.optimizer import Optimizer, Step, adam_factors
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
@@ -215,4 +215,4 @@ def test_parts_of_a_step_in_any_order_are_the_whole_steps_bits(
 
 
 def test_a_step_that_clips_has_no_parts() -> None:
-    assert not Optimizer(OptimizerSettings(clip_norm=1.0)).goes_by_parts
+    assert not Optimizer(OptimizerSettings(clip_norm=1.0)).is_elementwise

@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.job import EarlyJob, Gradient, Job
+from greedw_p2p.jobs.job import Gradient, Job, SpeculativeJob
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PAGERANK, TEXT_CNN
 from greedw_p2p.jobs.registry import layout_of, open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
-from greedw_p2p.kernels import lines, summation
+from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.compiled import tally
+from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
@@ -51,7 +51,7 @@ def spec_of(kind: str, reduction: Reduction = Reduction.INT8) -> JobSpec:
 def mean_of(job: Job, parts: list[Gradient], samples: int) -> Gradient:
     """Return what a chain of nodes makes of their sums: each adds its own, and rounds."""
     is_packed = job.layout.gradient.kind.value == "lines"
-    add = lines.sum_line_slots if is_packed else summation.sum_slots
+    add = quantization.sum_quantized_slots if is_packed else summation.sum_slots
     total = parts[-1]
     for number in reversed(range(len(parts) - 1)):
         coming, total = total.reshape(1, 1, -1), aligned_floats(total.size)
@@ -94,12 +94,12 @@ def test_a_round_that_begins_on_a_part_of_a_result_has_the_bits_of_one_that_wait
     kind: str,
 ) -> None:
     job = open_job(spec_of(kind))
-    assert isinstance(job, EarlyJob)
+    assert isinstance(job, SpeculativeJob)
     state, after, early = initial_state(job), new_state(job), new_state(job)
     result = mean_of(job, [share(job, state, 0, 0, BATCH)[1]], BATCH)
     job.apply(state, 0, result, after)
     expected = share(job, after, 1, BATCH, 9)
-    missing = list(reversed(job.layout.gradient.sequence))
+    missing = list(reversed(job.layout.gradient.send_order))
 
     def needs(bucket: int) -> None:
         while bucket in missing:
@@ -118,7 +118,7 @@ def test_a_job_whose_step_needs_the_whole_result_does_not_begin_early() -> None:
     clipped = msgspec.structs.replace(
         spec_of(MNIST_2NN), optimizer=OptimizerSettings(clip_norm=1.0)
     )
-    assert not isinstance(open_job(clipped), EarlyJob)
+    assert not isinstance(open_job(clipped), SpeculativeJob)
 
 
 @pytest.mark.parametrize("kind", [MNIST_2NN, MNIST_CNN, TEXT_CNN])
@@ -136,7 +136,7 @@ def test_a_gradient_that_is_not_finite_is_told_as_with_floats() -> None:
     state.view(np.float32)[...] = np.nan
     found, gradient = share(job, state, 0, 0, 8)
     assert math.isnan(found.loss_sum)
-    assert not lines.is_finite(gradient)
+    assert not quantization.is_finite(gradient)
 
 
 @pytest.mark.parametrize("count", [0, 9])
@@ -150,17 +150,17 @@ def test_buckets_are_told_once_in_order_when_they_are_final(count: int) -> None:
         seen[bucket] = gradient[layout.slice_of(bucket)].tobytes()
 
     job.compute(initial_state(job), 0, 0, count, gradient=gradient, ready=ready)
-    assert tuple(seen) == layout.sequence
+    assert tuple(seen) == layout.send_order
     assert b"".join(seen[bucket] for bucket in sorted(seen)) == gradient.tobytes()
 
 
 def test_nothing_compiles_after_warming() -> None:
     job = open_job(spec_of(MNIST_2NN))
     job.warm()
-    before = tally()
+    before = count_kernels()
     state = initial_state(job)
     job.apply(state, 0, mean_of(job, [share(job, state, 0, 0, 9)[1]], 9), new_state(job))
-    assert tally() == before
+    assert count_kernels() == before
 
 
 def test_whole_numbers_are_not_rounded() -> None:

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from greedw_daemon.jobs.order import PageRankOrder
+from greedw_daemon.jobs.job_request import PageRankRequest
 from greedw_p2p.data.graphs.graph import load_graph
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.ids import JobId
@@ -21,13 +21,15 @@ from greedw_p2p.jobs.registry import layout_of, open_data, open_job, state_array
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels import pagerank as kernels
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.pagerank import WHOLE
-from greedw_p2p.kernels.team import Team
+from greedw_p2p.kernels.pagerank import FIXED_ONE
+from greedw_p2p.kernels.thread_pool import ThreadPool
 
 Edges = list[tuple[int, int, float]]
 
 NODES = 9
-AMOUNTS = st.integers(0, WHOLE) | st.sampled_from([0, 1, 2**30 - 1, 2**30, WHOLE - 1, WHOLE])
+AMOUNTS = st.integers(0, FIXED_ONE) | st.sampled_from(
+    [0, 1, 2**30 - 1, 2**30, FIXED_ONE - 1, FIXED_ONE]
+)
 EDGES = st.lists(
     st.tuples(st.integers(0, NODES), st.integers(0, NODES), st.sampled_from([0.25, 1, 3, 7.7])),
     min_size=1,
@@ -40,8 +42,8 @@ EDGES = st.lists(
 def test_parts_are_exact_to_the_last_digit(pairs: list[tuple[int, int]]) -> None:
     amounts, fractions = np.array(pairs, np.int64).T.copy()
     found = np.empty(len(pairs), np.int64)
-    kernels.parts(amounts, fractions, found)
-    assert found.tolist() == [kernels.part_reference(*pair) for pair in pairs]
+    kernels.fixed_products(amounts, fractions, found)
+    assert found.tolist() == [kernels.fixed_product_reference(*pair) for pair in pairs]
 
 
 @settings(deadline=None, max_examples=60)
@@ -55,9 +57,9 @@ def test_kernels_do_what_their_references_say(seed: int, first: int, count: int)
     fractions = kernels.fractions(sources, weights, nodes)
     np.testing.assert_array_equal(fractions, kernels.fractions_reference(sources, weights, nodes))
     for source in range(nodes):
-        assert int(fractions[sources == source].sum()) <= WHOLE
-    ranks = WHOLE // nodes + rng.integers(-(10**9), 10**9, nodes)
-    ranks[0] += WHOLE - ranks.sum()
+        assert int(fractions[sources == source].sum()) <= FIXED_ONE
+    ranks = FIXED_ONE // nodes + rng.integers(-(10**9), 10**9, nodes)
+    ranks[0] += FIXED_ONE - ranks.sum()
     found, wanted = np.empty((2, nodes), np.int64)
     run = first, first + count
     kernels.collect(ranks // 60, bounds, sources, run, found)
@@ -67,16 +69,16 @@ def test_kernels_do_what_their_references_say(seed: int, first: int, count: int)
     kernels.collect_weighted_reference(ranks, fractions, bounds, sources, run, wanted)
     np.testing.assert_array_equal(found, wanted)
     new, new_wanted = np.empty((2, nodes), np.int64)
-    damping = int(rng.random() * WHOLE)
-    gained = kernels.apply(ranks, found, damping, new, Team())
+    damping = int(rng.random() * FIXED_ONE)
+    gained = kernels.apply(ranks, found, damping, new, ThreadPool())
     assert gained == kernels.apply_reference(ranks, found, damping, new_wanted)
     np.testing.assert_array_equal(new, new_wanted)
-    assert int(new.sum()) == WHOLE
+    assert int(new.sum()) == FIXED_ONE
     assert 2 * gained == int(np.abs(new - ranks).sum())
 
 
 def spec_of(path: str, **options: Any) -> JobSpec:
-    order = PageRankOrder.parse({"data_dir": path} | options)
+    order = PageRankRequest.parse({"data_dir": path} | options)
     return order.spec(JobId("pagerank-1"), open_data(order.kind, path, order.data_use()))
 
 
@@ -156,7 +158,7 @@ def test_any_graph_has_the_ranks_of_matrix_products_whoever_computes_what(
         for _ in range(12):
             assert alone.round([]) == together.round(cuts)
             np.testing.assert_array_equal(alone.states[0], together.states[0])
-    found = alone.ranks() / WHOLE
+    found = alone.ranks() / FIXED_ONE
     wanted = dense_ranks(edges, damping, 12, weighted=weighted)
     np.testing.assert_allclose(found, wanted, rtol=0, atol=1e-14)
 
@@ -166,7 +168,7 @@ def test_the_loss_of_a_round_is_what_the_round_before_has_changed() -> None:
     assert replica.round([3]) == 2.0
     before = replica.ranks().copy()
     replica.round([3])
-    change = np.abs(replica.ranks() - before).sum() / WHOLE
+    change = np.abs(replica.ranks() - before).sum() / FIXED_ONE
     assert replica.round([7]) == pytest.approx(change, rel=1e-12)
 
 
@@ -185,7 +187,7 @@ def test_a_large_graph_is_summed_in_buckets_that_are_final_one_by_one(
     for _ in range(5):
         replica.round([9, 20, 21])
     wanted = dense_ranks(edges, 0.85, 5, weighted=False)
-    np.testing.assert_allclose(replica.ranks() / WHOLE, wanted, rtol=0, atol=1e-14)
+    np.testing.assert_allclose(replica.ranks() / FIXED_ONE, wanted, rtol=0, atol=1e-14)
 
 
 @pytest.mark.parametrize("nodes", [1, 8, 9, 32_768, 32_769, 10**6, 10**9 + 1])
@@ -222,7 +224,7 @@ def test_every_member_counts_an_undirected_graph_both_ways(tmp_path: Path) -> No
     replica = Replica(spec)  # of a member that knows the spec alone
     for _ in range(60):
         replica.round([])
-    hub, *others = replica.ranks() / WHOLE
+    hub, *others = replica.ranks() / FIXED_ONE
     assert hub == pytest.approx(0.4797, abs=1e-3)
     assert others == pytest.approx(3 * [(1 - hub) / 3])
     with pytest.raises(DataSetError, match="is not the job's"):
@@ -233,7 +235,7 @@ def test_converged_ranks_are_those_that_a_round_does_not_change() -> None:
     replica, graph = Replica(spec_of("")), load_graph("", weighted=False)
     while replica.round([]) > 1e-12:
         pass
-    ranks = replica.ranks() / WHOLE
+    ranks = replica.ranks() / FIXED_ONE
     targets = np.repeat(np.arange(len(graph.ids)), np.diff(graph.bounds))
     degrees = np.bincount(graph.sources, minlength=len(graph.ids))
     brought = np.bincount(targets, (ranks / np.maximum(degrees, 1))[graph.sources], len(ranks))

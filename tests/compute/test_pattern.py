@@ -10,8 +10,8 @@ from greedw_p2p.kernels.pattern import (
     Vector,
     fill,
     fill_reference,
-    first_wrong,
-    first_wrong_reference,
+    first_mismatch,
+    first_mismatch_reference,
     mark,
     mark_reference,
     pattern_reference,
@@ -51,14 +51,14 @@ def test_the_first_wrong_element_is_found_wherever_it_is(
 ) -> None:
     vector = vector_of(elements)
     fill(vector, elements, np.float32(3), round_number)
-    assert first_wrong(vector, elements, np.float32(3), round_number) == -1
+    assert first_mismatch(vector, elements, np.float32(3), round_number) == -1
     places = data.draw(
         st.lists(st.integers(0, vector.size - 1), min_size=1, max_size=3, unique=True)
     )
     for place in places:
         vector[place] = np.nan if vector[place] == bad else bad
-    found = first_wrong(vector, elements, np.float32(3), round_number)
-    assert found == first_wrong_reference(vector, elements, np.float32(3), round_number)
+    found = first_mismatch(vector, elements, np.float32(3), round_number)
+    assert found == first_mismatch_reference(vector, elements, np.float32(3), round_number)
     assert found == min(places)
 
 

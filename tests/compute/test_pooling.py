@@ -3,8 +3,8 @@ import pytest
 
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.pooling import (
-    NOBODY,
-    Winners,
+    INACTIVE,
+    ArgmaxIndices,
     add_bias_gradient,
     add_bias_gradient_reference,
     pool,
@@ -18,10 +18,10 @@ def normal(seed: int, *shape: int) -> Floats:
     return np.random.default_rng(seed).standard_normal(shape, dtype=np.float32)
 
 
-def pooled(values: Floats, bias: Floats, border: int) -> list[tuple[Floats, Winners]]:
+def pooled(values: Floats, bias: Floats, border: int) -> list[tuple[Floats, ArgmaxIndices]]:
     """What the compiled kernel and its twin make of the values."""
     images, height, width, channels = values.shape
-    results: list[tuple[Floats, Winners]] = []
+    results: list[tuple[Floats, ArgmaxIndices]] = []
     for kernel in (pool, pool_reference):
         shape = (images, height // 2 + 2 * border, width // 2 + 2 * border, channels)
         out = np.full(shape, 7, np.float32)
@@ -41,7 +41,7 @@ def test_pooling_there_and_back_has_its_twins_bits(border: int, channels: int) -
     (out, winners), (expected, expected_winners) = pooled(values, bias, border)
     assert out.tobytes() == expected.tobytes()
     assert winners.tobytes() == expected_winners.tobytes()
-    assert set(np.unique(winners)) == {0, 1, 2, 3, NOBODY}
+    assert set(np.unique(winners)) == {0, 1, 2, 3, INACTIVE}
 
     gradient = normal(3, *out.shape)
     spread, expected_spread = np.empty_like(values), np.empty_like(values)
@@ -67,4 +67,4 @@ def test_what_is_not_a_number_wins_wherever_it_stands(place: int) -> None:
 def test_a_bias_that_is_not_a_number_leaves_nobody_dead() -> None:
     for out, winners in pooled(normal(1, 1, 4, 4, 3), np.full(3, np.nan, np.float32), 0):
         assert np.isnan(out).all()
-        assert (winners != NOBODY).all()
+        assert (winners != INACTIVE).all()

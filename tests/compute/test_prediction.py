@@ -24,8 +24,8 @@ def test_digits_are_classified_as_the_job_scores_them(make_spec: Callable[..., J
         str(folder / f"t2k-{what}-ubyte.gz") for what in ("images-idx3", "labels-idx1")
     )
     answers = list(predict(spec, bytearray(state.data), images, labels))
-    right = sum(answer.label == answer.right for answer in answers)
+    right = sum(answer.label == answer.true_label for answer in answers)
     assert (len(answers), right) == (2000, job.evaluate(state, 0, 2000).correct)
-    assert next(predict(spec, bytearray(state.data), images, "")).right is None
+    assert next(predict(spec, bytearray(state.data), images, "")).true_label is None
     with pytest.raises(DataSetError, match=r"2000 images of 28 x 28, .* 8000 labels"):
         list(predict(spec, bytearray(state.data), images, labels.replace("t2k", "train")))

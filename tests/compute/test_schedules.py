@@ -13,7 +13,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.norm import norm, square_sum, square_sum_reference
 from greedw_p2p.optim.arithmetic import half_cosine
-from greedw_p2p.optim.optimizer import Optimizer, Step, clipping
+from greedw_p2p.optim.optimizer import Optimizer, Step, clip_factor
 from greedw_p2p.optim.schedule import rate_factor
 from greedw_p2p.optim.settings import (
     OptimizerKind,
@@ -122,6 +122,6 @@ def test_a_gradient_beyond_the_limit_counts_as_one_of_that_norm(kind: OptimizerK
 def test_a_gradient_that_is_not_finite_is_not_hidden_by_clipping() -> None:
     gradient = np.ones(16, np.float32)
     gradient[3] = np.nan
-    assert clipping(gradient, 0.5) == 1
+    assert clip_factor(gradient, 0.5) == 1
     gradient[3] = np.inf
-    assert clipping(gradient, 0.5) == 0  # and zero times infinity is NaN
+    assert clip_factor(gradient, 0.5) == 0  # and zero times infinity is NaN

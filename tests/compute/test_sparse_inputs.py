@@ -5,6 +5,7 @@ import pytest
 from numpy.lib.stride_tricks import sliding_window_view
 
 from greedw_p2p.kernels.contraction import contract, multiply
+from greedw_p2p.kernels.simd import LANES
 from greedw_p2p.kernels.sparse_inputs import (
     PANEL_BYTES,
     convolve_sparse,
@@ -12,7 +13,6 @@ from greedw_p2p.kernels.sparse_inputs import (
     is_sparse,
     multiply_sparse,
 )
-from greedw_p2p.kernels.vectors import LANES
 
 pytestmark = pytest.mark.skipif(not LANES, reason="this processor cannot fuse operations")
 
@@ -30,8 +30,8 @@ def test_product_has_the_bits_of_the_full_one_and_stays_in_its_place(filled, add
     for columns in (*range(1, 240), 512):
         right, inside = drawn(23, columns + 3)[:, 3:], np.s_[1:-1, 20:-20]
         found, wanted = drawn(9, columns + 40), drawn(9, columns + 40)
-        multiply_sparse(left, right, found[inside], adds=adds)
-        multiply(left, right, wanted[inside], adds=adds)
+        multiply_sparse(left, right, found[inside], accumulate=adds)
+        multiply(left, right, wanted[inside], accumulate=adds)
         assert found.tobytes() == wanted.tobytes(), columns
 
 
@@ -43,8 +43,8 @@ def test_product_of_several_panels_has_the_bits_of_the_full_one(adds, steps, ord
     left, right = drawn(41, steps, filled=0.3).copy(order), drawn(steps, columns)
     left[0], left[1, :48], left[2, 48:] = 0, 0, 0
     found, wanted = drawn(41, columns), drawn(41, columns)
-    multiply_sparse(left, right, found, adds=adds)
-    multiply(left, right, wanted, adds=adds)
+    multiply_sparse(left, right, found, accumulate=adds)
+    multiply(left, right, wanted, accumulate=adds)
     assert found.tobytes() == wanted.tobytes()
 
 

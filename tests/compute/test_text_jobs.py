@@ -13,7 +13,7 @@ from greedw_p2p.data.language.texts import load_texts
 from greedw_p2p.data.permutation import epoch_permutation
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.built_in.texts import most_touched
+from greedw_p2p.jobs.built_in.texts import max_touched_rows
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.prediction import predict
@@ -152,11 +152,11 @@ def test_a_job_learns_which_word_tells_the_class_and_knows_it_in_new_texts(
     new, kept = tmp_path / "new.txt", bytearray(state.data)
     new.write_text("\nword9 a BLUE thing\n \nred" + " word7" * 30 + "\n\n", encoding="utf-8")
     first, last = predict(spec, kept, str(new), "")
-    assert (first.label, last.label, first.right) == ("blue", "red", None)
+    assert (first.label, last.label, first.true_label) == ("blue", "red", None)
     assert first.probability > 0.6
     answers = list(predict(spec, kept, data, ""))
     assert len(answers) == 200
-    assert all(answer.label == answer.right for answer in answers)
+    assert all(answer.label == answer.true_label for answer in answers)
     new.write_text("blue\tword1\npink\tword2", encoding="utf-8")
     with pytest.raises(DataSetError, match="line 2: there is no label 'pink'"):
         list(predict(spec, kept, str(new), ""))
@@ -182,10 +182,10 @@ def test_the_rows_of_a_gradient_are_as_many_as_the_fullest_round_touches(
 ) -> None:
     spec, texts = make_spec(), load_texts(data)
     assert spec.text is not None
-    assert spec.text.touched == most_touched(texts.train, SEED, BATCH, EPOCHS)
+    assert spec.text.touched == max_touched_rows(texts.train, SEED, BATCH, EPOCHS)
     assert BATCH < spec.text.touched < texts.tokens / 2
     # Counting would take longer than the job: then a bound that no round can exceed.
-    assert most_touched(texts.train, SEED, BATCH, 10**7) >= spec.text.touched
+    assert max_touched_rows(texts.train, SEED, BATCH, 10**7) >= spec.text.touched
     assert layout_of(spec).gradient.buckets[-1] >= spec.text.touched * 100
     less = msgspec.structs.replace(spec.text, touched=BATCH)
     job = open_job(msgspec.structs.replace(spec, text=less))

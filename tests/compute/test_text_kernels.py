@@ -6,17 +6,26 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.convolution import Lists
+from greedw_p2p.kernels.convolution import SparseLists
 from greedw_p2p.kernels.dropout import drop_half, drop_half_reference, sample_keys
 from greedw_p2p.kernels.embedding import (
-    NOWHERE,
+    NO_INDEX,
     add_to_rows,
     add_to_rows_reference,
     take_rows,
     take_rows_reference,
 )
 from greedw_p2p.kernels.norm import limit_columns, limit_columns_reference
-from greedw_p2p.kernels.over_time import (
+from greedw_p2p.kernels.texts import (
+    PADDING,
+    find_rows,
+    find_rows_reference,
+    max_distinct,
+    max_distinct_reference,
+    pack,
+    pack_reference,
+)
+from greedw_p2p.kernels.time_pooling import (
     Spans,
     add_filter_gradient,
     add_row_gradient,
@@ -24,15 +33,6 @@ from greedw_p2p.kernels.over_time import (
     pool_over_time,
     pool_over_time_reference,
     row_gradient_reference,
-)
-from greedw_p2p.kernels.texts import (
-    PADDING,
-    find_rows,
-    find_rows_reference,
-    most_distinct,
-    most_distinct_reference,
-    pack,
-    pack_reference,
 )
 
 
@@ -59,17 +59,17 @@ def test_texts_are_packed_and_counted_as_by_the_plain_versions(
     firsts, stops = found[1:]
     assert (firsts[1:] == stops[:-1] - border).all()
     seen = np.empty(9, np.int64)
-    assert most_distinct(tokens, starts, order, batch, seen) == most_distinct_reference(
+    assert max_distinct(tokens, starts, order, batch, seen) == max_distinct_reference(
         tokens, starts, order, batch, seen
     )
 
 
 def test_rows_of_words_are_found_and_missing_ones_counted_as_by_the_plain_version() -> None:
-    row_of = np.array([NOWHERE, 2, NOWHERE, 0], np.int32)
+    row_of = np.array([NO_INDEX, 2, NO_INDEX, 0], np.int32)
     tokens = np.array([PADDING, 3, 1, 2, PADDING, 2], np.int32)
     found, expected = np.empty((2, 6), np.int32)
     assert find_rows(row_of, tokens, found) == find_rows_reference(row_of, tokens, expected) == 2
-    assert found.tolist() == expected.tolist() == [NOWHERE, 0, 2, NOWHERE, NOWHERE, NOWHERE]
+    assert found.tolist() == expected.tolist() == [NO_INDEX, 0, 2, NO_INDEX, NO_INDEX, NO_INDEX]
 
 
 @pytest.mark.parametrize("units", [1, 63, 64, 65, 300])
@@ -109,7 +109,7 @@ def test_rows_are_taken_and_added_to_as_by_the_plain_versions() -> None:
     add_to_rows(values[0], numbers, sums[0])
     add_to_rows_reference(values[0], numbers, sums[1])
     assert (sums[0] == sums[1]).all()
-    assert (numbers == NOWHERE).any()
+    assert (numbers == NO_INDEX).any()
 
 
 def test_long_columns_are_scaled_as_by_the_plain_version() -> None:
@@ -134,13 +134,13 @@ def test_pooling_and_its_backward_are_those_of_the_plain_versions(dimension: int
     pool_over_time_reference(values, 4, ends, width, bias, pooled[1], places[1])
     np.testing.assert_array_equal(pooled[0], pooled[1])
     assert (places[0] == places[1]).all()
-    assert (places[0] == NOWHERE).any()
+    assert (places[0] == NO_INDEX).any()
     assert np.isnan(pooled[0]).any()
 
     rows, weights = aligned_floats(31, dimension), aligned_floats(filters, width * dimension)
     rows[...], weights[...] = rng.random(rows.shape), rng.random(weights.shape)
     gradient = rng.standard_normal((3, filters)).astype(np.float32)
-    lists = Lists.of(11, filters)
+    lists = SparseLists.allocate(11, filters)
     sums, biases = np.ones((2, *weights.shape), np.float32), np.ones((2, filters), np.float32)
     add_filter_gradient(rows, gradient, places[0], sums[0], biases[0], lists)
     filter_gradient_reference(rows, gradient, places[0], sums[1], biases[1])

@@ -15,7 +15,7 @@ from greedw_p2p.jobs.kinds import DEFAULTS, MNIST_2NN, MNIST_CNN, training_kinds
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.compiled import tally
+from greedw_p2p.kernels.compiled import count_kernels
 from greedw_p2p.models.mnist_2nn import ELEMENTS
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.reduction.parts import Tally
@@ -209,12 +209,12 @@ def test_nothing_compiles_after_warming(make_spec: MakeSpec, kind: str) -> None:
         )
     )
     job.warm()
-    compiled = tally()
+    compiled = count_kernels()
     state, after = initial_state(job), new_state(job)
     _, gradient = share(job, state, 0, 5, BLOCK_SAMPLES + 3)
     job.apply(state, 0, gradient, after)
     job.evaluate(after, 3, BLOCK_SAMPLES + 3)
-    assert tally() == compiled
+    assert count_kernels() == compiled
     assert compiled.compiled + compiled.loaded > 5
 
 

@@ -7,9 +7,9 @@ from numpy.typing import NDArray
 
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.dropout import drop_half_reference, sample_keys
-from greedw_p2p.kernels.embedding import NOWHERE
-from greedw_p2p.kernels.over_time import Spans
+from greedw_p2p.kernels.embedding import NO_INDEX
 from greedw_p2p.kernels.softmax import Labels
+from greedw_p2p.kernels.time_pooling import Spans
 from greedw_p2p.models.layout import Layout
 from greedw_p2p.models.text_cnn import BORDER, HIDDEN, MAPS, WIDTHS, Texts, shapes_of
 from greedw_p2p.models.text_settings import TextSettings
@@ -53,7 +53,7 @@ def batch(
         stops.append(sum(len(piece) for piece in pieces))
     tokens = np.concatenate(pieces)
     firsts = np.array(stops) - np.array(lengths) - 2 * BORDER
-    row_of = np.full(settings.vocabulary, NOWHERE)
+    row_of = np.full(settings.vocabulary, NO_INDEX)
     if settings.touched:
         row_of[touched] = np.arange(len(touched))
     texts = Texts(

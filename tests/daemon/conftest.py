@@ -9,7 +9,7 @@ from typing import Any, Self
 import pytest
 import uvloop
 
-from greedw_daemon.network.guard import Guard
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.handshake import HandshakeStream
 from greedw_daemon.network.listener import Listener
 from greedw_daemon.network.mesh import Mesh
@@ -41,7 +41,7 @@ class Host:
         *,
         life: int = 1,
         cluster: ClusterId = CLUSTER,
-        guard: Guard | None = None,
+        guard: TlsAuthenticator | None = None,
         node: NodeId | None = None,
     ) -> None:
         self.number, self.life, self.cluster = number, life, cluster
@@ -49,9 +49,9 @@ class Host:
         self.conflicts: list[tuple[str, bool]] = []
         self.events: asyncio.Queue[Event] = asyncio.Queue()
         self.bulk: asyncio.Queue[tuple[MemberId, int, asyncio.Transport]] = asyncio.Queue()
-        self.guard = guard or Guard()
+        self.guard = guard or TlsAuthenticator()
         self.node = node or NodeId(f"{number:032x}")
-        self.listener = Listener(self, guard=self.guard)
+        self.listener = Listener(self, authenticator=self.guard)
         self.mesh: Mesh
 
     async def __aenter__(self) -> Self:

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from greedw_daemon.cluster.setup import found_cluster
 from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.exclusions import Exclusions
-from greedw_daemon.network.guard import Guard
 from greedw_daemon.security.certificates import certify, public_key_of
-from greedw_daemon.security.contexts import CERTIFICATE, Contexts
+from greedw_daemon.security.contexts import CERTIFICATE, TlsContexts
 from greedw_p2p.ids import ClusterId, NodeId
 from greedw_p2p.wire.messages import Credentials
 
@@ -65,19 +65,21 @@ class Authority:
         (directory / CERTIFICATE).write_bytes(signed.public_bytes(Encoding.PEM))
 
 
-def guard_of(directory: Path, *, evicted: NodeId | None = None, invites: bool = False) -> Guard:
+def guard_of(
+    directory: Path, *, evicted: NodeId | None = None, invites: bool = False
+) -> TlsAuthenticator:
     """Return a member's guard, that speaks TLS on loopback, too."""
-    guard = Guard(
+    guard = TlsAuthenticator(
         is_safe=nowhere,
         exclusions=Exclusions(() if evicted is None else (evicted,)),
-        has_invited=lambda: invites,
+        has_open_invitation=lambda: invites,
     )
-    guard.enter(Contexts.of(directory))
+    guard.set_contexts(TlsContexts.of(directory))
     return guard
 
 
 def dialling_context(directory: Path) -> ssl.SSLContext:
     """Return what a member dials with, to be changed."""
-    contexts = Contexts.of(directory)
+    contexts = TlsContexts.of(directory)
     assert contexts is not None
     return contexts.dialling

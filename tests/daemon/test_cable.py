@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
-from greedw_daemon.configuration.settings import read_settings, told_settings
-from greedw_daemon.network.cable import cable_concerns
-from greedw_daemon.process.late_address import connection_concerns
+from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
+from greedw_daemon.network.link_state import link_warnings
+from greedw_daemon.process.address_wait import connection_warnings
 
 HOST = "198.18.0.1"
 ALONE = [{"is_self": True, "state": "alive"}]
@@ -17,7 +17,7 @@ MISSED = [*ALONE, {"is_self": False, "state": "failed"}]
 
 LOOK = """
 import json, sys
-from greedw_daemon.network.cable import cable_concerns
+from greedw_daemon.network.link_state import cable_concerns
 host, members = json.loads(sys.argv[1])
 print(json.dumps([[c.text, c.advice] for c in cable_concerns(host, members)]))
 """
@@ -67,12 +67,12 @@ def test_nothing_is_said_of_a_cable_that_is_in():
 
 
 def test_nothing_is_said_while_every_member_is_heard_or_all_are_on_this_machine():
-    assert list(cable_concerns("203.0.113.9", ALONE)) == []
-    assert list(cable_concerns("127.0.0.1", MISSED)) == []
-    assert list(cable_concerns("203.0.113.9", MISSED)) != []
+    assert list(link_warnings("203.0.113.9", ALONE)) == []
+    assert list(link_warnings("127.0.0.1", MISSED)) == []
+    assert list(link_warnings("203.0.113.9", MISSED)) != []
 
 
 def test_address_of_a_router_that_forwards_here_is_not_called_lost(tmp_path):
     told = {"state-dir": str(tmp_path), "advertise": "203.0.113.9:7946"}
     status = {"address": "203.0.113.9:7946", "members": MISSED}
-    assert connection_concerns(status, read_settings(told_settings(told))) == ()
+    assert connection_warnings(status, read_settings(collect_raw_settings(told))) == ()

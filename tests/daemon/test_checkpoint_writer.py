@@ -12,7 +12,7 @@ from greedw_daemon.checkpoints.files import DiskStep
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.legend import Legend, as_text
+from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
 from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.node.events import CheckpointEnded
 
@@ -59,7 +59,7 @@ def test_newest_that_is_wanted_replaces_those_that_wait_and_all_are_told(tmp_pat
 
     asyncio.run(run())
     assert told == [CheckpointEnded(checkpoint_at(i).index, "") for i in (1, 2, 3, 4)]
-    assert [stored.checkpoint.index for stored in store.listed(JOB)] == [4, 1]
+    assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [4, 1]
 
 
 def test_disk_that_fails_is_told_of_and_the_next_checkpoint_is_tried_anew(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_disk_that_fails_is_told_of_and_the_next_checkpoint_is_tried_anew(tmp_pa
     assert "does not stop training" in told[0].error
     assert "make room" in told[0].error
     assert told[1].error == ""
-    assert [stored.checkpoint.index for stored in store.listed(JOB)] == [2]
+    assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [2]
 
 
 def test_last_state_of_a_job_that_has_ended_is_written_when_there_is_room_again(
@@ -113,14 +113,14 @@ def test_last_state_of_a_job_that_has_ended_is_written_when_there_is_room_again(
         writer.write(last, state_bytes(1), 3)
         async with asyncio.timeout(LIMIT_S):
             await writer.finish()
-            assert list(store.listed(JOB)) == []
+            assert list(store.list_checkpoints(JOB)) == []
             is_full = False
             await writer.close()
 
     asyncio.run(run())
     assert told[0].error
     assert told[-1] == CheckpointEnded(last.index, "")
-    (stored,) = store.listed(JOB)
+    (stored,) = store.list_checkpoints(JOB)
     assert stored.checkpoint == last
 
 
@@ -147,23 +147,23 @@ def test_checkpoint_carries_what_its_numbers_stand_for_also_where_the_data_are_g
     tmp_path: Path,
 ) -> None:
     store = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS)
-    legend = Legend(("bill", "chat"), ("pay", "the", "\u00e9t\u00e9"), (7, 3))
+    legend = ModelLabels(("bill", "chat"), ("pay", "the", "\u00e9t\u00e9"), (7, 3))
 
     async def run() -> None:
         writer = CheckpointWriter(store, lambda _: None)
-        for index, known in ((1, as_text(legend)), (2, "")):
+        for index, known in ((1, encode_labels(legend)), (2, "")):
             copied = asyncio.get_running_loop().create_future()
             copied.set_result(memoryview(state_bytes(index)))
             writer.write_copy(checkpoint_at(index), copied, 1, known)
             await writer.finish()
 
     asyncio.run(run())
-    (stored,) = store.listed(JOB)
+    (stored,) = store.list_checkpoints(JOB)
     assert stored.checkpoint.index == 2
-    assert store.legend_of(stored) == legend
+    assert store.read_labels(stored) == legend
     store.write(checkpoint_at(1, job=JobId("other")), state_bytes(1))
-    assert store.legend_of(next(store.listed(JobId("other")))) is None
-    guesses = store.guesses()
+    assert store.read_labels(next(store.list_checkpoints(JobId("other")))) is None
+    guesses = store.baselines()
     assert list(guesses) == [JOB]
     assert (guesses[JOB].classes, guesses[JOB].share) == (2, 0.7)
 
@@ -188,7 +188,7 @@ def test_last_checkpoint_of_a_job_is_not_replaced_while_it_waits(tmp_path: Path)
             await writer.finish()
 
     asyncio.run(run())
-    assert [stored.checkpoint.index for stored in store.listed(JOB)] == [3, 2, 1]
+    assert [stored.checkpoint.index for stored in store.list_checkpoints(JOB)] == [3, 2, 1]
 
 
 def test_copies_that_end_out_of_order_are_written_in_order(tmp_path: Path) -> None:
@@ -205,4 +205,4 @@ def test_copies_that_end_out_of_order_are_written_in_order(tmp_path: Path) -> No
             await writer.finish()
 
     asyncio.run(run())
-    assert next(store.listed(JOB)).checkpoint.index == 2
+    assert next(store.list_checkpoints(JOB)).checkpoint.index == 2

@@ -117,7 +117,7 @@ def test_manifest_names_the_optimizer_unless_it_is_the_usual_one(tmp_path: Path)
 
 
 def test_manifest_says_that_sums_are_exact(tmp_path: Path) -> None:
-    exact = with_spec(checkpoint_at(1), reduction=Reduction.EXACT, grain=16)
+    exact = with_spec(checkpoint_at(1), reduction=Reduction.EXACT, micro_batch_size=16)
     path = open_store(tmp_path).write(exact, state_bytes(1))
     options = json.loads((path / MANIFEST).read_text())["job"]["options"]
     assert options == {"reduction": {"kind": "exact", "micro_batch": 16}}
@@ -219,9 +219,9 @@ def test_only_the_newest_of_each_job_are_kept(tmp_path: Path) -> None:
     for index in range(1, 7):
         write(store, index, keep=2)
         write(store, index, keep=3, job=JobId("job-2"))
-    kept = sorted((s.checkpoint.index for s in store.listed(JOB)), reverse=True)
+    kept = sorted((s.checkpoint.index for s in store.list_checkpoints(JOB)), reverse=True)
     assert kept == [6, 5]
-    assert len(list(store.listed(JobId("job-2")))) == 3
+    assert len(list(store.list_checkpoints(JobId("job-2")))) == 3
 
 
 def test_clock_that_is_turned_back_does_not_change_what_is_newest(
@@ -231,12 +231,12 @@ def test_clock_that_is_turned_back_does_not_change_what_is_newest(
     for index, clock in ((1, 1e9), (2, 5e8), (3, 1e8)):
         monkeypatch.setattr("time.time", lambda now=clock: now)
         write(store, index, keep=2)
-    assert [s.checkpoint.index for s in store.listed(JOB)] == [3, 2]
+    assert [s.checkpoint.index for s in store.list_checkpoints(JOB)] == [3, 2]
     monkeypatch.setattr("time.time", lambda: 1e7)
     write(store, 4, job=JobId("job-2"))
-    assert [s.checkpoint.index for s in store.listed()] == [4, 3, 2]
+    assert [s.checkpoint.index for s in store.list_checkpoints()] == [4, 3, 2]
     write(store, 5)
-    assert [s.checkpoint.index for s in store.listed()] == [5, 3, 2, 4]
+    assert [s.checkpoint.index for s in store.list_checkpoints()] == [5, 3, 2, 4]
 
 
 def test_jobs_of_the_first_release_are_older_than_later_ones_and_ordered_by_time(
@@ -251,9 +251,9 @@ def test_jobs_of_the_first_release_are_older_than_later_ones_and_ordered_by_time
             write(store, index, job=JobId(job))
     monkeypatch.setattr("time.time", lambda: 1e7)
     write(store, 4, job=JobId("d"))
-    assert [s.checkpoint.index for s in store.listed()] == [4, 2, 1, 3]
+    assert [s.checkpoint.index for s in store.list_checkpoints()] == [4, 2, 1, 3]
     write(store, 5, job=JobId("c"))
-    assert [s.checkpoint.index for s in store.listed()] == [5, 3, 4, 2, 1]
+    assert [s.checkpoint.index for s in store.list_checkpoints()] == [5, 3, 4, 2, 1]
 
 
 def test_checkpoint_that_is_there_is_not_written_again(tmp_path: Path) -> None:
@@ -491,7 +491,7 @@ def ended_at(index: int, phase: JobPhase, lineage: LineageId = LINEAGE) -> Check
 
 def write_early(store: CheckpointStore, index: int) -> None:
     checkpoint = ended_at(index, JobPhase.FINISHED, NO_LINEAGE)
-    store.write_early(checkpoint, memoryview(state_bytes(index)))
+    store.write_provisional(checkpoint, memoryview(state_bytes(index)))
 
 
 def test_early_result_is_the_newest_of_its_job_and_no_cluster_goes_on_from_it(
@@ -503,9 +503,9 @@ def test_early_result_is_the_newest_of_its_job_and_no_cluster_goes_on_from_it(
     assert (newest_index(store), newest_index(store, lineage=LINEAGE)) == (99, 7)
     write(store, 8, keep=1)
     store.write(ended_at(9, JobPhase.STOPPED), state_bytes(9), 1)
-    assert [stored.checkpoint.index for stored in store.listed()] == [99, 9]
-    store.drop_early(JOB)
-    assert [stored.checkpoint.index for stored in store.listed()] == [9]
+    assert [stored.checkpoint.index for stored in store.list_checkpoints()] == [99, 9]
+    store.drop_provisional(JOB)
+    assert [stored.checkpoint.index for stored in store.list_checkpoints()] == [9]
 
 
 @pytest.mark.parametrize("comes_first", [True, False])
@@ -518,4 +518,4 @@ def test_last_state_of_a_job_takes_the_place_of_its_early_result(
     store.write(ended_at(9, JobPhase.FINISHED), state_bytes(9))
     if not comes_first:
         write_early(store, 99)
-    assert [stored.checkpoint.index for stored in store.listed()] == [9]
+    assert [stored.checkpoint.index for stored in store.list_checkpoints()] == [9]

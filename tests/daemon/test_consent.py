@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.cluster.state_dir import CONSENT, StateDir
-from greedw_daemon.configuration.consent import write_consent
+from greedw_daemon.cluster.state_dir import PROGRAM_PERMISSION, StateDir
 from greedw_daemon.configuration.options import parse_settings
-from greedw_daemon.consent import Consent
+from greedw_daemon.configuration.program_permission import write_program_permission
+from greedw_daemon.programs.permission import ProgramPermission
 from greedw_p2p.errors import ConfigError
 
 
@@ -19,11 +19,11 @@ def programs(directory: Path, *options: str, **variables: str) -> str:
 
 def test_programs_of_members_run_only_where_the_owner_says_so(tmp_path: Path) -> None:
     assert programs(tmp_path) == "own"
-    write_consent(tmp_path, allowed=True)
+    write_program_permission(tmp_path, allowed=True)
     assert programs(tmp_path) == "members"
     assert programs(tmp_path, GREEDW_PROGRAMS="own") == "own"
     assert programs(tmp_path, "--programs", "members", GREEDW_PROGRAMS="own") == "members"
-    write_consent(tmp_path, allowed=False)
+    write_program_permission(tmp_path, allowed=False)
     assert programs(tmp_path) == "own"
     with pytest.raises(ConfigError, match="is not known"):
         programs(tmp_path, "--programs", "all")
@@ -31,7 +31,7 @@ def test_programs_of_members_run_only_where_the_owner_says_so(tmp_path: Path) ->
 
 @pytest.mark.parametrize("text", ["", "{}", '{"schema":1,"programs":"all"}'])
 def test_consent_that_cannot_be_read_is_none(tmp_path: Path, text: str) -> None:
-    (tmp_path / CONSENT).write_text(text)
+    (tmp_path / PROGRAM_PERMISSION).write_text(text)
     assert programs(tmp_path) == "own"
     assert programs(tmp_path, "--programs", "members") == "members"
 
@@ -40,16 +40,18 @@ def test_consent_ends_with_the_cluster_that_it_was_given_to(tmp_path: Path) -> N
     node = tmp_path / "node"
     with StateDir.open(node) as directory:
         environment = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": str(node)}
-        consent = Consent(parse_settings([], environment), lambda: parse_settings([], environment))
+        consent = ProgramPermission(
+            parse_settings([], environment), lambda: parse_settings([], environment)
+        )
         assert not consent.allows_members()
-        consent.take({"programs": True})
+        consent.update({"programs": True})
         assert consent.allows_members()
-        consent.take({})
+        consent.update({})
         assert consent.allows_members()
-        (node / CONSENT).write_text("")
-        consent.look()
+        (node / PROGRAM_PERMISSION).write_text("")
+        consent.reload()
         assert not consent.allows_members()
-        consent.take({"programs": True})
-        directory.forget_cluster()
-        consent.look()
+        consent.update({"programs": True})
+        directory.clear_cluster()
+        consent.reload()
         assert not consent.allows_members()

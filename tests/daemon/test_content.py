@@ -9,7 +9,7 @@ from greedw_daemon.network import content as content
 from greedw_daemon.network.content import (
     PIECE_BYTES_MAX,
     QUEUE_US_MAX,
-    WINDOW_BYTES_FIRST,
+    WINDOW_BYTES_INITIAL,
     WINDOW_BYTES_MAX,
     WINDOW_BYTES_MIN,
     ContentClient,
@@ -46,7 +46,7 @@ class Wire:
         assert isinstance(message, GetBytes)
         self.requests.append(message)
         if not self.lose(message):
-            asyncio.get_running_loop().call_soon(self.server.requested, FETCHER, message)
+            asyncio.get_running_loop().call_soon(self.server.handle_request, FETCHER, message)
 
     def _to_client(self, to: MemberId, message: ContentMessage, body: bytes) -> None:
         assert to == FETCHER
@@ -65,7 +65,7 @@ def run(scene: Coroutine[Any, Any, None]) -> None:
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(content, "SILENCE_S", 0.05)
+    monkeypatch.setattr(content, "REPLY_TIMEOUT_S", 0.05)
     monkeypatch.setattr(content, "RETRY_S", 0.01)
 
 
@@ -179,7 +179,7 @@ def test_a_piece_is_as_the_content_was_when_it_was_asked_for() -> None:
         memory = bytearray(b"before")
         server = ContentServer(lambda _to, _message, body: sent.append(body), lambda _: memory_view)
         memory_view = memoryview(memory)
-        server.requested(FETCHER, GetBytes(DIGEST, 0, 100))
+        server.handle_request(FETCHER, GetBytes(DIGEST, 0, 100))
         memory[:] = b"behind"
         assert sent == [b"before"]
 
@@ -276,7 +276,7 @@ def test_window_shrinks_when_the_link_becomes_slow_and_grows_again() -> None:
 
 def test_window_never_leaves_its_bounds() -> None:
     window = FetchWindow()
-    assert window.size == WINDOW_BYTES_FIRST
+    assert window.size == WINDOW_BYTES_INITIAL
     for _ in range(1000):
         window.arrived(PIECE_BYTES_MAX, 1000)
     assert window.size == WINDOW_BYTES_MAX
@@ -304,8 +304,8 @@ def test_request_beyond_the_end_is_answered_with_nothing() -> None:
         server = ContentServer(
             lambda _, message, body: sent.append((message, body)), lambda _: memoryview(b"abc")
         )
-        server.requested(FETCHER, GetBytes(DIGEST, 3, 10))
-        server.requested(FETCHER, GetBytes(DIGEST, 1, 65_536))
+        server.handle_request(FETCHER, GetBytes(DIGEST, 3, 10))
+        server.handle_request(FETCHER, GetBytes(DIGEST, 1, 65_536))
         assert sent == [(Bytes(DIGEST, 3, 0), b""), (Bytes(DIGEST, 1, 3), b"bc")]
 
     run(scene())

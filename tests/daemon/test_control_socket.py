@@ -360,7 +360,7 @@ def test_abandoned_call_ends_and_others_are_finished(tmp_path: Path) -> None:
 def test_call_that_may_take_hours_gives_signs_of_life(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control_server, "ALIVE_S", 0.05)
+    monkeypatch.setattr(control_server, "KEEPALIVE_S", 0.05)
     wait_s = 1.0
 
     async def take_long(name: str, _: dict[str, Any]) -> dict[str, Any]:

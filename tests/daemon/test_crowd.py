@@ -4,17 +4,17 @@ import asyncio
 
 import pytest
 
-from greedw_daemon.network import crowd as crowd_module
-from greedw_daemon.network.crowd import (
+from greedw_daemon.network import handshake_limiter as crowd_module
+from greedw_daemon.network.handshake import connect, greet
+from greedw_daemon.network.handshake_limiter import (
     FAILURES_MAX,
     FAILURES_WINDOW_S,
     HANDSHAKES_MAX,
     HANDSHAKES_PER_SOURCE_MAX,
     SOURCES_MAX,
-    Crowd,
+    HandshakeLimiter,
     source_of,
 )
-from greedw_daemon.network.handshake import connect, greet
 from greedw_p2p.config import Address
 from greedw_p2p.errors import PeerError
 from greedw_p2p.wire.messages import Hello
@@ -25,22 +25,22 @@ from .membership import nowhere
 HONEST, FLOOD = "192.0.2.1", "198.51.100.7"
 
 
-def come(crowd: Crowd[int], visitor: int, source: str) -> int | None:
+def come(crowd: HandshakeLimiter[int], visitor: int, source: str) -> int | None:
     """Let one come as the listener does, and return who had to go."""
     crowded_out = crowd.make_room(source, 0.0)
-    crowd.come(visitor, source)
+    crowd.add(visitor, source)
     return crowded_out
 
 
 def test_one_source_has_so_many_handshakes_and_loses_its_oldest() -> None:
-    crowd: Crowd[int] = Crowd()
+    crowd: HandshakeLimiter[int] = HandshakeLimiter()
     come(crowd, -1, HONEST)
     gone = [come(crowd, visitor, FLOOD) for visitor in range(HANDSHAKES_PER_SOURCE_MAX + 2)]
     assert gone == [None] * HANDSHAKES_PER_SOURCE_MAX + [0, 1]
 
 
 def test_many_sources_push_out_only_whoever_has_most() -> None:
-    crowd: Crowd[int] = Crowd()
+    crowd: HandshakeLimiter[int] = HandshakeLimiter()
     come(crowd, -1, HONEST)
     for visitor in range(HANDSHAKES_MAX - 1):
         assert come(crowd, visitor, f"203.0.113.{visitor % 2}") is None
@@ -48,41 +48,41 @@ def test_many_sources_push_out_only_whoever_has_most() -> None:
 
 
 def test_source_that_fails_too_often_is_shut_out_for_a_while() -> None:
-    crowd: Crowd[int] = Crowd()
+    crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for number in range(FAILURES_MAX):
-        assert not crowd.is_shut_out(FLOOD, 1.0)
+        assert not crowd.is_blocked(FLOOD, 1.0)
         is_last = number == FAILURES_MAX - 1
-        assert crowd.failed(FLOOD, number / FAILURES_MAX) is is_last
-    assert not crowd.failed(FLOOD, 1.0)
-    assert crowd.is_shut_out(FLOOD, 1.0)
-    assert not crowd.is_shut_out(HONEST, 1.0)
-    assert not crowd.is_shut_out(FLOOD, 1.0 + FAILURES_WINDOW_S)
+        assert crowd.record_failure(FLOOD, number / FAILURES_MAX) is is_last
+    assert not crowd.record_failure(FLOOD, 1.0)
+    assert crowd.is_blocked(FLOOD, 1.0)
+    assert not crowd.is_blocked(HONEST, 1.0)
+    assert not crowd.is_blocked(FLOOD, 1.0 + FAILURES_WINDOW_S)
 
 
 def test_flood_that_never_ends_its_handshakes_is_shut_out_and_a_member_is_forgiven() -> None:
-    crowd: Crowd[int] = Crowd()
+    crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for visitor in range(HANDSHAKES_PER_SOURCE_MAX + FAILURES_MAX):
-        assert not crowd.is_shut_out(FLOOD, 0.0)
+        assert not crowd.is_blocked(FLOOD, 0.0)
         come(crowd, visitor, FLOOD)
-    assert crowd.is_shut_out(FLOOD, 0.0)
-    crowd.came_in(FLOOD)
-    assert not crowd.is_shut_out(FLOOD, 0.0)
+    assert crowd.is_blocked(FLOOD, 0.0)
+    crowd.record_success(FLOOD)
+    assert not crowd.is_blocked(FLOOD, 0.0)
 
 
 def test_daemons_of_one_machine_do_not_shut_each_other_out() -> None:
-    crowd: Crowd[int] = Crowd()
+    crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for _ in range(2 * FAILURES_MAX):
-        crowd.failed("127.0.0.1", 0.0)
-    assert not crowd.is_shut_out("127.0.0.1", 0.0)
+        crowd.record_failure("127.0.0.1", 0.0)
+    assert not crowd.is_blocked("127.0.0.1", 0.0)
 
 
 def test_failures_of_a_bounded_number_of_sources_are_remembered() -> None:
-    crowd: Crowd[int] = Crowd()
+    crowd: HandshakeLimiter[int] = HandshakeLimiter()
     for _ in range(FAILURES_MAX):
-        crowd.failed(FLOOD, 0.0)
+        crowd.record_failure(FLOOD, 0.0)
     for number in range(SOURCES_MAX):
-        crowd.failed(f"10.0.{number // 256}.{number % 256}", 0.0)
-    assert not crowd.is_shut_out(FLOOD, 0.0)
+        crowd.record_failure(f"10.0.{number // 256}.{number % 256}", 0.0)
+    assert not crowd.is_blocked(FLOOD, 0.0)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from greedw_daemon.jobs.curves import POINTS_MAX, JobCurves
+from greedw_daemon.history.curves import POINTS_MAX, JobCurves
 
 
 def round_line(time_s: float, number: int, loss: float | None = 0.5) -> bytes:

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from greedw_daemon.network import examination
-from greedw_daemon.network.examination import PeerExaminer
+from greedw_daemon.network import link_check
+from greedw_daemon.network.link_check import LinkChecker
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
-from greedw_p2p.wire.messages import ContentMessage, Examined, ExamineMe
+from greedw_p2p.wire.messages import ContentMessage, DialBackRequest, DialBackResult
 
 PEERS = [
     Member(NodeId(f"{n:032x}"), Incarnation(1), f"lab-{n}", Address("192.0.2.1", 7000 + n))
@@ -30,13 +30,13 @@ class Asking:
         self.asked: list[MemberId] = []
         self._answers = answers
         self._look = 0
-        self._examiner = PeerExaminer(self._send, dial=_dial, answer_s=0.05)
+        self._examiner = LinkChecker(self._send, dial=_dial, reply_timeout_s=0.05)
 
     def _send(self, to: MemberId, message: ContentMessage, _: bytes) -> None:
-        assert isinstance(message, ExamineMe)
+        assert isinstance(message, DialBackRequest)
         self.asked.append(to)
         refusal = self._answers[self._look].get(to, REFUSED)
-        answer = Examined(message.number, 0, refusal)
+        answer = DialBackResult(message.number, 0, refusal)
         asyncio.get_running_loop().call_soon(
             self._examiner.received, next(p for p in PEERS if p.id == to), answer
         )
@@ -48,7 +48,7 @@ class Asking:
             self._look = look
             before = len(self.asked)
             async with asyncio.timeout(10):
-                while len(self.asked) == before or self._examiner.is_looking:
+                while len(self.asked) == before or self._examiner.is_checking:
                     self._examiner.tick(PEERS)
                     await asyncio.sleep(0)
             believed.append(self._examiner.dials_only)
@@ -58,8 +58,8 @@ class Asking:
 
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(examination, "LOOK_AGAIN_S", 0.0)
-    monkeypatch.setattr(examination, "LOOK_SELDOM_S", 0.0)
+    monkeypatch.setattr(link_check, "UNREACHABLE_CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(link_check, "REACHABLE_CHECK_INTERVAL_S", 0.0)
 
 
 def test_node_that_no_peer_can_dial_twice_in_a_row_dials_out_only_until_one_gets_through() -> None:
@@ -79,7 +79,7 @@ def test_question_that_comes_while_the_peer_still_dials_for_another_one_is_answe
     all_answered = asyncio.Event()
 
     def send(_: MemberId, message: ContentMessage, __: bytes) -> None:
-        assert isinstance(message, Examined)
+        assert isinstance(message, DialBackResult)
         answered.append(message.number)
         if len(answered) == 2:
             all_answered.set()
@@ -91,9 +91,9 @@ def test_question_that_comes_while_the_peer_still_dials_for_another_one_is_answe
             await dialled.wait()
             raise PeerError(REFUSED)
 
-        asked = PeerExaminer(send, dial=dial)
-        asked.received(PEERS[0], ExamineMe(1))
-        asked.received(PEERS[0], ExamineMe(2))
+        asked = LinkChecker(send, dial=dial)
+        asked.received(PEERS[0], DialBackRequest(1))
+        asked.received(PEERS[0], DialBackRequest(2))
         dialled.set()
         async with asyncio.timeout(10):
             await all_answered.wait()

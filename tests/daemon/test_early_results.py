@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from greedw_daemon.checkpoints.store import NO_LINEAGE, CheckpointStore
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.jobs.early_results import EarlyResults
-from greedw_daemon.jobs.metrics import MetricsLog
+from greedw_daemon.history.metrics_log import MetricsLog
+from greedw_daemon.jobs.provisional_results import ProvisionalResults
 from greedw_p2p.jobs.spec import JobPhase
 
 from .checkpoint_victim import ARRAYS, JOB, checkpoint_at, state_bytes
@@ -25,8 +25,8 @@ def test_people_are_warned_once_if_the_others_have_come_to_other_bits(
     tmp_path: Path, agreed, told
 ) -> None:
     store, feed = CheckpointStore(tmp_path, arrays_of=lambda _: ARRAYS), EventFeed()
-    store.write_early(finished_at(9, lineage=NO_LINEAGE), memoryview(state_bytes(9)))
-    results = EarlyResults(None, store, None, MetricsLog(tmp_path), feed)  # it asks neither
+    store.write_provisional(finished_at(9, lineage=NO_LINEAGE), memoryview(state_bytes(9)))
+    results = ProvisionalResults(None, store, None, MetricsLog(tmp_path), feed)  # it asks neither
     for checkpoint in (checkpoint_at(7), finished_at(agreed), finished_at(agreed)):
-        results.checkpointed(checkpoint)
+        results.on_checkpoint_written(checkpoint)
     assert [(event.event, event.fields["job"]) for event in feed.newest_first()] == told

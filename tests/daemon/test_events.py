@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_daemon.events import record
-from greedw_daemon.events.call import answer_events, last_event
-from greedw_daemon.events.feed import ANSWER_EVENTS_MAX, EventFeed
+from greedw_daemon.events import event_file
+from greedw_daemon.events.call import handle_events_call, last_event
+from greedw_daemon.events.feed import RESPONSE_EVENTS_MAX, EventFeed
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.effects import Severity
 
@@ -22,12 +22,12 @@ WALL_S = 1_750_000_000.0
 def feed_of(count: int, *, keep: int = 100) -> EventFeed:
     feed = EventFeed(keep=keep, wall_s=lambda: WALL_S)
     for number in range(1, count + 1):
-        feed.note(Severity.INFO, "peer connected", peer=f"lab-{number}")
+        feed.record(Severity.INFO, "peer connected", peer=f"lab-{number}")
     return feed
 
 
 def ask(feed: EventFeed, /, **arguments: Any) -> dict[str, Any]:
-    return asyncio.run(answer_events(feed, arguments))
+    return asyncio.run(handle_events_call(feed, arguments))
 
 
 def numbers(answer: dict[str, Any]) -> list[int]:
@@ -66,8 +66,8 @@ def test_pages_hold_each_event_once_in_order_and_count_what_is_missing(
 
 def test_debugging_is_not_fed() -> None:
     feed = feed_of(0)
-    feed.note(Severity.DEBUG, "dial failed")
-    feed.note(Severity.WARNING, "peer lost", reason="silent", round=3, rate=1.5, why=None)
+    feed.record(Severity.DEBUG, "dial failed")
+    feed.record(Severity.WARNING, "peer lost", reason="silent", round=3, rate=1.5, why=None)
     [event] = ask(feed)["events"]
     assert (event["sequence"], event["severity"], event["event"]) == (1, "warning", "peer lost")
     assert event["fields"] == {"reason": "silent", "round": 3, "rate": 1.5, "why": None}
@@ -82,7 +82,7 @@ def test_answer_begins_after_the_number_or_with_the_newest_that_are_asked_for() 
     assert numbers(ask(feed, last=0)) == []
     assert numbers(ask(feed, since=99)) == []
     assert ask(feed_of(30, keep=10), since=0)["dropped"] == 20
-    assert len(ask(feed_of(2 * ANSWER_EVENTS_MAX, keep=5000))["events"]) == ANSWER_EVENTS_MAX
+    assert len(ask(feed_of(2 * RESPONSE_EVENTS_MAX, keep=5000))["events"]) == RESPONSE_EVENTS_MAX
 
 
 def test_numbers_of_another_feed_mean_nothing_and_are_said_to() -> None:
@@ -98,21 +98,21 @@ def test_waiting_call_ends_with_the_next_event() -> None:
     async def scene() -> None:
         feed = feed_of(2)
         waiting = [
-            asyncio.ensure_future(answer_events(feed, {"since": since, "wait_s": 15}))
+            asyncio.ensure_future(handle_events_call(feed, {"since": since, "wait_s": 15}))
             for since in (2, 2, 50)
         ]
         await asyncio.sleep(0)
         assert not any(call.done() for call in waiting)
-        feed.note(Severity.INFO, "peer left", peer="lab-9")
+        feed.record(Severity.INFO, "peer left", peer="lab-9")
         assert [numbers(await call) for call in waiting] == [[3], [3], [3]]
-        assert numbers(await answer_events(feed, {"since": 1, "wait_s": 15})) == [2, 3]
+        assert numbers(await handle_events_call(feed, {"since": 1, "wait_s": 15})) == [2, 3]
 
     play(scene)
 
 
 def test_waiting_call_ends_without_an_event_when_its_time_is_up() -> None:
     feed = feed_of(1)
-    assert numbers(asyncio.run(answer_events(feed, {"since": 1, "wait_s": 0}))) == []
+    assert numbers(asyncio.run(handle_events_call(feed, {"since": 1, "wait_s": 0}))) == []
 
     async def scene() -> None:
         page = await feed.wait_after(1, 0.01)
@@ -139,8 +139,8 @@ def test_last_event_has_its_age_though_the_clock_was_set_since() -> None:
 def test_last_event_is_none_of_those_that_the_status_shows_anyhow() -> None:
     feed = feed_of(3)
     for _ in range(5):
-        feed.note(Severity.INFO, "shares changed", shares="a 1, b 2")
-        feed.note(Severity.INFO, "tree changed", tree="a > b")
+        feed.record(Severity.INFO, "shares changed", shares="a 1, b 2")
+        feed.record(Severity.INFO, "tree changed", tree="a > b")
     event = last_event(feed)
     assert event is not None
     assert event["sequence"] == 3
@@ -150,13 +150,13 @@ def test_events_of_earlier_processes_are_listed_and_do_not_count_as_new(tmp_path
     def process(*peers: str) -> EventFeed:
         feed = EventFeed(tmp_path, wall_s=lambda: WALL_S)
         for peer in peers:
-            feed.note(Severity.WARNING, "peer lost", peer=peer, why=None)
+            feed.record(Severity.WARNING, "peer lost", peer=peer, why=None)
         feed.close()
         return feed
 
     first = process("a", "b")
     second = process("c")
-    assert (first.begun, second.begun) == (0, 2)
+    assert (first.start_sequence, second.start_sequence) == (0, 2)
     listed = ask(second)["events"]
     assert [(event["sequence"], event["fields"]["peer"]) for event in listed] == [
         (1, "a"),
@@ -173,18 +173,21 @@ def test_events_of_earlier_processes_are_listed_and_do_not_count_as_new(tmp_path
 def test_files_of_events_are_bounded_and_damaged_lines_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(record, "FILE_BYTES_MAX", 10)
+    monkeypatch.setattr(event_file, "FILE_BYTES_MAX", 10)
     for number in range(5):
         feed = EventFeed(tmp_path)
-        feed.note(Severity.INFO, "peer left", peer=f"lab-{number}")
+        feed.record(Severity.INFO, "peer left", peer=f"lab-{number}")
         feed.close()
-    assert sorted(path.name for path in tmp_path.iterdir()) == [record.FILE, record.OLD_FILE]
-    with (tmp_path / record.FILE).open("ab") as file:
+    assert sorted(path.name for path in tmp_path.iterdir()) == [
+        event_file.FILE,
+        event_file.OLD_FILE,
+    ]
+    with (tmp_path / event_file.FILE).open("ab") as file:
         file.write(b'{"sequence":9,"ti')
     feed = EventFeed(tmp_path)
     feed.close()
     assert [event["fields"]["peer"] for event in ask(feed)["events"]] == ["lab-3", "lab-4"]
-    assert (tmp_path / record.FILE).stat().st_mode & 0o777 == 0o600
+    assert (tmp_path / event_file.FILE).stat().st_mode & 0o777 == 0o600
 
 
 def test_disk_that_takes_no_events_is_told_of_once(
@@ -192,7 +195,7 @@ def test_disk_that_takes_no_events_is_told_of_once(
 ) -> None:
     feed = EventFeed(tmp_path / "missing")
     for _ in range(3):
-        feed.note(Severity.INFO, "peer left", peer="lab-1")
+        feed.record(Severity.INFO, "peer left", peer="lab-1")
     feed.close()
     assert capsys.readouterr().out.count("events not written") == 1
     assert numbers(ask(feed)) == [1, 2, 3]

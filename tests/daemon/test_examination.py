@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from greedw_daemon.network.examination import PADDING, PeerExamination, PeerExaminer
+from greedw_daemon.network.link_check import PADDING, LinkChecker, LinkCheckResult
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
-from greedw_p2p.wire.messages import ContentMessage, Examined, ExamineMe
+from greedw_p2p.wire.messages import ContentMessage, DialBackRequest, DialBackResult
 
 
 def member(number: int) -> Member:
@@ -34,23 +34,25 @@ class Pair:
         ahead_s: float = 0.0,
     ) -> None:
         self.sent: list[tuple[MemberId, ContentMessage, int]] = []
-        self.asking = PeerExaminer(self._to_asked, dial=dial, wall_s=lambda: 1000.0, answer_s=0.05)
-        self.asked = PeerExaminer(self._to_asking, dial=dial, wall_s=lambda: 1000.0 + ahead_s)
+        self.asking = LinkChecker(
+            self._to_asked, dial=dial, wall_s=lambda: 1000.0, reply_timeout_s=0.05
+        )
+        self.asked = LinkChecker(self._to_asking, dial=dial, wall_s=lambda: 1000.0 + ahead_s)
 
     def _to_asked(self, to: MemberId, message: ContentMessage, body: bytes) -> None:
-        assert isinstance(message, ExamineMe)
+        assert isinstance(message, DialBackRequest)
         self.sent.append((to, message, len(body)))
         self.asked.received(ASKING, message)
 
     def _to_asking(self, to: MemberId, message: ContentMessage, body: bytes) -> None:
-        assert isinstance(message, Examined)
+        assert isinstance(message, DialBackResult)
         self.sent.append((to, message, len(body)))
         self.asking.received(ASKED, message)
 
-    def examine(self) -> PeerExamination:
-        async def main() -> PeerExamination:
+    def examine(self) -> LinkCheckResult:
+        async def main() -> LinkCheckResult:
             try:
-                return (await self.asking.examine([ASKED]))[ASKED.node]
+                return (await self.asking.check_links([ASKED]))[ASKED.node]
             finally:
                 await self.asked.close()
 
@@ -65,7 +67,7 @@ def test_peer_dials_the_address_of_whoever_asks_and_tells_its_clock() -> None:
         return Closable()
 
     pair = Pair(dial, ahead_s=12.5)
-    assert pair.examine() == PeerExamination(refusal="", ahead_ms=12_500)
+    assert pair.examine() == LinkCheckResult(refusal="", ahead_ms=12_500)
     assert dialled == [ASKING.node]
     assert [(to, size) for to, _, size in pair.sent] == [
         (ASKED.id, len(PADDING)),
@@ -84,7 +86,7 @@ def test_peer_that_does_not_answer_is_not_waited_for_for_ever() -> None:
     async def dial(_: NodeId, __: int) -> asyncio.Transport:
         return await asyncio.Future()
 
-    assert Pair(dial).examine() == PeerExamination(refusal=None, ahead_ms=None)
+    assert Pair(dial).examine() == LinkCheckResult(refusal=None, ahead_ms=None)
 
 
 def test_peer_that_asks_again_and_again_makes_one_dial_at_a_time() -> None:
@@ -97,7 +99,7 @@ def test_peer_that_asks_again_and_again_makes_one_dial_at_a_time() -> None:
 
         pair = Pair(dial)
         for number in range(20):
-            pair.asked.received(ASKING, ExamineMe(number))
+            pair.asked.received(ASKING, DialBackRequest(number))
         await asyncio.sleep(0)
         await pair.asked.close()
 

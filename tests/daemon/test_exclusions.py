@@ -8,9 +8,9 @@ import pytest
 
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.network.alarm import IdentityAlarm
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.exclusions import Evictor, Exclusions
-from greedw_daemon.network.guard import Guard
+from greedw_daemon.network.identity_alarm import IdentityAlarm
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import EVICTED_MAX
@@ -25,7 +25,7 @@ class Member(Host):
     """A node that carries evictions out, as the runtime does."""
 
     def __init__(self, number: int) -> None:
-        super().__init__(number, guard=Guard(exclusions=Exclusions()))
+        super().__init__(number, guard=TlsAuthenticator(exclusions=Exclusions()))
         self.lost: list[NodeId] = []
         self.alarm = IdentityAlarm(EventFeed())
 
@@ -82,7 +82,7 @@ def test_evictions_outlive_a_restart_and_end_with_the_cluster(tmp_path: Path) ->
         assert exclusions.add((A,)) == ()
     with StateDir.open(tmp_path) as directory:
         assert tuple(Exclusions(directory.evicted())) == (B, A)
-        directory.forget_cluster()
+        directory.clear_cluster()
         assert directory.evicted() == ()
 
 

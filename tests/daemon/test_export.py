@@ -16,9 +16,9 @@ from greedw_daemon.checkpoints.exported import read_export
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.jobs.legend import Legend, as_text
+from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
 from greedw_p2p.jobs.registry import layout_of, state_arrays
-from greedw_p2p.kernels.pagerank import WHOLE
+from greedw_p2p.kernels.pagerank import FIXED_ONE
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 
 from .checkpoint_victim import checkpoint_at
@@ -63,12 +63,12 @@ def test_export_holds_the_parameters_and_only_on_demand_what_the_optimizer_keeps
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
 ) -> None:
     output = tmp_path / name
-    assert export(*stored, output, whole=False) == NAMES
+    assert export(*stored, output, full_state=False) == NAMES
     arrays = loaded(output)
     assert sorted(arrays) == sorted(NAMES)
     assert arrays["w1"].shape == (784, 200)
     assert [set(arrays[key].flat) for key in NAMES] == [{1}, {2}, {3}, {4}, {5}, {6}]
-    export(*stored, output, whole=True)
+    export(*stored, output, full_state=True)
     arrays = loaded(output)
     assert len(arrays) == 18
     assert set(arrays["second_moment.b1"].flat) == {18}
@@ -81,7 +81,7 @@ def test_exports_of_one_state_have_the_same_bytes(
 ) -> None:
     contents: set[bytes] = set()
     for _ in range(5):
-        export(*stored, tmp_path / name, whole=False)
+        export(*stored, tmp_path / name, full_state=False)
         contents.add((tmp_path / name).read_bytes())
     assert len(contents) == 1
 
@@ -90,10 +90,10 @@ def test_exports_of_one_state_have_the_same_bytes(
 def test_export_says_what_its_numbers_stand_for(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path, name: str
 ) -> None:
-    export(*stored, tmp_path / name, whole=True, legend=Legend(tuple("0123456789")))
+    export(*stored, tmp_path / name, full_state=True, legend=ModelLabels(tuple("0123456789")))
     found = read_export(tmp_path / name)
     assert (found.kind, found.job, found.round) == ("mnist-2nn", "job-1", 30)
-    assert found.legend == Legend(tuple("0123456789"))
+    assert found.legend == ModelLabels(tuple("0123456789"))
     assert len(found.arrays) == 18
     if name.endswith(".safetensors"):
         with safetensors.safe_open(tmp_path / name, "numpy") as file:
@@ -105,12 +105,12 @@ def test_export_says_what_its_numbers_stand_for(
 def test_words_too_long_for_a_header_cost_no_checkpoint(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
-    legend = Legend(("x" * 90_000_000,))
+    legend = ModelLabels(("x" * 90_000_000,))
     store = CheckpointStore(tmp_path / "other")
-    again = store.read(store.write(stored[0].checkpoint, stored[1], legend=as_text(legend)))
-    assert store.legend_of(again) is None
+    again = store.read(store.write(stored[0].checkpoint, stored[1], legend=encode_labels(legend)))
+    assert store.read_labels(again) is None
     with pytest.raises(CheckpointError, match=r"too long for a file that ends with \.safetensors"):
-        export(*stored, tmp_path / "model.safetensors", whole=False, legend=legend)
+        export(*stored, tmp_path / "model.safetensors", full_state=False, legend=legend)
 
 
 def test_export_of_an_older_greedw_is_known_by_its_arrays(tmp_path: Path) -> None:
@@ -127,20 +127,20 @@ def test_file_that_cannot_be_written_is_named(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
     with pytest.raises(CheckpointError, match=r"nowhere/model\.npz cannot be written"):
-        export(*stored, tmp_path / "nowhere" / "model.npz", whole=False)
+        export(*stored, tmp_path / "nowhere" / "model.npz", full_state=False)
 
 
 def test_table_is_of_ranks_the_highest_first_and_never_of_a_model(
     stored: tuple[StoredCheckpoint, bytearray], tmp_path: Path
 ) -> None:
     with pytest.raises(CheckpointError, match="only ranks make a table"):
-        export(*stored, tmp_path / "model.tsv", whole=False)
+        export(*stored, tmp_path / "model.tsv", full_state=False)
     checkpoint = checkpoint_at(7)
     job = checkpoint.entry.job
     assert job is not None
     spec = msgspec.structs.replace(job.spec, kind="pagerank", payload_bytes=8 * 4, held_out=0)
     state = np.zeros(layout_of(spec).state_bytes // 8, np.int64)
-    state[:4] = [WHOLE // 4, WHOLE // 8, WHOLE // 2, WHOLE // 8]
+    state[:4] = [FIXED_ONE // 4, FIXED_ONE // 8, FIXED_ONE // 2, FIXED_ONE // 8]
     state[8:12] = [0, 1, 3, 4]
     checkpoint = msgspec.structs.replace(
         checkpoint,
@@ -152,15 +152,17 @@ def test_table_is_of_ranks_the_highest_first_and_never_of_a_model(
     store = CheckpointStore(tmp_path)
     found = store.read(store.write(checkpoint, state.view(np.uint8).data))
     table = tmp_path / "ranks.tsv"
-    export(found, store.load(found), table, whole=False)
+    export(found, store.load(found), table, full_state=False)
     assert table.read_text() == "node\trank\n3\t0.5\n0\t0.25\n1\t0.125\n4\t0.125\n"
-    export(found, store.load(found), table, whole=False, names=("zero", "one", "", "three", "4"))
+    export(
+        found, store.load(found), table, full_state=False, names=("zero", "one", "", "three", "4")
+    )
     assert table.read_text().splitlines()[:2] == ["node\trank\tname", "3\t0.5\tthree"]
     notes: list[str] = []
     formulas, sheet = ("zero", "one", "@unused", "=1+1", "4"), tmp_path / "ranks.csv"
-    export(found, store.load(found), sheet, whole=False, names=formulas, notes=notes)
+    export(found, store.load(found), sheet, full_state=False, names=formulas, notes=notes)
     assert (sheet.read_text().splitlines()[1], notes) == ('3,0.5,"\'=1+1"', [])
-    export(found, store.load(found), table, whole=False, names=formulas, notes=notes)
+    export(found, store.load(found), table, full_state=False, names=formulas, notes=notes)
     assert table.read_text().splitlines()[1] == "3\t0.5\t=1+1"
     assert notes == [
         (
@@ -169,7 +171,7 @@ def test_table_is_of_ranks_the_highest_first_and_never_of_a_model(
         )
     ]
     with pytest.raises(DataSetError, match="none for node 3"):
-        export(found, store.load(found), table, whole=False, names=("zero", "one"))
+        export(found, store.load(found), table, full_state=False, names=("zero", "one"))
     assert loaded_ranks(found, store, tmp_path / "ranks.npz") == [
         [3, 0, 1, 4],
         [0.5, 0.25, 0.125, 0.125],
@@ -177,7 +179,7 @@ def test_table_is_of_ranks_the_highest_first_and_never_of_a_model(
 
 
 def loaded_ranks(stored: StoredCheckpoint, store: CheckpointStore, path: Path) -> list[list[Any]]:
-    names = export(stored, store.load(stored), path, whole=False)
+    names = export(stored, store.load(stored), path, full_state=False)
     assert names == ("nodes", "ranks")
     arrays = loaded(path)
     return [arrays[name].tolist() for name in names]

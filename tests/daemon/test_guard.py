@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from greedw_daemon.network.guard import Guard
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.handshake import (
     HandshakeStream,
     RefusedError,
-    ShutOutError,
+    TlsRejectedError,
     connect,
     greet,
 )
@@ -135,7 +135,7 @@ def test_node_that_joined_without_tls_says_what_to_do(play: Play) -> None:
     async def scene() -> None:
         async with Host(1) as a:
             with pytest.raises(PeerError, match="join again with a new invitation"):
-                await Guard(is_safe=nowhere).connect(a.member.address)
+                await TlsAuthenticator(is_safe=nowhere).connect(a.member.address)
 
     play(scene)
 
@@ -154,9 +154,9 @@ def test_node_that_joined_without_tls_says_what_to_do(play: Play) -> None:
 def test_plain_tcp_is_for_loopback_alone_unless_insecure(
     *, insecure: bool, hosts: list[str], is_plain: bool
 ) -> None:
-    guard = Guard(insecure=insecure)
+    guard = TlsAuthenticator(insecure=insecure)
     assert guard.accepts_plain is False
-    guard.listen_at(*hosts)
+    guard.set_listen_hosts(*hosts)
     assert guard.accepts_plain is is_plain
 
 
@@ -229,7 +229,7 @@ def test_stranger_is_refused_before_our_parser(
         async with host(authority, 1) as a:
             stranger = Host(2, cluster=authority.cluster, node=node)
             stranger.member = a.member
-            with pytest.raises(ShutOutError):
+            with pytest.raises(TlsRejectedError):
                 await greet(
                     a.member.address, hello_of(stranger), dial=lambda address: connect(address, tls)
                 )

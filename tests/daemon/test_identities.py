@@ -24,7 +24,7 @@ def test_newer_life_replaces_the_older_which_is_refused_from_then_on(play: Play)
     async def scene() -> None:
         async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:
             await connected(old, a)
-            a.mesh.hang_up(old.id, "enough")
+            a.mesh.disconnect(old.id, "enough")
             await a.expect(("disconnected", (old.id, "enough")))
             await connected(new, a)
             with pytest.raises(RefusedError, match=r"a newer life \(4\) of this node was met"):
@@ -104,7 +104,7 @@ def test_restarted_node_gets_in_while_the_end_of_its_old_connection_is_on_its_wa
 def test_node_that_lost_power_without_a_word_gets_in_when_its_old_life_was_silent(
     play: Play, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identities, "SILENCE_S", 0.4)
+    monkeypatch.setattr(identities, "SILENCE_TIMEOUT_S", 0.4)
 
     async def scene() -> None:
         async with Host(1) as a, Host(2, life=3) as old, Host(2, life=4) as new:

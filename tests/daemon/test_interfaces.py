@@ -40,7 +40,7 @@ def test_address_that_the_kernel_still_checks_is_none_yet(flags: int) -> None:
 def test_address_towards_elsewhere_comes_first_and_those_of_this_machine_alone_never() -> None:
     hosts = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "192.0.2.1", "wlan0": "192.0.2.2"}
     found = [
-        InterfaceAddress(interface, ipaddress.ip_address(host), is_lasting=True)
+        InterfaceAddress(interface, ipaddress.ip_address(host), is_stable=True)
         for interface, host in hosts.items()
     ]
     way_out = ipaddress.ip_address("192.0.2.2")

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 
 from greedw_daemon.cluster import invites as invites
-from greedw_daemon.cluster.invites import InviteBook
+from greedw_daemon.cluster.invites import InviteStore
 from greedw_daemon.cluster.state_dir import INVITES, StateDir
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NodeId
@@ -37,8 +37,8 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def book(directory: StateDir, clock: Clock) -> InviteBook:
-    return InviteBook(directory, random_bytes=os.urandom, clock=clock)
+def book(directory: StateDir, clock: Clock) -> InviteStore:
+    return InviteStore(directory, random_bytes=os.urandom, clock=clock)
 
 
 class Request(NamedTuple):
@@ -48,13 +48,13 @@ class Request(NamedTuple):
     secret: bytes
 
 
-def make(book: InviteBook, *, ttl_s: int = 60, uses: int = 1) -> Request:
-    return Request(*book.make(ttl_s=ttl_s, uses=uses, now_s=NOW))
+def make(book: InviteStore, *, ttl_s: int = 60, uses: int = 1) -> Request:
+    return Request(*book.create(ttl_s=ttl_s, uses=uses, now_s=NOW))
 
 
-def redeem(book: InviteBook, request: Request, node: NodeId, now_s: float) -> Refused | None:
+def redeem(book: InviteStore, request: Request, node: NodeId, now_s: float) -> Refused | None:
     secret_hash = hash_of_secret(request.secret)
-    return book.redeem(request.token_id, node, now_s, is_proof=lambda kept: kept == secret_hash)
+    return book.redeem(request.token_id, node, now_s, verify_proof=lambda kept: kept == secret_hash)
 
 
 def reason(refused: Refused | None) -> str:
@@ -62,42 +62,42 @@ def reason(refused: Refused | None) -> str:
     return refused.reason
 
 
-def test_invitation_holds_for_as_many_nodes_as_said(book: InviteBook) -> None:
+def test_invitation_holds_for_as_many_nodes_as_said(book: InviteStore) -> None:
     request = make(book, uses=2)
     assert redeem(book, request, A, NOW) is None
     assert redeem(book, request, B, NOW) is None
     assert "used up" in reason(redeem(book, request, C, NOW))
 
 
-def test_node_may_redeem_again_because_an_answer_may_be_lost(book: InviteBook) -> None:
+def test_node_may_redeem_again_because_an_answer_may_be_lost(book: InviteStore) -> None:
     request = make(book)
     assert redeem(book, request, A, NOW) is None
     assert redeem(book, request, A, NOW) is None
     assert "used up" in reason(redeem(book, request, B, NOW))
 
 
-def test_invitation_expires(book: InviteBook) -> None:
+def test_invitation_expires(book: InviteStore) -> None:
     request = make(book, ttl_s=60)
     assert "expired" in reason(redeem(book, request, A, NOW + 60))
     assert redeem(book, request, A, NOW + 59) is None
 
 
-def test_uses_and_expiry_survive_a_restart(book: InviteBook, directory: StateDir) -> None:
+def test_uses_and_expiry_survive_a_restart(book: InviteStore, directory: StateDir) -> None:
     request = make(book, uses=2)
     assert redeem(book, request, A, NOW) is None
-    later = InviteBook(directory, random_bytes=os.urandom, clock=lambda: NOW)
+    later = InviteStore(directory, random_bytes=os.urandom, clock=lambda: NOW)
     assert redeem(later, request, B, NOW) is None
     assert "used up" in reason(redeem(later, request, C, NOW))
 
 
-def test_no_secret_is_kept(book: InviteBook, directory: StateDir) -> None:
+def test_no_secret_is_kept(book: InviteStore, directory: StateDir) -> None:
     request = make(book)
     kept = (directory.path / INVITES).read_text()
     assert request.token_id.hex() in kept
     assert request.secret.hex() not in kept
 
 
-def test_wrong_secret_is_refused_and_voids_the_invitation_after_a_few(book: InviteBook) -> None:
+def test_wrong_secret_is_refused_and_voids_the_invitation_after_a_few(book: InviteStore) -> None:
     request = make(book)
     wrong = Request(request.token_id, bytes(16))
     for _ in range(invites.WRONG_GUESSES_MAX - 1):
@@ -107,7 +107,7 @@ def test_wrong_secret_is_refused_and_voids_the_invitation_after_a_few(book: Invi
     assert "guessed at" in reason(redeem(book, request, A, NOW))
 
 
-def test_many_unknown_invitations_stop_all_answers_for_a_while(book: InviteBook) -> None:
+def test_many_unknown_invitations_stop_all_answers_for_a_while(book: InviteStore) -> None:
     request = make(book, ttl_s=3600)
     unknown = Request(bytes(8), bytes(16))
     for _ in range(invites.UNKNOWN_MAX):
@@ -121,26 +121,26 @@ def test_many_unknown_invitations_stop_all_answers_for_a_while(book: InviteBook)
 
 
 def test_number_of_open_invitations_is_bounded_and_expired_ones_make_room(
-    book: InviteBook,
+    book: InviteStore,
 ) -> None:
     for _ in range(invites.INVITES_MAX):
         make(book)
     with pytest.raises(DaemonError, match="are open already"):
         make(book)
-    book.make(ttl_s=60, uses=1, now_s=NOW + 61)
+    book.create(ttl_s=60, uses=1, now_s=NOW + 61)
 
 
 @pytest.mark.parametrize(("ttl_s", "uses"), [(0, 1), (invites.TTL_S_MAX + 1, 1), (60, 0)])
-def test_invitation_out_of_range_is_refused(book: InviteBook, ttl_s: int, uses: int) -> None:
+def test_invitation_out_of_range_is_refused(book: InviteStore, ttl_s: int, uses: int) -> None:
     with pytest.raises(DaemonError, match="an invitation"):
-        book.make(ttl_s=ttl_s, uses=uses, now_s=NOW)
+        book.create(ttl_s=ttl_s, uses=uses, now_s=NOW)
 
 
-def test_revoked_invitation_is_void_and_the_others_hold(book: InviteBook) -> None:
+def test_revoked_invitation_is_void_and_the_others_hold(book: InviteStore) -> None:
     request, other = make(book), make(book, uses=2)
     assert redeem(book, other, A, NOW) is None
     shown = request.token_id.hex()[: invites.SHOWN_DIGITS]
-    assert [(i["id"], i["uses_left"]) for i in book.listed()] == [
+    assert [(i["id"], i["uses_left"]) for i in book.list_valid()] == [
         (shown, 1),
         (other.token_id.hex()[: invites.SHOWN_DIGITS], 1),
     ]
@@ -154,23 +154,23 @@ def test_revoked_invitation_is_void_and_the_others_hold(book: InviteBook) -> Non
 
 
 def test_door_closes_when_the_last_use_is_made_and_its_answer_has_surely_come(
-    book: InviteBook, clock: Clock
+    book: InviteStore, clock: Clock
 ) -> None:
     assert redeem(book, make(book, ttl_s=600), A, NOW) is None
     assert book.is_open()
-    clock.now_s += invites.REPEAT_S
+    clock.now_s += invites.RETRY_WINDOW_S
     assert not book.is_open()
 
 
 def test_door_is_open_to_newcomers_only_while_an_invitation_holds(
-    book: InviteBook, clock: Clock
+    book: InviteStore, clock: Clock
 ) -> None:
     assert not book.is_open()
     make(book, ttl_s=60)
     assert book.is_open()
     clock.now_s = NOW + 60
     assert not book.is_open()
-    assert book.listed() == []
+    assert book.list_valid() == []
 
 
 def test_invitation_holds_as_long_as_was_said_though_the_clock_is_set(
@@ -180,21 +180,21 @@ def test_invitation_holds_as_long_as_was_said_though_the_clock_is_set(
     passed_s = 100.0
     monkeypatch.setattr("time.time", lambda: NOW)
     monkeypatch.setattr("greedw_daemon.cluster.invites.boot_time_s", lambda: passed_s)
-    book = InviteBook(directory, random_bytes=os.urandom, clock=invites.steady_clock())
+    book = InviteStore(directory, random_bytes=os.urandom, clock=invites.steady_clock())
     make(book, ttl_s=60)
     for set_to_s in (NOW + 14 * 86_400, NOW - 14 * 86_400):
         monkeypatch.setattr("time.time", lambda now=set_to_s: now)
         assert book.is_open()
-        assert [invite["expires"] for invite in book.listed()] == [set_to_s + 60]
+        assert [invite["expires"] for invite in book.list_valid()] == [set_to_s + 60]
     passed_s += 60
     assert not book.is_open()
 
 
 def test_restart_in_the_past_prolongs_no_invitation_beyond_what_it_was_made_for(
-    book: InviteBook, directory: StateDir
+    book: InviteStore, directory: StateDir
 ) -> None:
     request = make(book, ttl_s=60)
     past = NOW - 14 * 86_400
-    later = InviteBook(directory, random_bytes=os.urandom, clock=lambda: past)
+    later = InviteStore(directory, random_bytes=os.urandom, clock=lambda: past)
     assert "expired" in reason(redeem(later, request, A, past + 60))
     assert redeem(later, request, A, past + 59) is None

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from greedw_daemon.cluster.state_dir import HISTORY, StateDir
-from greedw_daemon.jobs.book import JobBook
+from greedw_daemon.history.job_history import JobHistoryStore
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import EntryIndex, Incarnation, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.jobs.spec import JobPhase, JobState
-from greedw_p2p.log.audit import AuditTrail, counted
-from greedw_p2p.log.history import JOBS_KEPT, JobRecord, Rounds
+from greedw_p2p.log.audit import AuditTrail, count_rounds
+from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, Rounds
 from greedw_p2p.reduction.parts import Contribution
 
 from .checkpoint_victim import checkpoint_at
@@ -34,15 +34,15 @@ def record(
     trail = AuditTrail(JobId(job))
     for number in rounds:
         part = (Contribution(MemberId(NODE, Incarnation(1)), 0, 10),)
-        trail = counted(trail, state.spec, number, EntryIndex(number + 1), 10, part)
+        trail = count_rounds(trail, state.spec, number, EntryIndex(number + 1), 10, part)
     return JobRecord(msgspec.structs.replace(state, phase=phase), trail if has_trail else None)
 
 
-def noted(directory: StateDir, *records: JobRecord) -> JobBook:
-    async def note() -> JobBook:
-        book = JobBook(directory)
+def noted(directory: StateDir, *records: JobRecord) -> JobHistoryStore:
+    async def note() -> JobHistoryStore:
+        book = JobHistoryStore(directory)
         for one in records:
-            book.note([one])
+            book.update([one])
         async with asyncio.timeout(10):
             await book.close()
         return book
@@ -58,9 +58,9 @@ def directory(tmp_path: Path) -> Iterable[StateDir]:
 
 def test_next_life_knows_the_jobs_and_their_audits(directory: StateDir) -> None:
     noted(directory, record("job-1"), record("job-2", rounds=(0, 1, 3)))
-    book = JobBook(directory)
-    assert [job["id"] for job in book.described(set())] == ["job-1", "job-2"]
-    assert [job["id"] for job in book.described({"job-1"})] == ["job-2"]
+    book = JobHistoryStore(directory)
+    assert [job["id"] for job in book.status_entries(set())] == ["job-1", "job-2"]
+    assert [job["id"] for job in book.status_entries({"job-1"})] == ["job-2"]
     whole, gap = (book.audit(job, (), lambda _: "a") for job in ("job-1", "job-2"))
     assert (whole["complete"], whole["missing"]) == (True, ())
     assert (gap["complete"], gap["missing"]) == (False, ({"first": 3, "last": 3},))
@@ -69,7 +69,7 @@ def test_next_life_knows_the_jobs_and_their_audits(directory: StateDir) -> None:
 
 def test_job_that_ran_when_its_node_stopped_is_interrupted(directory: StateDir) -> None:
     noted(directory, record(phase=JobPhase.RUNNING))
-    (job,) = JobBook(directory).described(set())
+    (job,) = JobHistoryStore(directory).status_entries(set())
     assert (job["state"], job["round"]) == ("interrupted", 4)
     assert "greedw resume" in job["reason"]
 
@@ -92,16 +92,16 @@ def test_trail_is_kept_where_a_later_life_knows_only_how_the_job_ended(
 
 
 def test_only_the_newest_jobs_are_kept(directory: StateDir) -> None:
-    noted(directory, *(record(f"job-{number}", rounds=()) for number in range(JOBS_KEPT + 5)))
-    ids = [job["id"] for job in JobBook(directory).described(set())]
-    assert ids == [f"job-{number}" for number in range(5, JOBS_KEPT + 5)]
+    noted(directory, *(record(f"job-{number}", rounds=()) for number in range(JOB_HISTORY_MAX + 5)))
+    ids = [job["id"] for job in JobHistoryStore(directory).status_entries(set())]
+    assert ids == [f"job-{number}" for number in range(5, JOB_HISTORY_MAX + 5)]
 
 
 def test_end_of_a_job_is_noted_once(directory: StateDir) -> None:
     asked: list[JobState] = []
 
     async def run() -> None:
-        book = JobBook(directory)
+        book = JobHistoryStore(directory)
         ended = record()
         running = msgspec.structs.replace(ended.state, phase=JobPhase.RUNNING)
         for state in (running, ended.state, ended.state):
@@ -110,13 +110,13 @@ def test_end_of_a_job_is_noted_once(directory: StateDir) -> None:
                 asked.append(state)
                 return [ended]
 
-            book.committed(state, records)
-        book.committed(None, list)
+            book.on_commit(state, records)
+        book.on_commit(None, list)
         await book.close()
 
     asyncio.run(run())
     assert [state.phase for state in asked] == [JobPhase.STOPPED]
-    assert len(JobBook(directory).described(set())) == 1
+    assert len(JobHistoryStore(directory).status_entries(set())) == 1
 
 
 def test_damaged_history_is_named_and_begun_anew(
@@ -125,10 +125,10 @@ def test_damaged_history_is_named_and_begun_anew(
     noted(directory, record())
     file = directory.path / HISTORY
     file.write_bytes(file.read_bytes()[:-1])
-    assert JobBook(directory).described(set()) == []
+    assert JobHistoryStore(directory).status_entries(set()) == []
     assert str(file) in "".join(capsys.readouterr())
     noted(directory, record("job-2"))
-    assert [job["id"] for job in JobBook(directory).described(set())] == ["job-2"]
+    assert [job["id"] for job in JobHistoryStore(directory).status_entries(set())] == ["job-2"]
 
 
 def test_history_that_cannot_be_written_is_told_once_and_harms_nothing(
@@ -136,30 +136,30 @@ def test_history_that_cannot_be_written_is_told_once_and_harms_nothing(
 ) -> None:
     (directory.path / f".{HISTORY}.new").mkdir()
     book = noted(directory, record())
-    assert len(book.described(set())) == 1
+    assert len(book.status_entries(set())) == 1
     assert "".join(capsys.readouterr()).count("history of jobs not written") == 1
 
 
 def test_audit_of_an_unknown_job_says_so(directory: StateDir) -> None:
     with pytest.raises(DaemonError, match="does not know the job 'job-9'"):
-        JobBook(directory).audit("job-9", (), str)
+        JobHistoryStore(directory).audit("job-9", (), str)
 
 
 def test_state_before_the_first_round_is_complete(directory: StateDir) -> None:
     state = JobState.started(record().state.spec, StateDigest(b"s"))
     begun = JobRecord(state, AuditTrail(state.spec.id))
-    audit = JobBook(directory).audit("job-1", [begun], str)
+    audit = JobHistoryStore(directory).audit("job-1", [begun], str)
     assert (audit["complete"], audit["samples"], audit["expected"]) == (True, 0, 0)
 
 
 def test_next_life_tells_what_was_found_in_the_data_of_a_job(directory: StateDir) -> None:
     async def begin() -> None:
-        book = JobBook(directory)
-        book.data_found(JobId("job-1"), ["24 texts in 2 classes", "read as Windows-1252"])
-        book.note([record("job-1"), record("job-2")])
+        book = JobHistoryStore(directory)
+        book.set_data_description(JobId("job-1"), ["24 texts in 2 classes", "read as Windows-1252"])
+        book.update([record("job-1"), record("job-2")])
         async with asyncio.timeout(10):
             await book.close()
 
     asyncio.run(begin())
-    about = [job["about"] for job in JobBook(directory).described(set())]
+    about = [job["about"] for job in JobHistoryStore(directory).status_entries(set())]
     assert about == [["24 texts in 2 classes", "read as Windows-1252"], []]

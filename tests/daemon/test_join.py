@@ -13,18 +13,18 @@ import pytest
 import uvloop
 
 from greedw_daemon.cluster import join as join
-from greedw_daemon.cluster.invites import WRONG_GUESSES_MAX, InviteBook
+from greedw_daemon.cluster.invites import WRONG_GUESSES_MAX, InviteStore
 from greedw_daemon.cluster.join import read_token, redeem
-from greedw_daemon.cluster.redeeming import Registrar
+from greedw_daemon.cluster.registrar import Registrar
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.network.addresses import is_loopback
-from greedw_daemon.network.guard import Guard
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_daemon.network.handshake import HandshakeStream
 from greedw_daemon.network.listener import Listener
 from greedw_daemon.security.certificates import public_key_of
-from greedw_daemon.security.contexts import Contexts
+from greedw_daemon.security.contexts import TlsContexts
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import ClusterId, Incarnation, LineageId
@@ -54,10 +54,10 @@ class Inviter:
         record = self.state.cluster()
         assert record is not None
         self.record = record
-        self.book = InviteBook(self.state, random_bytes=os.urandom)
-        self.guard = Guard(is_safe=is_safe, has_invited=self.book.is_open)
-        self.guard.enter(Contexts.of(self.state.path))
-        self.listener = Listener(self, guard=self.guard)
+        self.book = InviteStore(self.state, random_bytes=os.urandom)
+        self.guard = TlsAuthenticator(is_safe=is_safe, has_open_invitation=self.book.is_open)
+        self.guard.set_contexts(TlsContexts.of(self.state.path))
+        self.listener = Listener(self, authenticator=self.guard)
         self.refusal: Refused | None = None
         self.answers_for = self.record.cluster
         self.asked = 0
@@ -75,7 +75,7 @@ class Inviter:
             state.close()
 
     def invite(self, *others: Address, uses: int = 1, ttl_s: int = 60) -> Invitation:
-        token_id, secret = self.book.make(ttl_s=ttl_s, uses=uses, now_s=time.time())
+        token_id, secret = self.book.create(ttl_s=ttl_s, uses=uses, now_s=time.time())
         addresses = (*others, self.member.address)
         return Invitation(self.record.cluster, token_id, secret, addresses)
 
@@ -90,7 +90,7 @@ class Inviter:
             members = (self.member, hello.member)
             return JoinAccepted(self.answers_for, "lab", LINEAGE, members, credentials)
 
-        await Registrar(self.state, self.book, EventFeed()).answer(hello, stream, accepted)
+        await Registrar(self.state, self.book, EventFeed()).handle_join(hello, stream, accepted)
 
 
 class Newcomer:
@@ -98,7 +98,7 @@ class Newcomer:
 
     def __init__(self, directory: Path, is_safe: Callable[[str], bool]) -> None:
         self.state = StateDir.open(directory)
-        self.guard = Guard(is_safe=is_safe)
+        self.guard = TlsAuthenticator(is_safe=is_safe)
         self.member = Member(
             self.state.identity.node, Incarnation(1), "newcomer", Address("127.0.0.1", 7000)
         )
@@ -259,7 +259,7 @@ def test_inviter_that_encrypts_otherwise_than_the_newcomer_is_named_as_such(
     async def main() -> None:
         inviter = Inviter(tmp_path, is_safe=is_loopback if is_plain else nowhere)
         async with asyncio.timeout(20), inviter:
-            inviter.newcomer.guard = Guard(insecure=not is_plain, is_safe=nowhere)
+            inviter.newcomer.guard = TlsAuthenticator(insecure=not is_plain, is_safe=nowhere)
             error = await raises(inviter.newcomer.redeem(inviter.invite()))
             assert error.exit_code == 6
             expected = "it speaks no TLS" if is_plain else "it speaks TLS, and this node does not"
@@ -273,7 +273,7 @@ def test_daemon_that_is_in_no_cluster_any_more_is_named_as_such(tmp_path: Path) 
     async def main() -> None:
         async with asyncio.timeout(20), Inviter(tmp_path, is_safe=nowhere) as inviter:
             invitation = inviter.invite()
-            inviter.guard.enter(None)
+            inviter.guard.set_contexts(None)
             error = await raises(inviter.newcomer.redeem(invitation))
             assert error.exit_code == 5
             assert "in no cluster" in str(error)
@@ -322,9 +322,9 @@ def test_whoever_joined_can_invite_and_is_let_in_by_all(run: Run) -> None:
     async def scene(inviter: Inviter) -> None:
         await inviter.newcomer.join(inviter.invite())
         assert inviter.newcomer.state.authority() == inviter.state.authority()
-        guard = Guard(is_safe=nowhere)
-        guard.enter(Contexts.of(inviter.newcomer.state.path))
-        inviter.guard.listen_at("127.0.0.1")
+        guard = TlsAuthenticator(is_safe=nowhere)
+        guard.set_contexts(TlsContexts.of(inviter.newcomer.state.path))
+        inviter.guard.set_listen_hosts("127.0.0.1")
         if not inviter.guard.accepts_plain:
             stream = await guard.connect(inviter.member.address)
             assert stream.node == inviter.state.identity.node
@@ -340,7 +340,7 @@ def test_keys_and_certificates_are_for_their_owner_alone_and_go_with_the_cluster
         files = [file for file in directory.iterdir() if file.suffix in {".key", ".crt"}]
         assert sorted(file.name for file in files) == ["ca.crt", "ca.key", "node.crt", "node.key"]
         assert {stat.S_IMODE(file.stat().st_mode) for file in files} == {0o600}
-        inviter.newcomer.state.forget_cluster()
+        inviter.newcomer.state.clear_cluster()
         assert [file.name for file in files if file.exists()] == ["node.key"]
 
     run(scene)

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.kernels import FOLDER, KERNELS
+from greedw_daemon.process.kernels import CACHE_DIRECTORY, KERNEL_COUNT
 
 LOAD = """
 import asyncio, json, sys, threading
 from pathlib import Path
 from greedw_daemon.system import log_setup
-from greedw_daemon.kernels import Kernels
+from greedw_daemon.process.kernels import Kernels
 
 log_setup.configure(node="a", log_format="text", level="info")
 kernels = Kernels(Path(sys.argv[1]))
@@ -54,14 +54,14 @@ def test_first_start_tells_how_many_kernels_are_compiled_and_the_next_one_finds_
 ) -> None:
     (tmp_path / "file").touch()
     told, log = load(tmp_path)
-    assert [answer["compiling"] for answer in told] == [0, *range(1, KERNELS + 1), 0]
+    assert [answer["compiling"] for answer in told] == [0, *range(1, KERNEL_COUNT + 1), 0]
     what = "greedwd is compiling its kernels, the first time only"
-    assert told[1]["text"] == f"{what}: 1 of {KERNELS}"
+    assert told[1]["text"] == f"{what}: 1 of {KERNEL_COUNT}"
     assert (told[0]["text"], told[-1]["text"]) == ("greedwd is starting", "")
     first, last = log.splitlines()
     assert 'event="compiling kernels"' in first
     assert 'event="kernels compiled"' in last
-    assert len(list((tmp_path / FOLDER).iterdir())) == KERNELS
+    assert len(list((tmp_path / CACHE_DIRECTORY).iterdir())) == KERNEL_COUNT
 
     told, log = load(tmp_path)
     assert [answer["text"] for answer in told] == ["greedwd is starting", ""]

@@ -22,7 +22,7 @@ from greedw_p2p.wire.messages import (
     RefusalCode,
     Refused,
     Welcome,
-    version_spoken,
+    parse_refusal_version,
 )
 
 MEMBER = Member(NodeId("a" * 32), Incarnation(1), "lab-a", Address("127.0.0.1", 1))
@@ -124,7 +124,7 @@ def test_stranger_that_says_nothing_or_nonsense_is_dropped_in_time(first: bytes)
 def test_flood_of_silent_strangers_does_not_keep_an_honest_one_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("greedw_daemon.network.crowd.HANDSHAKES_MAX", 8)
+    monkeypatch.setattr("greedw_daemon.network.handshake_limiter.HANDSHAKES_MAX", 8)
 
     async def scene(_: Door, address: Address) -> None:
         opened = [await asyncio.open_connection(address.host, address.port) for _ in range(20)]
@@ -159,7 +159,7 @@ def test_peer_of_another_version_is_refused_before_anything_else() -> None:
         with pytest.raises(RefusedError, match=words) as caught:
             await greet(address, other)
         assert caught.value.code is RefusalCode.VERSION
-        assert version_spoken(str(caught.value)) == PROTOCOL_VERSION
+        assert parse_refusal_version(str(caught.value)) == PROTOCOL_VERSION
         assert (door.admitted, door.others) == (0, [newer])
 
     play(scene)

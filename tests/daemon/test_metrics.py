@@ -11,14 +11,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from greedw_daemon.jobs import metrics
-from greedw_daemon.jobs.curves import JobCurves
-from greedw_daemon.jobs.metrics import DIRECTORY, JOBS_KEPT, MetricsLog
-from greedw_daemon.jobs.totals import RoundTotals, SmoothedLoss
+from greedw_daemon.history import metrics_log
+from greedw_daemon.history.curves import JobCurves
+from greedw_daemon.history.metrics_log import DIRECTORY, JOBS_KEPT, MetricsLog
+from greedw_daemon.history.totals import RoundTotals, SmoothedLoss
 from greedw_p2p.ids import Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.optim.settings import ScheduleKind, ScheduleSettings
-from greedw_p2p.plan.followers import STRETCH_US_MAX
+from greedw_p2p.plan.followers import SEGMENT_US_MAX
 from greedw_p2p.reduction.parts import Contribution, Tally
 
 from .checkpoint_victim import checkpoint_at
@@ -46,7 +46,7 @@ def write(state_dir: Path, *entries: Entry, wall_s: Callable[[], float] = lambda
     async def main() -> None:
         log = MetricsLog(state_dir, wall_s=wall_s)
         for one in entries:
-            log.committed(one)
+            log.on_commit(one)
         async with asyncio.timeout(10):
             await log.flush()
 
@@ -60,8 +60,8 @@ def lines(path: Path) -> list[dict[str, Any]]:
 def test_totals_keep_the_loss_of_a_job_at_which_nobody_looked_while_it_ran() -> None:
     totals = RoundTotals()
     for one in (entry(1), entry(2), entry(1, job="job-2")):
-        totals.committed(one, NodeId("1" * 32))
-    assert totals.shown().losses == {
+        totals.on_commit(one, NodeId("1" * 32))
+    assert totals.snapshot().losses == {
         "job-1": SmoothedLoss(0.5, "", 2),
         "job-2": SmoothedLoss(0.5, "", 1),
     }
@@ -70,7 +70,7 @@ def test_totals_keep_the_loss_of_a_job_at_which_nobody_looked_while_it_ran() -> 
 def test_lines_curves_and_totals_weigh_losses_by_the_weights_of_the_program(tmp_path: Path) -> None:
     one = msgspec.structs.replace(entry(1), outcome=Tally(10, 100.0, 0, weight=100.0, skipped=2))
     packed = {"losses": struct.pack("<2f", 9, 9), "weights": struct.pack("<2f", 1, 1)}
-    stretch = msgspec.structs.replace(entry(3, EntryKind.STRETCH), **packed)
+    stretch = msgspec.structs.replace(entry(3, EntryKind.SEGMENT), **packed)
     write(tmp_path, one, stretch)
     path = tmp_path / DIRECTORY / "job-1.jsonl"
     found = [(line["loss"], line["weight"], line.get("skipped")) for line in lines(path)]
@@ -79,9 +79,9 @@ def test_lines_curves_and_totals_weigh_losses_by_the_weights_of_the_program(tmp_
     for line in path.read_bytes().splitlines():
         curves.add(line)
     for decided in (one, stretch):
-        totals.committed(decided, NodeId("1" * 32))
+        totals.on_commit(decided, NodeId("1" * 32))
     assert [point.mean for point in curves.rounds.points] == [118 / 102]
-    assert totals.shown().losses[JobId("job-1")].mean == 118 / 102
+    assert totals.snapshot().losses[JobId("job-1")].mean == 118 / 102
 
 
 def test_a_line_says_what_came_of_a_round_or_an_evaluation(tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ def test_rounds_that_one_node_trained_alone_share_the_time_since_the_entry_befor
     tmp_path: Path,
 ) -> None:
     stretch = msgspec.structs.replace(
-        entry(14, EntryKind.STRETCH), losses=struct.pack("<4f", 4, 3, 2, 1)
+        entry(14, EntryKind.SEGMENT), losses=struct.pack("<4f", 4, 3, 2, 1)
     )
     clock = iter((100.0, 108.0, 8000.0))
     write(tmp_path, entry(10), stretch, stretch, wall_s=lambda: next(clock))
@@ -115,7 +115,7 @@ def test_rounds_that_one_node_trained_alone_share_the_time_since_the_entry_befor
     assert [line["time"] for line in told[:5]] == [100, 102, 104, 106, 108]
     assert [line["loss"] for line in told[1:5]] == [4, 3, 2, 1]
     # The job had waited: none is as long as that.
-    assert told[5]["time"] >= 8000 - STRETCH_US_MAX / 1e6
+    assert told[5]["time"] >= 8000 - SEGMENT_US_MAX / 1e6
 
 
 def test_a_line_of_ranks_says_how_much_they_change(tmp_path: Path) -> None:
@@ -132,7 +132,7 @@ def test_a_line_of_ranks_says_how_much_they_change(tmp_path: Path) -> None:
 def test_files_are_bounded_in_size_and_number(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(metrics, "FILE_BYTES_MAX", 10)
+    monkeypatch.setattr(metrics_log, "FILE_BYTES_MAX", 10)
     for done in (1, 2, 3):
         write(tmp_path, entry(done))
     directory = tmp_path / DIRECTORY
@@ -158,7 +158,7 @@ def test_a_disk_that_takes_no_metrics_is_told_of_once(
         log = MetricsLog(tmp_path)
         await log.flush()  # so that each line is written at once
         for done in (1, 2):
-            log.committed(entry(done))
+            log.on_commit(entry(done))
             await log.flush()
 
     asyncio.run(main())

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from greedw_daemon.configuration.options import parse_settings
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.jobs.totals import RoundTotals, SmoothedLoss
+from greedw_daemon.history.totals import RoundTotals, SmoothedLoss
 from greedw_daemon.monitoring.endpoint import MetricsEndpoint
 from greedw_daemon.system import log_setup
 from greedw_p2p.errors import DaemonError
@@ -61,7 +61,7 @@ def scrape(*shown: Mapping[str, Any] | None, feed: EventFeed | None = None) -> l
         address = await endpoint.open("127.0.0.1", 0)
         try:
             for status in shown:
-                endpoint.show(status, 12)
+                endpoint.update(status, 12)
             clock.now_s += 4.0
             return await asyncio.to_thread(_read, f"http://{address}/metrics")
         finally:
@@ -87,8 +87,8 @@ def values_of(families: list[Family]) -> Values:
 
 def test_status_and_events_are_shown_in_base_units() -> None:
     feed = EventFeed()
-    feed.note(Severity.WARNING, "worker lost", job="mnist-2nn-3f09ac", reason="it died")
-    feed.note(Severity.WARNING, "frozen")
+    feed.record(Severity.WARNING, "worker lost", job="mnist-2nn-3f09ac", reason="it died")
+    feed.record(Severity.WARNING, "frozen")
     found = values_of(scrape(None, STATUS, feed=feed))
     members = {state: n for state, n in found["greedw_members"].items() if n}
     assert members == {"alive": 1, "failed": 2}
@@ -137,8 +137,8 @@ def test_totals_count_each_round_once_and_only_the_own_part_of_it() -> None:
     entry = msgspec.structs.replace(entry, delta=delta, outcome=Tally(10, 5.0, 7))
     totals = RoundTotals()
     for kind in (EntryKind.ROUND, EntryKind.EVALUATION, EntryKind.ROUND):
-        totals.committed(msgspec.structs.replace(entry, kind=kind), me)
-    assert totals.shown() == RoundTotals(
+        totals.on_commit(msgspec.structs.replace(entry, kind=kind), me)
+    assert totals.snapshot() == RoundTotals(
         2,
         20,
         30,

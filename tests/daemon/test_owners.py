@@ -11,8 +11,8 @@ from contextlib import ExitStack
 import pytest
 
 from greedw_daemon.cluster.join import redeem
-from greedw_daemon.cluster.redeeming import NONCE_BYTES
-from greedw_daemon.network.owners import owner_of
+from greedw_daemon.cluster.registrar import NONCE_BYTES
+from greedw_daemon.network.socket_owner import owner_of
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, PeerError
 from greedw_p2p.invitation import Invitation

@@ -7,8 +7,14 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.configuration.options import parse_settings
-from greedw_daemon.politeness import BusyTimes, Hours, Politeness, parse_hours, read_busy_times
-from greedw_daemon.worker.pauses import REST_US_MAX, TOLERATED_US, Rests
+from greedw_daemon.system.throttle import (
+    BusyTimes,
+    CpuThrottle,
+    Hours,
+    parse_hours,
+    read_busy_times,
+)
+from greedw_daemon.worker.duty_cycle import SLEEP_US_MAX, TOLERATED_DEBT_US, DutyCycle
 from greedw_p2p.errors import ConfigError
 
 
@@ -32,7 +38,7 @@ def test_the_first_hours_that_hold_say_the_share_also_past_midnight(
 ) -> None:
     hours = parse_hours("08:00-18:00 = 0.25, 22:00-06:00=1")
     wishes = Wishes(share=50, share_hours=hours)
-    assert Politeness(wishes, minute_of_day=lambda: minute).percent == percent
+    assert CpuThrottle(wishes, minute_of_day=lambda: minute).percent == percent
 
 
 def test_settings_are_told_by_file_variable_and_option(tmp_path: Path) -> None:
@@ -60,7 +66,7 @@ def test_a_share_that_makes_no_sense_is_refused_by_name(option: str, value: str)
 
 
 def test_a_load_of_others_that_lasts_makes_a_pause_and_its_end_ends_it() -> None:
-    polite = Politeness(Wishes(share=80, pause_load=50))
+    polite = CpuThrottle(Wishes(share=80, pause_load=50))
     seconds = busy = 0.0
 
     def percents(*loads: float) -> list[int]:
@@ -70,7 +76,7 @@ def test_a_load_of_others_that_lasts_makes_a_pause_and_its_end_ends_it() -> None
         for load in loads:
             seconds, busy = seconds + 2, busy + 4 * load + 1.6
             own_s = 0.4 * 2 * seconds
-            polite.note(BusyTimes(seconds, 2 * seconds, busy, own_s))
+            polite.record(BusyTimes(seconds, 2 * seconds, busy, own_s))
             found.append(polite.percent)
         return found
 
@@ -91,28 +97,31 @@ def test_what_this_process_does_is_no_load_of_others() -> None:
 
 
 def test_a_host_that_computes_alone_rests_as_long_as_it_has_computed_at_half_its_speed() -> None:
-    rests, now_us, busy_us = Rests(), 0, 0
+    rests, now_us, busy_us = DutyCycle(), 0, 0
     for _ in range(50):
-        now_us += rests.due_us(now_us)
+        now_us += rests.required_sleep_us(now_us)
         now_us, busy_us = now_us + 100_000, busy_us + 100_000
-        rests.computed(now_us, 100_000, 50)
+        rests.record_work(now_us, 100_000, 50)
     assert busy_us / now_us == pytest.approx(0.5, abs=0.05)
 
 
 def test_a_host_that_waits_for_others_anyway_does_not_rest() -> None:
-    rests, now_us = Rests(), 0
+    rests, now_us = DutyCycle(), 0
     for wait_us in (90_000, 110_000, 80_000, 120_000) * 10:
         now_us += 100_000
-        rests.computed(now_us, 100_000, 50)
+        rests.record_work(now_us, 100_000, 50)
         now_us += wait_us
-        assert rests.due_us(now_us) == 0
+        assert rests.required_sleep_us(now_us) == 0
 
 
 def test_rests_are_bounded_and_a_host_that_gives_all_never_rests() -> None:
-    rests = Rests()
-    rests.computed(10**9, 10**9, 0)
-    assert rests.due_us(10**9) == REST_US_MAX
-    assert rests.due_us(10**9 + REST_US_MAX - TOLERATED_US // 2) == TOLERATED_US // 2
-    free = Rests()
-    free.computed(10**9, 10**9, 100)
-    assert free.due_us(10**9) == 0
+    rests = DutyCycle()
+    rests.record_work(10**9, 10**9, 0)
+    assert rests.required_sleep_us(10**9) == SLEEP_US_MAX
+    assert (
+        rests.required_sleep_us(10**9 + SLEEP_US_MAX - TOLERATED_DEBT_US // 2)
+        == TOLERATED_DEBT_US // 2
+    )
+    free = DutyCycle()
+    free.record_work(10**9, 10**9, 100)
+    assert free.required_sleep_us(10**9) == 0

@@ -13,7 +13,7 @@ import pytest
 
 from greedw_daemon.cluster.setup import found_cluster
 from greedw_daemon.cluster.state_dir import (
-    AGREEMENT,
+    CONSENSUS_STATE,
     CONTROL_SOCKET,
     StateDir,
 )
@@ -262,8 +262,8 @@ def test_second_signal_stops_at_once(tmp_path: Path, start: Start) -> None:
     a.call("init", name="lab")
     b.call("join", token=a.call("invite")["token"])
     wait_for(lambda: a.members() == b.members() == ["a", "b"])
-    (b.directory / AGREEMENT).unlink()
-    wait_for((b.directory / AGREEMENT).exists)  # it is written back from what the node knows
+    (b.directory / CONSENSUS_STATE).unlink()
+    wait_for((b.directory / CONSENSUS_STATE).exists)  # it is written back from what the node knows
     # Without the senior member b has no quorum that could agree to its leave.
     a.process.kill()
     a.process.wait(WAIT_S)

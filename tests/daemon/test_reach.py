@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.control.client import prepare_join
-from greedw_daemon.network.reach import check_way_back, is_cut_off
+from greedw_daemon.network.reachability import check_dialable, is_loopback_only
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import ClusterId, Incarnation, NodeId
@@ -30,20 +30,20 @@ def test_node_on_loopback_is_cut_off_from_members_elsewhere(
     own: Address, others: list[Address], *, expected: bool
 ) -> None:
     members = [{"address": str(other)} for other in others]
-    assert is_cut_off({"address": str(own), "members": members}, ()) is expected
+    assert is_loopback_only({"address": str(own), "members": members}, ()) is expected
 
 
 def test_node_that_is_not_admitted_yet_is_judged_by_its_contacts() -> None:
-    assert is_cut_off({"address": str(HERE), "members": []}, (CONTACT,))
+    assert is_loopback_only({"address": str(HERE), "members": []}, (CONTACT,))
 
 
 def test_daemon_on_loopback_joins_nobody_elsewhere() -> None:
     with pytest.raises(DaemonError, match=r"192\.0\.2\.14:7946 could not dial this") as caught:
-        check_way_back("127.0.0.1", INVITATION, is_running=True)
+        check_dialable("127.0.0.1", INVITATION, is_running=True)
     assert caught.value.exit_code == 6
     assert "greedwd --listen 0.0.0.0" in caught.value.hint
-    check_way_back("192.0.2.15", INVITATION, is_running=True)
-    check_way_back("127.0.0.1", replace(INVITATION, addresses=(HERE,)), is_running=True)
+    check_dialable("192.0.2.15", INVITATION, is_running=True)
+    check_dialable("127.0.0.1", replace(INVITATION, addresses=(HERE,)), is_running=True)
 
 
 def test_directory_is_not_prepared_for_a_daemon_that_nobody_could_dial(

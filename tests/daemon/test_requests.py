@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from greedw_daemon.requests import Requests
+from greedw_daemon.pending_requests import Requests
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.effects import Reply
 from greedw_p2p.node.events import Event, Leave
@@ -19,7 +19,7 @@ def test_request_may_take_longer_than_its_limit_as_long_as_something_moves() -> 
         def moves() -> bool:
             if next(looks, None):
                 return True
-            requests.replied(Reply(1, "", text="done"))
+            requests.on_reply(Reply(1, "", text="done"))
             return True
 
         assert (await requests.make(Leave, 0.01, moves)).text == "done"

@@ -11,12 +11,12 @@ import xxhash
 from threadpoolctl import threadpool_limits
 
 from greedw_daemon.checkpoints.store import STATE, CheckpointStore, StoredCheckpoint
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.resumption import (
-    ResumeOrder,
+    ResumeRequest,
     choose_checkpoint,
+    resume_warnings,
     resumed_spec,
-    warnings_of,
 )
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId, StateDigest
@@ -76,7 +76,7 @@ def train(job: Job, spec: JobSpec, state: StateBytes, first: int, stop: int) -> 
 def test_job_that_goes_on_from_its_checkpoint_ends_with_the_same_bits(
     tmp_path: Path, cut: int, optimizer: OptimizerKind
 ) -> None:
-    order = JobOrder(kind=MNIST_2NN, epochs=2, batch=500, seed=3, optimizer=optimizer)
+    order = JobRequest(kind=MNIST_2NN, epochs=2, batch=500, seed=3, optimizer=optimizer)
     spec = order.spec(JobId("job-1"), open_data(MNIST_2NN, ""))
     with threadpool_limits(limits=1):
         job = open_job(spec)
@@ -87,8 +87,8 @@ def test_job_that_goes_on_from_its_checkpoint_ends_with_the_same_bits(
         store = CheckpointStore(tmp_path)
         store.write(real_checkpoint(spec, cut, half), half.data)
 
-        stored = choose_checkpoint(CheckpointStore(tmp_path), ResumeOrder(job="job-1"))
-        spec = resumed_spec(stored, ResumeOrder())
+        stored = choose_checkpoint(CheckpointStore(tmp_path), ResumeRequest(job="job-1"))
+        spec = resumed_spec(stored, ResumeRequest())
         assert (spec.first_round, spec.resumed_from, spec.rounds) == (cut, "job-1", 32)
         again = open_job(spec)
         state = new_state(again)
@@ -119,7 +119,7 @@ def test_job_is_meant_by_its_id_or_the_beginning_of_it_or_is_the_newest_whatever
         write(store, index, job)
 
     def chosen(job: str) -> int:
-        return choose_checkpoint(store, ResumeOrder(job=job)).checkpoint.index
+        return choose_checkpoint(store, ResumeRequest(job=job)).checkpoint.index
 
     assert [chosen(job) for job in ("job-1", "job-10", "oth", "")] == [5, 9, 3, 3]
     with pytest.raises(DaemonError, match="more than one") as caught:
@@ -135,21 +135,21 @@ def test_damaged_checkpoint_is_passed_over_and_a_job_without_a_sound_one_named(
     older, newer = write(store, 5), write(store, 6)
     os.truncate(newer / STATE, 100)
     damaged: dict[str, str] = {}
-    for order in (ResumeOrder(job=JOB), ResumeOrder()):
+    for order in (ResumeRequest(job=JOB), ResumeRequest()):
         damaged.clear()
         assert choose_checkpoint(store, order, damaged).path == older
         assert list(damaged) == [str(newer)]
         assert str(newer) in damaged[str(newer)]
     os.truncate(older / STATE, 100)
     with pytest.raises(DaemonError, match=r"no checkpoint of the job job-1 .* can be read"):
-        choose_checkpoint(store, ResumeOrder(job=JOB))
+        choose_checkpoint(store, ResumeRequest(job=JOB))
 
 
 def test_missing_checkpoint_is_named_with_where_it_was_looked_for(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     for job, message in (("", "there is no checkpoint in"), ("job-9", "of a job 'job-9'")):
         with pytest.raises(DaemonError, match=message) as caught:
-            choose_checkpoint(store, ResumeOrder(job=job))
+            choose_checkpoint(store, ResumeRequest(job=job))
         assert str(store.root) in str(caught.value)
         assert "another member" in caught.value.hint
 
@@ -160,16 +160,16 @@ def test_directory_that_a_user_names_is_used_if_it_is_a_sound_checkpoint_of_the_
     path = write(open_store(tmp_path / "elsewhere"), 7)
     store = open_store(tmp_path / "here")
     write(store, 9)
-    order = ResumeOrder(checkpoint=str(path))
+    order = ResumeRequest(checkpoint=str(path))
     assert choose_checkpoint(store, order).checkpoint.index == 7
     with pytest.raises(DaemonError, match="not of job-2") as caught:
-        choose_checkpoint(store, ResumeOrder(job=OTHER, checkpoint=str(path)))
+        choose_checkpoint(store, ResumeRequest(job=OTHER, checkpoint=str(path)))
     assert caught.value.exit_code == 2
     os.truncate(path / STATE, 10)
     with pytest.raises(DaemonError, match="damaged"):
         choose_checkpoint(store, order)
     with pytest.raises(DaemonError, match="holds no checkpoint"):
-        choose_checkpoint(store, ResumeOrder(checkpoint=str(tmp_path)))
+        choose_checkpoint(store, ResumeRequest(checkpoint=str(tmp_path)))
 
 
 # -- what follows from it --------------------------------------------------------------------------
@@ -201,7 +201,7 @@ def test_resumed_job_is_the_same_but_for_its_id_and_where_it_begins(
     stored = stored_at(37)
     job = stored.checkpoint.entry.job
     assert job is not None
-    spec = resumed_spec(stored, ResumeOrder())
+    spec = resumed_spec(stored, ResumeRequest())
     assert spec.id != JOB
     assert spec.id.startswith("mnist-2nn-")
     restored = msgspec.structs.replace(spec, id=JOB, first_round=0, resumed_from=None)
@@ -214,23 +214,23 @@ def test_resumed_job_is_the_same_but_for_its_id_and_where_it_begins(
 def test_job_goes_on_with_another_learning_rate_if_it_has_one(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
-    spec = resumed_spec(stored_at(37), ResumeOrder(learning_rate=0.01))
+    spec = resumed_spec(stored_at(37), ResumeRequest(learning_rate=0.01))
     assert (spec.learning_rate, spec.first_round) == (0.01, 37)
     job = stored_at(37).checkpoint.entry.job
     assert job is not None
     ranking = stored_at(38, spec=msgspec.structs.replace(job.spec, kind="pagerank"))
     with pytest.raises(DaemonError, match="pagerank has no learning rate") as caught:
-        resumed_spec(ranking, ResumeOrder(learning_rate=0.01))
+        resumed_spec(ranking, ResumeRequest(learning_rate=0.01))
     assert caught.value.exit_code == 2
 
 
 def test_resumed_job_that_stood_further_or_has_a_damaged_checkpoint_is_warned_of(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
-    order = ResumeOrder()
+    order = ResumeRequest()
     spec = resumed_spec(stored_at(37), order)
-    assert warnings_of(spec, order, {}, stood_at=37) == ()
-    damage, behind = warnings_of(spec, order, {"/x": "/x is damaged"}, stood_at=52)
+    assert resume_warnings(spec, order, {}, completed_rounds=37) == ()
+    damage, behind = resume_warnings(spec, order, {"/x": "/x is damaged"}, completed_rounds=52)
     assert "/x is damaged" in damage
     assert "stood at round 52; the newest sound checkpoint here is of round 37" in behind
     assert "another member may have a newer one: greedw resume there" in behind
@@ -239,14 +239,14 @@ def test_resumed_job_that_stood_further_or_has_a_damaged_checkpoint_is_warned_of
 def test_resumed_job_measures_the_accuracy_first_at_the_end_of_an_epoch(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
-    spec = resumed_spec(stored_at(40), ResumeOrder())
+    spec = resumed_spec(stored_at(40), ResumeRequest())
     assert JobState.started(spec, StateDigest(b"")).evaluation_due
 
 
 def test_job_whose_last_accuracy_was_not_measured_has_that_left_to_do(
     stored_at: Callable[..., StoredCheckpoint],
 ) -> None:
-    spec = resumed_spec(stored_at(100, evaluated=90), ResumeOrder())
+    spec = resumed_spec(stored_at(100, evaluated=90), ResumeRequest())
     state = JobState.started(spec, StateDigest(b""))
     assert state.evaluation_due
     assert state.after_evaluation(0.9).phase is JobPhase.FINISHED
@@ -257,12 +257,12 @@ def test_job_that_has_reached_its_target_goes_on_only_if_told_for_how_long(
 ) -> None:
     stored = stored_at(40, evaluated=40, accuracy=0.9, target_accuracy=0.9)
     with pytest.raises(DaemonError, match="target accuracy") as caught:
-        resumed_spec(stored, ResumeOrder())
+        resumed_spec(stored, ResumeRequest())
     assert "--epochs 10" in caught.value.hint
-    spec = resumed_spec(stored, ResumeOrder(epochs=5))
+    spec = resumed_spec(stored, ResumeRequest(epochs=5))
     assert (spec.epochs, spec.target_accuracy) == (5, 0)
     before = stored_at(40, evaluated=30, accuracy=0.9, target_accuracy=0.9)
-    assert resumed_spec(before, ResumeOrder()).target_accuracy == 0.9
+    assert resumed_spec(before, ResumeRequest()).target_accuracy == 0.9
 
 
 @pytest.mark.parametrize(
@@ -277,14 +277,14 @@ def test_nothing_left_to_do_is_said_with_how_to_train_on(
 ) -> None:
     stored = stored_at(done, evaluated=evaluated)
     with pytest.raises(DaemonError, match="nothing is left to do") as caught:
-        resumed_spec(stored, ResumeOrder(epochs=epochs))
+        resumed_spec(stored, ResumeRequest(epochs=epochs))
     assert caught.value.exit_code == 2
     assert f"above {above}" in caught.value.hint
-    assert resumed_spec(stored, ResumeOrder(epochs=above + 1)).epochs == above + 1
+    assert resumed_spec(stored, ResumeRequest(epochs=above + 1)).epochs == above + 1
 
 
 @pytest.mark.parametrize("arguments", [{"epochs": 0}, {"epochs": "two"}, {"round": 3}, {"job": 5}])
 def test_order_with_a_value_out_of_range_is_wrong_usage(arguments: dict[str, object]) -> None:
     with pytest.raises(DaemonError, match="resume") as caught:
-        ResumeOrder.parse(arguments)
+        ResumeRequest.parse(arguments)
     assert caught.value.exit_code == 2

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster import state_dir as files
 from greedw_daemon.cluster.boot import newest_checkpoint, read_boot
-from greedw_daemon.cluster.lock import HOST, LOCK, holder_elsewhere
+from greedw_daemon.cluster.lock import HOST, LOCK, remote_holder_error
 from greedw_daemon.cluster.state_dir import (
     SCHEMA,
     ClusterRecord,
@@ -72,11 +72,11 @@ def test_new_directory_is_private_with_private_files(tmp_path: Path) -> None:
     with StateDir.open(tmp_path / "deep" / "node") as directory:
         directory.next_incarnation()
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_agreement(AGREEMENT)
+        directory.write_consensus_state(AGREEMENT)
         directory.write_invites(())
         names = {path.name for path in directory.path.iterdir()}
         assert names == {
-            files.LOCK, files.IDENTITY, files.INCARNATION, files.CLUSTER, files.AGREEMENT,
+            files.LOCK, files.IDENTITY, files.INCARNATION, files.CLUSTER, files.CONSENSUS_STATE,
             files.INVITES, files.NODE_KEY, files.CERTIFICATE, files.AUTHORITY, files.AUTHORITY_KEY,
             RESERVE, HOST,
         }  # fmt: skip
@@ -209,13 +209,13 @@ def test_directory_with_the_files_of_others_is_refused_and_left_as_it_is(tmp_pat
 def test_records_read_back_as_written(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         assert directory.cluster() is None
-        assert directory.agreement() is None
+        assert directory.consensus_state() is None
         assert directory.invites() == ()
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_agreement(AGREEMENT)
+        directory.write_consensus_state(AGREEMENT)
     with StateDir.open(tmp_path) as directory:
         assert directory.cluster() == RECORD
-        assert directory.agreement() == AGREEMENT
+        assert directory.consensus_state() == AGREEMENT
 
 
 def test_forgetting_the_cluster_keeps_identity_and_lives(tmp_path: Path) -> None:
@@ -223,12 +223,12 @@ def test_forgetting_the_cluster_keeps_identity_and_lives(tmp_path: Path) -> None
         identity = directory.identity
         directory.next_incarnation()
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_agreement(AGREEMENT)
-        directory.forget_cluster()
-        directory.forget_cluster()
+        directory.write_consensus_state(AGREEMENT)
+        directory.clear_cluster()
+        directory.clear_cluster()
     with StateDir.open(tmp_path) as directory:
         assert directory.cluster() is None
-        assert directory.agreement() is None
+        assert directory.consensus_state() is None
         assert directory.identity == identity
         assert directory.authority() is None
         assert directory.next_incarnation() == 2
@@ -237,9 +237,9 @@ def test_forgetting_the_cluster_keeps_identity_and_lives(tmp_path: Path) -> None
 def test_new_cluster_does_not_inherit_an_old_agreement(tmp_path: Path) -> None:
     with StateDir.open(tmp_path) as directory:
         directory.write_cluster(RECORD, CREDENTIALS)
-        directory.write_agreement(AGREEMENT)
+        directory.write_consensus_state(AGREEMENT)
         directory.write_cluster(RECORD, CREDENTIALS)
-        assert directory.agreement() is None
+        assert directory.consensus_state() is None
 
 
 @given(data=st.data())
@@ -248,16 +248,16 @@ def test_any_damage_to_the_agreement_is_found(
 ) -> None:
     path = tmp_path_factory.mktemp("node")
     with StateDir.open(path) as directory:
-        directory.write_agreement(AGREEMENT)
-        whole = bytearray((path / files.AGREEMENT).read_bytes())
+        directory.write_consensus_state(AGREEMENT)
+        whole = bytearray((path / files.CONSENSUS_STATE).read_bytes())
         at = data.draw(st.integers(0, len(whole) - 1))
         if data.draw(st.booleans()):
             whole[at] ^= data.draw(st.integers(1, 255))
         else:
             del whole[at:]
-        (path / files.AGREEMENT).write_bytes(whole)
+        (path / files.CONSENSUS_STATE).write_bytes(whole)
         with pytest.raises(StateDirError, match=r"agreement is damaged"):
-            directory.agreement()
+            directory.consensus_state()
 
 
 @pytest.mark.parametrize(
@@ -326,7 +326,7 @@ def test_votes_and_lives_are_written_on_a_full_disk(
     sync = os.fsync
     with StateDir.open(tmp_path) as directory:
         life = directory.next_incarnation()
-        directory.write_agreement(msgspec.structs.replace(AGREEMENT, index=EntryIndex(6)))
+        directory.write_consensus_state(msgspec.structs.replace(AGREEMENT, index=EntryIndex(6)))
         size = (tmp_path / RESERVE).stat().st_size
 
         def has_no_room_beside_the_reserve(descriptor: int) -> None:
@@ -337,8 +337,8 @@ def test_votes_and_lives_are_written_on_a_full_disk(
         monkeypatch.setattr(os, "fsync", has_no_room_beside_the_reserve)
         with pytest.raises(StateDirError, match="No space left"):
             directory.write_invites(())
-        directory.write_agreement(AGREEMENT)
-        assert directory.agreement() == AGREEMENT
+        directory.write_consensus_state(AGREEMENT)
+        assert directory.consensus_state() == AGREEMENT
         assert directory.next_incarnation() == life + 1
         assert (tmp_path / RESERVE).stat().st_size == size == RESERVE_BYTES
 
@@ -394,7 +394,7 @@ def test_life_begins_with_the_newest_checkpoint_of_its_newest_lineage_that_has_o
         Ancestor(LineageId("b" * 32), forced=True),
     )
     with StateDir.open(tmp_path / "node") as directory:
-        directory.write_agreement(msgspec.structs.replace(AGREEMENT, ancestors=older))
+        directory.write_consensus_state(msgspec.structs.replace(AGREEMENT, ancestors=older))
         for lineage, index in written:
             CheckpointStore(directory.path).write(checkpoint_of(lineage, index), b"")
         newest = newest_checkpoint(directory)
@@ -407,7 +407,7 @@ def test_life_begins_with_the_newest_checkpoint_of_its_newest_lineage_that_has_o
 def test_life_knows_whom_to_dial_from_every_config_that_it_may_need(tmp_path: Path) -> None:
     change = AcceptedConfig(EntryIndex(8), Ballot(0, member(1).node), Config((member(3),)))
     with StateDir.open(tmp_path / "node") as directory:
-        directory.write_agreement(msgspec.structs.replace(AGREEMENT, accepted=change))
+        directory.write_consensus_state(msgspec.structs.replace(AGREEMENT, accepted=change))
         boot = read_boot(directory, RECORD, member(2), None)
     assert [contact.name for contact in boot.contacts] == ["lab-1", "lab-3"]
 
@@ -434,13 +434,13 @@ def test_lock_that_another_machine_holds_names_it_and_a_remedy(tmp_path: Path) -
         assert not isinstance(caught.value, StateDirInUseError), "nobody waits for it"
         assert "attic" in str(caught.value)
         assert "on a local disk" in caught.value.hint
-        assert str(holder_elsewhere(tmp_path)) == str(caught.value)
+        assert str(remote_holder_error(tmp_path)) == str(caught.value)
         other.communicate("")
     # It ended; what its lock says of another machine is stale, as in a copy of the directory.
     assert b"attic" in (tmp_path / HOST).read_bytes()
-    assert holder_elsewhere(tmp_path) is None
+    assert remote_holder_error(tmp_path) is None
     with StateDir.open(tmp_path):
-        assert holder_elsewhere(tmp_path) is None
+        assert remote_holder_error(tmp_path) is None
 
 
 def test_lock_of_the_first_release_is_read(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from greedw_daemon.configuration.sources import user_folder
+from greedw_daemon.configuration.sources import user_directory
 
 
 @pytest.mark.parametrize("umask", [0o777, 0o277, 0o000])
@@ -37,4 +37,4 @@ def test_the_root_is_home_for_a_user_whom_the_system_does_not_know(monkeypatch):
 
     monkeypatch.setenv("HOME", "gone again afterwards")
     monkeypatch.delenv("HOME")
-    assert str(user_folder(find)) == "/.local/share/greedw"
+    assert str(user_directory(find)) == "/.local/share/greedw"

@@ -6,14 +6,14 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from greedw_daemon import spans
+from greedw_daemon.events import spans
+from greedw_daemon.events.spans import SpanKind, SpanRecorder, unpack
 from greedw_daemon.network import tracing
 from greedw_daemon.network.tracing import NodeTrace, PeerTracer
-from greedw_daemon.spans import Doing, SpanRecorder, unpack
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError, PeerError
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
-from greedw_p2p.wire.messages import ContentMessage, TraceAnswer, TraceOrder
+from greedw_p2p.wire.messages import ContentMessage, TraceRequest, TraceResponse
 
 
 def member(number: int) -> Member:
@@ -40,13 +40,13 @@ class Pair:
         )
 
     def _to_asked(self, _: MemberId, message: ContentMessage, body: bytes) -> None:
-        assert isinstance(message, TraceOrder)
+        assert isinstance(message, TraceRequest)
         assert not body
         self.now_us += next(self.delays_us)
         self.asked.received(ASKING.id, message)
 
     def _to_asking(self, _: MemberId, message: ContentMessage, body: bytes) -> None:
-        assert isinstance(message, TraceAnswer)
+        assert isinstance(message, TraceResponse)
         assert not body
         self.now_us += next(self.delays_us)
         self.asking.received(ASKED.id, message)
@@ -62,15 +62,15 @@ class Pair:
         for entry in itertools.count(1):
             await asyncio.sleep(0)
             for ahead_us, recorder in zip((0, AHEAD_US), self.recorders, strict=True):
-                recorder.round_begins()
-                recorder.add(Doing.ROUND, self.now_us + ahead_us, entry)
+                recorder.on_round_start()
+                recorder.add(SpanKind.ROUND, self.now_us + ahead_us, entry)
             self.now_us += 10_000
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tracing, "ASK_S", 0.0)
-    monkeypatch.setattr(tracing, "ANSWER_S", 0.05)
+    monkeypatch.setattr(tracing, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(tracing, "REPLY_TIMEOUT_S", 0.05)
 
 
 def traced(
@@ -82,7 +82,7 @@ def traced(
     async def main() -> list[NodeTrace]:
         running = asyncio.ensure_future(rounds())
         try:
-            return await pair.asking.trace(ASKING, [ASKED], count, works=works)
+            return await pair.asking.trace(ASKING, [ASKED], count, is_busy=works)
         finally:
             running.cancel()
 
@@ -109,15 +109,15 @@ def test_a_peer_that_has_lost_its_notes_is_named_with_the_reason() -> None:
 
 
 def test_where_no_round_begins_that_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tracing, "IDLE_S", 0.1)
+    monkeypatch.setattr(tracing, "IDLE_TIMEOUT_S", 0.1)
     pair = Pair()
     with pytest.raises(DaemonError, match="no round has begun"):
         traced(pair, lambda: asyncio.sleep(1))
-    assert not pair.recorders[0].is_on
+    assert not pair.recorders[0].is_recording
 
 
 def test_an_evaluation_may_take_as_long_as_it_likes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tracing, "IDLE_S", 0.1)
+    monkeypatch.setattr(tracing, "IDLE_TIMEOUT_S", 0.1)
     pair = Pair()
     evaluating = True
 
@@ -138,11 +138,11 @@ def test_notes_are_bounded_and_say_how_many_were_left_out(monkeypatch: pytest.Mo
     monkeypatch.setattr(spans, "SPANS_MAX", 5)
     recorder = SpanRecorder()
     recorder.start(1)
-    recorder.add(Doing.SUM, 0, 1)  # before the first round
-    recorder.round_begins()
+    recorder.add(SpanKind.SUM, 0, 1)  # before the first round
+    recorder.on_round_start()
     for _ in range(8):
-        recorder.add(Doing.SUM, 0, 1)
-    recorder.round_begins()
-    recorder.add(Doing.SUM, 0, 2)  # after the last one
+        recorder.add(SpanKind.SUM, 0, 1)
+    recorder.on_round_start()
+    recorder.add(SpanKind.SUM, 0, 2)  # after the last one
     notes = unpack(recorder.take())
-    assert (len(notes.spans), notes.left_out) == (5, 3)
+    assert (len(notes.spans), notes.dropped) == (5, 3)

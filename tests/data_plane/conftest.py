@@ -10,8 +10,8 @@ import numpy as np
 import uvloop
 from numpy.typing import NDArray
 
-from greedw_daemon.data_plane.order import StripeOrder
-from greedw_daemon.data_plane.plane import AttemptMemory, AttemptOrder, DataPlane
+from greedw_daemon.data_plane.attempt_spec import StripeSpec
+from greedw_daemon.data_plane.plane import AttemptMemory, AttemptSpec, DataPlane
 from greedw_p2p.ids import (
     Ballot,
     ContentDigest,
@@ -110,14 +110,14 @@ class Host:
         )
         self.port: int = self.server.sockets[0].getsockname()[1]
 
-    def begin(self, order: AttemptOrder) -> None:
+    def begin(self, order: AttemptSpec) -> None:
         self.order = order
         self.plane.begin(order, AttemptMemory(self.own, self.result), self.on_bucket)
 
     def compute(self, *, buckets: int | None = None) -> None:
         """Declare the first buckets ready, or all of them and the figures."""
         order = self.order
-        for bucket in order.layout.sequence[:buckets]:
+        for bucket in order.layout.send_order[:buckets]:
             self.plane.own_bucket_ready(order.index, order.ballot, bucket)
         if buckets is not None:
             return
@@ -193,7 +193,7 @@ class Cluster:
 
     def orders(
         self, parents: dict[int, int], *, index: int = 1, ballot: int = 0, **changes: Any
-    ) -> dict[int, AttemptOrder]:
+    ) -> dict[int, AttemptSpec]:
         """Return the order of every node in ``parents`` (node to parent) and of the root."""
         return self.striped([(1, parents, parents)], index=index, ballot=ballot, **changes)
 
@@ -205,7 +205,7 @@ class Cluster:
         ballot: int = 0,
         layout: BucketLayout = LAYOUT,
         **changes: Any,
-    ) -> dict[int, AttemptOrder]:
+    ) -> dict[int, AttemptSpec]:
         """Return every node's order for stripes along trees of their own, up and down."""
         _, first, _ = stripes[0]
         numbers = sorted(set(first) | set(first.values()) or {0})
@@ -224,12 +224,12 @@ class Cluster:
             "participants": tuple(member(number) for number in numbers),
         }
         common |= changes
-        parts = layout.divided([weight for weight, _, _ in stripes])
+        parts = layout.split_into_stripes([weight for weight, _, _ in stripes])
         return {
-            number: AttemptOrder(
+            number: AttemptSpec(
                 me=member(number),
                 stripes=tuple(
-                    StripeOrder(
+                    StripeSpec(
                         number=place,
                         part=part,
                         up_parent=parent_in(up, number),
@@ -245,7 +245,7 @@ class Cluster:
             for number in numbers
         }
 
-    def begin(self, orders: dict[int, AttemptOrder]) -> None:
+    def begin(self, orders: dict[int, AttemptSpec]) -> None:
         for number, order in orders.items():
             self.hosts[number].begin(order)
 
@@ -253,7 +253,7 @@ class Cluster:
         for number in numbers:
             self.hosts[number].compute()
 
-    def expected(self, orders: dict[int, AttemptOrder]) -> Vector:
+    def expected(self, orders: dict[int, AttemptSpec]) -> Vector:
         """Return the sum of these very trees by numpy, each stripe divided once."""
         layout = next(iter(orders.values())).layout
         result = np.zeros(layout.elements, np.float32)
@@ -263,17 +263,17 @@ class Cluster:
                 result[run.start : run.stop] = total[run.start : run.stop]
         return result / np.float32(next(iter(orders.values())).divisor)
 
-    def _subtree(self, orders: dict[int, AttemptOrder], place: int, number: int) -> Vector:
+    def _subtree(self, orders: dict[int, AttemptSpec], place: int, number: int) -> Vector:
         order = orders[number]
         total = self.hosts[number].own[: order.layout.elements].copy()
         for child in order.stripes[place].up_children:
             total += self._subtree(orders, place, int(child, 16))
         return total
 
-    def _root(self, orders: dict[int, AttemptOrder], place: int) -> int:
+    def _root(self, orders: dict[int, AttemptSpec], place: int) -> int:
         return next(n for n, order in orders.items() if order.stripes[place].is_root)
 
-    async def check_result(self, orders: dict[int, AttemptOrder]) -> None:
+    async def check_result(self, orders: dict[int, AttemptSpec]) -> None:
         """Wait for the end on every node, and compare bytes and digests."""
         expected = self.expected(orders).tobytes()
         digest = content_digest(memoryview(expected))
@@ -363,18 +363,18 @@ def part_summary(member: MemberId = PEER, start: int = 1, units: int = 1) -> byt
     return encode(PartSummary(*KEY, (Contribution(member, start, units),), outcome, (), ()))
 
 
-def raw_order(*, is_root: bool, layout: BucketLayout = RAW_LAYOUT, **changes: Any) -> AttemptOrder:
+def raw_order(*, is_root: bool, layout: BucketLayout = RAW_LAYOUT, **changes: Any) -> AttemptSpec:
     """Return the order of a node with one neighbour, in one stripe."""
     parent, children = (None, (PEER.node,)) if is_root else (PEER.node, ())
-    whole = StripeOrder(
+    whole = StripeSpec(
         number=0,
-        part=layout.divided((1,))[0],
+        part=layout.split_into_stripes((1,))[0],
         up_parent=parent,
         up_children=children,
         down_parent=parent,
         down_children=children,
     )
-    base = AttemptOrder(
+    base = AttemptSpec(
         lineage=LINEAGE,
         index=EntryIndex(5),
         ballot=FIRST,
@@ -428,7 +428,7 @@ class Raw:
         await server.wait_closed()
         self.plane.adopt(PEER, self.stripe, self.adopted)
 
-    def begin(self, order: AttemptOrder) -> None:
+    def begin(self, order: AttemptSpec) -> None:
         if order.layout.elements > self.result.size:
             self.result = np.zeros(order.layout.elements, np.float32)
         own = np.full(self.result.size, 3.0, np.float32)

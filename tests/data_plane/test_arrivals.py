@@ -35,6 +35,6 @@ def test_each_bucket_is_told_of_once_on_every_node_and_has_its_last_bytes_then(
                 ]
                 assert sorted(told[host.number]) == final
                 if len(plan(count)) == 1:
-                    assert [bucket for bucket, _ in told[host.number]] == list(LAYOUT.sequence)
+                    assert [bucket for bucket, _ in told[host.number]] == list(LAYOUT.send_order)
 
     run(scenario())

@@ -3,8 +3,8 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
+from greedw_daemon.data_plane.attempt_spec import AttemptSpec, ChunkHeads, StripeSpec
 from greedw_daemon.data_plane.frames import LINK_CELLS_MAX, StripeFrames
-from greedw_daemon.data_plane.order import AttemptOrder, ChunkHeads, StripeOrder
 from greedw_p2p.ids import Ballot, EntryIndex, Incarnation, LineageId, MemberId, NodeId
 from greedw_p2p.limits import BULK_HEADER_BYTES_MAX, MEMBERS_MAX
 from greedw_p2p.links.cell import COST_CODE_MAX, LATENCY_CODE_MAX, LinkCell, Source
@@ -22,7 +22,7 @@ def member(number: int) -> MemberId:
     return MemberId(NodeId(f"{number:032x}"), Incarnation(2**61))
 
 
-STRIPE = StripeOrder(
+STRIPE = StripeSpec(
     number=0,
     part=StripePart(()),
     up_parent=None,
@@ -30,7 +30,7 @@ STRIPE = StripeOrder(
     down_parent=None,
     down_children=(),
 )
-ORDER = AttemptOrder(
+ORDER = AttemptSpec(
     lineage=LineageId("ab" * 16),
     index=EntryIndex(1),
     ballot=Ballot(0, member(0).node),
@@ -74,7 +74,7 @@ def test_summary_of_the_largest_cluster_with_all_it_may_carry_fits_into_a_header
     everybody = tuple(member(number) for number in range(MEMBERS_MAX))
     frames = StripeFrames(replace(ORDER, participants=everybody), STRIPE, ChunkHeads(()))
     most = 2**62 - 1
-    frames.carry(
+    frames.add_reports(
         [RoundReport(m.node, most, most, most, most, most, most, most, most) for m in everybody], []
     )
     cells = [
@@ -92,7 +92,7 @@ def test_summary_of_the_largest_cluster_with_all_it_may_carry_fits_into_a_header
         for m in everybody
         for version in range(most - 11, most + 1)
     ]
-    frames.carry([], cells)
+    frames.add_reports([], cells)
     runs = tuple(
         Contribution(m, most, most)
         for m in everybody
@@ -107,7 +107,7 @@ def test_summary_of_the_largest_cluster_with_all_it_may_carry_fits_into_a_header
 def test_what_does_not_come_from_a_participant_is_not_carried() -> None:
     frames = StripeFrames(ORDER, STRIPE, ChunkHeads(()))
     stranger = member(7).node
-    frames.carry(
+    frames.add_reports(
         [RoundReport(stranger, 1, 2, 3, 4, 5, 6)],
         [LinkCell(stranger, member(0).node, Incarnation(1), 1, 2, 3)],
     )

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from greedw_daemon.data_plane.plane import AttemptOrder
+from greedw_daemon.data_plane.plane import AttemptSpec
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
 
 from .conftest import OPEN, PEER, Raw, chunk, raw_order, result_chunk, run_raw, until
@@ -15,7 +15,7 @@ TURNS = [0, 1, 2, -1, -2, 3, -3, 4, -4, 5]
 """Chunks of sums, and with a minus those of results, after the first of each."""
 
 
-def both_ways() -> AttemptOrder:
+def both_ways() -> AttemptSpec:
     """Return an order where the peer sends sums, and the result that it makes of all too."""
     order = raw_order(is_root=True)
     # This node sums for a third one, whom nobody can reach here.

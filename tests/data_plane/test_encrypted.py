@@ -9,13 +9,13 @@ import pytest
 
 from greedw_daemon.cluster.setup import found_cluster
 from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.security.contexts import Contexts
+from greedw_daemon.security.contexts import TlsContexts
 from greedw_daemon.system.clock import monotonic_us
 
 from .conftest import PEER, Raw, run_raw, until
 
 
-async def connect(raw: Raw, contexts: Contexts) -> tuple[asyncio.Transport, Any]:
+async def connect(raw: Raw, contexts: TlsContexts) -> tuple[asyncio.Transport, Any]:
     """Let the data plane have a connection over TLS; return both its ends."""
     loop = asyncio.get_running_loop()
     accepted: asyncio.Future[Any] = loop.create_future()
@@ -35,11 +35,11 @@ async def connect(raw: Raw, contexts: Contexts) -> tuple[asyncio.Transport, Any]
 
 
 @pytest.fixture(scope="module")
-def contexts(tmp_path_factory: pytest.TempPathFactory) -> Contexts:
+def contexts(tmp_path_factory: pytest.TempPathFactory) -> TlsContexts:
     path: Path = tmp_path_factory.mktemp("node")
     with StateDir.open(path, name="a") as directory:
         found_cluster(directory, "lab")
-    found = Contexts.of(path)
+    found = TlsContexts.of(path)
     assert found is not None
     assert isinstance(found.members, ssl.SSLContext)
     return found
@@ -47,7 +47,7 @@ def contexts(tmp_path_factory: pytest.TempPathFactory) -> Contexts:
 
 @pytest.mark.parametrize("meets", ["tick", "loss of the peer", "sampling", "second connection"])
 def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on(
-    contexts: Contexts, meets: str
+    contexts: TlsContexts, meets: str
 ):
     async def test(raw: Raw):
         told: list[dict[str, Any]] = []
@@ -56,7 +56,7 @@ def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on
         (link,) = raw.plane.flows()
         theirs.abort()
         await until(lambda: transport.get_extra_info("socket") is None)
-        assert raw.plane._every == (link,), "it was told already: no such moment any more?"
+        assert raw.plane._all_links == (link,), "it was told already: no such moment any more?"
         match meets:
             case "tick":
                 raw.plane.tick(monotonic_us())
@@ -65,26 +65,26 @@ def test_whatever_meets_a_tls_connection_without_its_socket_drops_it_and_goes_on
             case "sampling":
                 assert raw.plane.flows() == []
                 assert link.tcp_info() is None
-                assert not link.delivers(monotonic_us())
+                assert not link.is_delivering(monotonic_us())
                 link.set_send_buffer(65_536)
                 await asyncio.sleep(0)
             case _:
                 await raw.connect()
-        assert link not in raw.plane._every
+        assert link not in raw.plane._all_links
         assert told == []
 
     run_raw(test)
 
 
-def test_a_connection_that_was_lost_during_its_handshake_is_none(contexts: Contexts):
+def test_a_connection_that_was_lost_during_its_handshake_is_none(contexts: TlsContexts):
     async def test(raw: Raw):
         transport, theirs = await connect(raw, contexts)
         theirs.abort()
         await until(lambda: transport.get_extra_info("socket") is None)
         await asyncio.sleep(0)
-        assert raw.plane._every == ()
+        assert raw.plane._all_links == ()
         raw.plane.adopt(PEER, 0, transport)
-        assert raw.plane._every == ()
+        assert raw.plane._all_links == ()
 
     run_raw(test)
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from greedw_daemon.data_plane import plane as plane_module
-from greedw_daemon.data_plane.links import STUCK_US
-from greedw_daemon.data_plane.plane import AttemptMemory, AttemptOrder
+from greedw_daemon.data_plane.links import STALL_TIMEOUT_US
+from greedw_daemon.data_plane.plane import AttemptMemory, AttemptSpec
 from greedw_daemon.system.clock import boot_time_s
 from greedw_p2p.ids import Ballot, EntryIndex
 from greedw_p2p.limits import KIB
@@ -35,7 +35,7 @@ BIG = BucketLayout((1 << 20,) * 4)
 """More than the buffers of a connection on loopback hold."""
 
 
-async def fill_up(raw: Raw, order: AttemptOrder) -> Vector:
+async def fill_up(raw: Raw, order: AttemptSpec) -> Vector:
     """Begin an attempt whose chunks a peer does not read, until they wait in this process."""
     own = np.full(order.layout.elements, 3.0, np.float32)
     raw.plane.begin(order, AttemptMemory(own, np.zeros(order.layout.elements, np.float32)))
@@ -50,7 +50,7 @@ def grew(raw: Raw, progress: int) -> bool:
     return raw.plane.progress > progress
 
 
-def leaf_order(**changes: Any) -> AttemptOrder:
+def leaf_order(**changes: Any) -> AttemptSpec:
     big: dict[str, Any] = {"layout": BIG, "chunk_bytes": 262_144, "window_chunks": 1000}
     return raw_order(is_root=False, **(big | changes))
 
@@ -143,10 +143,10 @@ def test_a_connection_on_which_nothing_arrives_is_cut_when_no_attempt_needs_it()
         raw.writer.write(part_summary())
         assert isinstance(await raw.events.get(), AttemptFinished)  # the peer reads no result
         raw.plane.tick(0)
-        raw.plane.tick(STUCK_US - 1)
+        raw.plane.tick(STALL_TIMEOUT_US - 1)
         assert not raw.adopted.is_closing()
         progress = raw.plane.progress
-        raw.plane.tick(STUCK_US)
+        raw.plane.tick(STALL_TIMEOUT_US)
         assert raw.adopted.is_closing()
         assert raw.plane.progress >= progress
 
@@ -162,7 +162,7 @@ def test_a_connection_that_delivers_a_little_stays() -> None:
             progress = raw.plane.progress
             await raw.reader.readexactly(4 << 20 if step else 1 << 16)
             await until(partial(grew, raw, progress))
-            raw.plane.tick(step * STUCK_US)
+            raw.plane.tick(step * STALL_TIMEOUT_US)
         assert raw.plane.is_running(order.index, order.ballot)
         assert not raw.adopted.is_closing()
 

@@ -59,7 +59,7 @@ class Reader:
         assert not self.frames[self._next].is_due
         return self._answer(pack_prefix(kind, len(header), body_bytes) + header)
 
-    def chunk_began(self, link, head):
+    def chunk_started(self, link, head):
         return self._answer(head)
 
     def frame_received(self, link):
@@ -117,7 +117,7 @@ def test_a_place_that_is_forgotten_gets_no_further_byte(body_bytes: int, part: f
     at = len(reader.heads[0]) + come
     reader.deliver(reader.stream[:at], [at])
     place = reader.place
-    reader.link.forget()
+    reader.link.cancel_receive()
     reader.deliver(reader.stream[at:], [len(reader.stream)])
     assert place == reader.bodies[0][:come] + bytes(body_bytes - come)
     assert reader.taken == [(False, reader.bodies[1])]

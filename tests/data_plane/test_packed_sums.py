@@ -5,7 +5,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from greedw_p2p.kernels import lines
+from greedw_p2p.kernels import quantization
 from greedw_p2p.reduction.layout import BucketLayout, ElementKind
 
 from .conftest import LAYOUT, Cluster, Trees, Vector, run
@@ -16,7 +16,7 @@ DIVISOR = 7
 """Of the cluster's orders."""
 
 NUMBERS = 60 * LAYOUT.elements // 16
-PACKED = BucketLayout(LAYOUT.buckets, ElementKind.LINES, LAYOUT.order)
+PACKED = BucketLayout(LAYOUT.buckets, ElementKind.INT8_BLOCKS, LAYOUT.order)
 
 
 def results(plan: Callable[[int], list[Trees]], parts: list[Vector], **sizes: int) -> Vector:
@@ -26,7 +26,7 @@ def results(plan: Callable[[int], list[Trees]], parts: list[Vector], **sizes: in
     async def scenario() -> None:
         async with Cluster(NODES) as cluster:
             for host, part in zip(cluster.hosts, parts, strict=True):
-                lines.pack(part, host.own)
+                quantization.quantize(part, host.own)
             orders = cluster.striped(plan(NODES), layout=PACKED, **sizes)
             cluster.begin(orders)
             cluster.compute(orders)
@@ -47,7 +47,7 @@ def test_the_result_is_the_mean_to_within_a_step_for_each_hop(
     parts = [rng.standard_normal(NUMBERS).astype(np.float32) for _ in range(NODES)]
     packed = results(plan, parts)
     mean = np.empty(NUMBERS, np.float32)
-    lines.unpack(packed, mean)
+    quantization.dequantize(packed, mean)
     steps = sum(np.abs(part.reshape(-1, 60)).max(axis=1) for part in parts) / 127 / DIVISOR
     errors = np.abs(mean - sum(parts) / DIVISOR).reshape(-1, 60).max(axis=1)
     assert errors.max() > 0
@@ -59,7 +59,7 @@ def test_a_number_that_is_not_finite_anywhere_shows_in_its_line_everywhere() -> 
     parts = [np.ones(NUMBERS, np.float32) for _ in range(NODES)]
     parts[2][61] = np.inf
     mean = np.empty(NUMBERS, np.float32)
-    lines.unpack(results(PLANS[0], parts), mean)
+    quantization.dequantize(results(PLANS[0], parts), mean)
     assert np.isnan(mean[60:120]).all()
     assert np.isfinite(mean[:60]).all()
     assert np.isfinite(mean[120:]).all()

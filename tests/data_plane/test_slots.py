@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from greedw_daemon.data_plane.order import AttemptOrder, Pieces, Slots
+from greedw_daemon.data_plane.attempt_spec import AttemptChunks, AttemptSpec, ReceiveSlots
 from greedw_p2p.limits import (
     CHUNK_BYTES_MAX,
     MIB,
@@ -29,8 +29,8 @@ def test_memory_for_chunks_that_wait_is_bounded_for_all_stripes_together(
     layout = BucketLayout((25_000_000 // 16 * 16,))
     orders = cluster.striped(plan(count), layout=layout, chunk_bytes=CHUNK_BYTES_MAX)
     for order in list(orders.values())[:2]:
-        slots = Slots()
-        shapes = [found.shape for found in slots.of(order, Pieces.of(order, None))]
+        slots = ReceiveSlots()
+        shapes = [found.shape for found in slots.of(order, AttemptChunks.of(order, None))]
         children = sum(shape[0] for shape in shapes)
         assert children == sum(len(stripe.up_children) for stripe in order.stripes)
         least = RECEIVE_SLOTS_MIN * children * CHUNK_BYTES_MAX
@@ -43,22 +43,22 @@ def test_memory_for_chunks_that_wait_is_bounded_for_all_stripes_together(
 def test_slots_and_chunks_are_kept_while_the_plan_stays_and_slots_while_they_suffice() -> None:
     cluster = Cluster(2)
 
-    def order(**changes: Any) -> AttemptOrder:
+    def order(**changes: Any) -> AttemptSpec:
         return cluster.striped(ring(4), **changes)[0]
 
-    slots = Slots()
-    pieces = Pieces.of(order(), None)
+    slots = ReceiveSlots()
+    pieces = AttemptChunks.of(order(), None)
     before = slots.of(order(), pieces)
-    assert Pieces.of(order(index=2), pieces) is pieces
+    assert AttemptChunks.of(order(index=2), pieces) is pieces
     assert np.shares_memory(before[1], slots.of(order(index=2), pieces)[1])
     smaller = order(index=3, chunk_bytes=1024)
-    others = Pieces.of(smaller, pieces)
+    others = AttemptChunks.of(smaller, pieces)
     assert others is not pieces
     held = slots.nbytes
     slots.of(smaller, others)
     assert slots.nbytes == held
     larger = order(index=4, chunk_bytes=8192)
-    slots.of(larger, Pieces.of(larger, others))
+    slots.of(larger, AttemptChunks.of(larger, others))
     assert slots.nbytes == 2 * held
 
 
@@ -66,4 +66,6 @@ def test_slots_and_chunks_are_kept_while_the_plan_stays_and_slots_while_they_suf
 def test_a_child_has_fewer_slots_for_larger_chunks(chunk_bytes: int, count: int) -> None:
     layout = BucketLayout((4 * MIB,))
     order = Cluster(2).striped(ring(4), layout=layout, chunk_bytes=chunk_bytes)[0]
-    assert {found.shape[1] for found in Slots().of(order, Pieces.of(order, None))} == {count}
+    assert {
+        found.shape[1] for found in ReceiveSlots().of(order, AttemptChunks.of(order, None))
+    } == {count}

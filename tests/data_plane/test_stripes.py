@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
-from greedw_p2p.kernels.summation import OVERFLOWN
+from greedw_p2p.kernels.summation import OVERFLOWED
 from greedw_p2p.limits import (
     RECEIVE_SLOTS,
 )
@@ -65,7 +65,7 @@ def test_integers_are_summed_as_they_are_to_the_same_bytes_by_any_plan(
     parts = rng.integers(-(2**61), 2**61, (4, layout.elements // 2))
     parts[:, 17] = 2**62  # more than fits
     expected = parts.sum(axis=0)
-    expected[17] = OVERFLOWN
+    expected[17] = OVERFLOWED
 
     async def scenario() -> None:
         async with Cluster(4) as cluster:

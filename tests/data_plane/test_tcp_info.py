@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 import uvloop
 
-from greedw_daemon.data_plane.sampler import LAST_SAMPLES, SAMPLE_S, TrafficSampler
+from greedw_daemon.data_plane.sampler import DRAIN_SAMPLES_MAX, SAMPLE_INTERVAL_S, TrafficSampler
 from greedw_daemon.system.tcp_info import (
     TcpInfo,
     parse_tcp_info,
@@ -169,9 +169,9 @@ def test_a_connection_that_stands_still_with_bytes_waiting_is_followed_until_the
     async def run() -> tuple[int, int]:
         sampler = TrafficSampler(lambda: [stuck], lambda _: None)
         sampler.start()
-        await asyncio.sleep(5 * SAMPLE_S)
+        await asyncio.sleep(5 * SAMPLE_INTERVAL_S)
         before = stuck.asked
-        await asyncio.sleep(5 * SAMPLE_S)
+        await asyncio.sleep(5 * SAMPLE_INTERVAL_S)
         sampler.close()
         return before, stuck.asked
 
@@ -185,10 +185,10 @@ def test_a_connection_at_rest_is_not_asked_about_again_until_it_moves() -> None:
     async def run() -> tuple[int, int]:
         sampler = TrafficSampler(lambda: [resting], lambda _: None)
         sampler.start()
-        await asyncio.sleep(20 * SAMPLE_S)
+        await asyncio.sleep(20 * SAMPLE_INTERVAL_S)
         at_rest = resting.asked
         resting.sent_bytes += 1
-        await asyncio.sleep(5 * SAMPLE_S)
+        await asyncio.sleep(5 * SAMPLE_INTERVAL_S)
         sampler.close()
         return at_rest, resting.asked
 
@@ -199,22 +199,22 @@ def test_a_connection_at_rest_is_not_asked_about_again_until_it_moves() -> None:
 
 def test_an_attempts_traffic_is_told_at_its_end_with_what_the_kernel_counted() -> None:
     flow = _Flow(info=TcpInfo(0, 0, 0, 0, 0, 0, 0))
-    (seen,) = _sampled(flow, 0.3, after_s=3 * SAMPLE_S)
+    (seen,) = _sampled(flow, 0.3, after_s=3 * SAMPLE_INTERVAL_S)
     assert sum(window.sent_bytes for window in seen.windows) > flow.sent_bytes // 2
     assert sum(window.elapsed_us for window in seen.windows) >= 2 * WINDOW_US
 
 
 def test_without_the_kernels_word_bytes_are_counted_and_nothing_is_held() -> None:
     flow = _Flow(queued_bytes=900)
-    (seen,) = _sampled(flow, 0.3, after_s=3 * SAMPLE_S)
+    (seen,) = _sampled(flow, 0.3, after_s=3 * SAMPLE_INTERVAL_S)
     assert sum(window.sent_bytes for window in seen.windows) > flow.sent_bytes // 2
-    assert all(window.held_us == 0 for window in seen.windows)
+    assert all(window.limited_us == 0 for window in seen.windows)
 
 
 def test_nothing_is_read_when_nothing_runs_and_all_has_left() -> None:
     flow = _Flow()
     _sampled(flow, 0.1, after_s=0.3)
-    assert flow.asked <= 0.1 / SAMPLE_S + 4
+    assert flow.asked <= 0.1 / SAMPLE_INTERVAL_S + 4
 
 
 def test_after_a_short_attempt_nothing_is_read_before_the_next_has_lasted_as_long() -> None:
@@ -223,7 +223,7 @@ def test_after_a_short_attempt_nothing_is_read_before_the_next_has_lasted_as_lon
     async def run() -> list[int]:
         asked: list[int] = []
         sampler = TrafficSampler(lambda: [flow], lambda _: None)
-        for lasts_s in (0.0, 0.0, 3 * SAMPLE_S, 0.0):
+        for lasts_s in (0.0, 0.0, 3 * SAMPLE_INTERVAL_S, 0.0):
             sampler.start()
             asked.append(flow.asked)
             await asyncio.sleep(lasts_s)
@@ -257,8 +257,8 @@ def test_attempts_that_are_too_short_to_tell_anything_are_told_as_a_series() -> 
 def test_bytes_that_wait_at_the_end_are_still_followed_for_a_while() -> None:
     flow = _Flow(queued_bytes=900)
     _sampled(flow, 0.04, after_s=0.2)
-    assert flow.asked > 0.15 / SAMPLE_S / 2
-    assert flow.asked <= LAST_SAMPLES
+    assert flow.asked > 0.15 / SAMPLE_INTERVAL_S / 2
+    assert flow.asked <= DRAIN_SAMPLES_MAX
 
 
 def test_an_attempt_that_moves_nothing_tells_nothing() -> None:

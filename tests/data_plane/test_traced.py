@@ -1,6 +1,6 @@
 """Attempts that are traced come to the same result, and every chunk is noted at both its ends."""
 
-from greedw_daemon.spans import Doing, Span, unpack
+from greedw_daemon.events.spans import Span, SpanKind, unpack
 
 from .conftest import Cluster, chain, node_id, run
 
@@ -15,7 +15,7 @@ def test_every_chunk_that_came_was_sent_by_whom_it_came_from_before() -> None:
                     for host in cluster.hosts:
                         host.plane.recorder.start(1)
                 for host in cluster.hosts:
-                    host.plane.recorder.round_begins()
+                    host.plane.recorder.on_round_start()
                 orders = cluster.orders(chain(3), index=index)
                 cluster.begin(orders)
                 cluster.compute(orders)
@@ -25,13 +25,13 @@ def test_every_chunk_that_came_was_sent_by_whom_it_came_from_before() -> None:
     run(scenario())
     assert {span.entry for spans in found for span in spans} == {2}
     sent, taken = set[tuple[object, ...]](), set[tuple[object, ...]]()
-    pairs = {Doing.SEND_SUM: Doing.TAKE_SUM, Doing.SEND_RESULT: Doing.TAKE_RESULT}
+    pairs = {SpanKind.SEND_SUM: SpanKind.RECEIVE_SUM, SpanKind.SEND_RESULT: SpanKind.RECEIVE_RESULT}
     for number, spans in enumerate(found):
         for span in spans:
-            if span.doing in pairs:
-                sent.add((pairs[span.doing], node_id(number), span.peer, span.part, span.nbytes))
+            if span.kind in pairs:
+                sent.add((pairs[span.kind], node_id(number), span.peer, span.part, span.nbytes))
             elif span.peer:
-                taken.add((span.doing, span.peer, node_id(number), span.part, span.nbytes))
+                taken.add((span.kind, span.peer, node_id(number), span.part, span.nbytes))
     assert sent == taken
     chunks = {part for *_, part, _ in taken}
     assert len(taken) == 4 * len(chunks) > 4

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.emulation import pace
-from greedw_daemon.emulation.conditions import Conditions, LabPlace, NodeConditions
+from greedw_daemon.emulation import cpu_slowdown
+from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
 
 
 @dataclass
@@ -32,13 +32,13 @@ class Clock:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> LabPlace:
+def place(tmp_path: Path) -> LabNodeContext:
     Conditions.create(tmp_path / "conditions", {"a": NodeConditions(slowdown=10)})
-    return LabPlace("a", Conditions(tmp_path / "conditions"))
+    return LabNodeContext("a", Conditions(tmp_path / "conditions"))
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(pace, "time", clock)
+    monkeypatch.setattr(cpu_slowdown, "time", clock)
     return clock

@@ -12,8 +12,8 @@ from subprocess import PIPE
 import pytest
 
 from greedw_daemon.emulation import conditions as module
-from greedw_daemon.emulation.conditions import Conditions, LabPlace, NodeConditions
-from greedw_daemon.emulation.pace import EmulatedPace
+from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
+from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
 from greedw_p2p.errors import DaemonError
 
 NODES = {"a": NodeConditions(100, 200, 2), "b": NodeConditions(0, 8, 1.5)}
@@ -74,15 +74,15 @@ def measuring(path: Path) -> Iterator[subprocess.Popen[str]]:
 def test_one_process_measures_after_the_other(path: Path, measuring: subprocess.Popen[str]) -> None:
     assert measuring.stdin is not None
     threading.Timer(0.2, measuring.stdin.close).start()
-    with Conditions(path).alone():
+    with Conditions(path).measurement_lock():
         assert measuring.stdin.closed
 
 
 def test_who_measures_for_ever_holds_nobody_up(
     path: Path, measuring: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "ALONE_WAIT_S", 0.05)
-    with Conditions(path).alone():
+    monkeypatch.setattr(module, "MEASUREMENT_LOCK_TIMEOUT_S", 0.05)
+    with Conditions(path).measurement_lock():
         assert measuring.poll() is None
 
 
@@ -91,7 +91,7 @@ def test_a_file_that_is_gone_is_an_error_that_names_it(tmp_path: Path) -> None:
         Conditions(tmp_path / "nowhere")
 
 
-def work(pace: EmulatedPace, cpu_ns: int) -> float:
+def work(pace: CpuSlowdown, cpu_ns: int) -> float:
     """Use so much processor time in ten pieces; return how many times longer it took."""
     waited_ns = 0
     pace.begin()
@@ -100,14 +100,14 @@ def work(pace: EmulatedPace, cpu_ns: int) -> float:
         while time.thread_time_ns() - begin_ns < cpu_ns // 10:
             pass
         before_ns = time.monotonic_ns()
-        pace.keep()
+        pace.delay()
         waited_ns += time.monotonic_ns() - before_ns
     return 1 + waited_ns / cpu_ns
 
 
 def test_work_takes_as_much_longer_as_the_node_is_told_to_be_slow(path: Path) -> None:
     conditions = Conditions(path)
-    pace = EmulatedPace(LabPlace("a", conditions))
+    pace = CpuSlowdown(LabNodeContext("a", conditions))
     conditions.set("a", NodeConditions(slowdown=3))
     # Never less; more only by what a busy machine adds to the last wait.
     assert 2.9 < work(pace, 20_000_000) < 5

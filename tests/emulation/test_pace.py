@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.emulation.conditions import Conditions, LabPlace, NodeConditions
-from greedw_daemon.emulation.pace import EmulatedPace
+from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
+from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
 from greedw_p2p.jobs.cost import JobCost
 
 from .conftest import Clock
@@ -13,27 +13,29 @@ from .conftest import Clock
 MS = 1_000_000
 
 
-def compute(pace: EmulatedPace, clock: Clock, samples: int, worked_ns: int) -> float:
+def compute(pace: CpuSlowdown, clock: Clock, samples: int, worked_ns: int) -> float:
     """Compute samples in four buckets; return how many milliseconds that took."""
     began_ns = clock.monotonic_ns()
     pace.begin_samples(samples)
     for _ in range(4):
         clock.worked_ns += worked_ns // 4
-        pace.keep_computing()
-    pace.computed()
+        pace.delay_compute()
+    pace.end_samples()
     return (clock.monotonic_ns() - began_ns) / MS
 
 
-def test_samples_take_as_much_longer_as_the_node_is_slow(place: LabPlace, clock: Clock) -> None:
-    pace = EmulatedPace(place)
+def test_samples_take_as_much_longer_as_the_node_is_slow(
+    place: LabNodeContext, clock: Clock
+) -> None:
+    pace = CpuSlowdown(place)
     for samples in (8, 16, 100):
         assert compute(pace, clock, samples, samples * MS) == pytest.approx(10 * samples, abs=1)
 
 
 def test_what_others_cost_on_the_same_core_is_not_slowed_down(
-    place: LabPlace, clock: Clock
+    place: LabNodeContext, clock: Clock
 ) -> None:
-    pace = EmulatedPace(place)
+    pace = CpuSlowdown(place)
     pace.load("job", JobCost(MS, 5 * MS))
     # Ten times what was timed; of what the work takes beyond that only the work itself.
     for samples, worked in ((20, 25), (20, 60), (20, 20), (1, 18), (100, 105)):
@@ -42,23 +44,23 @@ def test_what_others_cost_on_the_same_core_is_not_slowed_down(
 
 
 def test_buckets_are_ready_in_proportion_once_it_is_known_how_busy_the_host_is(
-    place: LabPlace, clock: Clock
+    place: LabNodeContext, clock: Clock
 ) -> None:
-    pace = EmulatedPace(place)
+    pace = CpuSlowdown(place)
     pace.load("job", JobCost(MS))
     compute(pace, clock, 20, 40 * MS)
     pace.begin_samples(20)
     for quarter in (1, 2, 3, 4):
         clock.worked_ns += 10 * MS
         slept_ns = clock.slept_ns
-        pace.keep_computing()
+        pace.delay_compute()
         assert (clock.slept_ns - slept_ns) / MS == pytest.approx(9 * 5, abs=1), quarter
 
 
 def test_applying_a_result_takes_what_was_timed_in_parts_or_at_once(
-    place: LabPlace, clock: Clock
+    place: LabNodeContext, clock: Clock
 ) -> None:
-    pace = EmulatedPace(place)
+    pace = CpuSlowdown(place)
     for apply_ms, expected in ((0, 9 * 8), (4, 9 * 4)):
         pace.load("job", JobCost(MS, 0, apply_ms * MS))
         for parts in ((1.0,), (0.25, 0.75)):
@@ -66,25 +68,25 @@ def test_applying_a_result_takes_what_was_timed_in_parts_or_at_once(
             for part in parts:
                 pace.begin()
                 clock.worked_ns += int(part * 8 * MS)
-                pace.keep_applying(part)
+                pace.delay_apply(part)
             assert (clock.slept_ns - slept_ns) / MS == pytest.approx(expected, abs=1)
 
 
 def test_a_computation_that_was_called_off_is_not_made_up_for(
-    place: LabPlace, clock: Clock
+    place: LabNodeContext, clock: Clock
 ) -> None:
-    pace = EmulatedPace(place)
+    pace = CpuSlowdown(place)
     pace.load("job", JobCost(MS))
     pace.begin_samples(20)
     clock.worked_ns += 15 * MS
-    pace.keep_computing()
+    pace.delay_compute()
     assert compute(pace, clock, 20, 20 * MS) == pytest.approx(200, abs=1)
 
 
 def test_a_wait_that_ends_late_is_made_up_for_within_its_computation_alone(
-    place: LabPlace, clock: Clock
+    place: LabNodeContext, clock: Clock
 ) -> None:
-    pace = EmulatedPace(place)
+    pace = CpuSlowdown(place)
     clock.late_ns = 5 * MS
     assert compute(pace, clock, 4, 4 * MS) == pytest.approx(40 + 5, abs=0.2)
     clock.late_ns = 0

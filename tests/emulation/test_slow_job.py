@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_daemon.emulation.conditions import Conditions, LabPlace, NodeConditions
-from greedw_daemon.emulation.pace import EmulatedPace
-from greedw_daemon.emulation.slow_job import SlowJob, slowed
+from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
+from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
+from greedw_daemon.emulation.slow_job import SlowJob, with_slowdown
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import EarlyJob, Gradient, Job, JobLayout, StateBytes
+from greedw_p2p.jobs.job import Gradient, Job, JobLayout, SpeculativeJob, StateBytes
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Tally
@@ -96,9 +96,9 @@ class TimedEarlyJob(TimedJob):
 
 
 def test_a_slow_job_computes_the_same_and_every_step_takes_its_time(
-    spec: JobSpec, place: LabPlace, clock: Clock
+    spec: JobSpec, place: LabNodeContext, clock: Clock
 ) -> None:
-    job = slowed(TimedJob(clock), spec, place, COST)
+    job = with_slowdown(TimedJob(clock), spec, place, COST)
     told: list[tuple[int, float]] = []
 
     def ready(bucket: int) -> None:
@@ -113,9 +113,9 @@ def test_a_slow_job_computes_the_same_and_every_step_takes_its_time(
 
 
 def test_a_change_of_the_lab_holds_in_the_middle_of_a_computation(
-    spec: JobSpec, place: LabPlace, clock: Clock
+    spec: JobSpec, place: LabNodeContext, clock: Clock
 ) -> None:
-    job = slowed(TimedJob(clock), spec, place, COST)
+    job = with_slowdown(TimedJob(clock), spec, place, COST)
 
     def ready(bucket: int) -> None:
         place.conditions.set("a", NodeConditions(slowdown=1))
@@ -125,10 +125,10 @@ def test_a_change_of_the_lab_holds_in_the_middle_of_a_computation(
 
 
 def test_what_is_applied_in_the_middle_of_a_computation_is_no_part_of_its_samples_time(
-    spec: JobSpec, place: LabPlace, clock: Clock
+    spec: JobSpec, place: LabNodeContext, clock: Clock
 ) -> None:
-    job = slowed(TimedEarlyJob(clock), spec, place, COST)
-    assert isinstance(job, EarlyJob)
+    job = with_slowdown(TimedEarlyJob(clock), spec, place, COST)
+    assert isinstance(job, SpeculativeJob)
     aside: list[float] = []
 
     def needs(bucket: int) -> None:
@@ -142,28 +142,31 @@ def test_what_is_applied_in_the_middle_of_a_computation_is_no_part_of_its_sample
 
 
 def test_only_a_job_that_can_begin_early_can_do_so_when_it_is_slow(
-    spec: JobSpec, place: LabPlace, clock: Clock
+    spec: JobSpec, place: LabNodeContext, clock: Clock
 ) -> None:
     jobs: list[Job] = [TimedJob(clock), TimedEarlyJob(clock)]
-    assert [isinstance(slowed(job, spec, place, None), EarlyJob) for job in jobs] == [False, True]
+    assert [isinstance(with_slowdown(job, spec, place, None), SpeculativeJob) for job in jobs] == [
+        False,
+        True,
+    ]
 
 
 @given(first=st.integers(0, 500), count=st.integers(0, 300), grain=st.integers(1, 100))
 def test_held_out_samples_are_scored_once_in_whole_grains(
-    place_of_all: LabPlace, first: int, count: int, grain: int
+    place_of_all: LabNodeContext, first: int, count: int, grain: int
 ) -> None:
     inner, start = TimedJob(Clock()), first * grain
-    slow = SlowJob(inner, EmulatedPace(place_of_all), grain)
+    slow = SlowJob(inner, CpuSlowdown(place_of_all), grain)
     assert slow.evaluate(STATE, start, count).samples == count
     assert [sample for part in inner.scored for sample in part] == list(range(start, start + count))
     assert all(len(part) and part.start % grain == 0 for part in inner.scored)
 
 
 @pytest.fixture(scope="module")
-def place_of_all(tmp_path_factory: pytest.TempPathFactory) -> LabPlace:
+def place_of_all(tmp_path_factory: pytest.TempPathFactory) -> LabNodeContext:
     """A place where nothing is slowed down, for all examples of a test."""
     path = tmp_path_factory.mktemp("lab") / "conditions"
-    return LabPlace("a", Conditions.create(path, {"a": NodeConditions()}))
+    return LabNodeContext("a", Conditions.create(path, {"a": NodeConditions()}))
 
 
 @pytest.fixture(scope="module")

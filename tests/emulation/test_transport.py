@@ -10,7 +10,7 @@ from typing import Final
 import pytest
 import uvloop
 
-from greedw_daemon.emulation.conditions import Conditions, LabPlace, NodeConditions
+from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
 from greedw_daemon.emulation.transport import SlowTransport
 from greedw_daemon.system.tcp_info import tcp_info_of
 
@@ -33,7 +33,7 @@ async def connection(path: Path) -> AsyncGenerator[tuple[SlowTransport, asyncio.
     host, port = server.sockets[0].getsockname()
     transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port)
     reader, writer = await accepted
-    slow = SlowTransport(transport, LabPlace("a", Conditions(path)), "b")
+    slow = SlowTransport(transport, LabNodeContext("a", Conditions(path)), "b")
     try:
         yield slow, reader
     finally:

@@ -4,15 +4,15 @@ import msgspec
 import pytest
 
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.explain.forecast import EVERY_S, MOMENTS, Burdens
-from greedw_p2p.explain.snapshot import Survey
+from greedw_p2p.explain.forecast import SNAPSHOT_INTERVAL_S, SNAPSHOTS_REQUIRED, BottleneckDetector
+from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Speed
 
 FAST, SLOW = (200.0, 200.0), (20.0, 40.0)
 
 
-def survey(burden: int | None) -> Survey:
+def survey(burden: int | None) -> ClusterSnapshot:
     """Return what a node knows of six that train, of which one may hang on a slow link."""
     view = view_of([SLOW if number == burden else FAST for number in range(6)])
     speeds = tuple(
@@ -21,15 +21,15 @@ def survey(burden: int | None) -> Survey:
     )
     names = {node: f"lab-{number}" for number, node in enumerate(view.members)}
     view = msgspec.structs.replace(view, speeds=speeds, basis=speeds)
-    return Survey(view, view.root, names, {}, units=240)
+    return ClusterSnapshot(view, view.root, names, {}, units=240)
 
 
 @pytest.mark.parametrize(
     ("seen", "named"),
     [
-        ([5] * MOMENTS, "lab-5"),
-        ([5] * (MOMENTS - 1), None),
-        ([4, *[5] * MOMENTS], "lab-5"),
+        ([5] * SNAPSHOTS_REQUIRED, "lab-5"),
+        ([5] * (SNAPSHOTS_REQUIRED - 1), None),
+        ([4, *[5] * SNAPSHOTS_REQUIRED], "lab-5"),
         ([5, 4, 5], None),
         ([5, 5, None], None),
         ([5, 5, "no member", 5], None),
@@ -41,16 +41,16 @@ def test_burden_is_who_was_one_at_each_of_the_newest_moments(
 ) -> None:
     told, now_s = iter(seen), 0.0
 
-    def look() -> Survey:
+    def look() -> ClusterSnapshot:
         burden = next(told)
         if isinstance(burden, str):
             raise DaemonError(burden)
         return survey(burden)
 
-    lately = Burdens(look)
+    lately = BottleneckDetector(look)
     for _ in seen:
-        lately.look_now_and_then(now_s)
-        lately.look_now_and_then(now_s)  # too early: nothing is looked at
-        now_s += EVERY_S
+        lately.sample(now_s)
+        lately.sample(now_s)  # too early: nothing is looked at
+        now_s += SNAPSHOT_INTERVAL_S
     found = lately.find()
     assert (found and found.node) == named

@@ -8,17 +8,17 @@ import pytest
 
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.explain.explanation import explain
-from greedw_p2p.explain.forecast import find_burden, forecast
+from greedw_p2p.explain.forecast import find_bottleneck, forecast
 from greedw_p2p.explain.link_load import BoundBy, NetworkPart
-from greedw_p2p.explain.snapshot import Survey
+from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.cell import Source
 from greedw_p2p.links.table import LinkKey
-from greedw_p2p.plan.choice import IDLE_BYTES
+from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.routers import view_behind_routers
-from greedw_p2p.testing.views import NBYTES, node_id, own_word, view_of
-from greedw_p2p.view import Group, Speed, Traffic, View
+from greedw_p2p.testing.views import NBYTES, node_cell, node_id, view_of
+from greedw_p2p.view import ActiveMembers, Speed, Traffic, View
 
 SECOND_US = 1_000_000
 ONE_SLOW = [(200.0, 200.0)] * 5 + [(20.0, 40.0)]
@@ -28,8 +28,8 @@ def names_of(view: View) -> dict[NodeId, str]:
     return {node: f"lab-{int(node, 16)}" for node in view.members}
 
 
-def survey_of(view: View, ages_us: Mapping[LinkKey, int | None] | None = None) -> Survey:
-    return Survey(view, view.root, names_of(view), ages_us or {})
+def survey_of(view: View, ages_us: Mapping[LinkKey, int | None] | None = None) -> ClusterSnapshot:
+    return ClusterSnapshot(view, view.root, names_of(view), ages_us or {})
 
 
 # -- explain --------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ def test_every_hop_of_the_plan_is_told_and_loads_add_up() -> None:
 
 def test_who_rests_has_no_part_in_the_plan_that_is_explained() -> None:
     smaller = view_of(ONE_SLOW[:5])
-    group = Group(smaller.members, smaller.stripes)
+    group = ActiveMembers(smaller.members, smaller.stripes)
     survey = survey_of(msgspec.structs.replace(view_of(ONE_SLOW), group=group))
     answer = explain(survey, None)
     assert answer.members == 5
@@ -125,7 +125,7 @@ def test_figures_say_where_they_come_from_and_how_old_they_are() -> None:
 
 
 def test_node_without_a_word_of_its_own_has_its_best_pair_s_rate() -> None:
-    answer = explain(survey_of(view_of(ONE_SLOW, words=False)), None)
+    answer = explain(survey_of(view_of(ONE_SLOW, with_node_cells=False)), None)
     assert {load.up.source for load in answer.loads} == {"best pair"}
     nothing = msgspec.structs.replace(view_of(ONE_SLOW), links=(), since=())
     answer = explain(survey_of(nothing), None)
@@ -137,7 +137,7 @@ def test_node_without_a_word_of_its_own_has_its_best_pair_s_rate() -> None:
 def test_at_least_is_told_as_such_and_a_cut_as_what_its_pairs_share() -> None:
     slow = {(a, b): 40.0 for a in range(4) for b in range(4) if (a < 2) != (b < 2)}
     view = view_of([(200.0, 200.0)] * 4, pairs=slow)
-    word = own_word(1, 250, 200, Source.AT_LEAST)
+    word = node_cell(1, 250, 200, Source.AT_LEAST)
     links = tuple(word if cell.writer == cell.peer == node_id(1) else cell for cell in view.links)
     # Only one of the pairs that cross has been measured, and nothing is known of the other ones.
     known = [
@@ -265,7 +265,7 @@ def test_change_that_makes_no_sense_is_refused_with_what_to_do(
 # -- rounds with other machines ------------------------------------------------------------------
 
 
-def training_on(view: View, *unit_us: int) -> Survey:
+def training_on(view: View, *unit_us: int) -> ClusterSnapshot:
     """Return a survey while a job runs whose samples take the members so long."""
     speeds = tuple(
         Speed(node, 1_000 * us, 0, 0, 0) for node, us in zip(view.members, unit_us, strict=True)
@@ -285,7 +285,7 @@ def test_another_machine_of_middling_speed_takes_its_part_of_the_computing() -> 
 
 def test_who_limits_the_sums_and_computes_little_is_named_with_the_gain() -> None:
     survey = training_on(view_of(ONE_SLOW), 100, 100, 100, 100, 100, 400)
-    burden = find_burden(survey)
+    burden = find_bottleneck(survey)
     assert burden is not None
     assert burden.node == "lab-5"
     without = forecast(survey, ["drop=lab-5"])
@@ -293,15 +293,15 @@ def test_who_limits_the_sums_and_computes_little_is_named_with_the_gain() -> Non
 
 
 def test_nobody_is_a_burden_who_computes_more_than_its_link_costs() -> None:
-    assert find_burden(training_on(view_of(ONE_SLOW), *[200_000] * 6)) is None
-    assert find_burden(training_on(view_of([(200.0, 200.0)] * 3), 100, 100, 200)) is None
-    assert find_burden(survey_of(view_of(ONE_SLOW))) is None
+    assert find_bottleneck(training_on(view_of(ONE_SLOW), *[200_000] * 6)) is None
+    assert find_bottleneck(training_on(view_of([(200.0, 200.0)] * 3), 100, 100, 200)) is None
+    assert find_bottleneck(survey_of(view_of(ONE_SLOW))) is None
 
 
 # -- machines that can only dial others ----------------------------------------------------------
 
 
-def behind_a_router(hosts: int, open_hosts: int = 1) -> Survey:
+def behind_a_router(hosts: int, open_hosts: int = 1) -> ClusterSnapshot:
     view = view_of([(200.0, 200.0)] * hosts)
     return survey_of(view_behind_routers(view, range(open_hosts, hosts)))
 
@@ -338,10 +338,10 @@ def test_machine_that_is_added_has_a_link_only_to_those_that_can_be_dialled() ->
 def test_machine_that_all_others_need_to_meet_is_no_burden_however_slow_it_is() -> None:
     view = view_of([(20.0, 20.0), *[(200.0, 200.0)] * 5])
     speeds = 400, 100, 100, 100, 100, 100
-    burden = find_burden(training_on(view, *speeds))
+    burden = find_bottleneck(training_on(view, *speeds))
     assert burden is not None
     assert burden.node == "lab-0"
-    burden = find_burden(training_on(view_behind_routers(view, range(1, 6)), *speeds))
+    burden = find_bottleneck(training_on(view_behind_routers(view, range(1, 6)), *speeds))
     assert burden is None or burden.node != "lab-0"
 
 

@@ -8,7 +8,7 @@ from greedw_p2p.explain.link_load import (
     bound_by,
     hops_of,
     is_deep,
-    strains_of,
+    link_loads,
 )
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import network_of
@@ -22,8 +22,8 @@ rates = st.lists(st.sampled_from([50.0, 100.0, 200.0, 400.0]), min_size=2, max_s
 
 def test_slowest_node_of_a_tree_is_under_most_strain() -> None:
     view = view_of([(200, 200)] * 5 + [(20, 40)])
-    first, *others = strains_of(view.stripes, network_of(view))
-    assert (first.part, first.one, first.other) == (NetworkPart.UPLINK, 5, 5)
+    first, *others = link_loads(view.stripes, network_of(view))
+    assert (first.part, first.source, first.target) == (NetworkPart.UPLINK, 5, 5)
     assert first.parts == first.total
     assert 8 * MIB * 1000 / first.cost_ns == pytest.approx(20, rel=0.02)
     assert all(other.busy_ns <= first.busy_ns for other in others)
@@ -33,9 +33,9 @@ def test_cut_is_under_the_strain_of_all_that_crosses_it() -> None:
     slow = {(a, b): 40.0 for a in range(6) for b in range(6) if (a < 3) != (b < 3)}
     view = view_of([(200, 200)] * 6, pairs=slow)
     star = (Stripe(1, Tree((0,) * 6), Tree((0,) * 6)),)
-    first = strains_of(star, network_of(view))[0]
+    first = link_loads(star, network_of(view))[0]
     assert first.part is NetworkPart.CUT
-    assert {first.one, first.other} == {0, 1}
+    assert {first.source, first.target} == {0, 1}
     assert first.parts == 3 * first.total
 
 
@@ -54,7 +54,7 @@ def test_hops_add_up_to_what_nodes_send_and_receive(speeds: list[float], style: 
 
 def test_plan_of_little_data_is_deep_and_one_of_much_is_not() -> None:
     view = view_of([(100, 100)] * 4)
-    strain = strains_of(view.stripes, network_of(view))[0]
+    strain = link_loads(view.stripes, network_of(view))[0]
     busy_ns = strain.busy_ns * 1000 // MIB
     assert is_deep(2 * busy_ns + 1, strain, 1000)
     assert not is_deep(2 * busy_ns, strain, 1000)

@@ -2,12 +2,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from greedw_p2p.explain.what_if import alternatives, foreseen, places
+from greedw_p2p.explain.what_if import alternatives, hypothetical_view, placements
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
-from greedw_p2p.plan.choice import decide, predict
 from greedw_p2p.plan.costs.network import network_of
-from greedw_p2p.plan.costs.rooted import degrees
+from greedw_p2p.plan.costs.rooted_trees import degrees
+from greedw_p2p.plan.stripe_selection import predict, select_stripes
 from greedw_p2p.testing.views import NBYTES, node_id, view_of
 from greedw_p2p.view import Traffic, Tree, View
 
@@ -68,7 +68,7 @@ def test_places_are_trees_in_which_the_node_is_where_it_is_said_to_be(
     view = view_of([(speed, speed) for speed in speeds], traffic=Traffic(NBYTES, style))
     network = network_of(view)
     node = data.draw(st.integers(0, len(speeds) - 1))
-    found = places(view.stripes, node, range(len(speeds)), network, view.traffic)
+    found = placements(view.stripes, node, range(len(speeds)), network, view.traffic)
     for place in found:
         assert place.parent != node
         assert place.predicted_ns == predict(place.stripes, network, view.traffic)
@@ -88,9 +88,11 @@ def test_node_is_moved_with_what_is_below_it_only_where_that_is_a_tree() -> None
     tree = Tree((0, 0, 1, 1, 0, 4))
     stripe = (type(view.stripes[0])(1, tree, tree),)
     network = network_of(view)
-    whole = {p.parent for p in places(stripe, 1, range(6), network, view.traffic) if not p.is_leaf}
+    whole = {
+        p.parent for p in placements(stripe, 1, range(6), network, view.traffic) if not p.is_leaf
+    }
     assert whole == {4, 5}  # 2 and 3 are below it, and below 0 it is already
-    root = places(stripe, 0, range(6), network, view.traffic)
+    root = placements(stripe, 0, range(6), network, view.traffic)
     assert {place.is_leaf for place in root} == {True}
     assert {place.stripes[0].up.parents[place.parent] for place in root} == {1, 2, 3, 4, 5}
 
@@ -101,10 +103,12 @@ def test_node_is_moved_with_what_is_below_it_only_where_that_is_a_tree() -> None
 def test_dropped_members_are_gone_and_the_plan_is_a_fresh_one() -> None:
     view = view_of([(200, 200)] * 5 + [(50, 50)])
     digest = view.digest()
-    after = foreseen(view, [node_id(5), node_id(1)], {})
+    after = hypothetical_view(view, [node_id(5), node_id(1)], {})
     assert after.members == tuple(node_id(n) for n in (0, 2, 3, 4))
     assert {cell.writer for cell in after.links} == set(after.members)
-    fresh = decide(after.members, after.links, view.traffic, (), root=view.root, since=after.since)
+    fresh = select_stripes(
+        after.members, after.links, view.traffic, (), root=view.root, since=after.since
+    )
     assert after.stripes == fresh
     assert view.digest() == digest
 
@@ -112,7 +116,7 @@ def test_dropped_members_are_gone_and_the_plan_is_a_fresh_one() -> None:
 def test_slower_node_has_one_neighbour_and_the_links_of_the_others_stay() -> None:
     view = view_of(EQUAL)
     hub = view.members.index(view.root)
-    after = foreseen(view, [], {view.root: cost_of(10)})
+    after = hypothetical_view(view, [], {view.root: cost_of(10)})
     assert capacities(after, hub) == pytest.approx((10, 10), rel=0.02)
     others = [number for number in range(6) if number != hub]
     assert all(capacities(after, n) == capacities(view, n) for n in others)
@@ -123,8 +127,8 @@ def test_slower_node_has_one_neighbour_and_the_links_of_the_others_stay() -> Non
 
 @pytest.mark.parametrize("words", [True, False])
 def test_faster_node_is_no_longer_the_limit(words: bool) -> None:
-    view = view_of([(200, 200)] * 5 + [(20, 20)], words=words)
-    after = foreseen(view, [], {node_id(5): cost_of(200)})
+    view = view_of([(200, 200)] * 5 + [(20, 20)], with_node_cells=words)
+    after = hypothetical_view(view, [], {node_id(5): cost_of(200)})
     assert capacities(after, 5) == pytest.approx((200, 200), rel=0.02)
     assert not network_of(after).has_slow_pairs
     times = [predict(v.stripes, network_of(v), v.traffic) for v in (view, after)]
@@ -135,12 +139,12 @@ def test_cut_between_sites_stays_whatever_a_node_can_do() -> None:
     slow = {(a, b): 40.0 for a in range(6) for b in range(6) if (a < 3) != (b < 3)}
     view = view_of([(200.0, 200.0)] * 6, pairs=slow)
     for mbit in (100, 1000):
-        after = foreseen(view, [], {node_id(1): cost_of(mbit)})
+        after = hypothetical_view(view, [], {node_id(1): cost_of(mbit)})
         assert network_of(after).cuts.costs == network_of(view).cuts.costs
         assert network_of(after).cuts.site_of == network_of(view).cuts.site_of
 
 
 def test_plan_stays_if_nothing_is_clearly_better() -> None:
     view = view_of([(200, 200)] * 5 + [(50, 50)])
-    assert foreseen(view, [], {node_id(5): cost_of(51)}).stripes == view.stripes
-    assert foreseen(view, [], {}).stripes == view.stripes
+    assert hypothetical_view(view, [], {node_id(5): cost_of(51)}).stripes == view.stripes
+    assert hypothetical_view(view, [], {}).stripes == view.stripes

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from greedw_daemon.emulation.conditions import NodeConditions
-from greedw_daemon.harness.lab import slowdown_for_all
+from greedw_daemon.harness.lab import common_slowdown
 from greedw_daemon.harness.lab_profile import PROFILES, ChangingLinks, load_profile
 from greedw_p2p.errors import ConfigError
 
@@ -60,13 +60,13 @@ def test_a_name_that_is_neither_profile_nor_file_gets_the_list() -> None:
 @given(st.integers(0, 1000), st.integers(0, 1000))
 def test_changing_rates_follow_from_seed_and_number_alone(seed: int, number: int) -> None:
     changes = ChangingLinks(mbit=(20.0, 200.0), seed=seed)
-    rates = changes.rates(number, NAMES)
-    assert rates == changes.rates(number, NAMES)
-    assert rates != changes.rates(number + 1, NAMES)
+    rates = changes.bandwidths(number, NAMES)
+    assert rates == changes.bandwidths(number, NAMES)
+    assert rates != changes.bandwidths(number + 1, NAMES)
     assert all(20 <= rate <= 200 for rate in rates.values())
 
 
 def test_a_lab_slows_all_down_by_no_less_than_its_machine_needs() -> None:
-    assert slowdown_for_all({"a": NodeConditions(slowdown=1000)}) == 1
+    assert common_slowdown({"a": NodeConditions(slowdown=1000)}) == 1
     crowd = {str(number): NodeConditions() for number in range(1000)}
-    assert slowdown_for_all(crowd) > 1
+    assert common_slowdown(crowd) > 1

@@ -14,13 +14,13 @@ import xxhash
 
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.data_plane.plane import DataPlane
-from greedw_daemon.jobs.data_serving import DataServer
-from greedw_daemon.jobs.data_sets import DataSets
-from greedw_daemon.jobs.data_store import DataStore
-from greedw_daemon.jobs.hosts import JobHosts
+from greedw_daemon.datasets.resolver import DataSetResolver
+from greedw_daemon.datasets.server import DataServer
+from greedw_daemon.datasets.store import DataStore
+from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.network.content import ContentPart, FetchWindow
-from greedw_daemon.politeness import Hours, Politeness
-from greedw_daemon.worker.equipment import Equipment
+from greedw_daemon.system.throttle import CpuThrottle, Hours
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import (
     NO_STATE,
@@ -69,9 +69,9 @@ class Around:
     def __init__(self, folder: Path = Path("/nowhere")) -> None:
         self.me = ME
         self.data_limits = DataLimits(10**9, 0, 10**6)
-        self.politeness = Politeness(Wishes())
+        self.throttle = CpuThrottle(Wishes())
         self.worker_threads = 1
-        self.equipment = Equipment()
+        self.worker_resources = WorkerResources()
         self.events: list[Event] = []
         self.contents: dict[bytes, bytes] = {}
         self.told: list[tuple[MemberId, StealingMessage]] = []
@@ -89,8 +89,10 @@ class Around:
         )
         store = DataStore(folder, "lab-2", lambda: self.data_limits)
         server = DataServer(lambda _to, _message, _body: None)
-        self.data_sets = DataSets(store, server, self.fetch_part, self.post, is_busy=lambda: False)
-        self.jobs = JobHosts(self)
+        self.data_sets = DataSetResolver(
+            store, server, self.fetch_part, self.post, is_busy=lambda: False
+        )
+        self.jobs = JobTable(self)
         self._news = asyncio.Event()
 
     def post(self, event: Event) -> None:
@@ -148,7 +150,7 @@ class Around:
                 return event
 
     def _finished(self, finished: AttemptFinished) -> None:
-        self.jobs.note_result(finished)
+        self.jobs.on_attempt_finished(finished)
         self.post(finished)
 
     async def _dial(self, node: NodeId, tree: int) -> asyncio.Transport:
@@ -173,7 +175,7 @@ class Life:
 
     @property
     def own(self) -> Any:
-        return self.memory.sums[self.hosted._work.own]
+        return self.memory.sums[self.hosted._executor.own_vector]
 
     @property
     def pid(self) -> int:
@@ -181,7 +183,7 @@ class Life:
 
     async def until_answered(self) -> None:
         """Let the worker do what it was asked."""
-        while self.hosted._work._line.awaits_answer:  # noqa: ASYNC110 - no event of ours
+        while self.hosted._executor._queue.awaits_reply:  # noqa: ASYNC110 - no event of ours
             await asyncio.sleep(0.001)
 
     def begin(
@@ -202,7 +204,7 @@ class Life:
             rest = [sample for sample in range(BATCH) if sample not in held]
             spans += [NodeUnits(sample, 1, OTHER.node) for sample in rest]
         next_samples = None
-        if runs and kind is EntryKind.ROUND and self.spec.goes_on_after(round_number + 1):
+        if runs and kind is EntryKind.ROUND and self.spec.continues_after(round_number + 1):
             following = self.spec.batch_range(round_number + 1)[0]
             next_samples = UnitRun(following + runs[0][0], runs[0][1])
         tree = Tree((0,) * len(participants))
@@ -218,7 +220,7 @@ class Life:
             predicted_ns=0,
             bound_ns=0,
         )
-        self.jobs.begin(
+        self.jobs.begin_attempt(
             BeginAttempt(
                 lineage=LINEAGE,
                 index=EntryIndex(self.index),
@@ -249,7 +251,7 @@ class Life:
         return finished.digest, applied.state
 
     def state(self) -> bytes:
-        return bytes(self.memory.state(self.hosted._work.copy))
+        return bytes(self.memory.state(self.hosted._executor.copy))
 
     def result(self, digest: ContentDigest) -> Any:
         content = self.jobs.content(digest)

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.jobs import data_sets as data_sets
-from greedw_daemon.jobs.data_serving import DataServer
-from greedw_daemon.jobs.data_store import DataStore
+from greedw_daemon.datasets import resolver as resolver
+from greedw_daemon.datasets.server import DataServer
+from greedw_daemon.datasets.store import DataStore
 from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.ids import ContentDigest, JobId, MemberId
 from greedw_p2p.jobs.data_files import (
@@ -20,12 +20,12 @@ from greedw_p2p.jobs.data_files import (
     DataFile,
     DataListing,
     file_key,
-    files_at,
+    list_data_files,
     listing_key,
     pack_listing,
     unpack_listing,
 )
-from greedw_p2p.jobs.job import DataSetFacts, check_data
+from greedw_p2p.jobs.job import DataSetInfo, check_data
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import FetchData
@@ -40,7 +40,7 @@ DIGEST: Final = ContentDigest(b"d" * 16)
 
 @pytest.fixture(autouse=True)
 def _small_parts(monkeypatch: pytest.MonkeyPatch) -> None:  # pyright: ignore[reportUnusedFunction]
-    monkeypatch.setattr(data_sets, "PART_BYTES_MIN", 64 * 1024)
+    monkeypatch.setattr(resolver, "PART_BYTES_MIN", 64 * 1024)
 
 
 def job_on(path: Path) -> JobSpec:
@@ -64,20 +64,20 @@ def job_on(path: Path) -> JobSpec:
 
 def given(spec: JobSpec, path: Path) -> dict[bytes, bytes]:
     """Return what a member serves that has opened the job on a path."""
-    listing, paths = files_at(spec.kind, str(path))
+    listing, paths = list_data_files(spec.kind, str(path))
     files = {file_key(spec.data_digest, f): paths[f.name].read_bytes() for f in listing.files}
     return {listing_key(spec.data_digest): pack_listing(listing), **files}
 
 
-async def opened(around: Around, spec: JobSpec) -> DataSetFacts:
+async def opened(around: Around, spec: JobSpec) -> DataSetInfo:
     """Read the job's data as a worker does."""
 
-    async def read() -> DataSetFacts:
-        found = open_data(spec.kind, around.data_sets.placed(spec).data_dir)
+    async def read() -> DataSetInfo:
+        found = open_data(spec.kind, around.data_sets.localize_spec(spec).data_dir)
         check_data(spec, found)
         return found
 
-    return await around.data_sets.opened(spec, HOLDER, read)
+    return await around.data_sets.open_with_data(spec, HOLDER, read)
 
 
 def test_rest_of_a_file_comes_from_another_member_and_the_copy_serves_the_next_job(
@@ -93,14 +93,14 @@ def test_rest_of_a_file_comes_from_another_member_and_the_copy_serves_the_next_j
         missing = await around.next(DataMissing)
         assert (missing.job, missing.holder) == (spec.id, HOLDER)
         assert "/nowhere/edges.txt" in missing.reason
-        around.data_sets.ordered(FetchData(spec.id, HOLDER))
+        around.data_sets.handle_fetch_request(FetchData(spec.id, HOLDER))
         await around.until(lambda: len(around.fetches) == 3)  # the listing, and a part
         contents, around.contents = around.contents, {}
         failed = await around.next(DataNotFetched)
         assert (failed.holder, failed.is_wrong) == (HOLDER, False)
 
         around.contents = contents
-        around.data_sets.ordered(FetchData(spec.id, OTHER.node))
+        around.data_sets.handle_fetch_request(FetchData(spec.id, OTHER.node))
         again = await around.next(DataComing)
         assert again.came > 0
         assert again.nbytes == len(EDGES)
@@ -127,13 +127,13 @@ def test_other_data_than_the_jobs_is_dropped_and_its_holder_named(tmp_path: Path
         around.contents = given(spec, tmp_path / "changed")
         opening = asyncio.ensure_future(opened(around, spec))
         await around.next(DataMissing)
-        around.data_sets.ordered(FetchData(spec.id, HOLDER))
+        around.data_sets.handle_fetch_request(FetchData(spec.id, HOLDER))
         failed = await around.next(DataNotFetched)
         assert (failed.holder, failed.is_wrong) == (HOLDER, True)
         assert "is not the job's" in failed.reason
         assert list((tmp_path / "state" / "data").iterdir()) == []
 
-        around.data_sets.ordered(FetchData(spec.id, None, "lab: it has other data"))
+        around.data_sets.handle_fetch_request(FetchData(spec.id, None, "lab: it has other data"))
         with pytest.raises(DataSetError) as refused:
             await opening
         assert "/nowhere/edges.txt" in str(refused.value)
@@ -260,19 +260,19 @@ def test_only_files_that_a_reader_looks_for_are_of_a_data_set(tmp_path: Path) ->
     (tmp_path / "train.txt").mkdir()
     (tmp_path / "train.txt" / "train.txt").write_bytes(b"12345")
     (tmp_path / "train.txt" / "letter.txt").write_bytes(b"12345")
-    listing, paths = files_at("text-cnn", str(tmp_path))
+    listing, paths = list_data_files("text-cnn", str(tmp_path))
     assert [file.name for file in listing.files] == ["test.tsv.gz", "train.tsv", "train.txt"]
     assert paths["train.txt"] == tmp_path / "train.txt" / "train.txt"
     assert listing.nbytes == 15
     assert unpack_listing("text-cnn", pack_listing(listing)) == listing
     with pytest.raises(DataSetError, match="0 files"):
-        files_at("pagerank", str(tmp_path))
+        list_data_files("pagerank", str(tmp_path))
 
 
 def test_members_get_the_data_of_jobs_here_and_nothing_when_it_has_changed(tmp_path: Path) -> None:
     path = tmp_path / "edges"
     path.write_bytes(EDGES)
-    listing, _ = files_at("pagerank", str(path))
+    listing, _ = list_data_files("pagerank", str(path))
     key, job = file_key(DIGEST, listing.files[0]), JobId("ranks-1")
     answers: list[tuple[Bytes, bytes]] = []
 
@@ -286,24 +286,24 @@ def test_members_get_the_data_of_jobs_here_and_nothing_when_it_has_changed(tmp_p
 
         async def ask(digest: bytes, offset: int) -> tuple[Bytes, bytes]:
             came.clear()
-            assert server.requested(OTHER, GetBytes(digest, offset, 1000))
+            assert server.handle_request(OTHER, GetBytes(digest, offset, 1000))
             await came.wait()
             return answers[-1]
 
         server = DataServer(send)
-        assert not server.requested(OTHER, GetBytes(key, 0, 1000))
+        assert not server.handle_request(OTHER, GetBytes(key, 0, 1000))
         server.offer(job, "pagerank", DIGEST, str(path))
         listed = GetBytes(listing_key(DIGEST), 0, LISTING_BYTES)
-        while not server.requested(OTHER, listed):  # noqa: ASYNC110 - no event of ours
+        while not server.handle_request(OTHER, listed):  # noqa: ASYNC110 - no event of ours
             await asyncio.sleep(0.001)
         assert unpack_listing("pagerank", answers[-1][1]) == listing
         assert await ask(key, 5) == (Bytes(key, 5, len(EDGES)), EDGES[5:1005])
-        assert not server.requested(OTHER, GetBytes(b"another" * 2, 0, 1000))
+        assert not server.handle_request(OTHER, GetBytes(b"another" * 2, 0, 1000))
 
         path.write_bytes(EDGES[::-1])
         assert await ask(key, 5) == (Bytes(key, 5, 0), b"")
         server.withdraw(job)
-        assert not server.requested(OTHER, GetBytes(key, 0, 1000))
+        assert not server.handle_request(OTHER, GetBytes(key, 0, 1000))
         await server.close()
 
     run(main())

@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.spans import Doing, unpack
-from greedw_daemon.worker import crowding
+from greedw_daemon.events.spans import SpanKind, unpack
+from greedw_daemon.worker import run_queue
+from greedw_p2p.executor import attempt_executor
 from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.registry import open_job
@@ -16,7 +17,6 @@ from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.node.effects import InstallState
 from greedw_p2p.node.events import AttemptFinished, StateApplied, StateInstalled
-from greedw_p2p.work import sums
 
 from .conftest import BATCH, HOLDER, Life, digest_of, living, run
 from .test_hosted import entry
@@ -24,8 +24,8 @@ from .test_hosted import entry
 
 @pytest.fixture(autouse=True)
 def _begins_early_whatever_it_gains(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sums, "EARLY_US_MIN", 0)
-    monkeypatch.setattr(crowding, "CROWDED_PERCENT", 10**9)
+    monkeypatch.setattr(attempt_executor, "SPECULATION_US_MIN", 0)
+    monkeypatch.setattr(run_queue, "CONTENTION_PERCENT", 10**9)
 
 
 @pytest.fixture(scope="module")
@@ -56,12 +56,16 @@ def after_round(job: Job, before: bytes, number: int) -> bytes:
     return new.tobytes()
 
 
-def early_work(life: Life) -> list[Doing]:
+def early_work(life: Life) -> list[SpanKind]:
     """What the worker did before it was asked to, since the last time."""
     recorder = life.around.data_plane.recorder
-    found = [span.doing for span in unpack(recorder.take()).spans]
+    found = [span.kind for span in unpack(recorder.take()).spans]
     recorder.start(100)
-    return [doing for doing in found if doing in {Doing.COMPUTE_EARLY, Doing.COMPUTE_IN_VAIN}]
+    return [
+        doing
+        for doing in found
+        if doing in {SpanKind.COMPUTE_SPECULATIVE, SpanKind.COMPUTE_DISCARDED}
+    ]
 
 
 async def finish(life: Life, number: int) -> EntryId:
@@ -90,8 +94,8 @@ def test_rounds_that_begin_early_lead_to_the_states_of_those_that_wait(
                 expected = after_round(job, expected, number)
                 assert life.state() == expected
             found = early_work(life)
-            assert Doing.COMPUTE_EARLY in found
-            assert Doing.COMPUTE_IN_VAIN not in found
+            assert SpanKind.COMPUTE_SPECULATIVE in found
+            assert SpanKind.COMPUTE_DISCARDED not in found
 
     run(test())
 
@@ -107,7 +111,7 @@ def test_a_round_that_is_passed_over_leaves_no_trace_in_the_state(
             life.index += 1  # the entry says that nothing is applied
             await commit(life, await finish(life, 1))
             assert life.state() == after_round(job, state, 1)
-            assert Doing.COMPUTE_IN_VAIN in early_work(life)
+            assert SpanKind.COMPUTE_DISCARDED in early_work(life)
 
     run(test())
 

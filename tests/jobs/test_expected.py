@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 import psutil
 import pytest
 
-from greedw_daemon.jobs.expected import KEPT_US
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.prestart import LIFETIME_US
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NO_STATE, JobId
 from greedw_p2p.node.effects import LoadJob
@@ -26,8 +26,8 @@ async def until(condition):
 async def expecting(spec):
     around = Around()
     try:
-        around.jobs.expect(JobExpected(spec.id, spec.kind))
-        hosted = around.jobs._expected._hosted
+        around.jobs.prestart(JobExpected(spec.id, spec.kind))
+        hosted = around.jobs._prestarted._job
         await until(lambda: hosted._worker)
         worker = hosted._worker
         yield around, worker
@@ -57,11 +57,11 @@ def test_worker_ends_if_its_job_does_not_come(spec, why):
         async with expecting(spec) as (around, worker):
             match why:
                 case "taken back":
-                    around.jobs.expect(JobExpected(spec.id, ""))
+                    around.jobs.prestart(JobExpected(spec.id, ""))
                 case "never comes":
-                    around.jobs.tick(KEPT_US)
+                    around.jobs.tick(LIFETIME_US)
                 case "another one":
-                    around.jobs.expect(JobExpected(JobId("other-1"), "of a later greedw"))
+                    around.jobs.prestart(JobExpected(JobId("other-1"), "of a later greedw"))
                 case _:
                     await around.jobs.close()
             await until(lambda: not psutil.pid_exists(worker.pid))
@@ -74,7 +74,7 @@ def test_job_that_cannot_be_prepared_is_taken_back(tmp_path):
     async def test():
         around = Around()
         with pytest.raises(DaemonError):
-            await around.jobs.found(JobOrder("mnist-2nn", str(tmp_path)))
+            await around.jobs.prepare(JobRequest("mnist-2nn", str(tmp_path)))
         told, taken_back = around.announced
         assert (told.kind, taken_back) == ("mnist-2nn", JobExpected(told.job, ""))
 

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.jobs.attempts import parts_of
+from greedw_daemon.jobs.attempts import contributions_of
+from greedw_p2p.executor.events import AddOwnMetrics
 from greedw_p2p.ids import ContentDigest, EntryId, EntryIndex, StateDigest
 from greedw_p2p.jobs.job import Job
 from greedw_p2p.jobs.registry import open_job
@@ -24,7 +25,6 @@ from greedw_p2p.node.events import (
 )
 from greedw_p2p.reduction.content import content_digest
 from greedw_p2p.reduction.parts import Contribution, Tally
-from greedw_p2p.work.events import AddOwnSums
 
 from .conftest import BATCH, HOLDER, ME, digest_of, living, run
 
@@ -78,7 +78,7 @@ def test_samples_taken_over_are_computed_alone_and_added(
             await life.until_answered()
             life.begin(((0, 30), (30, 20), (50, 4), (54, 10)), ballot=1)
             finished = await life.around.next(AttemptFinished)
-            figures = [done.samples for done in life.hosted._work._sums._share.done]
+            figures = [done.samples for done in life.hosted._executor._attempts._share.done]
             assert figures == [34, 30]
             expected = gradient(job, state, 0, 30)
             for run_ in ((50, 4), (30, 20), (54, 10)):
@@ -112,9 +112,9 @@ def test_a_node_without_samples_contributes_an_empty_run(spec: JobSpec, state: b
             life.begin((), alone=False)
             await life.until_answered()
             assert not life.own.any()
-            sums = life.hosted._work._sums
-            told = AddOwnSums(sums._running.order, sums._running.runs, sums._share.figures)
-            assert parts_of(ME, told) == (Contribution(ME, 0, 0),)
+            sums = life.hosted._executor._attempts
+            told = AddOwnMetrics(sums._running.attempt, sums._running.runs, sums._share.metrics)
+            assert contributions_of(ME, told) == (Contribution(ME, 0, 0),)
 
     run(test())
 

@@ -85,7 +85,7 @@ def test_last_state_is_served_from_the_checkpoint_of_a_job_that_has_ended(spec: 
             digest, content = a_state(spec)
             around.stored[digest] = content
             assert around.jobs.content(digest) is None
-            around.jobs.keep_state(digest)
+            around.jobs.cache_state(digest)
             while around.jobs.content(digest) is None:  # noqa: ASYNC110 - no event of ours
                 await asyncio.sleep(0.001)
             assert around.jobs.content(digest) == content

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import typer
 
-from greedw_cli.jobs.job_options import order_of
-from greedw_daemon.jobs.order import JobOrder
-from greedw_daemon.jobs.submissions import left_out
+from greedw_cli.jobs.job_options import build_request
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.submissions import resolve_excluded_nodes
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import Incarnation, NodeId
@@ -27,12 +27,12 @@ def members(count: int, here: int = 0) -> tuple[list[dict[str, Any]], Config]:
 
 def test_members_are_found_by_name_or_id_and_added_to_those_left_out_before() -> None:
     told, config = members(4)
-    assert left_out(["lab-2"], (), told, config) == (NODES[1],)
-    assert left_out([NODES[1], "lab-2"], (), told, config) == (NODES[1],)
+    assert resolve_excluded_nodes(["lab-2"], (), told, config) == (NODES[1],)
+    assert resolve_excluded_nodes([NODES[1], "lab-2"], (), told, config) == (NODES[1],)
     with pytest.raises(DaemonError, match="2 of 4 members would be left, and a job needs 3"):
-        left_out(["lab-2"], (NODES[0],), *members(4, here=2))
+        resolve_excluded_nodes(["lab-2"], (NODES[0],), *members(4, here=2))
     gone = NodeId("e" * 32)
-    assert left_out(["lab-2"], (gone,), told, config) == (NODES[1], gone)
+    assert resolve_excluded_nodes(["lab-2"], (gone,), told, config) == (NODES[1], gone)
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_member_that_cannot_be_left_out_is_refused_with_what_would_do(
     who: str, count: int, here: int, words: str, hint: str
 ) -> None:
     with pytest.raises(DaemonError, match=words) as refused:
-        left_out([who], (), *members(count, here))
+        resolve_excluded_nodes([who], (), *members(count, here))
     assert hint in refused.value.hint
     assert refused.value.exit_code == 2
 
@@ -55,9 +55,9 @@ def test_member_that_cannot_be_left_out_is_refused_with_what_would_do(
 def test_job_file_names_who_is_left_out_and_options_win(tmp_path: Path) -> None:
     file = tmp_path / "job.toml"
     file.write_text('kind = "mnist-2nn"\nwithout = ["lab-2", "lab-3"]\n', encoding="utf-8")
-    assert JobOrder.parse(order_of({}, file)).without == ("lab-2", "lab-3")
-    assert order_of({"without": ["lab-4"]}, file)["without"] == ["lab-4"]
+    assert JobRequest.parse(build_request({}, file)).without == ("lab-2", "lab-3")
+    assert build_request({"without": ["lab-4"]}, file)["without"] == ["lab-4"]
     for wrong in ('"lab-2"', "[2]", '[" "]'):
         file.write_text(f'kind = "mnist-2nn"\nwithout = {wrong}\n', encoding="utf-8")
         with pytest.raises(typer.BadParameter, match="names of members"):
-            order_of({}, file)
+            build_request({}, file)

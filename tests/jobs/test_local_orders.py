@@ -7,20 +7,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_daemon.jobs.local_order import (
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.local_sgd_request import (
     LOCAL_BATCH,
     ROUNDS_MIN,
-    Choice,
-    Way,
-    chosen_steps,
-    compare_ways,
-    with_other_steps,
+    ModeChoice,
+    ModeName,
+    choose_local_steps,
+    compare_modes,
+    with_resized_rounds,
 )
-from greedw_daemon.jobs.order import JobOrder
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, JobId
-from greedw_p2p.jobs.job import DataSetFacts
-from greedw_p2p.jobs.spec import OUTER, JobSpec
+from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.jobs.spec import OUTER_OPTIMIZER, JobSpec
 from greedw_p2p.optim.settings import OptimizerKind, ScheduleKind
 
 MS = 1_000_000
@@ -28,21 +28,21 @@ MS = 1_000_000
 
 def spec_of(samples: int = 8000, **order: Any) -> JobSpec:
     told = {"kind": "mnist-2nn", "local_steps": 8, "members": 3} | order
-    return JobOrder.parse(told).spec(JobId("job-1"), DataSetFacts(NO_CONTENT, samples, 10))
+    return JobRequest.parse(told).spec(JobId("job-1"), DataSetInfo(NO_CONTENT, samples, 10))
 
 
 def test_a_round_has_so_many_steps_of_a_batch_for_each_member() -> None:
     spec = spec_of(batch=20, optimizer="momentum", momentum=0.8)
-    assert (spec.batch, spec.grain) == (8 * 20 * 3, 20)
+    assert (spec.batch, spec.micro_batch_size) == (8 * 20 * 3, 20)
     assert spec.local is not None
     assert (spec.local.optimizer.kind, spec.local.momentum) == (OptimizerKind.MOMENTUM, 0.8)
-    assert spec.optimizer == OUTER
-    assert not spec.divides
+    assert spec.optimizer == OUTER_OPTIMIZER
+    assert not spec.streams_buckets
 
 
 def test_small_steps_of_adamw_and_taking_over_samples_are_usual() -> None:
     spec = spec_of()
-    assert spec.grain == LOCAL_BATCH
+    assert spec.micro_batch_size == LOCAL_BATCH
     assert spec.local is not None
     assert spec.local.optimizer.kind is OptimizerKind.ADAMW
     assert spec.learning_rate == 0.001
@@ -90,66 +90,73 @@ def test_steps_make_up_for_sending_and_leave_thirty_rounds(
 ) -> None:
     spec = spec_of(local_steps=0, epochs=epochs)
     assert spec.batch == 3 * LOCAL_BATCH
-    chosen = chosen_steps(spec, 3, sending_ns=sending_ms * MS, step_ns=step_ms * MS)
+    chosen = choose_local_steps(spec, 3, all_reduce_ns=sending_ms * MS, step_ns=step_ms * MS)
     assert (chosen.steps, chosen.sending_ms, chosen.step_ms) == (steps, sending_ms, step_ms)
     assert spec_of(local_steps=steps, epochs=epochs).rounds >= ROUNDS_MIN
 
 
 def choice_of(
     sending_ms: int, step_ms: int, *, may_be_alone: bool = True, **speeds: float
-) -> Choice:
+) -> ModeChoice:
     """Compare the ways to train for a hundred epochs, by default on three equal machines."""
-    return compare_ways(
+    return compare_modes(
         spec_of(local_steps=0, epochs=100),
         speeds or {"a": 1, "b": 1, "c": 1},
-        sending_ns=sending_ms * MS,
+        all_reduce_ns=sending_ms * MS,
         step_ns=step_ms * MS,
         batch=3 * LOCAL_BATCH,
-        may_be_alone=may_be_alone,
+        allow_solo=may_be_alone,
     )
 
 
 @pytest.mark.parametrize(
     ("sending_ms", "step_ms", "best", "takes_ms"),
     [
-        (6600, 2000, Way.LOCAL, 796),  # 17 steps of 2 s for each of three, and 6.6 s of sending
-        (6600, 20, Way.ALONE, 20),  # an epoch has 83 steps: 33 ms
-        (1, 300, Way.TOGETHER, 100),  # nothing is gained by sending less
+        (
+            6600,
+            2000,
+            ModeName.LOCAL_SGD,
+            796,
+        ),  # 17 steps of 2 s for each of three, and 6.6 s of sending
+        (6600, 20, ModeName.SOLO, 20),  # an epoch has 83 steps: 33 ms
+        (1, 300, ModeName.DATA_PARALLEL, 100),  # nothing is gained by sending less
     ],
 )
-def test_the_soonest_way_is_taken(sending_ms: int, step_ms: int, best: Way, takes_ms: int) -> None:
+def test_the_soonest_way_is_taken(
+    sending_ms: int, step_ms: int, best: ModeName, takes_ms: int
+) -> None:
     found = choice_of(sending_ms, step_ms)
     assert found.best is best
     assert found.takes_ms[best] == pytest.approx(takes_ms, rel=0.01)
 
 
 def test_the_fastest_machine_is_compared_with_what_all_are_worth() -> None:
-    found = choice_of(500, 10, pi=0.25, desk=2, here=1)
-    assert (found.best, found.fastest, found.takes_ms[Way.ALONE]) == (Way.ALONE, "desk", 5)
+    found = choice_of(500, 10, pi=0.25, submission=2, available=1)
+    assert (found.best, found.fastest, found.takes_ms[ModeName.SOLO]) == (ModeName.SOLO, "desk", 5)
     assert found.step_ms == pytest.approx(3 * 10 / 3.25)
 
 
 def test_nobody_trains_alone_where_all_are_to_take_part() -> None:
     found = choice_of(6600, 20, may_be_alone=False)
-    assert found.best is Way.LOCAL
-    assert Way.ALONE not in found.takes_ms
+    assert found.best is ModeName.LOCAL_SGD
+    assert ModeName.SOLO not in found.takes_ms
 
 
 def test_a_single_machine_has_plain_rounds() -> None:
-    assert choice_of(0, 20, here=1).best is not Way.LOCAL
+    assert choice_of(0, 20, available=1).best is not ModeName.LOCAL_SGD
 
 
 def test_users_hear_of_local_steps_where_these_are_twice_as_fast() -> None:
-    assert choice_of(6600, 2000).local_times == pytest.approx(2000 / 796, rel=0.01)
-    assert not choice_of(6600, 100).local_times
+    assert choice_of(6600, 2000).local_sgd_speedup == pytest.approx(2000 / 796, rel=0.01)
+    assert not choice_of(6600, 100).local_sgd_speedup
 
 
 def test_plain_rounds_in_the_place_of_local_steps_train_with_what_was_told() -> None:
     told = {"kind": "mnist-2nn", "local_steps": 0, "members": 3, "epochs": 5}
-    order = JobOrder.parse(told | {"warmup_rounds": 2, "evaluate_rounds": 1, "batch": 16})
+    order = JobRequest.parse(told | {"warmup_rounds": 2, "evaluate_rounds": 1, "batch": 16})
     for for_all, batch in ((False, 16), (True, 48)):
-        plain = order.without_local_steps(10, 16, for_all=for_all)
-        spec = plain.spec(JobId("job-1"), DataSetFacts(NO_CONTENT, 8000, 10))
+        plain = order.without_local_steps(10, 16, per_member=for_all)
+        spec = plain.spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 8000, 10))
         assert (spec.local, spec.batch) == (None, batch)
         assert (spec.optimizer.kind, spec.learning_rate) == (OptimizerKind.ADAMW, 0.001)
         assert spec.evaluate_rounds * batch == 10 * 3 * 16  # a round of local steps
@@ -164,24 +171,24 @@ def test_a_job_goes_on_with_other_steps_at_the_very_sample_where_it_stopped(
 ) -> None:
     spec = spec_of(local_steps=before, epochs=4)
     spec = msgspec.structs.replace(spec, first_round=min(done, spec.rounds))
-    other = with_other_steps(spec, after, members)
+    other = with_resized_rounds(spec, after, members)
     assert other.epoch_of(other.first_round) == spec.epoch_of(spec.first_round)
     assert other.batch_range(other.first_round)[0] == spec.batch_range(spec.first_round)[0]
-    assert other.batch % other.grain == 0
+    assert other.batch % other.micro_batch_size == 0
     if spec.first_round % spec.rounds_per_epoch == 0:
-        assert other.batch == after * members * spec.grain
+        assert other.batch == after * members * spec.micro_batch_size
 
 
 def test_a_schedule_keeps_its_place_when_rounds_become_longer() -> None:
     order = {"schedule": "step", "step_epochs": 2, "warmup_rounds": 12, "epochs": 8}
     spec = spec_of(local_steps=5, **order)
-    other = with_other_steps(spec, 15, 3)
+    other = with_resized_rounds(spec, 15, 3)
     assert other.schedule.kind is ScheduleKind.STEP
     assert other.schedule.warmup_rounds == 4
     assert other.schedule.step_rounds == 2 * other.rounds_per_epoch
 
 
 def test_a_job_of_plain_rounds_gets_no_local_steps_on_the_way() -> None:
-    plain = JobOrder("mnist-2nn").spec(JobId("job-1"), DataSetFacts(NO_CONTENT, 8000, 10))
+    plain = JobRequest("mnist-2nn").spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 8000, 10))
     with pytest.raises(DaemonError, match="take no steps of their own"):
-        with_other_steps(plain, 3, 2)
+        with_resized_rounds(plain, 3, 2)

@@ -5,14 +5,14 @@ import random
 
 import pytest
 
-from greedw_daemon.jobs.totals import (
-    ROUNDS,
-    ROUNDS_MAX,
-    ROUNDS_MIN,
+from greedw_daemon.history.totals import (
+    LOSS_WINDOW_MAX,
+    LOSS_WINDOW_MIN,
+    TIME_WINDOW_ROUNDS,
     LossWindow,
     SmoothedLoss,
-    WorkTime,
-    WorkTimes,
+    TimeBreakdown,
+    TimeWindow,
 )
 from greedw_p2p.ids import NodeId
 from greedw_p2p.view import RoundReport
@@ -22,7 +22,7 @@ def shown(losses: list[float], epoch: int = 32) -> SmoothedLoss:
     window = LossWindow(epoch)
     for loss in losses:
         window.add(loss)
-    told = window.shown()
+    told = window.smoothed()
     assert told is not None
     return told
 
@@ -38,8 +38,8 @@ def test_mean_has_every_sample_of_the_newest_epoch_once() -> None:
         told = shown([9.0] * 50 + epoch[first:] + epoch[:first])
         assert told.mean == pytest.approx(sum(epoch) / 32)
         assert told.rounds == 32
-    assert shown([9.0, *[1.0] * ROUNDS_MIN], epoch=1).mean == 1
-    assert shown([9.0, *[1.0] * ROUNDS_MAX], epoch=5000).mean == 1
+    assert shown([9.0, *[1.0] * LOSS_WINDOW_MIN], epoch=1).mean == 1
+    assert shown([9.0, *[1.0] * LOSS_WINDOW_MAX], epoch=5000).mean == 1
 
 
 def test_first_rounds_are_not_pulled_towards_anything_and_have_no_trend() -> None:
@@ -61,10 +61,10 @@ def test_noise_alone_is_level() -> None:
 def test_what_is_no_number_is_passed_over() -> None:
     window = LossWindow(32)
     window.add(math.nan)
-    assert window.shown() is None
+    assert window.smoothed() is None
     for loss in (1e300, math.inf):
         window.add(loss)
-        assert window.shown() == SmoothedLoss(1e300, "", 1)
+        assert window.smoothed() == SmoothedLoss(1e300, "", 1)
 
 
 def test_a_loss_whose_square_is_no_number_is_shown_all_the_same() -> None:
@@ -76,19 +76,19 @@ def report(name: str, compute_us: int, transfer_us: int) -> RoundReport:
 
 
 def test_time_is_computing_waiting_for_the_slowest_and_transferring() -> None:
-    times = WorkTimes()
+    times = TimeWindow()
     times.add(())
-    assert times.shown() is None
+    assert times.breakdown() is None
     # Both take 100 ms: b computes for 60 of them, a for 20, and then the sums travel.
     times.add((report("a", 20_000, 80_000), report("b", 60_000, 40_000)))
-    assert times.shown() == WorkTime(computing=0.4, waiting=0.2, transferring=0.4)
-    for _ in range(ROUNDS):
+    assert times.breakdown() == TimeBreakdown(computing=0.4, waiting=0.2, transferring=0.4)
+    for _ in range(TIME_WINDOW_ROUNDS):
         times.add((report("a", 50_000, 50_000),))
-    assert times.shown() == WorkTime(0.5, 0, 0.5)
+    assert times.breakdown() == TimeBreakdown(0.5, 0, 0.5)
 
 
 def test_mean_weighs_each_round_by_its_weight() -> None:
     window = LossWindow(2)
     window.add(1.0, 1600.0)
     window.add(9.0, 16.0)
-    assert window.shown() == SmoothedLoss(pytest.approx(1744 / 1616), "", 2)
+    assert window.smoothed() == SmoothedLoss(pytest.approx(1744 / 1616), "", 2)

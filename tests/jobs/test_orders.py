@@ -3,10 +3,10 @@ from typing import Any
 
 import pytest
 
-from greedw_daemon.jobs.order import AllReduceOrder, JobOrder, PageRankOrder
+from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, JobId
-from greedw_p2p.jobs.job import DataSetFacts
+from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState, PlanStyle, Reduction
 from greedw_p2p.models.text_settings import TextUse
@@ -33,21 +33,21 @@ def test_an_all_reduce_that_cannot_be_is_refused_by_what_is_wrong(
     wrong: dict[str, Any], named: str
 ) -> None:
     with pytest.raises(DaemonError, match=named) as refused:
-        AllReduceOrder.parse({"payload_bytes": 400, "rounds": 3} | wrong)
+        AllReduceRequest.parse({"payload_bytes": 400, "rounds": 3} | wrong)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
 def test_batch_that_is_larger_than_the_data_is_refused_and_the_usual_one_is_cut() -> None:
-    facts = DataSetFacts(NO_CONTENT, 100, 10)
-    assert JobOrder("mnist-2nn").spec(JobId("job-1"), facts).rounds_per_epoch == 1
-    assert JobOrder("mnist-2nn", batch=100).spec(JobId("job-1"), facts).batch == 100
+    facts = DataSetInfo(NO_CONTENT, 100, 10)
+    assert JobRequest("mnist-2nn").spec(JobId("job-1"), facts).rounds_per_epoch == 1
+    assert JobRequest("mnist-2nn", batch=100).spec(JobId("job-1"), facts).batch == 100
     with pytest.raises(DaemonError, match="101 samples is too large: there are 100") as refused:
-        JobOrder("mnist-2nn", batch=101).spec(JobId("job-1"), facts)
+        JobRequest("mnist-2nn", batch=101).spec(JobId("job-1"), facts)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
 def test_every_round_of_an_all_reduce_is_evaluated_by_every_node() -> None:
-    order = AllReduceOrder.parse({"payload_bytes": 401, "rounds": 3, "plan": "sharded-star"})
+    order = AllReduceRequest.parse({"payload_bytes": 401, "rounds": 3, "plan": "sharded-star"})
     spec = order.spec(JobId("allreduce-1"), 5)
     assert (spec.rounds, spec.rounds_per_epoch, spec.plan) == (3, 1, PlanStyle.SHARDED_STAR)
     assert (spec.batch, spec.held_out) == (5, 5)
@@ -72,12 +72,12 @@ def test_a_setting_that_the_optimizer_does_not_have_is_refused_by_name(
     optimizer: str, useless: dict[str, float]
 ) -> None:
     with pytest.raises(DaemonError, match=f"{optimizer} has no {min(useless)}") as refused:
-        JobOrder.parse({"kind": "mnist-2nn", "optimizer": optimizer} | useless)
+        JobRequest.parse({"kind": "mnist-2nn", "optimizer": optimizer} | useless)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
 def test_an_order_with_what_no_member_can_be_told_is_refused_with_the_form_that_can() -> None:
-    for parse in (JobOrder.parse, PageRankOrder.parse):
+    for parse in (JobRequest.parse, PageRankRequest.parse):
         with pytest.raises(DaemonError, match=r"caf\\udce9") as refused:
             parse({"data_dir": os.fsdecode(b"/srv/caf\xe9")})
         assert refused.value.exit_code == Exit.WRONG_USAGE
@@ -85,10 +85,10 @@ def test_an_order_with_what_no_member_can_be_told_is_refused_with_the_form_that_
 
 
 def test_defaults_suit_the_optimizer() -> None:
-    facts = DataSetFacts(NO_CONTENT, 100, 10)
+    facts = DataSetInfo(NO_CONTENT, 100, 10)
 
     def spec(**given: object) -> JobSpec:
-        return JobOrder.parse({"kind": "mnist-2nn"} | given).spec(JobId("job-1"), facts)
+        return JobRequest.parse({"kind": "mnist-2nn"} | given).spec(JobId("job-1"), facts)
 
     assert (spec().learning_rate, spec().momentum) == (0.15, 0.9)
     assert spec().optimizer == OptimizerSettings()
@@ -99,45 +99,53 @@ def test_defaults_suit_the_optimizer() -> None:
 
 
 def test_exact_sums_are_made_of_micro_batches_and_others_of_samples() -> None:
-    facts = DataSetFacts(NO_CONTENT, 100, 10)
+    facts = DataSetInfo(NO_CONTENT, 100, 10)
     order = {"kind": "mnist-2nn", "reduction": "exact", "plan": "ring"}
-    spec = JobOrder.parse(order).spec(JobId("job-1"), facts)
-    assert (spec.reduction, spec.grain, spec.plan) == (Reduction.EXACT, 16, PlanStyle.RING)
-    usual = JobOrder.parse({"kind": "mnist-2nn"}).spec(JobId("job-1"), facts)
-    assert (usual.reduction, usual.grain, usual.plan) == (Reduction.FLOAT32, 1, PlanStyle.AUTO)
+    spec = JobRequest.parse(order).spec(JobId("job-1"), facts)
+    assert (spec.reduction, spec.micro_batch_size, spec.plan) == (
+        Reduction.EXACT,
+        16,
+        PlanStyle.RING,
+    )
+    usual = JobRequest.parse({"kind": "mnist-2nn"}).spec(JobId("job-1"), facts)
+    assert (usual.reduction, usual.micro_batch_size, usual.plan) == (
+        Reduction.FLOAT32,
+        1,
+        PlanStyle.AUTO,
+    )
     assert layout_of(spec).gradient.nbytes == 2 * layout_of(usual).gradient.nbytes
 
 
 def test_work_is_taken_over_in_a_round_only_where_that_is_asked_for() -> None:
-    facts = DataSetFacts(NO_CONTENT, 100, 10)
+    facts = DataSetInfo(NO_CONTENT, 100, 10)
     for asked in ({}, {"stealing": True}):
-        orders = JobOrder.parse({"kind": "mnist-2nn"} | asked), PageRankOrder.parse(asked)
+        orders = JobRequest.parse({"kind": "mnist-2nn"} | asked), PageRankRequest.parse(asked)
         found = {order.spec(JobId("job-1"), facts).stealing for order in orders}
         assert found == {bool(asked)}
 
 
 def test_a_schedule_of_steps_has_three_unless_their_length_is_given() -> None:
-    facts = DataSetFacts(NO_CONTENT, 100, 10)
+    facts = DataSetInfo(NO_CONTENT, 100, 10)
     order = {"kind": "mnist-2nn", "epochs": 10, "batch": 30, "schedule": "step"}
-    spec = JobOrder.parse(order).spec(JobId("job-1"), facts)
+    spec = JobRequest.parse(order).spec(JobId("job-1"), facts)
     assert spec.schedule == ScheduleSettings(ScheduleKind.STEP, 0, step_rounds=4 * 4)
     order |= {"step_epochs": 2, "step_factor": 0.5, "warmup_rounds": 3}
-    spec = JobOrder.parse(order).spec(JobId("job-1"), facts)
+    spec = JobRequest.parse(order).spec(JobId("job-1"), facts)
     assert spec.schedule == ScheduleSettings(ScheduleKind.STEP, 3, 2 * 4, 0.5)
     with pytest.raises(DaemonError, match="cosine has no step-epochs"):
-        JobOrder.parse(order | {"schedule": "cosine"})
+        JobRequest.parse(order | {"schedule": "cosine"})
 
 
 def test_a_warm_up_that_leaves_nothing_of_the_job_is_refused() -> None:
-    order = JobOrder(kind="mnist-2nn", epochs=1, batch=50, warmup_rounds=2)
+    order = JobRequest(kind="mnist-2nn", epochs=1, batch=50, warmup_rounds=2)
     with pytest.raises(DaemonError, match="2 rounds leaves nothing of the job's 2"):
-        order.spec(JobId("job-1"), DataSetFacts(NO_CONTENT, 100, 10))
+        order.spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 100, 10))
 
 
 def evaluated_rounds(accuracies: dict[int, float], **given: object) -> list[int]:
     """Return the rounds of a job of five epochs of two after which it was evaluated."""
     order = {"kind": "mnist-2nn", "epochs": 5, "batch": 50} | given
-    spec = JobOrder.parse(order).spec(JobId("job-1"), DataSetFacts(NO_CONTENT, 100, 10))
+    spec = JobRequest.parse(order).spec(JobId("job-1"), DataSetInfo(NO_CONTENT, 100, 10))
     job, found = JobState.started(spec, NO_STATE), list[int]()
     while job.phase is JobPhase.RUNNING:
         if job.evaluation_due:
@@ -163,10 +171,10 @@ def test_a_job_ends_at_the_first_accuracy_that_reaches_its_target() -> None:
 
 
 def test_ranks_end_after_the_first_round_within_the_tolerance_or_after_the_last() -> None:
-    facts = DataSetFacts(NO_CONTENT, 7, 0, 8 * 40)
+    facts = DataSetInfo(NO_CONTENT, 7, 0, 8 * 40)
 
     def rounds_done(changes: list[float], **given: object) -> int:
-        spec = PageRankOrder.parse({"rounds": 4} | given).spec(JobId("pagerank-1"), facts)
+        spec = PageRankRequest.parse({"rounds": 4} | given).spec(JobId("pagerank-1"), facts)
         assert (spec.batch, spec.rounds_per_epoch, spec.payload_bytes) == (7, 1, 320)
         job = JobState.started(spec, NO_STATE)
         for change in changes:
@@ -182,12 +190,12 @@ def test_ranks_end_after_the_first_round_within_the_tolerance_or_after_the_last(
     assert rounds_done(changes, tolerance=0) == 4
     for wrong in ({"damping": 1.0}, {"tolerance": -1}, {"rounds": 0}, {"colour": "red"}):
         with pytest.raises(DaemonError, match=next(iter(wrong))):
-            PageRankOrder.parse(wrong)
+            PageRankRequest.parse(wrong)
 
 
 def test_an_all_reduce_is_no_job_to_train() -> None:
     with pytest.raises(DaemonError, match="allreduce") as refused:
-        JobOrder.parse({"kind": "allreduce"})
+        JobRequest.parse({"kind": "allreduce"})
     assert refused.value.exit_code == Exit.WRONG_USAGE
     assert "mnist-2nn" in refused.value.hint
 
@@ -195,16 +203,16 @@ def test_an_all_reduce_is_no_job_to_train() -> None:
 def test_an_embedding_is_asked_for_where_there_is_one() -> None:
     for wrong in ({"embeddings": "/vectors.txt"}, {"static": True}):
         with pytest.raises(DaemonError, match="mnist-cnn has no embedding") as refused:
-            JobOrder.parse({"kind": "mnist-cnn"} | wrong)
+            JobRequest.parse({"kind": "mnist-cnn"} | wrong)
         assert refused.value.exit_code == Exit.WRONG_USAGE
-    order = JobOrder.parse({"kind": "text-cnn", "epochs": 3, "static": True})
+    order = JobRequest.parse({"kind": "text-cnn", "epochs": 3, "static": True})
     assert order.data_use() == TextUse(3, 50, 1, "", is_static=True)
-    assert order.rule is OptimizerKind.ADAM
-    assert JobOrder(kind="mnist-cnn").data_use() is None
+    assert order.effective_optimizer is OptimizerKind.ADAM
+    assert JobRequest(kind="mnist-cnn").data_use() is None
 
 
 def test_a_bound_on_shares_that_the_members_cannot_keep_is_refused_with_one_that_they_can() -> None:
-    order = JobOrder.parse({"kind": "mnist-2nn", "max_share": 0.25})
+    order = JobRequest.parse({"kind": "mnist-2nn", "max_share": 0.25})
     order.check_members(4)
     with pytest.raises(DaemonError, match="needs 4 members, and 3 can take part") as refused:
         order.check_members(3)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_daemon.jobs.printed import JOBS_KEPT, LINES_KEPT, Printed
+from greedw_daemon.programs.output_buffer import JOBS_KEPT, LINES_KEPT, OutputBuffer
 from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.ids import JobId
 
@@ -10,25 +10,25 @@ JOB = JobId("tiny-1")
 
 
 def test_each_line_is_given_once_and_in_order() -> None:
-    printed = Printed()
-    assert printed.after(JOB, 0) == {"newest": 0, "dropped": 0, "lines": []}
+    printed = OutputBuffer()
+    assert printed.lines_after(JOB, 0) == {"newest": 0, "dropped": 0, "lines": []}
     for text in ("one", "two", "three"):
         printed.add(JOB, text)
-    assert printed.after(JOB, 0)["lines"] == ["one", "two", "three"]
-    assert printed.after(JOB, 2) == {"newest": 3, "dropped": 0, "lines": ["three"]}
-    assert printed.after(JOB, 3)["lines"] == printed.after(JOB, 9)["lines"] == []
+    assert printed.lines_after(JOB, 0)["lines"] == ["one", "two", "three"]
+    assert printed.lines_after(JOB, 2) == {"newest": 3, "dropped": 0, "lines": ["three"]}
+    assert printed.lines_after(JOB, 3)["lines"] == printed.lines_after(JOB, 9)["lines"] == []
 
 
 def test_old_lines_and_jobs_are_forgotten_and_their_lines_counted() -> None:
-    printed = Printed()
+    printed = OutputBuffer()
     for number in range(LINES_KEPT + 7):
         printed.add(JOB, str(number))
-    found = printed.after(JOB, 2)
+    found = printed.lines_after(JOB, 2)
     assert (found["dropped"], found["lines"][0], len(found["lines"])) == (5, "7", LINES_KEPT)
     for number in range(JOBS_KEPT):
         printed.add(JobId(f"other-{number}"), "x")
-    assert printed.after(JOB, 0)["newest"] == 0
-    assert printed.after(JobId("other-0"), 0)["lines"] == ["x"]
+    assert printed.lines_after(JOB, 0)["newest"] == 0
+    assert printed.lines_after(JobId("other-0"), 0)["lines"] == ["x"]
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ import pytest
 import xxhash
 
 from greedw_daemon.checkpoints.store import CheckpointStore
-from greedw_daemon.jobs.order import JobOrder
-from greedw_daemon.jobs.program_files import ProgramFiles
-from greedw_daemon.jobs.programs import ProgramPart, Programs
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.jobs.programs import ProgramDistributor, ProgramPart
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.ids import NO_STATE, ContentDigest, StateDigest
 from greedw_p2p.jobs.registry import layout_of
@@ -23,7 +23,7 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.node.effects import LoadJob
 from greedw_p2p.node.events import JobLoaded, JobMayLoad, JobRefused, WorkerFailed
 from greedw_p2p.programs.bundle import Bundle, digest_of, pack
-from greedw_p2p.programs.packages import LIST, with_packages
+from greedw_p2p.programs.packages import PACKAGE_LIST_FILE, with_packages
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.programs.tiny import TINY
@@ -45,7 +45,7 @@ class Node(Around):
         self.may, self.folder = may, folder / "programs"
         folder.mkdir(exist_ok=True)
         files = ProgramFiles(folder, "lab-2", lambda: self.may)
-        self.programs = Programs(files, self.fetch, lambda: [HOLDER])
+        self.programs = ProgramDistributor(files, self.fetch, lambda: [HOLDER])
 
     async def refusal(self, spec: JobSpec) -> str:
         """Return why a job of another member does not run here."""
@@ -73,9 +73,9 @@ def parts_of(packed: bytes, size: int = 100) -> list[ProgramPart]:
 async def start_at(node: Node, packed: bytes, **settings: Any) -> JobSpec:
     """Start a program as a user on this machine does."""
     for part in parts_of(packed):
-        await node.programs.hand_over(part)
+        await node.programs.upload(part)
     told = {"kind": "program", "program": digest_of(packed).hex(), "program_name": "My Tiny.py"}
-    spec, _ = await node.jobs.found(JobOrder.parse(told | settings))
+    spec, _ = await node.jobs.prepare(JobRequest.parse(told | settings))
     return spec
 
 
@@ -131,12 +131,12 @@ def test_program_that_is_another_one_or_lacks_a_package_is_refused_by_name(tmp_p
             packed = packed_of(TINY)
             other.contents[spec.program.digest] = packed[:-1] + b"?"
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr("greedw_daemon.jobs.programs.FETCH_S", 0)
+                patch.setattr("greedw_daemon.jobs.programs.FETCH_TIMEOUT_S", 0)
                 assert "have another digest" in await other.refusal(spec)
             assert not other.folder.exists()
 
             listed = msgspec.msgpack.encode([[["rarelib", "python-rarelib", "3.1"]]])
-            lacking = pack(Bundle("tiny.py", {"tiny.py": TINY.encode(), LIST: listed}))
+            lacking = pack(Bundle("tiny.py", {"tiny.py": TINY.encode(), PACKAGE_LIST_FILE: listed}))
             program = msgspec.structs.replace(
                 spec.program, digest=digest_of(lacking), nbytes=len(lacking)
             )
@@ -160,7 +160,7 @@ def test_member_with_another_version_of_a_package_runs_the_program_and_says_so(
         starter, other = Node(tmp_path / "a"), Node(tmp_path / "b", may=True)
         try:
             listed = msgspec.msgpack.encode([[["numpy", "numpy", "0.9"], ["msgspec", "", ""]]])
-            packed = pack(Bundle("tiny.py", {"tiny.py": TINY.encode(), LIST: listed}))
+            packed = pack(Bundle("tiny.py", {"tiny.py": TINY.encode(), PACKAGE_LIST_FILE: listed}))
             spec = await start_at(starter, packed)
             other.contents[spec.program.digest] = packed
             other.jobs.load(LoadJob(spec, NO_STATE, HOLDER))
@@ -182,9 +182,9 @@ def test_program_of_which_a_part_is_missing_is_not_kept(
         *sound, last = [parts[number] for number in numbers]
         try:
             for part in sound:
-                await node.programs.hand_over(part)
+                await node.programs.upload(part)
             with pytest.raises(DaemonError, match="a part is missing"):
-                await node.programs.hand_over(last)
+                await node.programs.upload(last)
             assert not node.folder.exists()
         finally:
             await node.close()
@@ -197,7 +197,7 @@ def test_program_stays_as_long_as_a_checkpoint_of_its_job(tmp_path: Path) -> Non
     packed = [packed_of(f"number = {number}") for number in range(3)]
     trained, coming, unneeded = (digest_of(one) for one in packed)
     for one in packed:
-        files.keep(digest_of(one), one, is_own=True)
+        files.write_packed(digest_of(one), one, is_local=True)
     checkpoint = checkpoint_at(30)
     spec = msgspec.structs.replace(checkpoint.entry.job.spec, program=ProgramSettings(trained))
     job = msgspec.structs.replace(checkpoint.entry.job, spec=spec)
@@ -208,20 +208,20 @@ def test_program_stays_as_long_as_a_checkpoint_of_its_job(tmp_path: Path) -> Non
         msgspec.structs.replace(checkpoint, entry=entry, state=digest), state
     )
     files.remove_unneeded([coming])
-    assert files.kept(trained) == packed[0]
-    assert files.kept(coming) == packed[1]
-    assert files.kept(unneeded) is None
+    assert files.read_packed(trained) == packed[0]
+    assert files.read_packed(coming) == packed[1]
+    assert files.read_packed(unneeded) is None
 
 
 def test_program_whose_files_were_spoilt_is_laid_out_anew(tmp_path: Path) -> None:
     files = ProgramFiles(tmp_path, "lab-2", lambda: True)
     packed = packed_of(TINY)
     digest = digest_of(packed)
-    files.keep(digest, packed, is_own=True)
-    main = Path(files.lay_out(digest)[1])
+    files.write_packed(digest, packed, is_local=True)
+    main = Path(files.extract(digest)[1])
     main.write_text("")
-    assert files.lay_out(digest) == (packed, str(main))
+    assert files.extract(digest) == (packed, str(main))
     assert main.read_text() == TINY
     (main.parents[1] / "packed").write_bytes(packed[:-1])
     with pytest.raises(DataSetError, match="is not on lab-2"):
-        files.lay_out(digest)
+        files.extract(digest)

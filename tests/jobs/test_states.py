@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from greedw_daemon.jobs import copies
+from greedw_daemon.jobs import state_copies
 from greedw_p2p.ids import EntryId, JobId, NodeId, StateDigest
 from greedw_p2p.jobs.registry import layout_of
 from greedw_p2p.jobs.spec import JobSpec
@@ -144,7 +144,7 @@ def test_a_kept_state_is_served_as_it_was_however_far_the_job_goes(
     async def test() -> None:
         digest, state = a_state(size, 0)
         async with living(spec, state) as life:
-            life.jobs.keep_state(digest)
+            life.jobs.cache_state(digest)
             copying = life.jobs.copy_state(digest)
             for number in range(1, 5):
                 await life.round(EntryId(bytes([number]) * 16))
@@ -181,14 +181,14 @@ def test_few_copies_are_kept_and_none_for_longer_than_somebody_asks(
         async with living(spec, state) as life:
             states = [digest]
             for number in range(1, 5):
-                life.jobs.keep_state(states[-1])
+                life.jobs.cache_state(states[-1])
                 _, after = await life.round(EntryId(bytes([number]) * 16))
                 states.append(after)
             held = [life.jobs.content(digest) is not None for digest in states[:-1]]
             assert held == [False, False, True, True]
             life.jobs.tick(250_000)
             assert life.jobs.content(states[-2]) is not None
-            monkeypatch.setattr(copies, "IDLE_S", -1.0)
+            monkeypatch.setattr(state_copies, "IDLE_S", -1.0)
             life.jobs.tick(250_000)
             assert life.jobs.content(states[-2]) is None
 
@@ -203,7 +203,7 @@ def test_a_state_that_only_a_checkpoint_has_is_served_when_it_is_read(
             digest, content = a_state(size, 9)
             life.around.stored[digest] = content
             assert life.jobs.content(digest) is None
-            life.jobs.keep_state(digest)
+            life.jobs.cache_state(digest)
             served = None
             while served is None:
                 await asyncio.sleep(0)
@@ -217,7 +217,7 @@ def test_a_kept_state_outlives_the_end_of_its_job(spec: JobSpec, size: int) -> N
     async def test() -> None:
         digest, state = a_state(size, 0)
         async with living(spec, state) as life:
-            life.jobs.keep_state(digest)
+            life.jobs.cache_state(digest)
             await life.jobs.discard(spec.id)
             served = life.jobs.content(digest)
             assert served is not None

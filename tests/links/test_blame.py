@@ -1,11 +1,18 @@
 """Whose limit a held flow was: both ends together, message by message."""
 
 from greedw_p2p.ids import NodeId
-from greedw_p2p.links.blame import PATIENCE_US, STALE_US, Blame, Blamer, Held, Judged
+from greedw_p2p.links.attribution import (
+    REPORT_WAIT_US,
+    STALE_US,
+    BottleneckAttributor,
+    BottleneckVerdict,
+    FlowBottleneck,
+    LimitedFlowReport,
+)
 from greedw_p2p.links.capacity import Capacity
-from greedw_p2p.links.episode import Level, episode_of
 from greedw_p2p.links.flows import WINDOW_US, FlowWindow, Window
-from greedw_p2p.links.positions import rate_codes
+from greedw_p2p.links.fractional_codes import rate_codes
+from greedw_p2p.links.traffic_summary import BandwidthLevel, summarize_windows
 
 A, B, C, D = (NodeId(f"{number:032x}") for number in range(4))
 FAST = 2_500_000
@@ -17,13 +24,13 @@ class End:
 
     def __init__(self) -> None:
         self.up, self.down = Capacity(), Capacity()
-        self.up.pairs = self.down.pairs = _codes(FAST)
+        self.up.best_link_codes = self.down.best_link_codes = _codes(FAST)
         self.pairs_limited: list[NodeId] = []
-        self.blamer = Blamer(self.up, self.down)
+        self.blamer = BottleneckAttributor(self.up, self.down)
 
     def sees(
         self, now_us: int = 0, *, windows: int = 5, **flows: tuple[int, int, bool]
-    ) -> dict[NodeId, Held]:
+    ) -> dict[NodeId, LimitedFlowReport]:
         """Take in windows of (sent, received, held) with the named nodes."""
         by_name = {"a": A, "b": B, "c": C, "d": D}
         window = Window(
@@ -33,24 +40,26 @@ class End:
                 for name, (sent, received, held) in sorted(flows.items())
             ),
         )
-        told = self.blamer.observe(episode_of([window] * windows), _pair, now_us)
+        told = self.blamer.observe(summarize_windows([window] * windows), _pair, now_us)
         return dict(told)
 
-    def hears(self, now_us: int = 0, **held: Held) -> None:
+    def hears(self, now_us: int = 0, **held: LimitedFlowReport) -> None:
         by_name = {"a": A, "b": B, "c": C, "d": D}
         for name, word in held.items():
-            self.blamer.complained(by_name[name], word, now_us)
+            self.blamer.record_report(by_name[name], word, now_us)
 
-    def judges(self, now_us: int = PATIENCE_US) -> dict[NodeId, Blame]:
-        def limited(peer: NodeId, level: Level) -> None:
+    def judges(self, now_us: int = REPORT_WAIT_US) -> dict[NodeId, FlowBottleneck]:
+        def limited(peer: NodeId, level: BandwidthLevel) -> None:
             assert level.codes > _codes(FAST)
             self.pairs_limited.append(peer)
 
-        answers = self.blamer.judge(_pair, limited, now_us)
-        return {peer: judged.blame for peer, judged in answers}
+        answers = self.blamer.attribute(_pair, limited, now_us)
+        return {peer: judged.bottleneck for peer, judged in answers}
 
-    def is_told(self, receiver: NodeId, number: int, blame: Blame, now_us: int = 0) -> None:
-        self.blamer.answered(receiver, Judged(number, blame), now_us)
+    def is_told(
+        self, receiver: NodeId, number: int, blame: FlowBottleneck, now_us: int = 0
+    ) -> None:
+        self.blamer.record_verdict(receiver, BottleneckVerdict(number, blame), now_us)
 
 
 def _codes(nbytes: int) -> float:
@@ -62,8 +71,8 @@ def _pair(peer: NodeId) -> float:
     return _codes(FAST)
 
 
-def _held(nbytes: int, *, own: bool = False, alone: bool = False) -> Held:
-    return Held(1, nbytes, WINDOW_US, 5, own, alone)
+def _held(nbytes: int, *, own: bool = False, alone: bool = False) -> LimitedFlowReport:
+    return LimitedFlowReport(1, nbytes, WINDOW_US, 5, own, alone)
 
 
 # -- the sender ------------------------------------------------------------------------------------
@@ -76,17 +85,21 @@ def test_flows_that_starved_are_told_to_nobody() -> None:
 def test_a_node_that_sends_all_it_can_says_so_and_is_not_lowered_by_much() -> None:
     end = End()
     told = end.sees(b=(FAST // 2, 0, True), c=(FAST // 2, 0, True))
-    assert all(held.own for held in told.values())
+    assert all(held.is_sender_limited for held in told.values())
     for peer, held in told.items():
-        end.is_told(peer, held.number, Blame.SENDER)
+        end.is_told(peer, held.number, FlowBottleneck.SENDER)
     assert end.up.codes == _codes(FAST)
 
 
 def test_a_sender_of_several_held_flows_is_lowered_unless_their_receivers_were_full() -> None:
-    for blame, lowered in ((Blame.SENDER, True), (Blame.RECEIVER, False), (Blame.PAIR, False)):
+    for blame, lowered in (
+        (FlowBottleneck.SENDER, True),
+        (FlowBottleneck.RECEIVER, False),
+        (FlowBottleneck.PAIR, False),
+    ):
         end = End()
         told = end.sees(b=(FAST // 8, 0, True), c=(FAST // 8, 0, True))
-        assert all(held.own for held in told.values())
+        assert all(held.is_sender_limited for held in told.values())
         for peer, held in told.items():
             assert end.up.codes == _codes(FAST), "not before everybody has answered"
             end.is_told(peer, held.number, blame)
@@ -96,25 +109,25 @@ def test_a_sender_of_several_held_flows_is_lowered_unless_their_receivers_were_f
 def test_a_sender_of_one_held_flow_holds_nobody_to_be_the_limit() -> None:
     end = End()
     told = end.sees(b=(FAST // 8, 0, True), c=(FAST // 3, 0, False))
-    assert {peer: held.own for peer, held in told.items()} == {B: False}
-    end.is_told(B, told[B].number, Blame.PAIR)
+    assert {peer: held.is_sender_limited for peer, held in told.items()} == {B: False}
+    end.is_told(B, told[B].number, FlowBottleneck.PAIR)
     assert end.up.codes == _codes(FAST)
 
 
 def test_a_leaf_is_lowered_by_its_one_flow_when_the_receiver_says_so() -> None:
     end = End()
     told = end.sees(b=(FAST // 8, FAST // 8, True))
-    assert told[B].alone
-    assert not told[B].own
-    end.is_told(B, told[B].number, Blame.SENDER)
+    assert told[B].has_single_neighbor
+    assert not told[B].is_sender_limited
+    end.is_told(B, told[B].number, FlowBottleneck.SENDER)
     assert end.up.codes == _codes(FAST // 8)
 
 
 def test_answers_of_strangers_and_to_other_numbers_count_for_nothing() -> None:
     end = End()
     told = end.sees(b=(FAST // 8, 0, True))
-    end.is_told(C, told[B].number, Blame.SENDER)
-    end.is_told(B, told[B].number + 7, Blame.SENDER)
+    end.is_told(C, told[B].number, FlowBottleneck.SENDER)
+    end.is_told(B, told[B].number + 7, FlowBottleneck.SENDER)
     assert end.up.codes == _codes(FAST)
 
 
@@ -124,7 +137,7 @@ def test_attempts_of_one_window_each_add_up() -> None:
         end.sees(now_us, windows=1, b=(FAST // 8, 0, True))
     told = end.sees(2, windows=1, b=(FAST // 8, 0, True))
     assert end.up.codes == _codes(FAST)
-    end.is_told(B, told[B].number, Blame.SENDER)
+    end.is_told(B, told[B].number, FlowBottleneck.SENDER)
     assert end.up.codes == _codes(FAST // 8)
 
 
@@ -135,10 +148,10 @@ def test_a_receiver_waits_for_others_to_speak_and_then_answers_all() -> None:
     end = End()
     end.sees(b=(0, FAST // 2, False), c=(0, FAST // 2, False))
     end.hears(b=_held(FAST // 2))
-    assert end.judges(PATIENCE_US - 1) == {}
-    end.hears(PATIENCE_US - 1, c=_held(FAST // 2))
-    assert end.judges(PATIENCE_US) == {B: Blame.RECEIVER, C: Blame.RECEIVER}
-    assert end.judges(PATIENCE_US) == {}
+    assert end.judges(REPORT_WAIT_US - 1) == {}
+    end.hears(REPORT_WAIT_US - 1, c=_held(FAST // 2))
+    assert end.judges(REPORT_WAIT_US) == {B: FlowBottleneck.RECEIVER, C: FlowBottleneck.RECEIVER}
+    assert end.judges(REPORT_WAIT_US) == {}
     assert end.down.codes == _codes(FAST)
 
 
@@ -146,7 +159,7 @@ def test_a_receiver_of_several_flows_that_nothing_explains_is_the_limit() -> Non
     end = End()
     end.sees(b=(0, FAST // 8, False), c=(0, FAST // 8, False))
     end.hears(b=_held(FAST // 8), c=_held(FAST // 8))
-    assert end.judges() == {B: Blame.RECEIVER, C: Blame.RECEIVER}
+    assert end.judges() == {B: FlowBottleneck.RECEIVER, C: FlowBottleneck.RECEIVER}
     assert end.down.codes == _codes(FAST // 4)
 
 
@@ -154,7 +167,7 @@ def test_flows_that_their_senders_explain_do_not_lower_the_receiver() -> None:
     end = End()
     end.sees(b=(0, FAST // 8, False), c=(0, FAST // 8, False))
     end.hears(b=_held(FAST // 8, own=True), c=_held(FAST // 8, own=True))
-    assert end.judges() == {B: Blame.SENDER, C: Blame.SENDER}
+    assert end.judges() == {B: FlowBottleneck.SENDER, C: FlowBottleneck.SENDER}
     assert end.down.codes == _codes(FAST)
 
 
@@ -162,11 +175,11 @@ def test_one_flow_is_put_down_to_the_end_without_another_neighbour() -> None:
     hub = End()
     hub.sees(b=(0, FAST // 8, False), c=(0, FAST // 3, False))
     hub.hears(b=_held(FAST // 8, alone=True))
-    assert hub.judges() == {B: Blame.SENDER}
+    assert hub.judges() == {B: FlowBottleneck.SENDER}
     leaf = End()
     leaf.sees(b=(0, FAST // 8, False))
     leaf.hears(b=_held(FAST // 8))
-    assert leaf.judges() == {B: Blame.RECEIVER}
+    assert leaf.judges() == {B: FlowBottleneck.RECEIVER}
     assert leaf.down.codes == _codes(FAST // 8)
     assert hub.down.codes == _codes(FAST)
 
@@ -179,7 +192,7 @@ def test_one_flow_between_two_hubs_or_two_leaves_is_put_down_to_the_pair() -> No
         else:
             end.sees(b=(0, FAST // 8, False))
         end.hears(b=_held(FAST // 8, alone=not hub))
-        assert end.judges() == {B: Blame.PAIR}
+        assert end.judges() == {B: FlowBottleneck.PAIR}
         assert end.pairs_limited == [B]
         assert end.down.codes == _codes(FAST)
 
@@ -190,16 +203,16 @@ def test_two_flows_that_were_not_held_at_one_time_do_not_lower_the_receiver() ->
         Window(WINDOW_US, (FlowWindow(A, 0, *rates), FlowWindow(B, 0, *others)))
         for rates, others in [((FAST // 8, 0), (0, 0)), ((0, 0), (FAST // 8, 0))] * 4
     ]
-    end.blamer.observe(episode_of(windows), _pair, 0)
+    end.blamer.observe(summarize_windows(windows), _pair, 0)
     end.hears(a=_held(FAST // 8), b=_held(FAST // 8))
-    assert end.judges() == {A: Blame.PAIR, B: Blame.PAIR}
+    assert end.judges() == {A: FlowBottleneck.PAIR, B: FlowBottleneck.PAIR}
     assert end.down.codes == _codes(FAST)
 
 
 def test_a_receiver_that_has_seen_nothing_itself_never_answers() -> None:
     end = End()
     end.hears(b=_held(FAST // 8))
-    assert end.judges(PATIENCE_US) == {}
+    assert end.judges(REPORT_WAIT_US) == {}
     assert end.judges(STALE_US) == {}
     end.sees(STALE_US, b=(0, FAST // 8, False))
-    assert end.judges(STALE_US + PATIENCE_US) == {}
+    assert end.judges(STALE_US + REPORT_WAIT_US) == {}

@@ -1,26 +1,26 @@
 import pytest
 
 from greedw_p2p.links.capacity import (
-    ALARM_WINDOWS,
-    FORGET_AFTER_US,
+    CONFIRMATION_WINDOWS,
+    EXPIRE_AFTER_US,
     REFUTED_FOR_US,
     REFUTED_WITHIN_US,
     Capacity,
     code_to_publish,
 )
 from greedw_p2p.links.cell import CODE_UNKNOWN, Source
-from greedw_p2p.links.episode import Level
-from greedw_p2p.links.positions import rate_codes
+from greedw_p2p.links.fractional_codes import rate_codes
 from greedw_p2p.links.probe import CHECK_AFTER_US
+from greedw_p2p.links.traffic_summary import BandwidthLevel
 
 
-def _at(mbit: float, windows: int = 5) -> Level:
-    return Level(rate_codes(round(mbit * 125_000), 1_000_000), windows)
+def _at(mbit: float, windows: int = 5) -> BandwidthLevel:
+    return BandwidthLevel(rate_codes(round(mbit * 125_000), 1_000_000), windows)
 
 
 def _probed(mbit: float) -> Capacity:
     capacity = Capacity()
-    capacity.pairs = _at(mbit).codes
+    capacity.best_link_codes = _at(mbit).codes
     return capacity
 
 
@@ -31,24 +31,24 @@ def test_nothing_is_known_before_anything_is_measured() -> None:
 def test_the_best_pair_holds_until_more_was_reached() -> None:
     capacity = _probed(100)
     assert (capacity.codes, capacity.source) == (_at(100).codes, Source.PROBE)
-    capacity.reached(_at(60), 0)
+    capacity.record_lower_bound(_at(60), 0)
     assert capacity.codes == _at(100).codes
-    capacity.reached(_at(180), 0)
+    capacity.record_lower_bound(_at(180), 0)
     assert (capacity.codes, capacity.source) == (_at(180).codes, Source.AT_LEAST)
 
 
 def test_one_window_alone_may_be_a_burst_and_the_slower_of_two_counts() -> None:
     capacity = _probed(100)
-    capacity.reached(_at(300, windows=1), 0)
+    capacity.record_lower_bound(_at(300, windows=1), 0)
     assert capacity.codes == _at(100).codes
-    capacity.reached(_at(200, windows=1), 0)
+    capacity.record_lower_bound(_at(200, windows=1), 0)
     assert capacity.codes == _at(200).codes
 
 
 def test_a_limit_near_what_is_known_refines_it() -> None:
     capacity = _probed(100)
     for _ in range(12):
-        assert capacity.limited(_at(95, windows=1), 0)
+        assert capacity.record_limit(_at(95, windows=1), 0)
     assert capacity.codes == pytest.approx(_at(95).codes, abs=0.2)
     assert capacity.source is Source.TRAFFIC
 
@@ -56,89 +56,89 @@ def test_a_limit_near_what_is_known_refines_it() -> None:
 def test_a_limit_that_may_be_anothers_does_not_pull_the_figure_along() -> None:
     capacity = _probed(100)
     for mbit in (93, 87, 81, 75):
-        capacity.limited(_at(mbit), 0, perhaps=True)
+        capacity.record_limit(_at(mbit), 0, is_ambiguous=True)
     assert capacity.codes == _at(100).codes
 
 
 def test_a_far_lower_limit_is_believed_when_enough_windows_in_a_row_say_so() -> None:
     capacity = _probed(200)
-    for _ in range(ALARM_WINDOWS - 1):
-        assert capacity.limited(_at(20, windows=1), 0)
+    for _ in range(CONFIRMATION_WINDOWS - 1):
+        assert capacity.record_limit(_at(20, windows=1), 0)
         assert capacity.codes == _at(200).codes
-    assert capacity.limited(_at(20, windows=1), 0)
+    assert capacity.record_limit(_at(20, windows=1), 0)
     assert capacity.codes == _at(20).codes
 
 
 def test_windows_on_both_sides_of_a_fast_one_are_not_in_a_row() -> None:
     capacity = _probed(200)
     for _ in range(9):
-        capacity.limited(_at(20, windows=ALARM_WINDOWS - 1), 0)
-        capacity.reached(_at(195), 0)
+        capacity.record_limit(_at(20, windows=CONFIRMATION_WINDOWS - 1), 0)
+        capacity.record_lower_bound(_at(195), 0)
     assert capacity.codes == _at(200).codes
 
 
 def test_a_limit_is_withdrawn_when_far_more_is_seen_and_what_was_known_holds_again() -> None:
     capacity = _probed(200)
-    capacity.limited(_at(20), 0)
-    capacity.reached(_at(80), 60_000_000)
+    capacity.record_limit(_at(20), 0)
+    capacity.record_lower_bound(_at(80), 60_000_000)
     assert (capacity.codes, capacity.source) == (_at(200).codes, Source.PROBE)
 
 
 def test_a_limit_moves_up_with_a_little_more() -> None:
     capacity = _probed(200)
-    capacity.limited(_at(20), 0)
-    capacity.reached(_at(21), 0)
+    capacity.record_limit(_at(20), 0)
+    capacity.record_lower_bound(_at(21), 0)
     assert capacity.codes == _at(20).codes
-    capacity.reached(_at(24), 0)
+    capacity.record_lower_bound(_at(24), 0)
     assert (capacity.codes, capacity.source) == (_at(24).codes, Source.TRAFFIC)
 
 
 def test_a_limit_that_was_refuted_at_once_is_not_believed_again_for_a_while() -> None:
     capacity = _probed(200)
-    capacity.limited(_at(20), 0)
-    capacity.reached(_at(190), REFUTED_WITHIN_US - 1)
+    capacity.record_limit(_at(20), 0)
+    capacity.record_lower_bound(_at(190), REFUTED_WITHIN_US - 1)
     for now_us in (REFUTED_WITHIN_US, REFUTED_FOR_US):
-        assert not capacity.limited(_at(20), now_us)
+        assert not capacity.record_limit(_at(20), now_us)
         assert capacity.codes == _at(200).codes
-    assert capacity.limited(_at(20), REFUTED_WITHIN_US + REFUTED_FOR_US)
+    assert capacity.record_limit(_at(20), REFUTED_WITHIN_US + REFUTED_FOR_US)
     assert capacity.codes == _at(20).codes
 
 
 def test_a_node_that_recovered_later_and_falls_again_is_believed_at_once() -> None:
     capacity = _probed(200)
-    capacity.limited(_at(20), 0)
-    capacity.reached(_at(190), REFUTED_WITHIN_US)
-    assert capacity.limited(_at(20), REFUTED_WITHIN_US + 1)
+    capacity.record_limit(_at(20), 0)
+    capacity.record_lower_bound(_at(190), REFUTED_WITHIN_US)
+    assert capacity.record_limit(_at(20), REFUTED_WITHIN_US + 1)
     assert capacity.codes == _at(20).codes
 
 
 def test_a_limit_beyond_what_processors_manage_is_none() -> None:
     capacity = _probed(4_000)
-    capacity.limited(_at(1_500), 0)
+    capacity.record_limit(_at(1_500), 0)
     assert capacity.codes == _at(4_000).codes
 
 
 def test_a_limit_far_below_the_pairs_is_checked_now_and_then() -> None:
     capacity = _probed(200)
-    assert not capacity.check_is_due(0)
-    capacity.limited(_at(150), 0)
-    assert not capacity.check_is_due(0)
-    capacity.limited(_at(20), 0)
-    assert capacity.check_is_due(0)
-    capacity.checked(0)
-    assert not capacity.check_is_due(CHECK_AFTER_US - 1)
-    assert capacity.check_is_due(CHECK_AFTER_US)
+    assert not capacity.needs_check(0)
+    capacity.record_limit(_at(150), 0)
+    assert not capacity.needs_check(0)
+    capacity.record_limit(_at(20), 0)
+    assert capacity.needs_check(0)
+    capacity.record_check(0)
+    assert not capacity.needs_check(CHECK_AFTER_US - 1)
+    assert capacity.needs_check(CHECK_AFTER_US)
 
 
 def test_what_nothing_confirms_is_forgotten() -> None:
     capacity = _probed(200)
-    capacity.limited(_at(20), 0)
-    capacity.age(FORGET_AFTER_US - 1)
+    capacity.record_limit(_at(20), 0)
+    capacity.expire(EXPIRE_AFTER_US - 1)
     assert capacity.codes == _at(20).codes
-    capacity.reached(_at(19), FORGET_AFTER_US - 1)
-    capacity.age(FORGET_AFTER_US)
+    capacity.record_lower_bound(_at(19), EXPIRE_AFTER_US - 1)
+    capacity.expire(EXPIRE_AFTER_US)
     assert capacity.codes == _at(20).codes
-    capacity.age(2 * FORGET_AFTER_US)
+    capacity.expire(2 * EXPIRE_AFTER_US)
     assert capacity.codes == _at(200).codes
 
 

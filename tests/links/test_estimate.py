@@ -5,11 +5,11 @@ import pytest
 from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
-from greedw_p2p.links.episode import Level
 from greedw_p2p.links.estimate import RTT_SAMPLES_MIN, RTT_WINDOW_US, LinkEstimator
-from greedw_p2p.links.positions import rate_codes
+from greedw_p2p.links.fractional_codes import rate_codes
 from greedw_p2p.links.scale import code_of_cost, code_of_latency, cost_ns_per_mib, latency_us
 from greedw_p2p.links.table import LinkTable
+from greedw_p2p.links.traffic_summary import BandwidthLevel
 
 ME, PEER, OTHER = (NodeId(f"{number:032x}") for number in range(3))
 
@@ -19,7 +19,7 @@ def _estimator() -> LinkEstimator:
 
 
 def _only(estimator: LinkEstimator) -> LinkCell:
-    (cell,) = [cell for cell in estimator.cells(LinkTable()) if not cell.is_of_node]
+    (cell,) = [cell for cell in estimator.cells(LinkTable()) if not cell.is_node_cell]
     return cell
 
 
@@ -28,7 +28,7 @@ def _add_rate(
 ) -> int:
     elapsed_us = round(nbytes / MIB / mib_per_s * 1e6)
     if at_least:
-        estimator.reached(PEER, rate_codes(nbytes, elapsed_us))
+        estimator.record_lower_bound(PEER, rate_codes(nbytes, elapsed_us))
     else:
         estimator.add_transfer(PEER, nbytes, elapsed_us)
     return _only(estimator).cost
@@ -83,11 +83,11 @@ def test_a_latency_moves_only_for_a_change_of_four_tenths() -> None:
 
 def test_the_kernels_round_trip_counts_where_heartbeats_only_add_a_wake_up() -> None:
     estimator = _estimator()
-    estimator.saw_rtt(PEER, 50)
+    estimator.record_kernel_rtt(PEER, 50)
     assert estimator.cells(LinkTable()) == ()
     for now_us in range(RTT_SAMPLES_MIN):
         estimator.add_rtt(PEER, 1_050, now_us)
-    estimator.saw_rtt(PEER, 50)
+    estimator.record_kernel_rtt(PEER, 50)
     assert _only(estimator).latency == code_of_latency(25)
     for now_us in (RTT_WINDOW_US, 2 * RTT_WINDOW_US, 3 * RTT_WINDOW_US):
         estimator.add_rtt(PEER, 9_000, now_us)
@@ -98,7 +98,7 @@ def test_a_round_trip_to_something_in_between_does_not_count() -> None:
     estimator = _estimator()
     for now_us in range(RTT_SAMPLES_MIN):
         estimator.add_rtt(PEER, 20_300, now_us)
-    estimator.saw_rtt(PEER, 50)
+    estimator.record_kernel_rtt(PEER, 50)
     assert _only(estimator).latency == code_of_latency(10_150)
 
 
@@ -208,8 +208,8 @@ def test_a_forgotten_link_that_comes_back_is_newer_than_before() -> None:
     estimator = _estimator()
     _add_rate(estimator, 24.0)
     before = _only(estimator)
-    estimator.forget(PEER)
-    assert [cell for cell in estimator.cells(LinkTable()) if not cell.is_of_node] == []
+    estimator.discard(PEER)
+    assert [cell for cell in estimator.cells(LinkTable()) if not cell.is_node_cell] == []
     _add_rate(estimator, 24.0)
     assert _only(estimator).version > before.version
 
@@ -218,10 +218,10 @@ def test_a_flow_that_the_link_held_back_lowers_it_once_enough_windows_say_so() -
     estimator = _estimator()
     for _ in range(3):
         _add_rate(estimator, 24.0)
-    slow = Level(rate_codes(6 * MIB, 1_000_000), 2)
-    estimator.limited(PEER, slow)
+    slow = BandwidthLevel(rate_codes(6 * MIB, 1_000_000), 2)
+    estimator.record_limit(PEER, slow)
     assert _only(estimator).cost == _code(24.0)
-    estimator.limited(PEER, slow)
+    estimator.record_limit(PEER, slow)
     assert _only(estimator).cost == _code(6.0)
     assert _only(estimator).source is Source.TRAFFIC
     # A burst says nothing against that; whatever a firm probe says counts more.
@@ -232,10 +232,10 @@ def test_a_flow_that_the_link_held_back_lowers_it_once_enough_windows_say_so() -
 def test_a_first_look_holds_until_anything_better_is_known() -> None:
     estimator = _estimator()
     for mib_per_s in (4_000, 300):
-        estimator.looked(PEER, rate_codes(mib_per_s * MIB, 1_000_000))
+        estimator.record_preliminary(PEER, rate_codes(mib_per_s * MIB, 1_000_000))
         assert _only(estimator).cost == _code(mib_per_s)
     assert _add_rate(estimator, 24.0, 128 * KIB) == _code(24.0)
-    estimator.looked(PEER, rate_codes(4_000 * MIB, 1_000_000))
+    estimator.record_preliminary(PEER, rate_codes(4_000 * MIB, 1_000_000))
     assert _only(estimator).cost == _code(24.0)
 
 
@@ -244,8 +244,8 @@ def test_a_rate_between_two_stalls_of_a_flow_does_not_add_up_to_a_lower_one() ->
     for _ in range(3):
         _add_rate(estimator, 24.0)
     for _ in range(9):
-        estimator.limited(PEER, Level(rate_codes(6 * MIB, 1_000_000), 2))
-        estimator.reached(PEER, rate_codes(23 * MIB, 1_000_000))
+        estimator.record_limit(PEER, BandwidthLevel(rate_codes(6 * MIB, 1_000_000), 2))
+        estimator.record_lower_bound(PEER, rate_codes(23 * MIB, 1_000_000))
     assert _only(estimator).cost == _code(24.0)
 
 
@@ -255,7 +255,7 @@ def test_a_cell_about_the_node_says_the_best_of_its_pairs_each_way() -> None:
     told = LinkCell(OTHER, ME, Incarnation(1), 1, 0, _code(48.0), source=Source.PROBE)
     table = LinkTable([told, LinkCell(PEER, ME, Incarnation(1), 1, 0, _code(24.0))])
     estimator.add_rtt(OTHER, 1_000, 0)
-    (about_me,) = [cell for cell in estimator.cells(table) if cell.is_of_node]
+    (about_me,) = [cell for cell in estimator.cells(table) if cell.is_node_cell]
     assert (about_me.cost, about_me.sent_cost) == (_code(12.0), _code(48.0))
     assert (about_me.source, about_me.sent_source) == (Source.PROBE, Source.PROBE)
     assert about_me.latency == CODE_UNKNOWN

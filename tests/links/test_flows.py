@@ -8,18 +8,20 @@ from greedw_p2p.links.flows import (
     WINDOW_US,
     WINDOW_US_MIN,
     WINDOWS_MAX,
+    ConnectionReading,
     FlowMeter,
-    Reading,
     SeriesMeter,
     Window,
 )
 
 PEER, OTHER = (NodeId(f"{number:032x}") for number in range(2))
 STEP_US = 20_000
-ZERO = Reading(PEER, 0, 0, 0, 0, 0, 0)
+ZERO = ConnectionReading(PEER, 0, 0, 0, 0, 0, 0)
 
 
-def _grown(reading: Reading, *, sent: int = 0, received: int = 0, busy_us: int = 0) -> Reading:
+def _grown(
+    reading: ConnectionReading, *, sent: int = 0, received: int = 0, busy_us: int = 0
+) -> ConnectionReading:
     return reading._replace(
         acked_bytes=reading.acked_bytes + sent,
         received_bytes=reading.received_bytes + received,
@@ -41,22 +43,22 @@ def _measured(
 
 def test_a_flow_that_had_data_in_flight_and_more_waiting_was_held() -> None:
     windows = _measured(10, sent=5_000)
-    assert [(w.elapsed_us, w.sent_bytes, w.held_us) for w in windows] == [
+    assert [(w.elapsed_us, w.sent_bytes, w.limited_us) for w in windows] == [
         (WINDOW_US, 25_000, WINDOW_US)
     ] * 2
 
 
 def test_a_flow_that_was_idle_now_and_then_was_not_held() -> None:
-    assert [w.held_us for w in _measured(10, sent=5_000, busy_us=17_000)] == [0, 0]
+    assert [w.limited_us for w in _measured(10, sent=5_000, busy_us=17_000)] == [0, 0]
 
 
 def test_a_flow_that_waited_for_the_receivers_window_was_not_held() -> None:
-    assert [w.held_us for w in _measured(10, sent=5_000, limited_us=3_000)] == [0, 0]
+    assert [w.limited_us for w in _measured(10, sent=5_000, limited_us=3_000)] == [0, 0]
 
 
 def test_a_flow_with_data_in_flight_but_none_waiting_was_not_held() -> None:
     # Over a long path that is what a sender looks like that waits for its own children.
-    assert [w.held_us for w in _measured(10, sent=5_000, waiting=0)] == [0, 0]
+    assert [w.limited_us for w in _measured(10, sent=5_000, waiting=0)] == [0, 0]
 
 
 def test_a_window_begins_when_something_moves_and_ends_when_nothing_does() -> None:
@@ -146,7 +148,7 @@ def _series(meter: SeriesMeter, first: int, stop: int) -> list[tuple[Window, ...
 
 def test_short_attempts_make_windows_together_in_which_nothing_is_held() -> None:
     reports = _series(SeriesMeter(), 0, 10 * SERIES_WINDOWS + 1)
-    found = [[(w.elapsed_us, w.sent_bytes, w.held_us) for w in windows] for windows in reports]
+    found = [[(w.elapsed_us, w.sent_bytes, w.limited_us) for w in windows] for windows in reports]
     assert found == [[(WINDOW_US, 25_000, 0)] * SERIES_WINDOWS] * 2
 
 

@@ -8,24 +8,24 @@ from greedw_p2p.limits import CONTROL_BODY_BYTES_MAX, KIB, MIB
 from greedw_p2p.links.cell import LinkCell, Source
 from greedw_p2p.links.estimate import LinkEstimator
 from greedw_p2p.links.probe import (
-    BAD_LOOK_AGAIN_AFTER_US,
-    LOOK_AGAIN_AFTER_US,
+    BAD_REPROBE_AFTER_US,
+    CHECK_SLOT_US,
+    INCONCLUSIVE_PROBES_MAX,
     PAIR_INTERVAL_US,
     PROBE_BYTES_FIRST,
     PROBE_BYTES_MAX,
     PROBE_INTERVAL_US,
     PROBES_OF_LAST_SIZE,
-    SPARING_INTERVAL_US,
-    SPARING_TIMES,
+    REPROBE_AFTER_US,
     STALE_AFTER_US,
-    TURN_US,
-    VOIDS_MAX,
-    Checks,
+    THROTTLED_IDLE_FACTOR,
+    THROTTLED_INTERVAL_US,
+    CapacityChecks,
     Probe,
     ProbeReceiver,
     ProbeSchedule,
     Sample,
-    rated,
+    combine_with_kernel_rate,
 )
 from greedw_p2p.links.scale import code_of_cost, cost_ns_per_mib
 from greedw_p2p.links.table import LinkTable
@@ -58,7 +58,7 @@ def test_at_most_one_probe_is_due_per_interval_and_pair() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable()
     sent: list[tuple[int, NodeId]] = []
     for now_us in range(0, 20_000_000, 50_000):
-        probe = schedule.due(NODES, table, now_us)
+        probe = schedule.next_probe(NODES, table, now_us)
         if probe is not None:
             sent.append((now_us, probe.peer))
     times = [at_us for at_us, _ in sent]
@@ -72,7 +72,7 @@ def test_at_most_one_probe_is_due_per_interval_and_pair() -> None:
 def test_nodes_that_start_together_probe_different_receivers() -> None:
     schedules = [ProbeSchedule(node) for node in NODES]
     for step in range(3):
-        probes = [s.due(NODES, LinkTable(), step * TICK_US) for s in schedules]
+        probes = [s.next_probe(NODES, LinkTable(), step * TICK_US) for s in schedules]
         receivers = [probe.peer for probe in probes if probe is not None]
         assert sorted(receivers) == sorted(NODES)
 
@@ -81,16 +81,16 @@ def test_every_peer_gets_its_turn_in_any_order_of_listing() -> None:
     turns: list[list[NodeId]] = []
     for peers in (NODES, tuple(reversed(NODES))):
         schedule = ProbeSchedule(NODES[1])
-        probes = [schedule.due(peers, LinkTable(), step * TICK_US) for step in range(3)]
+        probes = [schedule.next_probe(peers, LinkTable(), step * TICK_US) for step in range(3)]
         turns.append([probe.peer for probe in probes if probe is not None])
     assert turns[0] == turns[1] == [NODES[2], NODES[3], NODES[0]]
 
 
 def test_an_unknown_link_goes_before_one_that_only_needs_a_larger_probe() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable()
-    schedule.due([PEER], table, 0)
+    schedule.next_probe([PEER], table, 0)
     table.merge([_cell(PEER, ME, 0)])
-    probe = schedule.due(NODES[:3], table, PAIR_INTERVAL_US)
+    probe = schedule.next_probe(NODES[:3], table, PAIR_INTERVAL_US)
     assert probe is not None
     assert probe.peer == NODES[2]
 
@@ -98,8 +98,8 @@ def test_an_unknown_link_goes_before_one_that_only_needs_a_larger_probe() -> Non
 def _sizes(schedule: ProbeSchedule, table: LinkTable, start_us: int = 0) -> list[int]:
     """Return the sizes of the probes to PEER that follow each other closely."""
     sizes: list[int] = []
-    for now_us in range(start_us, start_us + LOOK_AGAIN_AFTER_US, TICK_US):
-        probe = schedule.due([PEER], table, now_us)
+    for now_us in range(start_us, start_us + REPROBE_AFTER_US, TICK_US):
+        probe = schedule.next_probe([PEER], table, now_us)
         if probe is not None:
             assert probe.size <= CONTROL_BODY_BYTES_MAX
             sizes.append(probe.pieces * probe.size)
@@ -122,25 +122,25 @@ def test_a_link_is_rough_until_the_word_of_its_last_first_probe_can_be_back(cost
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, cost)])
     rough: list[int] = []
     for now_us in range(0, 4 * STALE_AFTER_US, TICK_US):
-        schedule.due([PEER], table, now_us)
-        if schedule.is_rough(PEER, table, now_us):
+        schedule.next_probe([PEER], table, now_us)
+        if schedule.is_provisional(PEER, table, now_us):
             rough.append(now_us)
     assert rough == list(range(0, probes * PAIR_INTERVAL_US, TICK_US))
-    schedule.forget(PEER)
-    assert schedule.is_rough(PEER, table, now_us)
+    schedule.discard(PEER)
+    assert schedule.is_provisional(PEER, table, now_us)
 
 
 def test_probes_of_an_unknown_link_grow_only_after_one_that_proved_too_short() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable()
     sizes: list[int] = []
     for turn in range(4):
-        probe = schedule.due([PEER], table, turn * PAIR_INTERVAL_US)
+        probe = schedule.next_probe([PEER], table, turn * PAIR_INTERVAL_US)
         assert probe is not None
         sizes.append(probe.pieces * probe.size)
         if turn == 1:
-            schedule.was_short(PEER)
+            schedule.record_too_short(PEER)
     assert sizes == [128 * KIB, 128 * KIB, 256 * KIB, 256 * KIB]
-    assert schedule.is_rough(PEER, table, STALE_AFTER_US)
+    assert schedule.is_provisional(PEER, table, STALE_AFTER_US)
 
 
 def test_a_stale_link_is_probed_again_at_its_last_size() -> None:
@@ -153,7 +153,7 @@ def test_a_stale_link_is_probed_again_at_its_last_size() -> None:
 def test_a_peer_that_was_lost_is_probed_from_the_start() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, 0)])
     _sizes(schedule, table)
-    schedule.forget(PEER)
+    schedule.discard(PEER)
     assert _sizes(schedule, table, 300_000_000)[0] == PROBE_BYTES_FIRST
 
 
@@ -161,7 +161,7 @@ def test_a_peer_that_was_lost_is_probed_from_the_start() -> None:
 
 
 def _receive(receiver: ProbeReceiver, pieces: list[Piece], gap_us: int) -> list[Sample]:
-    found = (receiver.arrived(PEER, p, n * gap_us) for n, p in enumerate(pieces))
+    found = (receiver.record_piece(PEER, p, n * gap_us) for n, p in enumerate(pieces))
     return [sample for sample in found if sample is not None]
 
 
@@ -195,8 +195,8 @@ def test_a_new_probe_of_a_peer_replaces_the_one_in_progress() -> None:
     receiver = ProbeReceiver()
     first, second = _pieces(Probe(PEER, 1, 4, 1_000)), _pieces(Probe(PEER, 2, 4, 1_000))
     assert len(_receive(receiver, [*first[:3], *second], 10)) == 1
-    receiver.arrived(PEER, first[0], 0)
-    receiver.forget(PEER)
+    receiver.record_piece(PEER, first[0], 0)
+    receiver.discard(PEER)
     assert _receive(receiver, first[1:], 10) == []
 
 
@@ -204,39 +204,39 @@ def test_a_second_half_that_was_read_late_is_not_faster_than_the_whole() -> None
     # The receiver had no processor until all was there, but for the first piece.
     receiver, pieces = ProbeReceiver(), _pieces(Probe(PEER, 1, 5, 1_000))
     times = [0, 40_000, 40_010, 40_020, 40_030]
-    found = [receiver.arrived(PEER, p, at) for p, at in zip(pieces, times, strict=True)]
+    found = [receiver.record_piece(PEER, p, at) for p, at in zip(pieces, times, strict=True)]
     assert found[-1] == Sample(2_000, 20_015)
 
 
 def test_of_a_sample_and_the_kernels_rate_nearly_the_slower_counts() -> None:
     sample = Sample(1_000_000, 40_000)  # 25 MB/s
-    assert rated(sample, 24_000_000) == Sample(1_000_000, 41_666)
-    assert rated(sample, 28_000_000) == Sample(1_000_000, 35_714)
-    assert rated(sample, 40_000_000) == sample
-    assert rated(sample, 6_000_000) == Sample(1_000_000, 166_666)
-    assert rated(sample, 1).elapsed_us < 2**32, "or no message could tell it"
+    assert combine_with_kernel_rate(sample, 24_000_000) == Sample(1_000_000, 41_666)
+    assert combine_with_kernel_rate(sample, 28_000_000) == Sample(1_000_000, 35_714)
+    assert combine_with_kernel_rate(sample, 40_000_000) == sample
+    assert combine_with_kernel_rate(sample, 6_000_000) == Sample(1_000_000, 166_666)
+    assert combine_with_kernel_rate(sample, 1).elapsed_us < 2**32, "or no message could tell it"
 
 
 def test_probes_of_which_nothing_can_be_made_grow_and_have_to_do_in_the_end() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, code_of_cost(10**9 // 6))])
     sizes: list[int] = []
     for now_us in range(0, 18_000_000, PAIR_INTERVAL_US):
-        probe = schedule.due([PEER], table, now_us)
+        probe = schedule.next_probe([PEER], table, now_us)
         if probe is not None:
             sizes.append(probe.pieces * probe.size)
-            schedule.void(PEER)
+            schedule.record_inconclusive(PEER)
     assert sizes[:4] == [128 * KIB, 256 * KIB, 512 * KIB, MIB]
-    assert len(sizes) == VOIDS_MAX + PROBES_OF_LAST_SIZE
+    assert len(sizes) == INCONCLUSIVE_PROBES_MAX + PROBES_OF_LAST_SIZE
 
 
 def test_probes_of_a_slow_link_do_not_grow_when_the_kernel_says_nothing_of_them() -> None:
     table = LinkTable([_cell(PEER, ME, code_of_cost(838_860_800))])  # 10 Mbit/s
     schedule, sizes = ProbeSchedule(ME), list[int]()
     for now_us in range(0, 18_000_000, TICK_US):
-        if (probe := schedule.due([PEER], table, now_us)) is not None:
+        if (probe := schedule.next_probe([PEER], table, now_us)) is not None:
             sizes.append(probe.pieces * probe.size)
-            schedule.void(PEER)
-    assert len(sizes) == VOIDS_MAX + PROBES_OF_LAST_SIZE
+            schedule.record_inconclusive(PEER)
+    assert len(sizes) == INCONCLUSIVE_PROBES_MAX + PROBES_OF_LAST_SIZE
     assert max(sizes) == 256 * KIB
 
 
@@ -248,11 +248,13 @@ def test_all_probes_of_a_slow_node_together_take_little_of_its_link_while_rounds
     times, taken_ns = range(0, 60_000_000, TICK_US), 0
     for now_us in times:
         for schedule in schedules:
-            probe = schedule.due(NODES, LinkTable(cells), now_us, Checks(sparing=True))
+            probe = schedule.next_probe(
+                NODES, LinkTable(cells), now_us, CapacityChecks(is_throttled=True)
+            )
             if probe is not None and probe.peer == slow:
                 taken_ns += mib_ns * probe.pieces * probe.size // MIB
-                schedule.void(slow)
-    assert 0 < taken_ns // 1000 <= len(times) * TICK_US // (SPARING_TIMES // 2)
+                schedule.record_inconclusive(slow)
+    assert 0 < taken_ns // 1000 <= len(times) * TICK_US // (THROTTLED_IDLE_FACTOR // 2)
 
 
 # -- checks ------------------------------------------------------------------------------------
@@ -262,7 +264,7 @@ def _settled_schedule(table: LinkTable, me: NodeId = ME) -> ProbeSchedule:
     """Return a schedule that has nothing more to probe of itself, two minutes from the start."""
     schedule = ProbeSchedule(me)
     for now_us in range(0, 120_000_000, TICK_US):
-        schedule.due(NODES, table, now_us)
+        schedule.next_probe(NODES, table, now_us)
     return schedule
 
 
@@ -281,8 +283,10 @@ LATER_US = 125_000_000
 
 def test_a_limit_of_the_sender_is_tried_with_a_peer_that_had_no_part_in_it() -> None:
     schedule, table = _settled_schedule(LinkTable(_all_at(100))), LinkTable(_all_at(100))
-    assert schedule.due(NODES, table, LATER_US) is None
-    probe = schedule.due(NODES, table, LATER_US, Checks(sender=True, avoid=NODES[1:3]))
+    assert schedule.next_probe(NODES, table, LATER_US) is None
+    probe = schedule.next_probe(
+        NODES, table, LATER_US, CapacityChecks(sender=True, avoid=NODES[1:3])
+    )
     assert probe is not None
     assert (probe.peer, probe.is_check_of_sender) == (NODES[3], True)
 
@@ -291,11 +295,11 @@ def test_every_other_node_has_its_turn_to_check_what_a_peer_can_receive() -> Non
     table = LinkTable([*_all_at(100), _about(NODES[0], 200)])
     schedules = {node: _settled_schedule(LinkTable(_all_at(100)), node) for node in NODES[1:]}
     checked: list[NodeId] = []
-    for now_us in range(LATER_US, LATER_US + 6 * TURN_US, TICK_US):
+    for now_us in range(LATER_US, LATER_US + 6 * CHECK_SLOT_US, TICK_US):
         at_once = [
             (node, probe.peer)
             for node, schedule in schedules.items()
-            if (probe := schedule.due(NODES, table, now_us)) is not None
+            if (probe := schedule.next_probe(NODES, table, now_us)) is not None
         ]
         assert len(at_once) <= 1
         checked += [node for node, peer in at_once if peer == NODES[0]]
@@ -306,19 +310,23 @@ def test_what_a_node_says_of_itself_is_checked_only_if_pairs_were_clearly_better
     for cost, due in ((110, False), (200, True)):
         table = LinkTable([*_all_at(100), _about(NODES[0], cost)])
         schedule = _settled_schedule(LinkTable(_all_at(100)), NODES[1])
-        times = range(LATER_US, LATER_US + 6 * TURN_US, TICK_US)
-        assert any(schedule.due(NODES, table, now_us) for now_us in times) is due
+        times = range(LATER_US, LATER_US + 6 * CHECK_SLOT_US, TICK_US)
+        assert any(schedule.next_probe(NODES, table, now_us) for now_us in times) is due
 
 
 def test_while_rounds_run_there_is_little_time_for_anything_but_checks() -> None:
-    sparing = Checks(sparing=True)
+    sparing = CapacityChecks(is_throttled=True)
     times = range(STALE_AFTER_US + 120_000_000, STALE_AFTER_US + 180_000_000, TICK_US)
-    for cells, count in ((_all_at(100), 0), ([], 60_000_000 // SPARING_INTERVAL_US)):
+    for cells, count in ((_all_at(100), 0), ([], 60_000_000 // THROTTLED_INTERVAL_US)):
         schedule = _settled_schedule(LinkTable(_all_at(100)))
-        sent = [t for t in times if schedule.due(NODES, LinkTable(cells), t, sparing) is not None]
+        sent = [
+            t for t in times if schedule.next_probe(NODES, LinkTable(cells), t, sparing) is not None
+        ]
         assert len(sent) == count
     schedule = _settled_schedule(LinkTable(_all_at(100)))
-    assert schedule.due(NODES, LinkTable(_all_at(100)), times[0], Checks(sender=True, sparing=True))
+    assert schedule.next_probe(
+        NODES, LinkTable(_all_at(100)), times[0], CapacityChecks(sender=True, is_throttled=True)
+    )
 
 
 def test_a_pair_worse_than_both_ends_is_probed_again_ever_more_rarely() -> None:
@@ -329,7 +337,7 @@ def test_a_pair_worse_than_both_ends_is_probed_again_ever_more_rarely() -> None:
     probed = [
         now_us
         for now_us in range(LATER_US, LATER_US + STALE_AFTER_US, TICK_US)
-        if schedule.due([PEER], table, now_us) is not None
+        if schedule.next_probe([PEER], table, now_us) is not None
     ]
     pauses = [b - a for a, b in pairwise(probed)]
     assert len(pauses) >= 3
@@ -340,12 +348,14 @@ def test_a_pair_worse_than_both_ends_is_probed_again_ever_more_rarely() -> None:
 def test_a_pair_that_has_become_bad_is_soon_probed_again_however_often_it_was_before() -> None:
     known = LinkTable([*_all_at(100), *(_about(node, 100) for node in NODES)])
     schedule = ProbeSchedule(ME)
-    before = [t for t in range(0, 2 * STALE_AFTER_US, TICK_US) if schedule.due([PEER], known, t)]
+    before = [
+        t for t in range(0, 2 * STALE_AFTER_US, TICK_US) if schedule.next_probe([PEER], known, t)
+    ]
     assert before[-1] - before[-2] > 60_000_000
     slow = LinkTable([*_all_at(200), *(_about(node, 100) for node in NODES)])
     times = range(before[-1], before[-1] + 60_000_000, TICK_US)
-    after = [t for t in times if schedule.due([PEER], slow, t)]
-    assert after[0] - before[-1] <= BAD_LOOK_AGAIN_AFTER_US + TICK_US
+    after = [t for t in times if schedule.next_probe([PEER], slow, t)]
+    assert after[0] - before[-1] <= BAD_REPROBE_AFTER_US + TICK_US
 
 
 # -- both ends over a shaped link --------------------------------------------------------------
@@ -379,13 +389,13 @@ class Measured:
 
     def run(self, link: ShapedLink, start_us: int, stop_us: int) -> None:
         for now_us in range(start_us, stop_us, TICK_US):
-            probe = self._schedule.due([PEER], self.table, now_us)
+            probe = self._schedule.next_probe([PEER], self.table, now_us)
             if probe is None:
                 continue
             self.probes += 1
             pieces = _pieces(probe)
             for piece, at_us in zip(pieces, link.arrivals(pieces, now_us), strict=True):
-                sample = self._receiver.arrived(ME, piece, at_us)
+                sample = self._receiver.record_piece(ME, piece, at_us)
                 if sample is not None:
                     self._estimator.add_transfer(ME, sample.nbytes, sample.elapsed_us)
             self.table.merge(self._estimator.cells(self.table))
@@ -409,17 +419,17 @@ def test_probes_find_a_shaped_links_rate_within_fifteen_percent(mbit: int) -> No
 def test_a_link_that_was_slow_at_first_is_soon_found_fast() -> None:
     measured = Measured()
     slow, fast = (ShapedLink(mbit * 125_000.0, burst=50_000) for mbit in (10, 200))
-    measured.run(slow, 0, LOOK_AGAIN_AFTER_US)
+    measured.run(slow, 0, REPROBE_AFTER_US)
     assert measured.rate() == pytest.approx(10 * 125_000.0, rel=0.15)
-    measured.run(fast, LOOK_AGAIN_AFTER_US, 12 * LOOK_AGAIN_AFTER_US)
+    measured.run(fast, REPROBE_AFTER_US, 12 * REPROBE_AFTER_US)
     assert measured.rate() == pytest.approx(200 * 125_000.0, rel=0.15)
 
 
 def test_first_probes_that_were_all_held_up_by_a_third_are_made_up_for_by_the_next_one() -> None:
     measured = Measured()
     held_up, free = (ShapedLink(mbit * 125_000.0, burst=50_000) for mbit in (6.9, 9.5))
-    measured.run(held_up, 0, LOOK_AGAIN_AFTER_US)
-    measured.run(free, LOOK_AGAIN_AFTER_US, 2 * LOOK_AGAIN_AFTER_US)
+    measured.run(held_up, 0, REPROBE_AFTER_US)
+    measured.run(free, REPROBE_AFTER_US, 2 * REPROBE_AFTER_US)
     assert measured.probes == PROBES_OF_LAST_SIZE + 1
     assert measured.rate() == pytest.approx(9.5 * 125_000.0, rel=0.05)
 
@@ -427,8 +437,8 @@ def test_first_probes_that_were_all_held_up_by_a_third_are_made_up_for_by_the_ne
 def test_a_slow_link_that_stays_slow_is_asked_ever_more_rarely() -> None:
     measured = Measured()
     slow = ShapedLink(10 * 125_000.0, burst=50_000)
-    measured.run(slow, 0, LOOK_AGAIN_AFTER_US)
+    measured.run(slow, 0, REPROBE_AFTER_US)
     before, probes = measured.cell(), measured.probes
-    measured.run(slow, LOOK_AGAIN_AFTER_US, STALE_AFTER_US)
+    measured.run(slow, REPROBE_AFTER_US, STALE_AFTER_US)
     assert measured.cell() == before
     assert 3 <= measured.probes - probes <= 6

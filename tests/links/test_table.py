@@ -77,7 +77,7 @@ def test_a_later_life_of_the_writer_counts_more_than_any_version() -> None:
 
 def test_forgetting_a_node_drops_what_it_wrote_and_what_was_written_of_it() -> None:
     table = LinkTable([_cell(0, 1), _cell(1, 0), _cell(2, 1), _cell(2, 0)])
-    table.forget({NODES[1]})
+    table.discard({NODES[1]})
     assert table.cells() == (_cell(2, 0),)
     assert table.nodes() == {NODES[0], NODES[2]}
 

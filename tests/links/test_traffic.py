@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.flows import SERIES_WINDOWS, WINDOW_US, FlowWindow, Window
-from greedw_p2p.testing.fluid import FluidNetwork, FluidTree
+from greedw_p2p.testing.fluid_network import FluidNetwork, FluidTree
 from greedw_p2p.testing.views import view_of
 from greedw_p2p.view import Traffic
 
@@ -59,7 +59,7 @@ def test_links_are_measured_whose_ends_knew_their_limits_of_rounds_before(mbit: 
     bed.idle(12_000_000)
     found = [bed.pair(*way) / MBIT for n in range(3) for way in ((3, n), (n, 3))]
     assert found == pytest.approx([mbit] * 6, rel=0.1)
-    assert not any(node.has_rough_links() for node in bed.nodes)
+    assert not any(node.has_provisional_links() for node in bed.nodes)
 
 
 @st.composite

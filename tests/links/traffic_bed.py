@@ -17,15 +17,15 @@ from greedw_p2p.node.context import Boot, Context
 from greedw_p2p.node.effects import Send
 from greedw_p2p.node.events import DeliveryRateSeen, TrafficSeen
 from greedw_p2p.node.outbox import Outbox
-from greedw_p2p.node.peers.measuring import AnswerableMessage, Measuring
-from greedw_p2p.testing.fluid import (
+from greedw_p2p.node.peers.link_monitor import LinkMonitor, MeasurementMessage
+from greedw_p2p.testing.fluid_network import (
     STEP_US,
     FluidAllReduce,
     FluidConnections,
     FluidNetwork,
     FluidTree,
 )
-from greedw_p2p.wire.messages import ControlMessage, ProbeChunk, ProbeTimed
+from greedw_p2p.wire.messages import ControlMessage, ProbeChunk, ProbeTiming
 
 SAMPLE_US = 20_000
 LINEAGE = LineageId("e" * 32)
@@ -53,7 +53,7 @@ class Bed:
         self._jitter = 0.0
         self._connections = FluidConnections(NODES[:count])
         self._contexts = [self._context(member) for member in self.members]
-        self.nodes = [Measuring(context) for context in self._contexts]
+        self.nodes = [LinkMonitor(context) for context in self._contexts]
         self._meters = [FlowMeter() for _ in self.members]
         self._running: FluidAllReduce | None = None
         self._is_round = False
@@ -109,7 +109,7 @@ class Bed:
 
     def saw_series(self, node: int, windows: Sequence[Window]) -> None:
         """Tell a node what a series of short attempts has carried."""
-        self.nodes[node].saw_traffic(TrafficSeen(tuple(windows), is_series=True))
+        self.nodes[node].record_traffic(TrafficSeen(tuple(windows), is_series=True))
         self._publish(node)
 
     # -- what is published -------------------------------------------------------------------
@@ -177,7 +177,7 @@ class Bed:
         windows = self._meters[number].take(ended=ended)
         self._contexts[number].now_us = self.now_us
         if windows:
-            self.nodes[number].saw_traffic(TrafficSeen(windows))
+            self.nodes[number].record_traffic(TrafficSeen(windows))
             self._publish(number)
         self._deliver()
 
@@ -201,7 +201,7 @@ class Bed:
                 chunks[receiver] = chunks.get(receiver, 0) + send.message.size
                 if send.message.number == 0:
                     self.probes.append((self.now_us, sender, receiver))
-                rate = self.network.rate_of((sender, receiver))
+                rate = self.network.bandwidth_of((sender, receiver))
                 context.now_us += int(chunks[receiver] / rate)
             self._hand_over(sender, receiver, send.message)
             context.now_us = self.now_us
@@ -211,12 +211,12 @@ class Bed:
         match message:
             case ProbeChunk():
                 node.on_probe(who, message)
-            case ProbeTimed():
-                rate = round(1e6 * self.network.rate_of((receiver, sender)))
-                node.saw_delivery_rate(DeliveryRateSeen(who.node, rate))
+            case ProbeTiming():
+                rate = round(1e6 * self.network.bandwidth_of((receiver, sender)))
+                node.record_delivery_rate(DeliveryRateSeen(who.node, rate))
                 node.on_message(who, message, quiet=False)
             case _:
-                assert isinstance(message, AnswerableMessage), "measuring sends nothing else"
+                assert isinstance(message, MeasurementMessage), "measuring sends nothing else"
                 node.on_message(who, message, quiet=not self._is_round)
                 self._publish(receiver)
 
@@ -237,7 +237,7 @@ class Bed:
         )
         for member in self.members:
             if member != me:
-                context.peers.connected(member, self.now_us)
+                context.peers.record_connect(member, self.now_us)
         return context
 
 

@@ -23,16 +23,16 @@ from greedw_p2p.jobs.spec import JobSpec, JobState
 from greedw_p2p.log.audit import (
     FAULTS_MAX,
     NODES_MAX,
-    OTHERS,
+    OTHER_NODES,
     RUNS_MAX,
     AuditTrail,
     FaultKind,
-    counted,
-    folded,
+    count_rounds,
+    trail_after,
 )
 from greedw_p2p.log.audit_report import AuditReport, EpochSamples, RoundSpan, audit
 from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.history import JobRecord, Rounds, told_after
+from greedw_p2p.log.history import JobRecord, Rounds, unwitnessed_after
 from greedw_p2p.record import pack
 from greedw_p2p.reduction.parts import Contribution, Tally
 from greedw_p2p.view import ViewDelta
@@ -90,7 +90,7 @@ def trail_of(spec: JobSpec, sequence: list[Counting]) -> AuditTrail:
     trail = AuditTrail(spec.id)
     for index, step in enumerate(sequence):
         parts = contributions(step.parts)
-        trail = counted(trail, spec, step.round, EntryIndex(index), step.samples, parts)
+        trail = count_rounds(trail, spec, step.round, EntryIndex(index), step.samples, parts)
     return trail
 
 
@@ -211,7 +211,7 @@ def test_fault_names_exactly_the_samples_that_are_missing_doubled_or_foreign(
     step = step._replace(round=step.round % SPEC.rounds)
     trail = trail_of(SPEC, [step])
     named: dict[str, set[int]] = {"missing": set(), "doubled": set(), "not of this round": set()}
-    for start, last, what in RANGE.findall(trail.faults[0].what if trail.faults else ""):
+    for start, last, what in RANGE.findall(trail.faults[0].description if trail.faults else ""):
         named[what] |= set(range(int(start), int(last) + 1))
     units, times = units_of(step.round), Counter(step.positions)
     assert named["missing"] == {p for p in range(units) if p not in times}
@@ -249,14 +249,14 @@ def entry_of(kind: EntryKind, job: JobState | None, step: Counting | None = None
 
 def test_entries_of_a_whole_job_fold_into_a_complete_trail_of_one_run() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
-    trail = folded(None, None, entry_of(EntryKind.CONFIG, job))
+    trail = trail_after(None, None, entry_of(EntryKind.CONFIG, job))
     for number in range(SPEC.rounds):
         before, job = job, job.after_round(1.0)
-        trail = folded(trail, before, entry_of(EntryKind.ROUND, job, right(number)))
+        trail = trail_after(trail, before, entry_of(EntryKind.ROUND, job, right(number)))
         if job.evaluation_due:
             before, job = job, job.after_evaluation(0.5)
             scored = Counting(number, ((0, 0, 2),), 2)
-            trail = folded(trail, before, entry_of(EntryKind.EVALUATION, job, scored))
+            trail = trail_after(trail, before, entry_of(EntryKind.EVALUATION, job, scored))
     assert trail is not None
     assert [(run.first, run.stop, run.samples) for run in trail.runs] == [(0, 12, 40)]
     report = audit(JobRecord(job, trail), lambda node: node[-1])
@@ -268,16 +268,16 @@ def test_entries_of_a_whole_job_fold_into_a_complete_trail_of_one_run() -> None:
 def test_trail_begins_anew_with_each_job_and_is_kept_by_other_entries() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
     trail = trail_of(SPEC, [right(0)])
-    assert folded(trail, job, entry_of(EntryKind.CONFIG, job)) == trail
+    assert trail_after(trail, job, entry_of(EntryKind.CONFIG, job)) == trail
     other = JobState.started(msgspec.structs.replace(SPEC, id=JobId("job-2")), StateDigest(b"s"))
-    assert folded(trail, job, entry_of(EntryKind.CONFIG, other)) == AuditTrail(JobId("job-2"))
-    assert folded(None, None, entry_of(EntryKind.CONFIG, None)) is None
+    assert trail_after(trail, job, entry_of(EntryKind.CONFIG, other)) == AuditTrail(JobId("job-2"))
+    assert trail_after(None, None, entry_of(EntryKind.CONFIG, None)) is None
 
 
 def test_job_of_which_nobody_told_what_was_counted_has_an_unknown_trail() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
     after = job.after_round(1.0)
-    assert folded(None, job, entry_of(EntryKind.ROUND, after, right(0))) is None
+    assert trail_after(None, job, entry_of(EntryKind.ROUND, after, right(0))) is None
     report = audit(JobRecord(after, None), lambda node: node)
     assert (report.known, report.complete) == (False, False)
 
@@ -287,7 +287,7 @@ def test_round_that_the_log_skips_is_missing_and_one_that_it_repeats_is_doubled(
     trail: AuditTrail | None = AuditTrail(SPEC.id)
     for next_round, number in ((1, 0), (3, 1), (3, 3), (4, 3)):
         after = msgspec.structs.replace(job, next_round=next_round)
-        trail = folded(trail, job, entry_of(EntryKind.ROUND, after, right(number)))
+        trail = trail_after(trail, job, entry_of(EntryKind.ROUND, after, right(number)))
         job = after
     report = audit(JobRecord(job, trail), lambda node: node)
     assert report.missing == (RoundSpan(3, 3),)
@@ -303,9 +303,9 @@ def test_trail_stays_bounded_and_incomplete_with_more_gaps_than_it_holds() -> No
     trail = AuditTrail(spec.id)
     for number in range(0, 2 * RUNS_MAX + 2 * FAULTS_MAX + 20, 2):
         part = (Contribution(member(0), 0, 2),)
-        trail = counted(trail, spec, number, EntryIndex(number), 2, part)
+        trail = count_rounds(trail, spec, number, EntryIndex(number), 2, part)
     assert len(trail.runs) == RUNS_MAX
-    assert [fault.kind for fault in trail.faults] == [FaultKind.NOT_KEPT] * FAULTS_MAX
+    assert [fault.kind for fault in trail.faults] == [FaultKind.NOT_RECORDED] * FAULTS_MAX
     assert trail.more_faults == 10
     assert not report_of(spec, trail, 2 * RUNS_MAX).complete
 
@@ -316,16 +316,16 @@ def test_samples_of_the_least_nodes_are_kept_together_where_there_are_too_many()
         Contribution(MemberId(NodeId(f"{number + 1:032x}"), Incarnation(1)), number, 1)
         for number in range(NODES_MAX + 20)
     )
-    trail = counted(AuditTrail(spec.id), spec, 0, EntryIndex(1), NODES_MAX + 20, parts)
+    trail = count_rounds(AuditTrail(spec.id), spec, 0, EntryIndex(1), NODES_MAX + 20, parts)
     assert len(trail.nodes) == NODES_MAX
-    assert {node.node: node.samples for node in trail.nodes}[OTHERS] == 21
+    assert {node.node: node.samples for node in trail.nodes}[OTHER_NODES] == 21
     assert report_of(spec, trail, 1).complete
 
 
 def test_audit_of_a_million_epochs_is_quick_and_short() -> None:
     spec = msgspec.structs.replace(SPEC, epochs=1_000_000)
     trail = AuditTrail(spec.id)
-    trail = counted(trail, spec, 0, EntryIndex(1), 4, contributions(right(0).parts))
+    trail = count_rounds(trail, spec, 0, EntryIndex(1), 4, contributions(right(0).parts))
     run = msgspec.structs.replace(trail.runs[0], stop=spec.rounds, samples=10_000_000)
     whole = msgspec.structs.replace(trail, runs=(run,))
     assert report_of(spec, whole, spec.rounds).epochs == (EpochSamples(1, 1_000_000, 10, 10),)
@@ -346,7 +346,7 @@ def test_rounds_that_a_node_was_told_of_are_all_those_it_jumped_over(
     for is_jump, steps in moves:
         after = msgspec.structs.replace(job, next_round=job.next_round + steps)
         if is_jump:
-            told = told_after(told, job, after)
+            told = unwitnessed_after(told, job, after)
             jumped |= set(range(job.next_round, after.next_round))
         job = after
     named = {r for rounds in told for r in range(rounds.first, rounds.stop)}

@@ -25,10 +25,10 @@ from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.log.succession import (
     SuccessionBallot,
     SuccessorPromise,
-    accepted,
-    needed_configs,
-    promised,
     qualifies,
+    required_configs,
+    with_accepted,
+    with_promise,
 )
 from greedw_p2p.plan.fold import genesis_view
 from greedw_p2p.record import pack, unpack
@@ -94,10 +94,10 @@ class Machine:
     def persist(self, index: int, committed: Config, change: tuple[int, Config] | None) -> None:
         at = EntryIndex(index)
         if change is None:
-            self.disk = self.disk.knowing(at, committed)
+            self.disk = self.disk.with_committed(at, committed)
         else:
             accepted_config = record(committed, index, change).accepted
-            self.disk = self.disk.voting(at, committed, accepted_config)
+            self.disk = self.disk.with_vote(at, committed, accepted_config)
 
 
 class Model:
@@ -149,7 +149,7 @@ class Model:
 
     def qualifies(self, numbers: tuple[int, ...]) -> bool:
         lives = {node(n): Incarnation(self.machines[n].life) for n in numbers}
-        return qualifies(needed_configs(self.machines[n].disk for n in numbers), lives)
+        return qualifies(required_configs(self.machines[n].disk for n in numbers), lives)
 
 
 @settings(max_examples=300)
@@ -175,35 +175,35 @@ def test_no_two_sets_that_qualify_are_apart_and_none_qualifies_while_a_quorum_li
 
 def test_everybody_restarted_qualifies() -> None:
     lives = {node(n): Incarnation(2) for n in (1, 2, 3)}
-    assert qualifies(needed_configs([record(config(1, 2, 3))]), lives)
+    assert qualifies(required_configs([record(config(1, 2, 3))]), lives)
 
 
 def test_a_config_that_was_only_accepted_must_have_ended_too() -> None:
     shrunk = config(1, 4)
     records = [record(config(1, 2, 3), 5, (6, shrunk)), record(config(1, 2, 3), 5)]
-    assert needed_configs(records) == (config(1, 2, 3), shrunk)
+    assert required_configs(records) == (config(1, 2, 3), shrunk)
     lives = {node(2): Incarnation(2), node(3): Incarnation(2), node(1): Incarnation(1)}
-    assert not qualifies(needed_configs(records), lives)
-    assert qualifies(needed_configs(records), {**lives, node(1): Incarnation(2)})
+    assert not qualifies(required_configs(records), lives)
+    assert qualifies(required_configs(records), {**lives, node(1): Incarnation(2)})
 
 
 def test_an_accepted_config_below_the_newest_committed_one_does_not_matter() -> None:
     records = [record(config(1, 2), 4, (5, config(1))), record(config(1, 2, 3), 7)]
-    assert needed_configs(records) == (config(1, 2, 3),)
+    assert required_configs(records) == (config(1, 2, 3),)
 
 
 def test_nobody_qualifies_where_no_config_is_known() -> None:
-    assert not qualifies(needed_configs([record(None)]), {node(1): Incarnation(9)})
+    assert not qualifies(required_configs([record(None)]), {node(1): Incarnation(9)})
 
 
 def test_members_that_are_silent_or_alive_are_not_proven_dead() -> None:
-    needed = needed_configs([record(config(1, 2, 3))])
+    needed = required_configs([record(config(1, 2, 3))])
     assert not qualifies(needed, {node(1): Incarnation(2)})
     assert not qualifies(needed, {node(1): Incarnation(2), node(2): Incarnation(1)})
 
 
 def test_senior_half_that_restarted_qualifies_and_the_junior_half_does_not() -> None:
-    needed = needed_configs([record(config(1, 2))])
+    needed = required_configs([record(config(1, 2))])
     assert qualifies(needed, {node(1): Incarnation(2), node(2): Incarnation(1)})
     assert not qualifies(needed, {node(2): Incarnation(2), node(1): Incarnation(1)})
 
@@ -212,27 +212,27 @@ def test_senior_half_that_restarted_qualifies_and_the_junior_half_does_not() -> 
 
 
 def test_promise_refuses_lower_ballots_and_repeats_itself_for_the_same_one() -> None:
-    first = promised(record(config(1)), Ballot(3, node(2)))
+    first = with_promise(record(config(1)), Ballot(3, node(2)))
     assert first is not None
-    assert promised(first, Ballot(3, node(2))) == first
-    assert promised(first, Ballot(2, node(9))) is None
-    assert promised(first, Ballot(3, node(3))) is not None
+    assert with_promise(first, Ballot(3, node(2))) == first
+    assert with_promise(first, Ballot(2, node(9))) is None
+    assert with_promise(first, Ballot(3, node(3))) is not None
 
 
 def test_acceptance_promises_too_and_is_refused_below_a_promise() -> None:
     durable = record(config(1, 2, 3))
     value = campaign(*(restarted(n, durable) for n in (1, 2, 3))).choose()
-    vote = accepted(durable, Ballot(4, node(1)), value)
+    vote = with_accepted(durable, Ballot(4, node(1)), value)
     assert vote is not None
     assert vote.promised == Ballot(4, node(1))
-    assert accepted(vote, Ballot(3, node(2)), value) is None
+    assert with_accepted(vote, Ballot(3, node(2)), value) is None
 
 
 def test_successor_of_another_lineage_is_not_accepted() -> None:
     durable = record(config(1, 2, 3))
     value = campaign(*(restarted(n, durable) for n in (1, 2, 3))).choose()
     other = Durable(OLDER, EntryIndex(0), config(1))
-    assert accepted(other, Ballot(4, node(1)), value) is None
+    assert with_accepted(other, Ballot(4, node(1)), value) is None
 
 
 # -- what is chosen -----------------------------------------------------------------------------
@@ -289,14 +289,14 @@ def test_new_value_is_the_holders_first_and_a_found_one_everybodys() -> None:
         restarted(1, durable), restarted(2, durable, base_at(3, config(1))), restarted(3, durable)
     )
     value = fresh.choose()
-    assert fresh.voters() == (member(2, 2).id,)
+    assert fresh.pending_voters() == (member(2, 2).id,)
     assert not fresh.on_ack(node(2))
-    assert fresh.voters() == (member(1, 2).id, member(3, 2).id)
-    voted = accepted(durable, Ballot(1, node(9)), value)
+    assert fresh.pending_voters() == (member(1, 2).id, member(3, 2).id)
+    voted = with_accepted(durable, Ballot(1, node(9)), value)
     assert voted is not None
     found = campaign(restarted(1, voted), restarted(2, durable), restarted(3, durable))
     found.choose()
-    assert len(found.voters()) == 3
+    assert len(found.pending_voters()) == 3
 
 
 def test_choice_is_made_when_those_who_accepted_qualify_and_not_before() -> None:
@@ -326,10 +326,10 @@ def test_lives_in_the_way_are_those_whose_end_is_enough() -> None:
     shrunk = record(config(1, 2, 3), 5, (6, config(1)))
     alive = SuccessorPromise(member(1), shrunk, None)
     both = (restarted(2, record(config(1, 2, 3), 5)), restarted(3, shrunk))
-    assert campaign(alive, *both).in_the_way() == (member(1).id,)
+    assert campaign(alive, *both).blocking_members() == (member(1).id,)
     # Two of three are alive: their quorum may live, and one that restarted changes nothing.
-    assert campaign(alive, SuccessorPromise(member(2), shrunk, None)).in_the_way() != ()
-    assert campaign(restarted(3, shrunk)).in_the_way() == ()
+    assert campaign(alive, SuccessorPromise(member(2), shrunk, None)).blocking_members() != ()
+    assert campaign(restarted(3, shrunk)).blocking_members() == ()
 
 
 def test_operators_choice_needs_a_majority_of_those_who_answered() -> None:
@@ -355,18 +355,18 @@ def test_choice_survives_the_wire(forced: bool) -> None:
 
 def test_record_forgets_nothing_newer_when_a_node_follows_from_behind() -> None:
     former = record(config(1, 2), 9, (12, config(2)))
-    assert former.knowing(EntryIndex(7), config(1, 2, 3)) == former
-    assert former.knowing(EntryIndex(11), config(1, 2)).accepted == former.accepted
-    later = former.knowing(EntryIndex(12), config(1, 2))
+    assert former.with_committed(EntryIndex(7), config(1, 2, 3)) == former
+    assert former.with_committed(EntryIndex(11), config(1, 2)).accepted == former.accepted
+    later = former.with_committed(EntryIndex(12), config(1, 2))
     assert (later.index, later.accepted) == (12, None)
 
 
 def test_vote_on_the_very_entry_takes_the_place_of_what_was_accepted_there() -> None:
     former = record(config(1, 2), 9, (12, config(2)))
-    assert former.voting(EntryIndex(11), config(1, 2), None).accepted is None
-    assert former.voting(EntryIndex(10), config(1, 2), None).accepted == former.accepted
+    assert former.with_vote(EntryIndex(11), config(1, 2), None).accepted is None
+    assert former.with_vote(EntryIndex(10), config(1, 2), None).accepted == former.accepted
     change = AcceptedConfig(EntryIndex(12), Ballot(1, node(2)), config(1))
-    assert former.voting(EntryIndex(11), config(1, 2), change).accepted == change
+    assert former.with_vote(EntryIndex(11), config(1, 2), change).accepted == change
 
 
 def test_record_remembers_a_bounded_number_of_lineages_that_can_be_read_again() -> None:
@@ -374,7 +374,7 @@ def test_record_remembers_a_bounded_number_of_lineages_that_can_be_read_again() 
     for number in range(300):
         older = (*durable.ancestors, Ancestor(durable.lineage, forced=number == 299))
         lineage = LineageId(f"{number:032x}")
-        durable = durable.succeeded(lineage, EntryIndex(0), config(1), older)
+        durable = durable.with_lineage(lineage, EntryIndex(0), config(1), older)
     assert unpack(pack(durable), Durable) == durable
-    assert durable.followed_by_force(LineageId(f"{297:032x}"))
-    assert not durable.followed_by_force(durable.lineage)
+    assert durable.was_forced_since(LineageId(f"{297:032x}"))
+    assert not durable.was_forced_since(durable.lineage)

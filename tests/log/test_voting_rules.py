@@ -98,7 +98,7 @@ def test_ballot_zero_is_the_leaders_and_is_started_once() -> None:
 
 def test_ballot_zero_is_not_started_after_a_refusal() -> None:
     leader = Proposer(member(1).node, config(3), member(1).node)
-    leader.refused(ballot(4, owner=2))
+    leader.on_refusal(ballot(4, owner=2))
     assert not leader.can_lead()
     assert leader.start_higher(None) == ballot(5)
 
@@ -106,7 +106,7 @@ def test_ballot_zero_is_not_started_after_a_refusal() -> None:
 def test_higher_ballot_is_above_everything_seen() -> None:
     proposer = Proposer(member(1).node, config(3), member(1).node)
     proposer.start_leading()
-    proposer.refused(ballot(2, owner=3))
+    proposer.on_refusal(ballot(2, owner=3))
     assert proposer.start_higher(ballot(6, owner=2)) == ballot(7)
 
 
@@ -215,7 +215,7 @@ class Race:
                 held = Promised(acceptor.accepted_ballot, acceptor.accepted)
                 self.sent.append(("promise", number, voter, own, None, held))
             elif acceptor.promised is not None:
-                proposer.refused(acceptor.promised)
+                proposer.on_refusal(acceptor.promised)
         elif kind == "promise" and promised is not None:
             proposer.on_promise(voter, own, promised)
         elif kind == "accept" and value is not None:

@@ -10,11 +10,11 @@ from greedw_p2p.ids import Incarnation, MemberId, NodeId
 from greedw_p2p.limits import HEARTBEATS_PER_TICK, MEMBERS_MAX, SUSPECT_AFTER_TICKS, TICK_US
 from greedw_p2p.membership.detector import (
     CONFIRMATIONS,
-    HEAL_US,
+    HEALTH_DECAY_US,
     MULTIPLIER_MAX,
     SILENCE_US_MAX,
-    SUSPECT_US_LEAST,
-    Detector,
+    SUSPECT_US_MIN,
+    FailureDetector,
     LocalHealth,
     SmoothedRoundTrip,
 )
@@ -28,15 +28,15 @@ ticks_of_words = st.lists(st.sets(st.sampled_from((B, C, D))), min_size=1, max_s
 lags = st.lists(st.integers(0, 12 * TICK_US), min_size=1, max_size=120)
 
 
-def judged(detector: Detector, now_us: int, **confirmed: int) -> tuple[MemberId, ...]:
+def judged(detector: FailureDetector, now_us: int, **confirmed: int) -> tuple[MemberId, ...]:
     """Judge, ask who is late as the node does, and return who is suspected now."""
-    found = detector.judge(now_us, {A: confirmed.get("by", 0)})
+    found = detector.detect(now_us, {A: confirmed.get("by", 0)})
     for peer in found.late:
-        detector.asked(peer, now_us)
+        detector.record_ping(peer, now_us)
     return found.suspected
 
 
-def silent_until_suspected(detector: Detector, *, by: int = 0, from_us: int = 0) -> int:
+def silent_until_suspected(detector: FailureDetector, *, by: int = 0, from_us: int = 0) -> int:
     """Return for how long A, heard at ``from_us``, is silent before it is suspected."""
     for now_us in range(from_us, from_us + SILENCE_US_MAX + 20 * TICK_US, TICK_US):
         if A in judged(detector, now_us, by=by):
@@ -49,22 +49,22 @@ def test_peer_that_answers_is_never_suspected_whatever_else_happens(
     words: list[set[MemberId]], lag_us: list[int], answer_us: int
 ) -> None:
     """A says nothing of its own accord, but answers; the others come and go; the loop lags."""
-    detector = Detector()
+    detector = FailureDetector()
     for peer in PEERS:
         detector.watch(peer, 0)
     now_us = 0
     for number, spoken in enumerate(words):
         lag = lag_us[number % len(lag_us)]
         now_us += TICK_US + lag
-        detector.stood_still(now_us, lag)
+        detector.record_stall(now_us, lag)
         for peer in sorted(spoken):
-            detector.heard(peer, now_us)
-        found = detector.judge(now_us, dict.fromkeys(PEERS, number % 5))
+            detector.record_activity(peer, now_us)
+        found = detector.detect(now_us, dict.fromkeys(PEERS, number % 5))
         assert A not in found.suspected
         for peer in found.late:
-            detector.asked(peer, now_us)
+            detector.record_ping(peer, now_us)
         if A in found.late:
-            detector.heard(A, now_us + answer_us, answers_us=now_us)
+            detector.record_activity(A, now_us + answer_us, request_sent_us=now_us)
 
 
 @given(
@@ -76,15 +76,15 @@ def test_peer_that_answers_is_never_suspected_whatever_else_happens(
 def test_silent_peer_is_always_suspected_within_the_bound(
     words: list[set[MemberId]], rtts: list[int], troubles: int, confirmations: int
 ) -> None:
-    detector = Detector()
+    detector = FailureDetector()
     for peer in PEERS:
         detector.watch(peer, 0)
     for rtt_us in rtts:
-        detector.measured(A, rtt_us, 0)
-    detector.health.trouble(0, troubles)
+        detector.record_rtt(A, rtt_us, 0)
+    detector.health.penalize(0, troubles)
     for now_us in range(0, SILENCE_US_MAX + 8 * TICK_US, TICK_US):
         for peer in sorted(words[now_us // TICK_US % len(words)]):
-            detector.heard(peer, now_us)
+            detector.record_activity(peer, now_us)
         if A in judged(detector, now_us, by=confirmations):
             return
     raise AssertionError("a silent peer was never suspected")
@@ -104,7 +104,7 @@ def test_silent_peer_is_always_suspected_within_the_bound(
 def test_judgements_depend_on_what_happened_alone(
     steps: list[tuple[str, MemberId, int]], order: Sequence[MemberId]
 ) -> None:
-    one, other = Detector(), Detector()
+    one, other = FailureDetector(), FailureDetector()
     for peers, detector in ((PEERS, one), (tuple(order), other)):
         for peer in peers:
             detector.watch(peer, 0)
@@ -115,16 +115,16 @@ def test_judgements_depend_on_what_happened_alone(
         for detector in (one, other):
             match what:
                 case "heard":
-                    found.append(detector.heard(peer, now_us))
+                    found.append(detector.record_activity(peer, now_us))
                 case "measured":
-                    detector.measured(peer, figure, now_us - figure)
+                    detector.record_rtt(peer, figure, now_us - figure)
                 case "reached":
-                    detector.reached_by(peer, B, now_us)
+                    detector.record_indirect_ack(peer, B, now_us)
                 case "doubt":
-                    detector.doubt(peer, now_us)
+                    detector.mark_replaced(peer, now_us)
                 case "sleep":
-                    detector.stood_still(now_us, figure)
-                    detector.doubt_all(now_us)
+                    detector.record_stall(now_us, figure)
+                    detector.mark_all_unverified(now_us)
                 case _:
                     found.append(judged(detector, now_us, by=figure % 4))
         assert found[:1] == found[1:]
@@ -133,30 +133,30 @@ def test_judgements_depend_on_what_happened_alone(
 def test_healthy_node_suspects_after_eight_ticks_and_sooner_with_each_confirmation() -> None:
     times: list[int] = []
     for confirmations in range(CONFIRMATIONS + 2):
-        detector = Detector()
+        detector = FailureDetector()
         detector.watch(A, 0)
         times.append(silent_until_suspected(detector, by=confirmations))
     assert times[0] == SUSPECT_US
     assert times == sorted(times, reverse=True)
     assert times[1] < times[0]
-    assert times[CONFIRMATIONS] == times[-1] == SUSPECT_US_LEAST
+    assert times[CONFIRMATIONS] == times[-1] == SUSPECT_US_MIN
 
 
 def test_peer_that_others_reach_is_given_up_soonest_and_told_apart() -> None:
-    detector = Detector()
+    detector = FailureDetector()
     detector.watch(A, 0)
-    for now_us in range(0, SUSPECT_US_LEAST, TICK_US):
+    for now_us in range(0, SUSPECT_US_MIN, TICK_US):
         assert judged(detector, now_us) == ()
-    detector.reached_by(A, B, SUSPECT_US_LEAST)
-    assert judged(detector, SUSPECT_US_LEAST) == (A,)
-    assert detector.through(A, SUSPECT_US_LEAST) == (B,)
-    assert detector.through(A, SUSPECT_US_LEAST + 60_000_000) == ()
+    detector.record_indirect_ack(A, B, SUSPECT_US_MIN)
+    assert judged(detector, SUSPECT_US_MIN) == (A,)
+    assert detector.reachable_via(A, SUSPECT_US_MIN) == (B,)
+    assert detector.reachable_via(A, SUSPECT_US_MIN + 60_000_000) == ()
 
 
 def test_peer_is_not_suspected_before_it_was_asked_and_had_time_to_answer() -> None:
-    detector = Detector()
+    detector = FailureDetector()
     detector.watch(A, 0)
-    detector.measured(A, 100_000, 0)
+    detector.record_rtt(A, 100_000, 0)
     later_us = 10 * SUSPECT_US
     assert judged(detector, later_us) == ()
     assert judged(detector, later_us + TICK_US) == ()
@@ -164,120 +164,122 @@ def test_peer_is_not_suspected_before_it_was_asked_and_had_time_to_answer() -> N
 
 
 def test_long_round_trips_stretch_the_time_to_suspicion_and_short_ones_do_not() -> None:
-    quick, slow = Detector(), Detector()
+    quick, slow = FailureDetector(), FailureDetector()
     for detector, rtt_us in ((quick, 200), (slow, 2_000_000)):
         detector.watch(A, 0)
         for _ in range(30):
-            detector.measured(A, rtt_us, 0)
+            detector.record_rtt(A, rtt_us, 0)
     assert silent_until_suspected(quick) == SUSPECT_US
     assert SUSPECT_US < silent_until_suspected(slow) < 5 * SUSPECT_US
 
 
 def test_what_was_on_its_way_while_a_link_was_cut_does_not_make_the_next_silence_longer() -> None:
-    detector = Detector()
+    detector = FailureDetector()
     detector.watch(A, 0)
-    detector.measured(A, 200, 0)
+    detector.record_rtt(A, 200, 0)
     cut_us = silent_until_suspected(detector)
     for sent_us in range(0, cut_us, TICK_US):
-        detector.heard(A, cut_us, sent_us)
-        detector.measured(A, cut_us - sent_us, sent_us)
+        detector.record_activity(A, cut_us, sent_us)
+        detector.record_rtt(A, cut_us - sent_us, sent_us)
     assert silent_until_suspected(detector, from_us=cut_us) == SUSPECT_US
 
 
 def test_jitter_makes_a_peer_late_later() -> None:
-    steady, jittery = Detector(), Detector()
+    steady, jittery = FailureDetector(), FailureDetector()
     for number in range(30):
-        steady.measured(A, 50_000, 0)
+        steady.record_rtt(A, 50_000, 0)
         for detector, rtt_us in ((steady, 50_000), (jittery, 50_000 + 200_000 * (number % 2))):
             if not number:
                 detector.watch(A, 0)
-            detector.measured(A, rtt_us, 0)
+            detector.record_rtt(A, rtt_us, 0)
     at_us = 3 * TICK_US
-    assert steady.judge(at_us, {}).late == (A,)
-    assert jittery.judge(at_us, {}).late == ()
+    assert steady.detect(at_us, {}).late == (A,)
+    assert jittery.detect(at_us, {}).late == ()
 
 
 def test_time_in_which_this_node_stood_still_is_not_silence_of_others() -> None:
-    detector = Detector()
+    detector = FailureDetector()
     detector.watch(A, 0)
-    detector.stood_still(60_000_000, 60_000_000 - TICK_US)
-    assert detector.judge(60_000_000, {}).late == ()
+    detector.record_stall(60_000_000, 60_000_000 - TICK_US)
+    assert detector.detect(60_000_000, {}).late == ()
 
 
 def test_lag_of_this_node_stretches_suspicions_within_bounds_and_wears_off() -> None:
     times: list[int] = []
     for lags in ((), (100 * TICK_US,), (2 * TICK_US, 2 * TICK_US)):
-        detector = Detector()
+        detector = FailureDetector()
         detector.watch(A, 0)
         now_us = 0
         for lag_us in lags:
             now_us += lag_us
-            detector.stood_still(now_us, lag_us)
+            detector.record_stall(now_us, lag_us)
         times.append(silent_until_suspected(detector, from_us=now_us))
     assert times[0] == SUSPECT_US < times[1] < times[2] < MULTIPLIER_MAX * SUSPECT_US
-    healed = Detector()
+    healed = FailureDetector()
     healed.watch(A, 0)
-    healed.stood_still(0, 100 * TICK_US)
-    later_us = MULTIPLIER_MAX * HEAL_US
-    healed.judge(later_us, {})
-    healed.heard(A, later_us)
+    healed.record_stall(0, 100 * TICK_US)
+    later_us = MULTIPLIER_MAX * HEALTH_DECAY_US
+    healed.detect(later_us, {})
+    healed.record_activity(A, later_us)
     assert silent_until_suspected(healed, from_us=later_us) == SUSPECT_US
 
 
 def test_missed_answer_of_a_peer_that_lives_makes_this_node_wait_longer_for_others() -> None:
-    detector = Detector()
+    detector = FailureDetector()
     detector.watch(A, 0)
-    detector.asked(A, 2 * TICK_US)
-    assert not detector.heard(A, SUSPECT_US - 1)
+    detector.record_ping(A, 2 * TICK_US)
+    assert not detector.record_activity(A, SUSPECT_US - 1)
     assert detector.health.multiplier == 2
     # One that was suspected was cut off, or dead to all.
-    returned = Detector()
+    returned = FailureDetector()
     returned.watch(A, 0)
     assert silent_until_suspected(returned) == SUSPECT_US
-    assert returned.heard(A, SUSPECT_US + 1)
+    assert returned.record_activity(A, SUSPECT_US + 1)
     assert returned.health.multiplier == 1
     # A silence that never ends says nothing of this node.
-    silent = Detector()
+    silent = FailureDetector()
     silent.watch(A, 0)
     silent_until_suspected(silent)
     assert silent.health.multiplier == 1
 
 
 def test_after_a_sleep_only_answers_to_what_is_said_since_count() -> None:
-    detector = Detector()
+    detector = FailureDetector()
     detector.watch(A, 0)
-    detector.doubt_all(1000)
-    assert detector.is_doubted(A)
-    assert not detector.heard(A, 1100)
-    assert not detector.heard(A, 1200, answers_us=999)
-    assert detector.is_doubted(A)
-    assert detector.heard(A, 1300, answers_us=1000)
-    assert not detector.is_doubted(A)
+    detector.mark_all_unverified(1000)
+    assert detector.is_unverified(A)
+    assert not detector.record_activity(A, 1100)
+    assert not detector.record_activity(A, 1200, request_sent_us=999)
+    assert detector.is_unverified(A)
+    assert detector.record_activity(A, 1300, request_sent_us=1000)
+    assert not detector.is_unverified(A)
 
 
 def test_life_with_a_successor_is_given_up_at_once_unless_it_answers() -> None:
-    detector = Detector()
+    detector = FailureDetector()
     for peer in (A, B):
         detector.watch(peer, 0)
-        detector.doubt(peer, 0)
-        detector.asked(peer, 0)
-        assert detector.is_doubted(peer)
-    detector.heard(B, 100, answers_us=0)
+        detector.mark_replaced(peer, 0)
+        detector.record_ping(peer, 0)
+        assert detector.is_unverified(peer)
+    detector.record_activity(B, 100, request_sent_us=0)
     assert judged(detector, TICK_US - 1) == ()
     assert judged(detector, TICK_US) == (A,)
-    assert not detector.is_doubted(B)
+    assert not detector.is_unverified(B)
 
 
-@given(steps=st.lists(st.tuples(st.integers(0, 4), st.integers(0, 10 * HEAL_US)), max_size=50))
+@given(
+    steps=st.lists(st.tuples(st.integers(0, 4), st.integers(0, 10 * HEALTH_DECAY_US)), max_size=50)
+)
 def test_health_stays_within_its_bounds_and_ends_in_health(steps: list[tuple[int, int]]) -> None:
     health, now_us = LocalHealth(), 0
     for troubles, pause_us in steps:
-        health.trouble(now_us, troubles)
+        health.penalize(now_us, troubles)
         assert 1 <= health.multiplier <= MULTIPLIER_MAX
         now_us += pause_us
-        health.heal(now_us)
+        health.decay(now_us)
         assert 1 <= health.multiplier <= MULTIPLIER_MAX
-    health.heal(now_us + MULTIPLIER_MAX * HEAL_US)
+    health.decay(now_us + MULTIPLIER_MAX * HEALTH_DECAY_US)
     assert health.multiplier == 1
 
 
@@ -300,12 +302,12 @@ def test_limit_of_a_steady_round_trip_settles_close_to_it(rtt_us: int) -> None:
 
 @given(peers=st.integers(HEARTBEATS_PER_TICK + 1, MEMBERS_MAX - 1))
 def test_heartbeats_that_are_far_apart_in_a_large_cluster_are_not_late(peers: int) -> None:
-    detector = Detector()
+    detector = FailureDetector()
     for number in range(peers):
         detector.watch(MemberId(NodeId(f"{number:032x}"), Incarnation(1)), 0)
     spacing = spacing_ticks(peers)
     assert spacing > 1
-    on_time = detector.judge(spacing * TICK_US, {})
+    on_time = detector.detect(spacing * TICK_US, {})
     assert not on_time.late
-    overdue = detector.judge((spacing + 3) * TICK_US, {})
+    overdue = detector.detect((spacing + 3) * TICK_US, {})
     assert len(overdue.late) == peers

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import NO_ENTRY, NO_STATE, EntryIndex, Incarnation, MemberId, NodeId
 from greedw_p2p.limits import HEARTBEATS_PER_TICK, MEMBERS_MAX, SUSPECT_AFTER_TICKS, TICK_US
-from greedw_p2p.membership.dissemination import RETELLS_MAX, TransmitQueue
+from greedw_p2p.membership.dissemination import RETRANSMITS_MAX, TransmitQueue
+from greedw_p2p.membership.gossip_update import GossipUpdate, Liveness
 from greedw_p2p.membership.heartbeat import Heartbeat, HeartbeatSchedule, spacing_ticks
 from greedw_p2p.membership.peers import Condition, Peers
 from greedw_p2p.membership.roster import Roster
-from greedw_p2p.membership.rumour import Liveness, Rumour
 
 
 def member(number: int, incarnation: int = 1) -> Member:
@@ -30,72 +30,72 @@ def heartbeat(*deaf: NodeId) -> Heartbeat:
         entry_id=NO_ENTRY,
         state=NO_STATE,
         capable=False,
-        deaf=deaf,
+        unreachable=deaf,
         newcomers=(),
-        hears_quorum=True,
-        wants_in=False,
+        reaches_quorum=True,
+        requests_admission=False,
         leaving=False,
         progress=0,
-        pace_us=0,
+        min_round_interval_us=0,
         sent_us=1,
         echo_us=0,
-        held_us=0,
+        echo_delay_us=0,
     )
 
 
 rumours = st.builds(
-    Rumour,
+    GossipUpdate,
     member=st.builds(member, st.integers(1, 3), st.integers(1, 3)),
-    word=st.integers(0, 2),
+    version=st.integers(0, 2),
     liveness=st.sampled_from(Liveness),
 )
 
 
 @given(words=st.lists(rumours, max_size=12), data=st.data())
 def test_roster_ends_up_the_same_whatever_the_order_of_rumours(
-    words: list[Rumour], data: st.DataObject
+    words: list[GossipUpdate], data: st.DataObject
 ) -> None:
     shuffled = data.draw(st.permutations(words))
     one, other = Roster(member(9)), Roster(member(9))
     one.merge(tuple(words))
     for rumour in shuffled:
         other.merge((rumour, rumour))
-    assert one.everything() == other.everything()
+    assert one.all_updates() == other.all_updates()
 
 
 def test_later_life_replaces_an_earlier_one_even_if_that_has_left() -> None:
     roster = Roster(member(9))
-    roster.merge((Rumour(member(1), 0, Liveness.LEFT),))
-    assert roster.merge((Rumour(member(1, 2), 0, Liveness.ALIVE),)) == (member(1, 2),)
-    assert roster.merge((Rumour(member(1), 5, Liveness.ALIVE),)) == ()
+    roster.merge((GossipUpdate(member(1), 0, Liveness.LEFT),))
+    assert roster.merge((GossipUpdate(member(1, 2), 0, Liveness.ALIVE),)) == (member(1, 2),)
+    assert roster.merge((GossipUpdate(member(1), 5, Liveness.ALIVE),)) == ()
 
 
 def test_life_that_has_left_does_not_come_back_by_a_higher_word() -> None:
     roster = Roster(member(9))
-    roster.merge((Rumour(member(1), 0, Liveness.LEFT),))
-    roster.merge((Rumour(member(1), 7, Liveness.ALIVE),))
-    rumour = roster.rumour_of(member(1).node)
+    roster.merge((GossipUpdate(member(1), 0, Liveness.LEFT),))
+    roster.merge((GossipUpdate(member(1), 7, Liveness.ALIVE),))
+    rumour = roster.update_of(member(1).node)
     assert rumour is not None
     assert rumour.liveness is Liveness.LEFT
 
 
 def test_suspected_node_refutes_with_a_higher_word() -> None:
     me, other = Roster(member(1)), Roster(member(2))
-    other.saw(member(1))
+    other.record_alive(member(1))
     other.declare(member(1), Liveness.SUSPECT)
-    me.merge(other.everything())
-    other.merge(me.everything())
-    rumour = other.rumour_of(member(1).node)
-    assert rumour == Rumour(member(1), 1, Liveness.ALIVE)
+    me.merge(other.all_updates())
+    other.merge(me.all_updates())
+    rumour = other.update_of(member(1).node)
+    assert rumour == GossipUpdate(member(1), 1, Liveness.ALIVE)
 
 
 def test_news_is_told_a_bounded_number_of_times_least_told_first() -> None:
     queue: TransmitQueue[str, str] = TransmitQueue()
     queue.put("a", "A")
-    assert queue.take(1, group=2) == ("A",)
+    assert queue.take(1, group_size=2) == ("A",)
     queue.put("b", "B")
-    assert queue.take(1, group=2) == ("B",)
-    told = list(itertools.takewhile(bool, (queue.take(2, group=2) for _ in range(100))))
+    assert queue.take(1, group_size=2) == ("B",)
+    told = list(itertools.takewhile(bool, (queue.take(2, group_size=2) for _ in range(100))))
     assert 0 < len(told) < 10
     assert len(queue) == 0
 
@@ -103,8 +103,8 @@ def test_news_is_told_a_bounded_number_of_times_least_told_first() -> None:
 def test_news_is_told_no_more_often_in_the_largest_cluster_than_all_need_to_hear_it() -> None:
     queue: TransmitQueue[str, str] = TransmitQueue()
     queue.put("a", "A")
-    told = itertools.takewhile(bool, (queue.take(1, group=MEMBERS_MAX) for _ in range(100)))
-    assert len(list(told)) == RETELLS_MAX
+    told = itertools.takewhile(bool, (queue.take(1, group_size=MEMBERS_MAX) for _ in range(100)))
+    assert len(list(told)) == RETRANSMITS_MAX
 
 
 def test_rumour_reaches_everybody_through_gossip_alone() -> None:
@@ -113,8 +113,8 @@ def test_rumour_reaches_everybody_through_gossip_alone() -> None:
     for tick in range(60):
         for roster in rosters:
             for peer in rng.sample(rosters, 3):
-                peer.merge(roster.news())
-        if all(len(roster.everything()) == 32 for roster in rosters):
+                peer.merge(roster.take_updates())
+        if all(len(roster.all_updates()) == 32 for roster in rosters):
             assert tick < 40
             return
     raise AssertionError("some node never heard of another")
@@ -123,9 +123,9 @@ def test_rumour_reaches_everybody_through_gossip_alone() -> None:
 def asked_until_suspected(peers: Peers, from_us: int) -> int:
     """Return when the first peer is suspected, of peers that are asked and do not answer."""
     for now_us in range(from_us, from_us + 100 * TICK_US, TICK_US):
-        late, suspected = peers.judge(now_us)
+        late, suspected = peers.detect_failures(now_us)
         for peer in late:
-            peers.detector.asked(peer.member.id, now_us)
+            peers.detector.record_ping(peer.member.id, now_us)
         if suspected:
             assert [peer.member for peer in suspected] == [member(1)]
             return now_us
@@ -134,27 +134,27 @@ def asked_until_suspected(peers: Peers, from_us: int) -> int:
 
 def test_peer_is_suspected_after_silence_and_alive_when_it_speaks_again() -> None:
     peers = Peers(member(9).id)
-    peers.connected(member(1), 0)
+    peers.record_connect(member(1), 0)
     now_us = asked_until_suspected(peers, 0)
     assert now_us == SUSPECT_AFTER_TICKS * TICK_US
-    assert peers.judge(now_us + 1)[1] == ()
+    assert peers.detect_failures(now_us + 1)[1] == ()
     assert peers.condition(member(1).id) is Condition.SUSPECTED
     assert not peers.is_reachable(member(1).id)
-    assert peers.heard(member(1).id, heartbeat(), now_us + 2)
+    assert peers.record_message(member(1).id, heartbeat(), now_us + 2)
     assert peers.condition(member(1).id) is Condition.ALIVE
-    assert not peers.heard(member(1).id, heartbeat(), now_us + 3)
+    assert not peers.record_message(member(1).id, heartbeat(), now_us + 3)
 
 
 def test_bytes_that_come_in_keep_a_peer_alive_whose_heartbeats_are_stuck_behind_them() -> None:
     peers = Peers(member(9).id)
-    peers.connected(member(1), 0)
+    peers.record_connect(member(1), 0)
     for now_us in range(0, 80 * TICK_US, TICK_US):
         if not now_us % (5 * TICK_US):
-            peers.bytes_came(member(1).node, now_us)
-        late, suspected = peers.judge(now_us)
+            peers.record_bytes(member(1).node, now_us)
+        late, suspected = peers.detect_failures(now_us)
         assert not suspected
         for peer in late:
-            peers.detector.asked(peer.member.id, now_us)
+            peers.detector.record_ping(peer.member.id, now_us)
     assert peers.is_reachable(member(1).id)
 
 
@@ -162,13 +162,13 @@ def test_others_that_do_not_hear_a_peer_either_confirm_its_silence() -> None:
     me, silent = member(9), member(1)
     peers = Peers(me.id)
     for number in range(1, 5):
-        peers.connected(member(number), 0)
+        peers.record_connect(member(number), 0)
     for now_us in range(0, 100 * TICK_US, TICK_US):
         for number in range(2, 5):
-            peers.heard(member(number).id, heartbeat(silent.node), now_us)
-        late, suspected = peers.judge(now_us)
+            peers.record_message(member(number).id, heartbeat(silent.node), now_us)
+        late, suspected = peers.detect_failures(now_us)
         for peer in late:
-            peers.detector.asked(peer.member.id, now_us)
+            peers.detector.record_ping(peer.member.id, now_us)
         if suspected:
             assert now_us == SUSPECT_AFTER_TICKS * TICK_US // 2
             return
@@ -177,49 +177,49 @@ def test_others_that_do_not_hear_a_peer_either_confirm_its_silence() -> None:
 
 def test_peer_that_only_others_reach_is_neither_suspected_nor_reachable() -> None:
     peers = Peers(member(9).id)
-    peers.connected(member(1), 0)
-    peers.disconnected(member(1).id, "connection reset by peer")
+    peers.record_connect(member(1), 0)
+    peers.record_disconnect(member(1).id, "connection reset by peer")
     assert peers.condition(member(1).id) is Condition.FAILED
-    peers.detector.reached_by(member(1).id, member(2).id, 10)
+    peers.detector.record_indirect_ack(member(1).id, member(2).id, 10)
     assert peers.condition(member(1).id) is Condition.INDIRECT
-    assert peers.through(member(1).id) == (member(2).id,)
+    assert peers.reachable_via(member(1).id) == (member(2).id,)
     assert not peers.is_reachable(member(1).id)
-    peers.judge(1_000 * TICK_US)
+    peers.detect_failures(1_000 * TICK_US)
     assert peers.condition(member(1).id) is Condition.FAILED
 
 
 def test_after_a_sleep_nobody_is_reachable_before_it_answers() -> None:
     peers = Peers(member(9).id)
     for number in (1, 2):
-        peers.connected(member(number), 0)
-    peers.doubt_all(500)
+        peers.record_connect(member(number), 0)
+    peers.mark_all_unverified(500)
     assert peers.condition(member(1).id) is Condition.UNKNOWN
-    peers.heard(member(1).id, heartbeat(), 600)  # sent before, perhaps
+    peers.record_message(member(1).id, heartbeat(), 600)  # sent before, perhaps
     assert not peers.is_reachable(member(1).id)
-    assert peers.answered(member(1).id, 500, 700)
+    assert peers.record_response(member(1).id, 500, 700)
     assert peers.is_reachable(member(1).id)
     assert not peers.is_reachable(member(2).id)
 
 
 def test_answer_to_what_was_never_said_is_none() -> None:
     peers = Peers(member(9).id)
-    peers.connected(member(1), 0)
-    peers.doubt_all(500)
-    assert not peers.answered(member(1).id, 10**9, 700)
-    assert not peers.answered(member(1).id, 0, 700)
+    peers.record_connect(member(1), 0)
+    peers.mark_all_unverified(500)
+    assert not peers.record_response(member(1).id, 10**9, 700)
+    assert not peers.record_response(member(1).id, 0, 700)
     assert not peers.is_reachable(member(1).id)
 
 
 def test_closed_connection_fails_the_peer_at_once_and_a_later_life_replaces_it() -> None:
     peers = Peers(member(9).id)
-    peers.connected(member(1), 0)
-    assert peers.disconnected(member(1).id, "end of file")
-    assert not peers.disconnected(member(1).id, "again")
+    peers.record_connect(member(1), 0)
+    assert peers.record_disconnect(member(1).id, "end of file")
+    assert not peers.record_disconnect(member(1).id, "again")
     assert peers.condition(member(1).id) is Condition.FAILED
-    assert peers.connected(member(1, 2), 5)
+    assert peers.record_connect(member(1, 2), 5)
     assert peers.condition(member(1).id) is Condition.FAILED
     assert peers.condition(member(1, 2).id) is Condition.ALIVE
-    assert not peers.connected(member(1), 6)
+    assert not peers.record_connect(member(1), 6)
 
 
 def test_quorum_is_heard_only_both_ways() -> None:
@@ -227,12 +227,12 @@ def test_quorum_is_heard_only_both_ways() -> None:
     peers = Peers(me.id)
     config = Config((member(1), member(2), me))
     for number in (1, 2):
-        peers.connected(member(number), 0)
-        peers.heard(member(number).id, heartbeat(), 0)
-    assert peers.hears_quorum(config)
+        peers.record_connect(member(number), 0)
+        peers.record_message(member(number).id, heartbeat(), 0)
+    assert peers.reaches_quorum(config)
     for number in (1, 2):
-        peers.heard(member(number).id, heartbeat(me.node), 0)
-    assert not peers.hears_quorum(config)
+        peers.record_message(member(number).id, heartbeat(me.node), 0)
+    assert not peers.reaches_quorum(config)
 
 
 # -- who hears a heartbeat in which tick
@@ -248,7 +248,7 @@ def members(count: int) -> tuple[MemberId, ...]:
 def settled(me: MemberId, peers: tuple[MemberId, ...]) -> HeartbeatSchedule:
     """Return the schedule of a node whose condition everybody has heard."""
     schedule = HeartbeatSchedule(me.node)
-    assert schedule.due(USUAL, peers, None) == peers
+    assert schedule.recipients(USUAL, peers, None) == peers
     return schedule
 
 
@@ -256,7 +256,7 @@ def settled(me: MemberId, peers: tuple[MemberId, ...]) -> HeartbeatSchedule:
 def test_everybody_hears_every_heartbeat_of_a_small_cluster(count: int) -> None:
     me, *others = members(count + 1)
     schedule = settled(me, tuple(others))
-    assert all(schedule.due(USUAL, tuple(others), None) == tuple(others) for _ in range(8))
+    assert all(schedule.recipients(USUAL, tuple(others), None) == tuple(others) for _ in range(8))
 
 
 @given(count=st.integers(HEARTBEATS_PER_TICK + 1, MEMBERS_MAX - 1))
@@ -265,7 +265,7 @@ def test_each_peer_of_a_large_cluster_has_its_turn_and_the_leader_every_one(coun
     leader = others[-1]
     schedule = settled(me, tuple(others))
     spacing = spacing_ticks(count)
-    ticks = [schedule.due(USUAL, tuple(others), leader.node) for _ in range(spacing)]
+    ticks = [schedule.recipients(USUAL, tuple(others), leader.node) for _ in range(spacing)]
     heard = Counter(peer for tick in ticks for peer in tick)
     assert heard == {peer: spacing if peer == leader else 1 for peer in others}
     assert max(map(len, ticks)) <= HEARTBEATS_PER_TICK + 1
@@ -275,10 +275,10 @@ def test_all_hear_at_once_that_a_node_cannot_compute_any_more_and_that_it_can_ag
     me, *others = members(MEMBERS_MAX)
     schedule = settled(me, tuple(others))
     lost = msgspec.structs.replace(USUAL, capable=False)
-    assert len(schedule.due(USUAL, tuple(others), None)) < len(others)
-    assert schedule.due(lost, tuple(others), None) == tuple(others)
-    assert len(schedule.due(lost, tuple(others), None)) < len(others)
-    assert schedule.due(USUAL, tuple(others), None) == tuple(others)
+    assert len(schedule.recipients(USUAL, tuple(others), None)) < len(others)
+    assert schedule.recipients(lost, tuple(others), None) == tuple(others)
+    assert len(schedule.recipients(lost, tuple(others), None)) < len(others)
+    assert schedule.recipients(USUAL, tuple(others), None) == tuple(others)
 
 
 def test_all_hear_each_heartbeat_of_a_node_that_catches_up() -> None:
@@ -286,5 +286,5 @@ def test_all_hear_each_heartbeat_of_a_node_that_catches_up() -> None:
     schedule = settled(me, tuple(others))
     for follows in ({"wants_in": True}, {"pace_us": 5}):
         behind = msgspec.structs.replace(USUAL, **follows)
-        assert schedule.due(behind, tuple(others), None) == tuple(others)
-        assert schedule.due(behind, tuple(others), None) == tuple(others)
+        assert schedule.recipients(behind, tuple(others), None) == tuple(others)
+        assert schedule.recipients(behind, tuple(others), None) == tuple(others)

@@ -4,7 +4,7 @@ from collections.abc import Generator
 import pytest
 
 from greedw_p2p.links import estimate, probe
-from greedw_p2p.testing.sharing import shared_plans
+from greedw_p2p.testing.memoization import memoized_plans
 
 from .voters import Voter, waiting_voter
 
@@ -17,7 +17,7 @@ def _plans_made_once() -> Generator[None]:
 
     That they leave the same trace without it is tested in tests/simulation.
     """
-    with shared_plans():
+    with memoized_plans():
         yield
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from greedw_p2p.node.agreement import admissions
+from greedw_p2p.node.consensus import admissions
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.runner import STANDSTILL_US, StandstillError, Waits
+from greedw_p2p.testing.runner import STALL_US_MAX, JobStalledError, JobStallMonitor
 
 SECOND_US = 1_000_000
 
@@ -14,8 +14,8 @@ def slow_down(cluster: SimCluster, number: int, times: int) -> None:
     one = cluster.hosts[number].node_id
     for host in cluster.hosts:
         if host.node_id != one:
-            cluster.network.slowness[one, host.node_id] = times
-            cluster.network.slowness[host.node_id, one] = times
+            cluster.network.congestion[one, host.node_id] = times
+            cluster.network.congestion[host.node_id, one] = times
 
 
 def events_of(cluster: SimCluster, number: int) -> list[str]:
@@ -62,7 +62,7 @@ def test_round_is_repeated_as_soon_as_the_worker_is_back_that_it_takes(seed: int
     for _ in range(9):  # so that each failure would make the next pause longer
         cluster.run_for(150_000)
         job = cluster.jobs(needed)[-1].id
-        cluster.hosts[needed].lose_worker(job, "worker died: signal 9", back_us=100_000)
+        cluster.hosts[needed].crash_worker(job, "worker died: signal 9", restart_after_us=100_000)
         cluster.run_for(100_000)
     reached = cluster.oracle.rounds
     share_us = 16 // 2 * 100_000
@@ -76,29 +76,29 @@ def test_simulator_finds_a_job_that_waits_though_a_quorum_could_go_on_with_it() 
     cluster = SimCluster.formed(3, seed=3)
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.oracle.rounds >= 5, within_us=20 * SECOND_US)
-    waits = Waits(cluster, round_us=SECOND_US)
+    waits = JobStallMonitor(cluster, round_us=SECOND_US)
 
     def watch(for_us: int) -> None:
         for _ in range(for_us // 100_000):
             cluster.run_for(100_000)
-            waits.look()
+            waits.check()
 
     watch(2 * SECOND_US)
     cluster.block(0, 1)
     cluster.block(1, 2)
     cluster.block(2, 0)
-    watch(2 * STANDSTILL_US)  # nobody could
+    watch(2 * STALL_US_MAX)  # nobody could
     for one, other in ((0, 1), (1, 2), (2, 0)):
         cluster.unblock(one, other)
     cluster.loses = lambda _host, _send: True
-    with pytest.raises(StandstillError, match="though a quorum could go on"):
-        watch(2 * STANDSTILL_US)
+    with pytest.raises(JobStalledError, match="though a quorum could go on"):
+        watch(2 * STALL_US_MAX)
 
 
 def test_who_is_called_back_from_resting_has_a_state_at_once() -> None:
     cluster = SimCluster(3, seed=3)
     late = cluster.hosts[2]
-    cluster.network.far_us[late.node_id] = 100_000
+    cluster.network.extra_latency_us[late.node_id] = 100_000
     cluster.found()
     for number in (1, 2):
         cluster.join(number)
@@ -112,7 +112,7 @@ def test_who_is_called_back_from_resting_has_a_state_at_once() -> None:
         node = cluster.hosts[0].node
         assert node is not None
         assert node.ledger is not None
-        return node.ledger.view.resting
+        return node.ledger.view.standby
 
     def takes_part() -> bool:
         node = cluster.hosts[0].node
@@ -121,6 +121,6 @@ def test_who_is_called_back_from_resting_has_a_state_at_once() -> None:
 
     cluster.run_until(lambda: resting() == (late.node_id,), within_us=20 * SECOND_US)
     cluster.run_until(lambda: "state installed" in events_of(cluster, 2), within_us=9 * SECOND_US)
-    cluster.network.far_us.clear()
+    cluster.network.extra_latency_us.clear()
     cluster.run_until(lambda: not resting(), within_us=20 * SECOND_US)
     cluster.run_until(takes_part, within_us=2 * SECOND_US)

@@ -95,16 +95,16 @@ def heartbeat(voter: Voter) -> Heartbeat:
         entry_id=voter.round.previous,
         state=NO_STATE,
         capable=False,
-        deaf=(),
+        unreachable=(),
         newcomers=(),
-        hears_quorum=True,
-        wants_in=False,
+        reaches_quorum=True,
+        requests_admission=False,
         leaving=False,
         progress=0,
-        pace_us=0,
+        min_round_interval_us=0,
         sent_us=voter.now_us,
         echo_us=0,
-        held_us=0,
+        echo_delay_us=0,
     )
 
 

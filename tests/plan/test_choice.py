@@ -11,12 +11,18 @@ from greedw_p2p.ids import Incarnation
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.plan.choice import choose, decide, led_by, options, predict
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import degrees
+from greedw_p2p.plan.costs.rooted_trees import degrees
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.prediction import loads_of
+from greedw_p2p.plan.stripe_selection import (
+    predict,
+    scored_candidates,
+    select_for_network,
+    select_stripes,
+    with_root,
+)
 from greedw_p2p.view import Traffic, View, ViewDelta
 
 from .beds import LARGE, MIDDLING, SHAPED, bed, bed_cells, cells_of, ids
@@ -63,10 +69,10 @@ def test_each_style_has_its_stripes_and_keeps_its_leader(style: PlanStyle) -> No
 @pytest.mark.parametrize("count", [5, 6, 8, 12])
 def test_a_ring_is_as_fast_whoever_leads(count: int) -> None:
     network = Network.of(ids(count), cells_of([200] * count))
-    (ring,) = options(network, Traffic(MIDDLING, PlanStyle.RING))
+    (ring,) = scored_candidates(network, Traffic(MIDDLING, PlanStyle.RING))
     led = ring.stripes
     for leader in (*range(count), *reversed(range(count))):
-        led = led_by(led, leader)
+        led = with_root(led, leader)
         assert led[0].up.parents[leader] == leader
         assert loads_of(led, network) == loads_of(ring.stripes, network)
         assert predict(led, network, Traffic(MIDDLING)) == ring.predicted_ns
@@ -80,11 +86,11 @@ def test_an_inner_node_that_falls_to_a_tenth_is_a_leaf_at_once_and_comes_back_at
     inner = next(node for node in range(8) if _ends(view, node) > 1)
     rates = [20 if node == inner else 200 for node in range(8)]
     # Only its own word says so; the pairs are as they were.
-    words = [cell for cell in cells_of(rates, version=2) if cell.is_of_node]
+    words = [cell for cell in cells_of(rates, version=2) if cell.is_node_cell]
     fallen = _after(view, words)
     load = loads_of(fallen.stripes, Network.of(NODES, fallen.links, fallen.since))
     assert load.up[inner] == load.down[inner] == load.total
-    back = [cell for cell in cells_of([200] * 8, version=3) if cell.is_of_node]
+    back = [cell for cell in cells_of([200] * 8, version=3) if cell.is_node_cell]
     again = _after(fallen, back)
     network = Network.of(NODES, again.links, again.since)
     first = predict(view.stripes, network, view.traffic)
@@ -97,7 +103,7 @@ def test_a_cut_that_is_halved_or_opened_is_followed() -> None:
         cells = bed_cells("two_sites8", cut_mbit=mbit, version=version)
         view = _after(view, cells)
         network = Network.of(NODES, view.links, view.since)
-        best = choose(network, view.traffic, ())
+        best = select_for_network(network, view.traffic, ())
         found = predict(view.stripes, network, view.traffic)
         assert found * 92 <= 100 * predict(best, network, view.traffic), style
 
@@ -115,7 +121,7 @@ def test_noise_of_a_dead_band_changes_nothing(name: str, style: PlanStyle) -> No
                 cell,
                 version=version,
                 cost=cell.cost + rng.choice((-3, 0, 3)),
-                sent_cost=cell.sent_cost + (rng.choice((-3, 0, 3)) if cell.is_of_node else 0),
+                sent_cost=cell.sent_cost + (rng.choice((-3, 0, 3)) if cell.is_node_cell else 0),
             )
             for cell in cells
             if rng.random() < 0.2
@@ -127,9 +133,9 @@ def test_noise_of_a_dead_band_changes_nothing(name: str, style: PlanStyle) -> No
 
 
 def test_automatic_plans_have_several_stripes_where_they_help_and_one_where_they_do_not() -> None:
-    assert len(choose(bed("homogeneous8"), RUNNING, ())) == 4
+    assert len(select_for_network(bed("homogeneous8"), RUNNING, ())) == 4
     for name in ("one_slow8", "hetero8", "two_sites8", "spread16"):
-        assert len(choose(bed(name), Traffic(LARGE), ())) == 1
+        assert len(select_for_network(bed(name), Traffic(LARGE), ())) == 1
 
 
 def test_other_members_or_traffic_are_planned_for_anew() -> None:
@@ -140,7 +146,10 @@ def test_other_members_or_traffic_are_planned_for_anew() -> None:
     fewer = Config(CONFIG.members[1:])
     after = next_view(ring, fewer, ViewDelta(), ring.traffic)
     assert len(after.stripes) == 7
-    assert decide(NODES, view.links, RUNNING, (), since=view.since, root=view.root) == view.stripes
+    assert (
+        select_stripes(NODES, view.links, RUNNING, (), since=view.since, root=view.root)
+        == view.stripes
+    )
 
 
 def test_costs_are_known_since_the_entry_that_brought_them() -> None:
@@ -169,6 +178,6 @@ def test_figures_of_an_unchanged_view_are_kept_and_those_of_a_changed_one_are_no
 
 def test_where_the_processor_is_the_limit_only_large_sums_are_divided_among_stripes() -> None:
     cells = cells_of([9_000] * 8)
-    assert Network.of(NODES, cells).is_fast
+    assert Network.of(NODES, cells).is_cpu_bound
     assert len(_view(cells, Traffic(800_000)).stripes) == 1
     assert len(_view(cells, Traffic(LARGE)).stripes) > 1

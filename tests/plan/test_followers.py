@@ -4,7 +4,7 @@ import pytest
 
 from greedw_p2p.config import Config
 from greedw_p2p.plan.costs.network import network_of
-from greedw_p2p.plan.followers import first_followers, state_transfer_costs, stretch_us
+from greedw_p2p.plan.followers import first_followers, segment_us, state_transfer_costs
 from greedw_p2p.view import View
 
 from .test_mode import NODES, config_of, view_on
@@ -50,31 +50,31 @@ def test_the_senior_one_of_two_has_nothing_to_hand_over() -> None:
 
 def test_a_stretch_is_twice_as_long_as_the_first_followers_need_to_fetch_the_one_before() -> None:
     view, config = of(*[FAST / 4] * 3)
-    assert stretch_us(view, config, NODES[0], 100_000) == 2_000_000
-    assert stretch_us(view, config, NODES[0], STATE_BYTES) == pytest.approx(25_600_000, rel=0.1)
+    assert segment_us(view, config, NODES[0], 100_000) == 2_000_000
+    assert segment_us(view, config, NODES[0], STATE_BYTES) == pytest.approx(25_600_000, rel=0.1)
     alone, only = of(FAST)
-    assert stretch_us(alone, only, NODES[0], STATE_BYTES) == 2_000_000
+    assert segment_us(alone, only, NODES[0], STATE_BYTES) == 2_000_000
 
 
 def test_a_large_state_is_copied_seldom_even_if_nobody_fetches_it() -> None:
-    assert stretch_us(*of(FAST), NODES[0], 400 << 20) == 20_000_000
+    assert segment_us(*of(FAST), NODES[0], 400 << 20) == 20_000_000
 
 
 def test_many_followers_get_the_state_more_seldom_however_fast_their_links_are() -> None:
     many = of(*[10 * FAST] * 7)
-    assert stretch_us(*many, NODES[0], 10 << 20) == 12_500_000
-    assert stretch_us(*many, NODES[0], 400 << 20) == 60_000_000
+    assert segment_us(*many, NODES[0], 10 << 20) == 12_500_000
+    assert segment_us(*many, NODES[0], 400 << 20) == 60_000_000
 
 
 def test_one_on_a_slow_link_does_not_make_stretches_longer() -> None:
     view, config = of(FAST, FAST, FAST)
     slow, _ = of(FAST, SLOW, FAST)
-    both = (stretch_us(each, config, NODES[0], STATE_BYTES) for each in (view, slow))
+    both = (segment_us(each, config, NODES[0], STATE_BYTES) for each in (view, slow))
     assert len({*both}) == 1
 
 
 def test_those_who_fetch_at_once_share_what_the_trainer_sends() -> None:
     few, many = of(*[FAST / 4] * 3), of(*[FAST / 4] * 7)
-    assert stretch_us(*many, NODES[0], STATE_BYTES) == pytest.approx(
-        3 * stretch_us(*few, NODES[0], STATE_BYTES), rel=0.01
+    assert segment_us(*many, NODES[0], STATE_BYTES) == pytest.approx(
+        3 * segment_us(*few, NODES[0], STATE_BYTES), rel=0.01
     )

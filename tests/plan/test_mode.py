@@ -12,7 +12,7 @@ from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
-from greedw_p2p.plan.active_set import view_in_force
+from greedw_p2p.plan.active_set import active_view
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.mode import (
     Mode,
@@ -29,8 +29,8 @@ from greedw_p2p.view import RoundReport, Speed, Traffic, View, ViewDelta
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 9))
 MS = 1_000_000
-TRAFFIC = Traffic(nbytes=800_000, alone_units=100)
-TRAFFIC_OF_VIEWS = Traffic(nbytes=800_000, alone_units=150)
+TRAFFIC = Traffic(nbytes=800_000, solo_units=100)
+TRAFFIC_OF_VIEWS = Traffic(nbytes=800_000, solo_units=150)
 
 
 def speeds(*unit_us: int) -> tuple[Speed, ...]:
@@ -78,39 +78,41 @@ def after_stretches(
     """Let whoever is chosen train so many stretches; return who is chosen after each."""
     chosen = []
     for _ in range(count):
-        told = RoundReport(view.alone, 150, 150 * unit_us[view.alone], 0, 0, 0, 0, lone_rounds=100)
+        told = RoundReport(
+            view.solo_trainer, 150, 150 * unit_us[view.solo_trainer], 0, 0, 0, 0, solo_rounds=100
+        )
         view = next_view(view, config_of(3), ViewDelta((), (told,)), TRAFFIC_OF_VIEWS)
-        chosen.append(view.alone)
+        chosen.append(view.solo_trainer)
     return view, chosen
 
 
 @pytest.mark.parametrize("unit_us", [140, 160, 200])  # all were timed at 100
 def test_nobody_takes_over_whose_speed_was_measured_in_a_shorter_moment(unit_us: int) -> None:
     view = view_of(20)
-    first, pace = view.alone, dict.fromkeys(NODES, unit_us)
+    first, pace = view.solo_trainer, dict.fromkeys(NODES, unit_us)
     view, chosen = after_stretches(view, 30, pace)
     assert set(chosen) == {first}
     assert view.sustained_percent == unit_us
     view, _ = after_stretches(view, 4, pace | {first: 2 * unit_us})
-    assert view.alone not in (None, first)
+    assert view.solo_trainer not in (None, first)
 
 
 def test_work_stays_with_one_that_is_slow_for_a_moment_now_and_then() -> None:
     view = view_of(20)
-    first = view.alone
+    first = view.solo_trainer
     for unit_us in (100, 250) * 10:
         view, chosen = after_stretches(view, 2, {first: unit_us})
         view = next_view(view, config_of(3), ViewDelta(), TRAFFIC_OF_VIEWS)
-        assert {*chosen, view.alone} == {first}
+        assert {*chosen, view.solo_trainer} == {first}
 
 
 @pytest.mark.parametrize("later_us", [50, 200])
 def test_one_that_was_relieved_is_tried_again_and_stays_only_if_it_is_fast(later_us: int) -> None:
     view = view_of(20)
-    first, pace = view.alone, dict.fromkeys(NODES, 100)
+    first, pace = view.solo_trainer, dict.fromkeys(NODES, 100)
     view, _ = after_stretches(view, 3, pace | {first: 50})
     view, _ = after_stretches(view, 4, pace | {first: 200})
-    assert view.alone != first
+    assert view.solo_trainer != first
     _, chosen = after_stretches(view, 600, pace | {first: later_us})
     if later_us == 50:
         assert set(chosen[250:]) == {first}
@@ -129,31 +131,31 @@ def timed(*unit_us: int) -> View:
 
 
 def test_a_job_begins_on_the_fastest_though_shares_would_be_equal() -> None:
-    assert timed(125, 125, 100).alone == NODES[2]
+    assert timed(125, 125, 100).solo_trainer == NODES[2]
 
 
 def test_the_other_of_two_takes_over_from_one_that_waits_for_a_core() -> None:
     view = timed(100, 160)
-    crowded = RoundReport(NODES[0], 150, 75_000, 0, 0, 0, 0, waited_us=60_000, lone_rounds=30)
+    crowded = RoundReport(NODES[0], 150, 75_000, 0, 0, 0, 0, waited_us=60_000, solo_rounds=30)
     for _ in range(3):
-        assert view.alone == NODES[0]
+        assert view.solo_trainer == NODES[0]
         view = next_view(view, config_of(2), ViewDelta((), (crowded,)), TRAFFIC_OF_VIEWS)
-    assert view.alone == NODES[1]
+    assert view.solo_trainer == NODES[1]
 
 
 def test_the_fastest_stays_whatever_part_of_its_round_is_fixed() -> None:
     view = timed(100, 250, 135)
-    told = RoundReport(NODES[0], 150, 15_000, 7_500, 0, 0, 0, lone_rounds=100)
+    told = RoundReport(NODES[0], 150, 15_000, 7_500, 0, 0, 0, solo_rounds=100)
     for _ in range(20):
         view = next_view(view, config_of(3), ViewDelta((), (told,)), TRAFFIC_OF_VIEWS)
-        assert view.alone == NODES[0]
+        assert view.solo_trainer == NODES[0]
 
 
 def test_one_that_was_slow_from_its_first_stretch_on_is_tried_again() -> None:
     pace = dict(zip(NODES, (50, 200, 200), strict=False))
     view, _ = after_stretches(timed(*pace.values()), 5, pace | {NODES[0]: 900})
-    assert view.alone != NODES[0]
-    assert after_stretches(view, 400, pace)[0].alone == NODES[0]
+    assert view.solo_trainer != NODES[0]
+    assert after_stretches(view, 400, pace)[0].solo_trainer == NODES[0]
 
 
 def test_of_those_that_are_about_as_fast_the_one_that_sends_fastest_is_chosen() -> None:
@@ -185,9 +187,9 @@ def test_nobody_trains_alone_whose_host_pauses_or_whose_speed_is_not_known() -> 
 def test_a_lone_member_always_does_unless_the_job_says_no() -> None:
     config = config_of(1)
     view = next_view(genesis_view(config), config, ViewDelta(), TRAFFIC)
-    assert view.alone == NODES[0]
-    for traffic in (Traffic(nbytes=800_000), Traffic(nbytes=800_000, fewer_units=100)):
-        assert next_view(view, config, ViewDelta(), traffic).alone is None
+    assert view.solo_trainer == NODES[0]
+    for traffic in (Traffic(nbytes=800_000), Traffic(nbytes=800_000, standby_units=100)):
+        assert next_view(view, config, ViewDelta(), traffic).solo_trainer is None
 
 
 def report(node: NodeId, *, round_us: int = 0, compute_us: int = 5_000) -> RoundReport:
@@ -237,20 +239,20 @@ def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
     idle = next_view(view_of(mbit), config, ViewDelta(), Traffic())
     origin = RoundReport(NODES[2], 150, 15_000, 0, 0, 0, 0, is_origin=True)
     delta = ViewDelta((), (report(NODES[0]), report(NODES[1]), origin))
-    assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead).alone == chosen
+    assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead).solo_trainer == chosen
 
 
 def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones() -> None:
     slow, fast = view_of(20), view_of(4_000)
-    assert slow.alone in slow.members
-    assert preferred_root(slow) == slow.alone
-    assert fast.alone is None
+    assert slow.solo_trainer in slow.members
+    assert preferred_root(slow) == slow.solo_trainer
+    assert fast.solo_trainer is None
     assert preferred_root(fast) == fast.root
     for view in (slow, fast):
         ways = estimate_modes(view)
         assert ways is not None
         is_sooner = min(ways.solo_ns.values()) < ways.active_ns
-        assert is_sooner == (view.alone is not None)
+        assert is_sooner == (view.solo_trainer is not None)
 
 
 def after_rounds(view: View, rounds: list[tuple[int, int]]) -> list[NodeId | None]:
@@ -261,8 +263,8 @@ def after_rounds(view: View, rounds: list[tuple[int, int]]) -> list[NodeId | Non
         reports = [report(node, round_us=round_us) for node in NODES[1:3]]
         reports.insert(0, report(NODES[0], round_us=round_us, compute_us=compute_us))
         view = next_view(view, config_of(3), ViewDelta((), tuple(reports)), TRAFFIC_OF_VIEWS)
-        chosen.append(view.alone)
-        if view.alone is not None:
+        chosen.append(view.solo_trainer)
+        if view.solo_trainer is not None:
             break
     return chosen
 
@@ -302,11 +304,11 @@ def test_shared_rounds_may_be_only_a_little_slower_than_one_machine(
 def test_what_rounds_lost_without_a_member_is_forgotten_when_it_tells_its_speed() -> None:
     view = view_of(4_000)
     others = tuple(speed for speed in view.speeds if speed.node != NODES[2])
-    view = msgspec.structs.replace(view, alone=NODES[0], surplus_ns=20 * MS)
+    view = msgspec.structs.replace(view, solo_trainer=NODES[0], surplus_ns=20 * MS)
     told = ViewDelta((), (report(NODES[2]),))
-    assert next_view(view, config_of(3), told, TRAFFIC_OF_VIEWS).alone is not None
+    assert next_view(view, config_of(3), told, TRAFFIC_OF_VIEWS).solo_trainer is not None
     without = msgspec.structs.replace(view, speeds=others)
-    assert next_view(without, config_of(3), told, TRAFFIC_OF_VIEWS).alone is None
+    assert next_view(without, config_of(3), told, TRAFFIC_OF_VIEWS).solo_trainer is None
 
 
 def test_rounds_are_not_shared_again_where_that_does_not_pay_before_the_end() -> None:
@@ -331,12 +333,12 @@ def test_the_same_figures_give_the_same_answer_again(
 
 
 def test_plans_that_are_compared_are_never_left_for_one_node() -> None:
-    assert Traffic(style=PlanStyle.RING).alone_units == 0
+    assert Traffic(style=PlanStyle.RING).solo_units == 0
 
 
 # -- active sets ----------------------------------------------------------------------------------
 
-STANDBY_TRAFFIC = Traffic(nbytes=800_000, alone_units=400, fewer_units=400)
+STANDBY_TRAFFIC = Traffic(nbytes=800_000, solo_units=400, standby_units=400)
 UNIT_US = 1_000
 
 
@@ -381,29 +383,29 @@ def ways(view: View) -> ModeEstimates:
 
 def test_a_node_with_a_slow_link_rests_while_the_others_train() -> None:
     view = view_on([1000, 1000, 1000, 10])
-    assert view.alone is None
-    assert view.resting == NODES[3:4]
+    assert view.solo_trainer is None
+    assert view.standby == NODES[3:4]
     found = ways(view)
     assert 4 * found.active_ns < found.all_ns
     assert 2 * found.active_ns < min(found.solo_ns.values())
 
 
 def test_a_node_that_is_far_away_rests_as_well() -> None:
-    assert view_on([1000] * 4, latencies=[0, 0, 0, 120]).resting == NODES[3:4]
+    assert view_on([1000] * 4, latencies=[0, 0, 0, 120]).standby == NODES[3:4]
 
 
 def test_nobody_rests_where_links_are_alike_or_sending_takes_little() -> None:
-    assert view_on([1000] * 4).group is None
-    assert view_on([20] * 4).group is None
-    much = msgspec.structs.replace(STANDBY_TRAFFIC, alone_units=40_000, fewer_units=40_000)
-    assert view_on([1000, 1000, 1000, 100], traffic=much).group is None
+    assert view_on([1000] * 4).active_set is None
+    assert view_on([20] * 4).active_set is None
+    much = msgspec.structs.replace(STANDBY_TRAFFIC, solo_units=40_000, standby_units=40_000)
+    assert view_on([1000, 1000, 1000, 100], traffic=much).active_set is None
 
 
 def test_nobody_rests_whom_the_others_need_or_where_the_user_said_who_takes_part() -> None:
     slow = [1000, 10, 10, 10]
-    assert view_on(slow).resting == ()
-    fixed = msgspec.structs.replace(STANDBY_TRAFFIC, alone_units=0, fewer_units=0)
-    assert view_on([1000, 1000, 1000, 10], traffic=fixed).resting == ()
+    assert view_on(slow).standby == ()
+    fixed = msgspec.structs.replace(STANDBY_TRAFFIC, solo_units=0, standby_units=0)
+    assert view_on([1000, 1000, 1000, 10], traffic=fixed).standby == ()
 
 
 def test_those_who_train_have_a_plan_among_themselves_and_one_of_them_leads() -> None:
@@ -411,10 +413,10 @@ def test_those_who_train_have_a_plan_among_themselves_and_one_of_them_leads() ->
     awake = (*NODES[:2], NODES[3])
     assert preferred_root(view) in awake
     plan = make_plan(view, awake, 400, STANDBY_TRAFFIC.nbytes)
-    assert view.group is not None
-    assert plan.stripes == view.group.stripes
+    assert view.active_set is not None
+    assert plan.stripes == view.active_set.stripes
     assert plan.predicted_ns < ways(view).active_ns
-    shown = view_in_force(view)
+    shown = active_view(view)
     assert shown.members == awake
     assert make_plan(shown, awake, 400, STANDBY_TRAFFIC.nbytes).stripes == plan.stripes
 
@@ -426,17 +428,17 @@ def test_who_rests_comes_back_when_its_link_is_as_fast_as_the_others() -> None:
         msgspec.structs.replace(cell, version=cell.version + 1) for cell in cells([1000] * 4)
     )
     view = next_view(view, config, ViewDelta(newer, reports_of(NODES[:3]).reports), STANDBY_TRAFFIC)
-    assert view.resting == ()
+    assert view.standby == ()
 
 
 def test_a_group_of_which_one_has_gone_is_chosen_anew() -> None:
     view = view_on([1000, 1000, 1000, 1000, 10])
-    assert view.resting == NODES[4:5]
+    assert view.standby == NODES[4:5]
     config = config_of(5)
     smaller = config.changed(removed=config.ids[:1])
     view = next_view(view, smaller, reports_of(NODES[1:4]), STANDBY_TRAFFIC)
     assert view.members == NODES[1:5]
-    assert view.resting == NODES[4:5]
+    assert view.standby == NODES[4:5]
 
 
 @given(st.lists(st.sampled_from([5, 50, 500, 1000]), min_size=2, max_size=8), st.data())
@@ -445,10 +447,10 @@ def test_who_trains_is_a_quorum_and_no_way_is_clearly_sooner(
 ) -> None:
     view = view_on(mbits)
     config = config_of(len(mbits))
-    working = [member.id for member in config.members if member.node not in view.resting]
+    working = [member.id for member in config.members if member.node not in view.standby]
     assert config.is_quorum(working)
     found = ways(view)
-    in_force = found.active_ns if view.alone is None else found.solo_ns[view.alone]
+    in_force = found.active_ns if view.solo_trainer is None else found.solo_ns[view.solo_trainer]
     assert in_force <= 1.25 * min(found.active_ns, found.all_ns, *found.solo_ns.values())
     # Whoever gets the view from another node has nothing kept with it, and must conclude the same.
     copied = msgspec.structs.replace(view)

@@ -12,10 +12,10 @@ from greedw_p2p.limits import CHUNK_BYTES_MAX, KIB, MIB
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan import prediction
-from greedw_p2p.plan.choice import decide
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.plan.stripe_selection import select_stripes
 from greedw_p2p.plan.trees import growth
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.testing.views import view_of
@@ -217,7 +217,7 @@ def test_planning_a_thousand_nodes_runs_no_loop_over_their_million_pairs() -> No
 
     def decide_and_plan() -> None:
         traffic = Traffic(LARGE)
-        stripes = decide(nodes, cells, traffic, ())
+        stripes = select_stripes(nodes, cells, traffic, ())
         marks = (EntryIndex(1),) * len(cells)
         view = View(EntryIndex(1), nodes, cells, marks, (), (), (), traffic, stripes)
         plans.append(make_plan(view, nodes, 10_000, LARGE))

@@ -8,10 +8,10 @@ import pytest
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan import prediction
-from greedw_p2p.plan.choice import options, predict
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.prediction import loads_of
+from greedw_p2p.plan.stripe_selection import predict, scored_candidates
 from greedw_p2p.plan.trees import growth
 from greedw_p2p.plan.trees.candidates import striped_candidates
 from greedw_p2p.view import Stripe, Traffic
@@ -34,7 +34,7 @@ MEASURED = {
 def _best_stripes(network: Network, traffic: Traffic) -> tuple[Stripe, ...]:
     if traffic.style is PlanStyle.STRIPED:
         return next(striped_candidates(network, 4)).stripes
-    return min(options(network, traffic), key=lambda option: option.predicted_ns).stripes
+    return min(scored_candidates(network, traffic), key=lambda option: option.predicted_ns).stripes
 
 
 @pytest.mark.parametrize(("name", "style"), MEASURED)
@@ -73,7 +73,7 @@ def test_bound_is_the_known_one_with_what_shaped_links_deliver(name: str) -> Non
 def test_the_best_plan_is_predicted_within_the_goals_of_the_bound(name: str) -> None:
     network = bed(name)
     for nbytes, ratio in ((SMALL, 1.15), (MIDDLING, 1.12), (LARGE, 1.10)):
-        best = min(option.predicted_ns for option in options(network, Traffic(nbytes)))
+        best = min(option.predicted_ns for option in scored_candidates(network, Traffic(nbytes)))
         assert best / 1e9 <= ratio * bound_s(name, nbytes)
 
 
@@ -98,7 +98,7 @@ def _loads(stripes: tuple[Stripe, ...], count: int) -> tuple[list[Fraction], lis
 def test_every_option_has_the_load_that_it_claims_and_no_less_time(name: str) -> None:
     network = bed(name)
     for style in PlanStyle:
-        for option in options(network, Traffic(MIDDLING, style)):
+        for option in scored_candidates(network, Traffic(MIDDLING, style)):
             loads = loads_of(option.stripes, network)
             sent, received = _loads(option.stripes, len(network))
             assert [Fraction(part, loads.total) for part in loads.up] == sent
@@ -133,8 +133,8 @@ def test_compiled_loops_return_what_the_plain_ones_do(
     found: list[list[tuple[str, tuple[Stripe, ...], int]]] = []
     for least in (1 << 30, 0):
         monkeypatch.setattr(growth, "COMPILED_NODES_MIN", least)
-        made = options(network, Traffic(SMALL, PlanStyle.STRIPED))
-        made += options(network, Traffic(SMALL, PlanStyle.GREEDY))
+        made = scored_candidates(network, Traffic(SMALL, PlanStyle.STRIPED))
+        made += scored_candidates(network, Traffic(SMALL, PlanStyle.GREEDY))
         found.append([(o.name, o.stripes, o.predicted_ns) for o in made])
     assert found[0] == found[1]
 

@@ -13,12 +13,12 @@ from greedw_p2p.ids import EntryIndex, Incarnation
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.plan.choice import decide, options
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import degrees
+from greedw_p2p.plan.costs.rooted_trees import degrees
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.plan.stripe_selection import scored_candidates, select_stripes
 from greedw_p2p.view import Stripe, Traffic, View
 from tests.plan.beds import assert_whole, cells_of, ids
 
@@ -37,7 +37,9 @@ def shut(cells: Sequence[LinkCell], pairs: Pairs) -> tuple[LinkCell, ...]:
     nodes = sorted({cell.writer for cell in cells})
     wanted = {(nodes[one], nodes[other]) for one, other in pairs}
     return tuple(
-        msgspec.structs.replace(cell, is_shut=True) if (cell.writer, cell.peer) in wanted else cell
+        msgspec.structs.replace(cell, is_unreachable=True)
+        if (cell.writer, cell.peer) in wanted
+        else cell
         for cell in cells
     )
 
@@ -58,7 +60,7 @@ def plan_edges(plan: Plan, members: Sequence[str]) -> Pairs:
 
 
 def view_of(cells: tuple[LinkCell, ...], count: int, traffic: Traffic) -> View:
-    stripes = decide(ids(count), cells, traffic, ())
+    stripes = select_stripes(ids(count), cells, traffic, ())
     marks = (EntryIndex(1),) * len(cells)
     return View(EntryIndex(1), ids(count), cells, marks, (), (), (), traffic, stripes)
 
@@ -83,12 +85,12 @@ def test_no_tree_of_any_style_ever_joins_two_nodes_that_cannot_connect(
 ) -> None:
     cells, count, pairs = network
     traffic = Traffic(nbytes, style)
-    for option in options(Network.of(ids(count), cells), traffic):
+    for option in scored_candidates(Network.of(ids(count), cells), traffic):
         assert_whole(option.stripes, count)
         assert not edges(option.stripes) & pairs, option.name
-    before = decide(ids(count), cells_of([100] * count), traffic, ())
+    before = select_stripes(ids(count), cells_of([100] * count), traffic, ())
     for root in (None, ids(count)[-1]):
-        stripes = decide(ids(count), cells, traffic, before, root=root)
+        stripes = select_stripes(ids(count), cells, traffic, before, root=root)
         assert_whole(stripes, count)
         assert not edges(stripes) & pairs
 
@@ -114,7 +116,7 @@ def test_one_open_node_is_the_hub_and_the_bound_knows_that_all_passes_through_it
     rates = [400, *[100] * 5]
     everywhere = bound_ns_per_mib(Network.of(ids(6), cells_of(rates)))
     network = Network.of(ids(6), shut(cells_of(rates), closed(6)))
-    (stripe,) = decide(ids(6), shut(cells_of(rates), closed(6)), Traffic(MIDDLING), ())
+    (stripe,) = select_stripes(ids(6), shut(cells_of(rates), closed(6)), Traffic(MIDDLING), ())
     assert stripe.up.parents == stripe.down.parents == (0,) * 6
     assert bound_ns_per_mib(network) == pytest.approx(5 * network.upload[0], rel=1e-6)
     assert everywhere < bound_ns_per_mib(network)
@@ -122,7 +124,7 @@ def test_one_open_node_is_the_hub_and_the_bound_knows_that_all_passes_through_it
 
 def test_two_open_nodes_share_the_work_and_one_of_them_leads() -> None:
     cells = shut(cells_of([100] * 8), closed(8, 2))
-    stripes = decide(ids(8), cells, Traffic(MIDDLING), (), root=ids(8)[7])
+    stripes = select_stripes(ids(8), cells, Traffic(MIDDLING), (), root=ids(8)[7])
     loads = [sum(ends) for ends in zip(*(degrees(s.up.parents) for s in stripes), strict=True)]
     assert max(loads[2:]) < min(loads[:2])
     assert max(loads[:2]) <= 5 * len(stripes)
@@ -131,29 +133,29 @@ def test_two_open_nodes_share_the_work_and_one_of_them_leads() -> None:
 
 def test_stripes_in_force_are_given_up_when_one_of_their_pairs_is_shut_and_kept_otherwise() -> None:
     traffic, cells = Traffic(MIDDLING, PlanStyle.GREEDY), cells_of([100] * 5)
-    before = decide(ids(5), cells, traffic, ())
+    before = select_stripes(ids(5), cells, traffic, ())
     used = sorted(edges(before))
     unused = sorted(set(combinations(range(5), 2)) - edges(before))
-    assert edges(decide(ids(5), shut(cells, {unused[0]}), traffic, before)) == edges(before)
-    assert used[0] not in edges(decide(ids(5), shut(cells, {used[0]}), traffic, before))
+    assert edges(select_stripes(ids(5), shut(cells, {unused[0]}), traffic, before)) == edges(before)
+    assert used[0] not in edges(select_stripes(ids(5), shut(cells, {used[0]}), traffic, before))
 
 
 def test_members_that_no_tree_can_join_are_told_apart_and_planned_for_as_if_all_could() -> None:
     cells = shut(cells_of([100] * 4), {(0, 2), (0, 3), (1, 2), (1, 3)})
     network = Network.of(ids(4), cells)
     assert network.groups == ((0, 1), (2, 3))
-    assert not network.has_shut_pairs
-    assert_whole(decide(ids(4), cells, Traffic(MIDDLING), ()), 4)
+    assert not network.has_unreachable_pairs
+    assert_whole(select_stripes(ids(4), cells, Traffic(MIDDLING), ()), 4)
 
 
 def test_pair_that_either_end_says_to_be_shut_is_shut_both_ways_and_its_old_rate_is_forgotten() -> (
     None
 ):
-    word = LinkCell(ids(3)[2], ids(3)[1], Incarnation(1), 9, 4, 9, is_shut=True)
+    word = LinkCell(ids(3)[2], ids(3)[1], Incarnation(1), 9, 4, 9, is_unreachable=True)
     cells = [c for c in cells_of([100] * 3) if (c.writer, c.peer) != (word.writer, word.peer)]
     network = Network.of(ids(3), [*cells, word])
-    assert network.shut[1, 2]
-    assert network.shut[2, 1]
+    assert network.unreachable[1, 2]
+    assert network.unreachable[2, 1]
     assert network.upload == Network.of(ids(3), cells_of([100] * 3)).upload
     assert network.open_nodes == (0,)
 
@@ -164,5 +166,5 @@ def test_sixty_four_members_behind_routers_are_planned_for_in_no_time(open_nodes
     rates = [rng.choice([50, 100, 400]) for _ in range(64)]
     rates[:2] = [1_000, 1_000]
     cells = shut(cells_of(rates), closed(64, open_nodes))
-    stripes = decide(ids(64), cells, Traffic(4 * MIB), ())
+    stripes = select_stripes(ids(64), cells, Traffic(4 * MIB), ())
     assert not edges(stripes) & closed(64, open_nodes)

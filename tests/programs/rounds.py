@@ -7,17 +7,17 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.jobs.kinds import PROGRAM, PROGRAM_DEFAULTS
 from greedw_p2p.jobs.programs.trained import model_file_of
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
-from greedw_p2p.kernels import lines, summation
+from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.settings import ProgramSettings, ProgramUse
+from greedw_p2p.programs.settings import ProgramOptions, ProgramSettings
 from greedw_p2p.reduction.parts import Tally
 
 Split = Sequence[tuple[int, int]]
@@ -26,17 +26,17 @@ Split = Sequence[tuple[int, int]]
 
 def examined(path: Path, **options: object) -> tuple[JobSpec, str]:
     """Return the job that ``greedw train`` would start, and its notes."""
-    order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
+    order = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32, "epochs": 3} | options)
     facts = open_data(PROGRAM, str(path), order.data_use())
     spec = msgspec.structs.replace(order.spec(JobId("plain-1"), facts), data_dir=str(path))
-    return spec, "\n".join(facts.about)
+    return spec, "\n".join(facts.description)
 
 
 def spec_of(path: Path, **changes: Any) -> JobSpec:
     """Return a job as the daemon would make it; micro-batches are 4 whatever the loss."""
     settings = changes.pop("program", ProgramSettings())
     seed, batch = changes.get("seed", PROGRAM_DEFAULTS.seed), changes.get("batch", 16)
-    use = ProgramUse(seed, batch, changes.get("grain", 4), settings.precision)
+    use = ProgramOptions(seed, batch, changes.get("grain", 4), settings.precision)
     facts = open_data(PROGRAM, str(path), use)
     spec = JobSpec(
         id="train-1",
@@ -51,7 +51,7 @@ def spec_of(path: Path, **changes: Any) -> JobSpec:
         momentum=PROGRAM_DEFAULTS.momentum,
         seed=PROGRAM_DEFAULTS.seed,
         payload_bytes=facts.payload_bytes,
-        grain=4,
+        micro_batch_size=4,
         program=msgspec.structs.replace(settings, findings=facts.findings),
     )
     return msgspec.structs.replace(spec, **changes)
@@ -60,14 +60,14 @@ def spec_of(path: Path, **changes: Any) -> JobSpec:
 ADD = {
     Reduction.FLOAT32: summation.sum_parts,
     Reduction.EXACT: summation.sum_integer_parts,
-    Reduction.INT8: lines.sum_line_parts,
+    Reduction.INT8: quantization.sum_quantized_parts,
 }
 
 
 def notes_of(path: Path, **use: Any) -> str:
     """Return the notes that ``check`` and ``train`` print, one a line."""
     return "\n".join(
-        open_data(PROGRAM, str(path), ProgramUse(**{"seed": 1, "batch": 32} | use)).about
+        open_data(PROGRAM, str(path), ProgramOptions(**{"seed": 1, "batch": 32} | use)).description
     )
 
 
@@ -93,7 +93,7 @@ class Rounds:
     def sum(self, split: Split | None = None) -> Floats:
         """Return the sum of all shares of the next round."""
         start, stop = self.spec.batch_range(self.number)
-        grain, tally, total = self.spec.grain, Tally(0, 0.0, 0), None
+        grain, tally, total = self.spec.micro_batch_size, Tally(0, 0.0, 0), None
         for node, (first, count) in enumerate(split or [(0, stop)]):
             begin, end = (
                 min(start + first * grain, stop),
@@ -104,7 +104,7 @@ class Rounds:
             partial = job.compute(
                 self.state, self.number, begin, end - begin, gradient=share, ready=told.append
             )
-            assert told == list(job.layout.gradient.sequence)
+            assert told == list(job.layout.gradient.send_order)
             assert partial.samples == end - begin
             tally = tally.plus(partial)
             if total is None:
@@ -121,7 +121,7 @@ class Rounds:
         result = self.sum(split)
         if self.spec.reduction is not Reduction.EXACT:
             is_packed = self.spec.reduction is Reduction.INT8
-            divide = lines.sum_line_slots if is_packed else summation.sum_slots
+            divide = quantization.sum_quantized_slots if is_packed else summation.sum_slots
             start, stop = self.spec.batch_range(self.number)
             nobody = np.empty((0, 1, 0), np.float32)
             divide(result, result, nobody, 0, 0, len(result), np.float32(stop - start))
@@ -131,8 +131,8 @@ class Rounds:
 
     def arrays(self) -> dict[str, Any]:
         """Return the trained model by its framework's names."""
-        job = getattr(self.program, "alone", self.program)
-        return arrays_of(model_file_of(job._program, job._trainee), self.state, self.number)
+        job = getattr(self.program, "inner", self.program)
+        return arrays_of(model_file_of(job._program, job._backend), self.state, self.number)
 
 
 def arrays_of(file: ModelFile, state: StateBytes, rounds: int) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.programs import bundle
 from greedw_p2p.programs.bundle import Bundle, collect, digest_of, pack, unpack, write
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.errors import ProgramError
 
 from .conftest import MakeProgram
 

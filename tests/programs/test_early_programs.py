@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from greedw_p2p.jobs.job import EarlyJob
+from greedw_p2p.jobs.job import SpeculativeJob
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.optim.settings import OptimizerSettings
-from greedw_p2p.programs import flat
+from greedw_p2p.programs import flat_layout
 
 from .conftest import MakeProgram
 from .rounds import Rounds, spec_of
@@ -56,7 +56,7 @@ class Incoming:
         self.new_state.view(np.float32)[:] = np.nan
         self.order: list[int] = []
 
-    def needs(self, bucket: int) -> None:
+    def extend_timeout(self, bucket: int) -> None:
         if bucket not in self.order:
             self.order.append(bucket)
             rounds = self.rounds
@@ -67,7 +67,7 @@ class Incoming:
 
 @pytest.fixture
 def _small_buckets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flat, "BUCKET_ELEMENTS_MIN", 16)
+    monkeypatch.setattr(flat_layout, "BUCKET_ELEMENTS_MIN", 16)
 
 
 @pytest.mark.usefixtures("_small_buckets")
@@ -76,19 +76,25 @@ def test_a_round_on_a_state_that_comes_in_has_the_same_gradient(
     make_program: MakeProgram, late: bool
 ) -> None:
     rounds = Rounds(spec_of(make_program(AWKWARD)))
-    assert isinstance(rounds.job, EarlyJob)
+    assert isinstance(rounds.job, SpeculativeJob)
     result = rounds.sum() / np.float32(16)
     sys.modules["train_it"].READS_LATE[0] = late
     coming = Incoming(rounds, result)
     early, whole = (aligned_floats(len(result)) for _ in range(2))
     one = rounds.job.compute(
-        coming.new_state, 1, 16, 8, gradient=early, ready=lambda _: None, needs=coming.needs
+        coming.new_state,
+        1,
+        16,
+        8,
+        gradient=early,
+        ready=lambda _: None,
+        needs=coming.extend_timeout,
     )
     buckets = range(len(rounds.job.layout.gradient.buckets))
     assert coming.order != sorted(coming.order), "the first layers come last"
     assert len(coming.order) == len(buckets) - (not late), "what is not used is not waited for"
     for bucket in buckets:
-        coming.needs(bucket)
+        coming.extend_timeout(bucket)
     rounds.job.apply(rounds.state, 0, result, rounds.other)
     assert np.array_equal(coming.new_state, rounds.other)
     other = rounds.job.compute(rounds.other, 1, 16, 8, gradient=whole, ready=lambda _: None)
@@ -140,4 +146,4 @@ def test_no_round_begins_early_where_the_whole_gradient_is_clipped(
     make_program: MakeProgram,
 ) -> None:
     clipped = spec_of(make_program(CNN), optimizer=OptimizerSettings(clip_norm=1.0))
-    assert not isinstance(Rounds(clipped).job, EarlyJob)
+    assert not isinstance(Rounds(clipped).job, SpeculativeJob)

@@ -25,19 +25,19 @@ def train(name: str, rounds: int = 4, **settings: object) -> Rounds:
 
 
 def test_arrays_of_numpy_learn_digits() -> None:
-    trained = train("arrays", 40, batch=32, grain=16)
+    trained = train("arrays", 40, batch=32, micro_batch_size=16)
     assert trained.job.evaluate(trained.state, 0, 200).correct > 100
 
 
 def test_a_network_with_normalisation_learns_digits() -> None:
     pytest.importorskip("torch", reason=NO_TORCH).set_num_threads(1)
-    trained = train("cnn", 20, batch=32, grain=16, learning_rate=0.05)
+    trained = train("cnn", 20, batch=32, micro_batch_size=16, learning_rate=0.05)
     assert trained.arrays()["1.num_batches_tracked"] == 20
 
 
 def test_a_gpt_learns_letters() -> None:
     pytest.importorskip("torch", reason=NO_TORCH).set_num_threads(1)
-    trained = train("gpt", 4, batch=4, grain=2)
+    trained = train("gpt", 4, batch=4, micro_batch_size=2)
     assert trained.losses[-1] < np.log(256)
 
 
@@ -59,6 +59,6 @@ def test_lora_sends_only_what_it_adds_to_a_frozen_model(
     program.train = program.train[:8]
     sys.modules["lora"].NAME = str(tmp_path)
     trained = train("lora", 12, batch=8, epochs=12, reduction=reduction)
-    names = {place.name for place in trained.program._flat.places}
+    names = {place.name for place in trained.program._flat.locations}
     assert len(names) == 8
     assert all("lora" in name or "classifier" in name for name in names)

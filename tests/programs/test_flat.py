@@ -2,7 +2,13 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_p2p.programs.flat import BUCKETS_MAX, Flat, Outgoing, OwnSettings, TrainedArray
+from greedw_p2p.programs.flat_layout import (
+    BUCKETS_MAX,
+    FlatLayout,
+    GradientWriter,
+    GroupSettings,
+    TrainedArray,
+)
 from greedw_p2p.reduction.layout import BucketLayout
 
 shapes = st.lists(st.integers(0, 400), max_size=2).map(tuple)
@@ -10,12 +16,16 @@ buffers = st.lists(shapes, max_size=3)
 trained = st.lists(st.tuples(shapes, st.sampled_from([None, 0.0, 0.1])), min_size=1, max_size=30)
 
 
-def flat_of(buffers: list[tuple[int, ...]], trained: list[tuple[tuple[int, ...], float]]) -> Flat:
+def flat_of(
+    buffers: list[tuple[int, ...]], trained: list[tuple[tuple[int, ...], float]]
+) -> FlatLayout:
     arrays = [
-        TrainedArray(f"array {number}", shape, OwnSettings(weight_decay=decay))
+        TrainedArray(f"array {number}", shape, GroupSettings(weight_decay=decay))
         for number, (shape, decay) in enumerate(trained)
     ]
-    return Flat.of(tuple((f"buffer {n}", shape) for n, shape in enumerate(buffers)), arrays)
+    return FlatLayout.from_arrays(
+        tuple((f"buffer {n}", shape) for n, shape in enumerate(buffers)), arrays
+    )
 
 
 @given(buffers, trained)
@@ -28,7 +38,7 @@ def test_arrays_lie_apart_in_whole_buckets_and_keep_their_order(buffers, trained
         assert view.shape == [*buffers, *(shape for shape, _ in trained)][number]
         assert not view.any(), "no other array is there"
         view[...] = 1 + number
-    figures = np.concatenate([vector[elements] for elements in flat.figures_of])
+    figures = np.concatenate([vector[elements] for elements in flat.metadata_indices])
     assert not figures.any()
 
 
@@ -36,15 +46,15 @@ def test_arrays_lie_apart_in_whole_buckets_and_keep_their_order(buffers, trained
 def test_buckets_are_told_in_order_as_soon_as_they_are_whole(buffers, trained, draws) -> None:
     flat, told = flat_of(buffers, trained), list[int]()
     vector = np.full(flat.elements, np.nan, np.float32)
-    out = Outgoing(flat, vector, told.append)
+    out = GradientWriter(flat, vector, told.append)
     out.is_last = True
-    out.forward_is_done(3, 0.0)
+    out.record_forward(3, 0.0)
     out.add_changes([np.zeros(shape, np.float32) for shape in buffers], 3)
     assert told == [0] * bool(buffers)
-    numbers = list(range(len(buffers), len(flat.places)))
+    numbers = list(range(len(buffers), len(flat.locations)))
     draws.shuffle(numbers)
     for number in numbers:
-        assert not out.has_taken(number)
-        out.take(number, lambda place: place.fill(1))
+        assert not out.is_submitted(number)
+        out.submit(number, lambda place: place.fill(1))
     assert told == list(range(len(flat.buckets)))
     assert not np.isnan(vector).any()

@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
@@ -38,7 +38,7 @@ def loss(model, batch):
 
 def spec_of(path: object, **order: object) -> JobSpec:
     told = {"kind": PROGRAM, "program": "0" * 32, "local_steps": 3, "members": 1, "epochs": 4}
-    parsed = JobOrder.parse(told | order)
+    parsed = JobRequest.parse(told | order)
     spec = parsed.spec(JobId("tiny-1"), open_data(PROGRAM, str(path), parsed.data_use()))
     return msgspec.structs.replace(spec, data_dir=str(path))
 

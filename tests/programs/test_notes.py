@@ -6,13 +6,13 @@ import msgspec
 import numpy as np
 import pytest
 
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import Reduction
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.settings import LossKind, Precision
 
 from .conftest import MakeProgram
@@ -80,7 +80,7 @@ def test_the_kind_of_a_loss_is_found_despite_dropout_noise_and_zeros(
     make_program: MakeProgram, result: str, kind: LossKind | None
 ) -> None:
     path = make_program(f"{NET}    return {result}")
-    findings, notes = spec_of(path, grain=16).program.findings, notes_of(path)
+    findings, notes = spec_of(path, micro_batch_size=16).program.findings, notes_of(path)
     assert (findings.loss if findings.is_splittable else None) is kind
     assert ("only one machine computes each round" in notes) == (kind is None)
     assert "not certain" not in notes
@@ -154,14 +154,14 @@ def test_a_given_micro_batch_is_used_even_if_it_changes_the_loss(make_program: M
     path = make_program(f"{NET}    return cross_entropy(model(x - x.mean(0)), y)")
 
     def job(**options):
-        order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32, "batch": 32} | options)
+        order = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32, "batch": 32} | options)
         facts = open_data(PROGRAM, str(path), order.data_use())
-        return order.spec(JobId("job-1"), facts), facts.about[0]
+        return order.spec(JobId("job-1"), facts), facts.description[0]
 
-    assert job()[0].grain == 32
-    assert job(local_steps=1)[0].local.together == 32
+    assert job()[0].micro_batch_size == 32
+    assert job(local_steps=1)[0].local.micro_batch_size == 32
     spec, note = job(micro_batch=8)
-    assert spec.grain == 8
+    assert spec.micro_batch_size == 8
     assert "micro-batches of 8 train something else than batches of 32" in note
     with pytest.raises(DaemonError, match="--max-share cannot divide it"):
         job(max_share=0.5)
@@ -201,7 +201,7 @@ def test_modes_of_a_pretrained_model_are_noted_and_outlast_an_evaluation(
     assert says in notes_of(path)
     rounds = Rounds(spec_of(path))
     rounds.job.evaluate(rounds.state, 0, 4)
-    parts = rounds.job._trainee._tried.model.modules()
+    parts = rounds.job._backend._trial.model.modules()
     assert [p.training for p in parts if isinstance(p, torch.nn.Dropout)] == [is_training]
 
 
@@ -251,7 +251,7 @@ def test_int8_quantizes_no_statistics(make_program: MakeProgram, is_local: bool)
     found = []
     for reduction in (Reduction.FLOAT32, Reduction.INT8):
         options = {"batch": 16, "reduction": reduction, "local_steps": 2 if is_local else None}
-        order = JobOrder.parse({"kind": PROGRAM, "program": "0" * 32} | options)
+        order = JobRequest.parse({"kind": PROGRAM, "program": "0" * 32} | options)
         spec = order.spec(JobId("job-1"), open_data(PROGRAM, str(path), order.data_use()))
         rounds = Rounds(msgspec.structs.replace(spec, data_dir=str(path)))
         rounds.step()

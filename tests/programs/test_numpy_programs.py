@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from greedw_p2p.jobs.spec import Reduction
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.program import load
 from greedw_p2p.reduction.content import state_digest
 

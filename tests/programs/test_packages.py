@@ -8,13 +8,13 @@ import pytest
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.programs.bundle import Bundle
 from greedw_p2p.programs.packages import (
-    LIST,
+    PACKAGE_LIST_FILE,
     PACKAGES_MAX,
     Package,
     check_installed,
-    missing,
-    others,
+    missing_packages,
     packages_of,
+    version_mismatches,
 )
 
 
@@ -29,7 +29,7 @@ def test_the_packages_of_a_program_are_what_it_imports_from_outside_and_has() ->
 
 def test_a_list_of_packages_without_end_is_refused(tmp_path: Path) -> None:
     listed = msgspec.msgpack.encode([[["numpy", "", ""]] * (PACKAGES_MAX + 1)])
-    (tmp_path / LIST).write_bytes(listed)
+    (tmp_path / PACKAGE_LIST_FILE).write_bytes(listed)
     with pytest.raises(DataSetError, match="length <= 1024"):
         check_installed(tmp_path)
 
@@ -40,8 +40,8 @@ def test_what_a_machine_lacks_or_has_in_another_version_is_told_as_pip_takes_it(
         Package("msgspec", "msgspec", "0.0.1"),
         Package("rarelib", "python-rarelib", "3.1"),
     )
-    assert [str(one) for one in missing(wanted)] == ["python-rarelib==3.1"]
-    assert others(wanted) == ((wanted[1], version("msgspec")),)
+    assert [str(one) for one in missing_packages(wanted)] == ["python-rarelib==3.1"]
+    assert version_mismatches(wanted) == ((wanted[1], version("msgspec")),)
 
 
 def test_a_program_that_lacks_a_package_is_refused_with_the_line_that_installs_it(
@@ -49,13 +49,13 @@ def test_a_program_that_lacks_a_package_is_refused_with_the_line_that_installs_i
 ) -> None:
     listed = [["msgspec", "msgspec", "0.0.1"], ["rarelib", "python-rarelib", "3.1"]]
     assert check_installed(tmp_path) == ""
-    (tmp_path / LIST).write_bytes(msgspec.msgpack.encode([listed[:1]]))
+    (tmp_path / PACKAGE_LIST_FILE).write_bytes(msgspec.msgpack.encode([listed[:1]]))
     told = f"has other versions: msgspec {version('msgspec')} instead of 0.0.1"
     assert check_installed(tmp_path) == told
-    (tmp_path / LIST).write_bytes(msgspec.msgpack.encode([listed]))
+    (tmp_path / PACKAGE_LIST_FILE).write_bytes(msgspec.msgpack.encode([listed]))
     with pytest.raises(DataSetError, match=f"no module named 'rarelib' in {sys.executable}") as no:
         check_installed(tmp_path)
     assert no.value.hint.endswith(f"{sys.executable} -m pip install python-rarelib==3.1")
-    (tmp_path / LIST).write_bytes(b"?")
+    (tmp_path / PACKAGE_LIST_FILE).write_bytes(b"?")
     with pytest.raises(DataSetError, match="cannot be read"):
         check_installed(tmp_path)

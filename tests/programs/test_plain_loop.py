@@ -36,7 +36,7 @@ def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "al
     spec, notes = examined(path, batch=24, seed=seed, learning_rate=0.03, **rule)
     if "batch normalisation sees 16 samples at a time" in notes:
         assert "--micro-batch 24 gives a plain loop's result" in notes
-        spec = msgspec.structs.replace(spec, grain=24)  # the remedy must work
+        spec = msgspec.structs.replace(spec, micro_batch_size=24)  # the remedy must work
     plain = plain_loop(path, spec, loss)
     runs = [
         (Reduction.FLOAT32, 2),

@@ -13,7 +13,7 @@ import pytest
 import xxhash
 
 from greedw_daemon.checkpoints.store import CheckpointStore
-from greedw_daemon.jobs.program_files import ProgramFiles
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.programs import program_prediction, trained
@@ -21,8 +21,8 @@ from greedw_p2p.jobs.programs.trained import TrainedProgram, model_file_of
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
-from greedw_p2p.programs.faults import ProgramError
-from greedw_p2p.programs.outputs import plain
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.outputs import to_json_value
 from greedw_p2p.programs.program import load
 from greedw_p2p.programs.settings import ProgramSettings
 from tests.daemon.checkpoint_victim import checkpoint_at
@@ -61,7 +61,7 @@ def train(make_program: MakeProgram, state_dir: Path) -> Train:
         path = make_program(source)
         packed = pack(collect(path))
         digest = digest_of(packed)
-        ProgramFiles(state_dir, "here", lambda: False).keep(digest, packed, is_own=True)
+        ProgramFiles(state_dir, "here", lambda: False).write_packed(digest, packed, is_local=True)
         settings = ProgramSettings(digest=digest, nbytes=len(packed))
         rounds = Rounds(spec_of(path, program=settings))
         rounds.step()
@@ -82,7 +82,7 @@ def said_of(rounds: Rounds, *files: str) -> list[Any]:
     found = program_prediction.predict(
         TrainedProgram(rounds.spec, rounds.state, rounds.number), files
     )
-    return [plain(entry) for part in found for entry in part]
+    return [to_json_value(entry) for part in found for entry in part]
 
 
 def told(done: "subprocess.CompletedProcess[str]") -> dict[str, Any]:
@@ -205,7 +205,7 @@ def model():
     return nn.Sequential(*frozen, nn.Linear(6, 2, bias=False))
 """
     rounds = Rounds(spec_of(make_program(HEAD + source), seed=9))
-    wanted = rounds.job._trainee._tried.model.state_dict()
+    wanted = rounds.job._backend._trial.model.state_dict()
     found = TrainedProgram(rounds.spec, rounds.state, 0).state_dict()
     assert list(found) == ["1.weight", "2.weight", "3.weight"]
     assert all(tensor.equal(wanted[name]) for name, tensor in found.items())
@@ -248,7 +248,7 @@ def read(path): return [(torch.ones(6),)]
     rounds = Rounds(spec_of(make_program(HEAD + source)))
     rounds.step()
     wanted = said_of(rounds, "/anything")
-    file = model_file_of(rounds.job._program, rounds.job._trainee)
+    file = model_file_of(rounds.job._program, rounds.job._backend)
     monkeypatch.setattr(trained, "_read", lambda _: file)  # as in a state directory
     make_program(HEAD + source + "def data(): raise FileNotFoundError")
     assert torch.tensor(said_of(rounds, "/anything")).allclose(torch.tensor(wanted))

@@ -11,10 +11,10 @@ import pytest
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.jobs.kinds import PROGRAM
-from greedw_p2p.jobs.programs.examination import DIGEST
+from greedw_p2p.jobs.programs.inspection import DIGEST_LAYOUT
 from greedw_p2p.jobs.registry import open_data, open_job
-from greedw_p2p.programs.faults import ProgramError
-from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.machine import PROGRAM_HOST
 
 from .conftest import MakeProgram
 from .rounds import Rounds, spec_of
@@ -279,7 +279,7 @@ def test_a_round_that_ends_with_too_few_samples_for_normalisation_is_refused(
     make_program: MakeProgram, batch: int
 ) -> None:
     source = HEAD + "def model():\n    return nn.Sequential(nn.Linear(6, 2), nn.BatchNorm1d(2))"
-    spec = spec_of(make_program(source), batch=batch, grain=5)
+    spec = spec_of(make_program(source), batch=batch, micro_batch_size=5)
     with pytest.raises(ProgramError, match="a round ends with 1 of its samples together") as error:
         Rounds(spec)
     assert "--micro-batch" in error.value.hint
@@ -303,9 +303,9 @@ def test_what_is_other_than_where_the_job_was_started_is_refused_by_name(
     )
     spec = spec_of(make_program(source))
     if isinstance(change, int):
-        made = list(DIGEST.unpack(spec.data_digest))
+        made = list(DIGEST_LAYOUT.unpack(spec.data_digest))
         made[change] += 1
-        change = {"data_digest": ContentDigest(DIGEST.pack(*made))}
+        change = {"data_digest": ContentDigest(DIGEST_LAYOUT.pack(*made))}
     with pytest.raises(DataSetError, match=says) as error:
         open_job(msgspec.structs.replace(spec, **change))
     assert error.value.hint
@@ -314,7 +314,7 @@ def test_what_is_other_than_where_the_job_was_started_is_refused_by_name(
 def test_a_device_that_is_not_there_is_refused(
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(HERE, "device", "cuda:77")
+    monkeypatch.setattr(PROGRAM_HOST, "device", "cuda:77")
     with pytest.raises(DataSetError, match="cannot compute on 'cuda:77'") as error:
         open_data(PROGRAM, str(make_program(LINEAR)))
     assert "cpu" in error.value.hint

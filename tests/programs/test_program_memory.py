@@ -11,15 +11,15 @@ import msgspec
 import pytest
 import uvloop
 
-from greedw_daemon.worker.footprint import with_room
+from greedw_daemon.worker.footprint import fit_spec_to_memory
 from greedw_daemon.worker.programs.program_memory import check_micro_batch, check_vectors
 from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.registry import may_train_alone, open_job
+from greedw_p2p.jobs.registry import allows_solo, open_job
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import MIB
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.errors import ProgramError
 from tests.worker.conftest import start_worker  # noqa: F401 - a fixture
 
 from .conftest import MakeProgram
@@ -73,12 +73,12 @@ def large_spec(make_program: MakeProgram, **changes: object) -> JobSpec:
 
 
 def test_a_large_model_is_trained_alone_only_if_all_have_room(make_program: MakeProgram) -> None:
-    roomy, warning = with_room(large_spec(make_program), {"desk": 9000, "pi": 3150})
-    assert (may_train_alone(roomy), warning) == (True, "")
-    tight, warning = with_room(roomy, {"desk": 9000, "pi": 2000})  # as when it is resumed
-    assert not may_train_alone(tight)
+    roomy, warning = fit_spec_to_memory(large_spec(make_program), {"desk": 9000, "pi": 3150})
+    assert (allows_solo(roomy), warning) == (True, "")
+    tight, warning = fit_spec_to_memory(roomy, {"desk": 9000, "pi": 2000})  # as when it is resumed
+    assert not allows_solo(tight)
     assert "needs 3,150 MiB of free memory, and pi has 2,000. --without" in warning
-    assert with_room(roomy, {"pi": 2000}) == (tight, "")
+    assert fit_spec_to_memory(roomy, {"pi": 2000}) == (tight, "")
     check_vectors(tight, free(2000))
     with pytest.raises(ProgramError) as caught:
         check_vectors(roomy, free(2000))
@@ -91,7 +91,7 @@ def test_no_room_is_taken_or_missed_that_is_of_no_use(
     make_program: MakeProgram, changes: dict[str, object], mib: int
 ) -> None:
     spec = large_spec(make_program, **changes)
-    assert with_room(spec, {"desk": mib, "pi": mib}) == (spec, "")
+    assert fit_spec_to_memory(spec, {"desk": mib, "pi": mib}) == (spec, "")
 
 
 def refused(path: Path) -> tuple[str, str]:
@@ -99,7 +99,7 @@ def refused(path: Path) -> tuple[str, str]:
 
     The kernel may take cold pages from one that has done much, which hides what is taken anew.
     """
-    spec = spec_of(path, grain=32, batch=64)
+    spec = spec_of(path, micro_batch_size=32, batch=64)
     job = open_job(spec)
     memory = SharedMemory.allocate(create_memory(), job.layout)
     check_micro_batch(job, memory, spec, free(32 * SAMPLE_MIB * 1.5))
@@ -123,7 +123,7 @@ def test_a_worker_refuses_what_its_machine_cannot_take_and_goes_on(
     start_worker: "StartWorker",  # noqa: F811
     make_program: MakeProgram,
 ) -> None:
-    spec = spec_of(make_program(HUNGRY), grain=2)
+    spec = spec_of(make_program(HUNGRY), micro_batch_size=2)
     huge = msgspec.structs.replace(spec, payload_bytes=2**44)
 
     async def main() -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.jobs.programs.program import ProgramShare
+from greedw_p2p.jobs.programs.program import ShareTracker
 from greedw_p2p.jobs.spec import JobSpec
 
 from .conftest import MakeProgram
@@ -16,32 +16,32 @@ from .tiny import TINY
 def spec(make_program: MakeProgram) -> JobSpec:
     """300 samples: rounds of 128, 128 and 44, in micro-batches of 16."""
     path: Path = make_program(TINY)
-    return spec_of(path, batch=128, grain=16, epochs=2)
+    return spec_of(path, batch=128, micro_batch_size=16, epochs=2)
 
 
-def starts(share: ProgramShare) -> list[tuple[int, int, int]]:
-    return [tuple(part) for part in share.following()]
+def starts(share: ShareTracker) -> list[tuple[int, int, int]]:
+    return [tuple(part) for part in share.upcoming()]
 
 
 def test_the_same_part_of_the_next_round_follows_as_far_as_that_has_it(spec: JobSpec) -> None:
-    share = ProgramShare(spec)
-    share.note(0, range(32, 64))
+    share = ShareTracker(spec)
+    share.record(0, range(32, 64))
     assert starts(share) == [(0, 160, 176), (0, 176, 192)]
-    share.note(1, range(160, 192))
+    share.record(1, range(160, 192))
     assert starts(share) == [(0, 288, 300)], "the epoch's last round is shorter"
-    share.note(2, range(288, 300))
+    share.record(2, range(288, 300))
     assert starts(share) == [(1, 32, 48), (1, 48, 64)]
-    share.note(5, range(288, 300))
+    share.record(5, range(288, 300))
     assert starts(share) == [], "no round follows"
 
 
 def test_a_share_that_is_computed_in_parts_goes_on_to_where_the_last_one_ended(
     spec: JobSpec,
 ) -> None:
-    share = ProgramShare(spec)
+    share = ShareTracker(spec)
     for start in (0, 16, 32):
-        share.note(0, range(start, start + 16))
-    share.note(1, range(128, 144))
+        share.record(0, range(start, start + 16))
+    share.record(1, range(128, 144))
     assert starts(share) == [
         (0, 144, 160),
         (0, 160, 176),

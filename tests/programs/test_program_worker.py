@@ -10,15 +10,15 @@ import psutil
 import pytest
 import uvloop
 
-from greedw_daemon.worker.equipment import Equipment
 from greedw_daemon.worker.messages import (
     Apply,
-    BeginEarly,
+    BeginSpeculation,
     BucketArrived,
     Compute,
     Flip,
-    WorkedEarly,
+    SpeculationReport,
 )
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import Ballot, EntryId, EntryIndex, NodeId
 from greedw_p2p.jobs.kinds import PROGRAM
@@ -65,16 +65,16 @@ def test_a_worker_begins_a_round_early_and_has_the_bits_of_one_that_waited(
             first = await worker.prepare(spec, initialise=True)
             assert first == state_digest(Rounds(spec).state.data)
             worker.memory.results[2][:] = result
-            worker.ask(BeginEarly(1, 0, 2, (), UnitRun(16, 8), 1))
+            worker.send(BeginSpeculation(1, 0, 2, (), UnitRun(16, 8), 1))
             for bucket in reversed(range(len(rounds.job.layout.gradient.buckets))):
-                worker.ask(BucketArrived(1, bucket))
-            worker.ask(Apply(ENTRY, 0, 2, early=1))
-            worker.ask(Flip(ENTRY))
+                worker.send(BucketArrived(1, bucket))
+            worker.send(Apply(ENTRY, 0, 2, speculation_ticket=1))
+            worker.send(Flip(ENTRY))
             ballot = Ballot(0, NodeId("0" * 32))
             runs = (UnitRun(16, 8),)
-            worker.ask(Compute(EntryIndex(2), ballot, 1, runs, extends=False, own=1))
+            worker.send(Compute(EntryIndex(2), ballot, 1, runs, extends=False, own_vector=1))
             await recorder.until(lambda: recorder.computed)
-            assert [early.is_kept for early in recorder.all(WorkedEarly)] == [True]
+            assert [early.is_kept for early in recorder.all(SpeculationReport)] == [True]
             assert worker.memory.state(1) == rounds.state.data
             assert worker.memory.sums[1].tobytes() == expected.tobytes()
 
@@ -96,11 +96,11 @@ def test_loaders_read_a_workers_samples_change_no_bit_and_end_with_it(
     rounds = Rounds(spec)
 
     async def main() -> None:
-        async with start_worker(1, Equipment(loaders=2)) as (worker, recorder):
+        async with start_worker(1, WorkerResources(loaders=2)) as (worker, recorder):
             await worker.prepare(spec, initialise=True)
             for rounds.number in range(spec.rounds):
                 start, stop = spec.batch_range(rounds.number)
-                worker.ask(share((start, stop - start), round_number=rounds.number))
+                worker.send(share((start, stop - start), round_number=rounds.number))
                 await recorder.until(lambda: len(recorder.computed) > rounds.number)
                 assert worker.memory.sums[0].tobytes() == rounds.sum().tobytes()
             loaders = psutil.Process(worker.pid).children()
@@ -122,7 +122,7 @@ def test_a_program_computes_with_as_many_threads_as_it_is_given(
     threads = min(2, os.cpu_count() or 1)  # PyTorch takes no more than there are processors
 
     async def main() -> None:
-        async with start_worker(2, Equipment()) as (worker, _):
+        async with start_worker(2, WorkerResources()) as (worker, _):
             with pytest.raises(DataSetError, match=f"has {threads} threads"):
                 await worker.probe_data(PROGRAM, str(path))
 
@@ -136,7 +136,7 @@ def test_a_program_is_refused_by_the_device_that_its_machine_names(
     path = make_program(CNN)
 
     async def main() -> None:
-        async with start_worker(1, Equipment(device="cuda:77")) as (worker, _):
+        async with start_worker(1, WorkerResources(device="cuda:77")) as (worker, _):
             with pytest.raises(DataSetError, match="cannot compute on 'cuda:77'"):
                 await worker.probe_data(PROGRAM, str(path))
 

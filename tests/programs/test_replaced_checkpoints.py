@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 import xxhash
 
-from greedw_cli.models.checkpoint_choice import chosen_checkpoint
+from greedw_cli.models.checkpoint_choice import load_checkpoint
 from greedw_cli.models.export_program import export_program
-from greedw_cli.models.predict_program import predict_by_program
+from greedw_cli.models.predict_program import predict_with_program
 from greedw_daemon.checkpoints.store import MANIFEST, STATE, CheckpointStore
-from greedw_daemon.jobs.program_files import ProgramFiles
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.ids import StateDigest
 from greedw_p2p.jobs.spec import JobState
 from greedw_p2p.programs.bundle import collect, digest_of, pack
@@ -35,7 +35,7 @@ def rounds(make_program: MakeProgram, tmp_path: Path) -> Rounds:
     path = make_program(TINY + PREDICT)
     packed = pack(collect(path))
     digest = digest_of(packed)
-    ProgramFiles(tmp_path, "here", lambda: False).keep(digest, packed, is_own=True)
+    ProgramFiles(tmp_path, "here", lambda: False).write_packed(digest, packed, is_local=True)
     return Rounds(spec_of(path, program=ProgramSettings(digest=digest, nbytes=len(packed))))
 
 
@@ -89,8 +89,8 @@ def test_program_does_not_need_the_directory_of_its_checkpoint(
     rounds: Rounds, tmp_path: Path
 ) -> None:
     directory = next_checkpoint(rounds, tmp_path)
-    loaded = chosen_checkpoint(tmp_path, None)
+    loaded = load_checkpoint(tmp_path, None)
     shutil.rmtree(directory)
-    arrays = export_program(tmp_path, loaded, tmp_path / "model.npz", whole=False)
+    arrays = export_program(tmp_path, loaded, tmp_path / "model.npz", with_optimizer_state=False)
     assert sorted(arrays) == ["bias", "weights"]
-    assert len(predict_by_program(tmp_path, loaded, ()).entries) == 40
+    assert len(predict_with_program(tmp_path, loaded, ()).entries) == 40

@@ -12,7 +12,7 @@ from greedw_p2p.data.permutation import epoch_permutation
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.programs import fingerprint
-from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.machine import PROGRAM_HOST
 from greedw_p2p.programs.program import load
 from greedw_p2p.programs.reading import MicroBatch
 
@@ -62,7 +62,7 @@ def with_row(table, number, row):
     ids=["labels", "order", "scale", "channels", "unit", "offset", "tail", "nan", "text", "tokens"],
 )
 def test_other_samples_differ_by_more_than_decoding_can(one, other) -> None:
-    assert apart(one, other) > fingerprint.DECODING
+    assert apart(one, other) > fingerprint.DECODING_TOLERANCE
 
 
 def test_another_decoder_and_one_changed_row_are_noticed_but_tolerated() -> None:
@@ -71,11 +71,11 @@ def test_another_decoder_and_one_changed_row_are_noticed_but_tolerated() -> None
         (IMAGES / 255, DECODED / 255),
         (TABLE, with_row(TABLE, 77, TABLE[77] * 1.1)),
     ):
-        assert fingerprint.ROUNDING < apart(one, other) < fingerprint.DECODING
+        assert fingerprint.ROUNDING_TOLERANCE < apart(one, other) < fingerprint.DECODING_TOLERANCE
 
 
 def test_rounding_is_not_noticed() -> None:
-    assert apart(TABLE, TABLE.astype(np.float32)) < fingerprint.ROUNDING
+    assert apart(TABLE, TABLE.astype(np.float32)) < fingerprint.ROUNDING_TOLERANCE
 
 
 def test_samples_of_a_huge_set_come_from_all_parts_of_it() -> None:
@@ -92,7 +92,7 @@ def test_a_machine_with_other_floats_is_refused_and_one_with_nearly_the_same_is_
     make_program: MakeProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, rows, warnings = make_program(STORED), DRAWS.normal(size=(300, 6)), list[str]()
-    monkeypatch.setattr(HERE, "warn", warnings.append)
+    monkeypatch.setattr(PROGRAM_HOST, "warn", warnings.append)
     np.save(path.with_name("rows.npy"), rows)
     spec = spec_of(path)
     open_job(spec)

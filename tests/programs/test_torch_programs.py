@@ -9,7 +9,7 @@ from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.optim.settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.programs.program import load
 from greedw_p2p.programs.reading import MicroBatch
-from greedw_p2p.programs.seeding import seed_draws, seed_of
+from greedw_p2p.programs.seeding import seed_global_generators, seed_of
 from greedw_p2p.programs.settings import Precision, ProgramSettings
 from greedw_p2p.reduction.content import state_digest
 
@@ -28,8 +28,8 @@ def plain_step(path: Any, spec: Any, number: int, module: Any, optimizer: Any) -
     before = {name: buffer.clone() for name, buffer in module.named_buffers()}
     changes = {name: torch.zeros_like(buffer) for name, buffer in before.items()}
     optimizer.zero_grad()
-    for first in range(start, stop, spec.grain):
-        end = min(first + spec.grain, stop)
+    for first in range(start, stop, spec.micro_batch_size):
+        end = min(first + spec.micro_batch_size, stop)
         part = (end - first) / (stop - start)
         batch = rounds.job._read(MicroBatch(0, first, end))
         torch.manual_seed(seed_of(spec.seed, number, first))
@@ -62,7 +62,7 @@ def test_rounds_are_pytorchs_own_with_normalisation_dropout_and_augmentation(
     path = make_program(CNN)
     spec = spec_of(path)
     rounds, module = Rounds(spec), initial_module(path, spec)
-    optimizer = torch.optim.SGD(module.parameters(), spec.learning_rate, spec.momentum)
+    optimizer = torch.optim.SGD(module.parameter_count(), spec.learning_rate, spec.momentum)
     for number in range(2):
         plain_step(path, spec, number, module, optimizer)
         optimizer.step()
@@ -94,7 +94,7 @@ def test_what_is_drawn_follows_from_the_place_and_not_from_who_computes(
 
 
 def test_seeding_draws_as_torch_manual_seed_does() -> None:
-    seed_draws(5)
+    seed_global_generators(5)
     one = torch.rand(3)
     torch.manual_seed(5)
     assert torch.equal(one, torch.rand(3))
@@ -149,9 +149,9 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     decaying = OptimizerSettings(OptimizerKind.ADAMW, weight_decay=0.1)
     rounds = Rounds(spec_of(make_program(TIED), optimizer=decaying))
     before = rounds.arrays()
-    names = {place.name for place in rounds.job._flat.places if place.settings is not None}
+    names = {place.name for place in rounds.job._flat.locations if place.settings is not None}
     assert names == {"first.weight", "first.bias", "last.bias", "never.weight", "never.bias"}
-    assert "never" in " ".join(rounds.job._trainee.notes)
+    assert "never" in " ".join(rounds.job._backend.notes)
     rounds.step()
     after = rounds.arrays()
     assert np.array_equal(after["never.weight"], before["never.weight"]), (
@@ -159,7 +159,7 @@ def test_tied_frozen_and_unused_parameters_need_no_flag(make_program: MakeProgra
     )
     assert np.array_equal(after["first.weight"], after["last.weight"])
     assert not np.array_equal(after["first.weight"], before["first.weight"])
-    assert "still.weight" not in {place.name for place in rounds.job._flat.places}
+    assert "still.weight" not in {place.name for place in rounds.job._flat.locations}
     assert np.array_equal(after["still.weight"], before["still.weight"])
 
 
@@ -168,12 +168,12 @@ def test_bytes_of_a_state_that_belong_to_no_array_are_zero(make_program: MakePro
     rounds.other[:] = 255
     rounds.step()
     rest = rounds.state.view(np.float32).reshape(3, -1).copy()
-    for place in rounds.job._flat.places:
+    for place in rounds.job._flat.locations:
         is_trained = place.settings is not None
         rest[: 3 if is_trained else 1, place.start : place.stop] = 0
         rest[1, place.stop] -= is_trained  # its count of steps
     assert not rest.any()
-    assert len(rounds.job._flat.places) == 3 + 6
+    assert len(rounds.job._flat.locations) == 3 + 6
 
 
 TOKENS = (
@@ -205,8 +205,8 @@ def test_a_loss_over_tokens_is_their_mean_over_the_whole_round(
     total, weight = load(str(path)).loss(module, batch)
     (total / weight).backward()
     if clip:
-        torch.nn.utils.clip_grad_norm_(module.parameters(), clip)
-    torch.optim.SGD(module.parameters(), spec.learning_rate).step()
+        torch.nn.utils.clip_grad_norm_(module.parameter_count(), clip)
+    torch.optim.SGD(module.parameter_count(), spec.learning_rate).step()
     found, most = rounds.arrays(), 1e-3 if reduction is Reduction.INT8 else 1e-6
     for name, parameter in module.named_parameters():
         np.testing.assert_allclose(found[name], parameter.detach(), rtol=1e-5, atol=most)
@@ -245,7 +245,7 @@ def test_groups_of_parameters_have_their_rates_and_decays_as_in_pytorch(
 def gradient_of(rounds: Rounds) -> Any:
     """Return the next round's sum for what is trained, without what goes along with it."""
     flat = rounds.job._flat
-    views = zip(flat.places, flat.views(rounds.sum()), strict=True)
+    views = zip(flat.locations, flat.views(rounds.sum()), strict=True)
     return np.concatenate([view.ravel() for place, view in views if place.settings is not None])
 
 

@@ -13,8 +13,6 @@ from greedw_p2p.reduction.attempt import (
     AttemptPhase,
     ChildChunkArrived,
     ChildFinished,
-    CloseDown,
-    CloseUp,
     Event,
     Finish,
     OwnChunksReady,
@@ -24,8 +22,10 @@ from greedw_p2p.reduction.attempt import (
     ResultFinished,
     ResumeChild,
     SendDown,
-    Shape,
+    SendPartSummary,
+    SendResultSummary,
     StripeAttempt,
+    StripeShape,
 )
 from greedw_p2p.reduction.parts import Contribution, Part, Tally
 
@@ -34,8 +34,8 @@ def member(number: int) -> MemberId:
     return MemberId(NodeId(f"{number:032x}"), Incarnation(1))
 
 
-def shape(**changes: Any) -> Shape:
-    base = Shape(
+def shape(**changes: Any) -> StripeShape:
+    base = StripeShape(
         chunks=2,
         children=1,
         down_children=1,
@@ -65,7 +65,7 @@ def root_with_parts(own: Part, child: Part, **changes: Any) -> list[Action]:
 
 def test_root_takes_parts_that_are_exactly_the_round_whatever_their_order() -> None:
     actions = root_with_parts(part((0, 3, 1)), part((1, 0, 3)))
-    assert [type(action) for action in actions] == [CloseDown, Finish]
+    assert [type(action) for action in actions] == [SendResultSummary, Finish]
 
 
 def test_root_takes_several_runs_of_a_participant_that_took_over_work_of_others() -> None:
@@ -153,9 +153,9 @@ def test_a_chunk_is_summed_when_the_last_part_of_it_arrives_and_not_before() -> 
 def test_a_full_child_may_be_read_again_after_the_sum_and_only_then() -> None:
     machine = StripeAttempt(shape(chunks=4, receive_slots=2))
     assert feed(machine, [ChildChunkArrived(0), ChildChunkArrived(0)]) == []
-    assert not machine.can_take(0)
+    assert not machine.has_free_slot(0)
     assert machine.handle(OwnChunksReady(1)) == [Reduce(0, 1), ResumeChild(0)]
-    assert machine.can_take(0)
+    assert machine.has_free_slot(0)
 
 
 def test_a_leaf_sends_again_for_each_chunk_that_comes_back() -> None:
@@ -163,7 +163,7 @@ def test_a_leaf_sends_again_for_each_chunk_that_comes_back() -> None:
         shape(chunks=3, children=0, down_children=0, is_root=False, window_chunks=1)
     )
     assert machine.handle(OwnChunksReady(3)) == [Reduce(0, 1)]
-    assert machine.waiting().phase is AttemptPhase.BROADCAST
+    assert machine.wait_state().phase is AttemptPhase.BROADCAST
     assert machine.handle(ResultChunkArrived()) == [Reduce(1, 2)]
     assert machine.handle(ResultChunkArrived()) == [Reduce(2, 3)]
 
@@ -172,14 +172,17 @@ def test_a_node_without_children_in_the_tree_up_sends_its_own_and_passes_the_res
     machine = StripeAttempt(shape(chunks=2, children=0, down_children=2, is_root=False))
     assert feed(machine, [OwnChunksReady(2), OwnFinished(part((0, 0, 4)))]) == [
         Reduce(0, 2),
-        CloseUp(part((0, 0, 4))),
+        SendPartSummary(part((0, 0, 4))),
     ]
     assert feed(machine, [ResultChunkArrived(), ResultChunkArrived()]) == [
         SendDown(0),
         SendDown(1),
     ]
     figures = Tally(1, 1.0, 1)
-    assert machine.handle(ResultFinished(figures)) == [CloseDown(figures), Finish(figures, None)]
+    assert machine.handle(ResultFinished(figures)) == [
+        SendResultSummary(figures),
+        Finish(figures, None),
+    ]
 
 
 def test_a_node_without_children_in_the_tree_down_sums_and_passes_nothing_down() -> None:
@@ -195,7 +198,7 @@ def test_a_node_that_sums_keeps_to_its_window_too_and_passes_a_result_on_before_
     machine = StripeAttempt(shape(chunks=3, is_root=False, window_chunks=1))
     arrivals: list[Event] = [OwnChunksReady(3), *[ChildChunkArrived(0)] * 3]
     assert feed(machine, arrivals) == [Reduce(0, 1)]
-    assert machine.waiting().phase is AttemptPhase.BROADCAST
+    assert machine.wait_state().phase is AttemptPhase.BROADCAST
     assert machine.handle(ResultChunkArrived()) == [SendDown(0), Reduce(1, 2)]
 
 
@@ -226,5 +229,5 @@ def test_what_a_peer_cannot_send_yet_or_any_more_is_its_fault(events: list[Event
 def test_waiting_names_the_children_that_are_behind() -> None:
     machine = StripeAttempt(shape(children=3))
     feed(machine, [OwnChunksReady(2), ChildChunkArrived(1)])
-    waiting = machine.waiting()
+    waiting = machine.wait_state()
     assert (waiting.phase, waiting.chunk, waiting.children) == (AttemptPhase.REDUCE, 0, (0, 2))

@@ -43,32 +43,32 @@ def test_digest_does_not_depend_on_stripes_nor_on_the_order_in_which_they_come(
     rng.shuffle(travelling)
     layout = BucketLayout(tuple(sizes), order=tuple(travelling))
     content = bytes_for(layout)
-    parts = layout.divided(weights)
+    parts = layout.split_into_stripes(weights)
     hashed = ContentHash(content, parts)
     due = [(stripe, span) for stripe, part in enumerate(parts) for span in part.chunks(chunk_bytes)]
     order = [stripe for stripe, _ in due]
     rng.shuffle(order)
     queues = [[span for at, span in due if at == stripe] for stripe in range(len(parts))]
     for stripe in order:
-        hashed.stripes[stripe].made_final(queues[stripe].pop(0).nbytes)
+        hashed.stripes[stripe].advance(queues[stripe].pop(0).nbytes)
     assert hashed.digest() == content_digest(content)
     # A stripe's digest is as good whichever order it came in, and tells a single flipped bit.
     for stripe, part in enumerate(parts):
         alone = ContentHash(content, parts)
         for span in part.chunks(chunk_bytes):
-            alone.stripes[stripe].made_final(span.nbytes)
+            alone.stripes[stripe].advance(span.nbytes)
         assert alone.stripes[stripe].digest() == hashed.stripes[stripe].digest()
 
 
 def test_a_stripe_digest_tells_a_flipped_bit_of_that_stripe_only() -> None:
     layout = BucketLayout((4 * BLOCK, 16))
-    parts = layout.divided((1, 2))
+    parts = layout.split_into_stripes((1, 2))
     content = bytearray(bytes_for(layout))
 
     def digests() -> list[bytes]:
         hashed = ContentHash(memoryview(content), parts)
         for stripe in (1, 0):
-            hashed.stripes[stripe].made_final(parts[stripe].elements * ELEMENT_BYTES)
+            hashed.stripes[stripe].advance(parts[stripe].elements * ELEMENT_BYTES)
         return [hashed.stripes[0].digest(), hashed.stripes[1].digest(), hashed.digest()]
 
     before = digests()
@@ -81,15 +81,15 @@ def test_a_stripe_digest_tells_a_flipped_bit_of_that_stripe_only() -> None:
 
 def test_the_digest_of_the_only_stripe_is_that_of_the_result() -> None:
     layout = BucketLayout((BLOCK - 16, BLOCK, 32))
-    hashed = ContentHash(bytes_for(layout), layout.divided((3,)))
-    hashed.stripes[0].made_final(layout.nbytes)
+    hashed = ContentHash(bytes_for(layout), layout.split_into_stripes((3,)))
+    hashed.stripes[0].advance(layout.nbytes)
     assert hashed.stripes[0].digest() == hashed.digest() == content_digest(bytes_for(layout))
 
 
 def test_the_digest_of_a_result_that_is_not_whole_is_not_given() -> None:
     layout = BucketLayout((2 * BLOCK,))
-    hashed = ContentHash(bytes_for(layout), layout.divided((1, 1)))
-    hashed.stripes[0].made_final(BLOCK_BYTES)
+    hashed = ContentHash(bytes_for(layout), layout.split_into_stripes((1, 1)))
+    hashed.stripes[0].advance(BLOCK_BYTES)
     assert hashed.stripes[0].digest()
     with pytest.raises(AssertionError, match="not whole"):
         hashed.digest()

@@ -31,7 +31,7 @@ def test_equal_causes_are_merged_and_exceptions_come_first() -> None:
 
 def test_long_fault_is_cut_between_lines_unless_it_has_only_one() -> None:
     def sent(fault: str) -> str:
-        return Tally(1, 0.0, 0, fault=fault).sendable().fault
+        return Tally(1, 0.0, 0, fault=fault).with_truncated_fault().fault
 
     assert sent("E: x\n  at\n" + "y" * FAULT_CHARS_MAX) == "E: x\n  at"
     assert sent("y" * 2 * FAULT_CHARS_MAX + "\n  at") == "y" * FAULT_CHARS_MAX

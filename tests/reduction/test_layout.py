@@ -23,7 +23,7 @@ weights = st.lists(st.integers(1, 1000), min_size=1, max_size=9)
 def test_stripes_are_aligned_runs_that_follow_one_another_and_fill_every_bucket(
     layout: BucketLayout, weights: list[int]
 ) -> None:
-    parts = layout.divided(weights)
+    parts = layout.split_into_stripes(weights)
     assert len(parts) == len(weights)
     for bucket, elements in enumerate(layout.buckets):
         at = layout.offset_of(bucket)
@@ -43,8 +43,8 @@ def test_stripes_are_aligned_runs_that_follow_one_another_and_fill_every_bucket(
 def test_runs_travel_in_the_order_of_their_buckets(
     layout: BucketLayout, weights: list[int]
 ) -> None:
-    for part in layout.divided(weights):
-        places = [layout.places[run.bucket] for run in part.runs]
+    for part in layout.split_into_stripes(weights):
+        places = [layout.send_positions[run.bucket] for run in part.runs]
         assert places == sorted(places)
 
 
@@ -53,7 +53,7 @@ def test_a_stripe_holds_its_weight_of_every_bucket_to_within_a_cache_line(
     layout: BucketLayout, weights: list[int]
 ) -> None:
     total = sum(weights)
-    for part, weight in zip(layout.divided(weights), weights, strict=True):
+    for part, weight in zip(layout.split_into_stripes(weights), weights, strict=True):
         sizes = {run.bucket: run.stop - run.start for run in part.runs}
         for bucket, elements in enumerate(layout.buckets):
             assert abs(sizes.get(bucket, 0) - elements * weight / total) < ALIGNMENT
@@ -63,7 +63,7 @@ def test_a_stripe_holds_its_weight_of_every_bucket_to_within_a_cache_line(
 def test_chunks_cover_every_run_in_order_and_never_straddle_buckets(
     layout: BucketLayout, weights: list[int], chunk_bytes: int
 ) -> None:
-    for part in layout.divided(weights):
+    for part in layout.split_into_stripes(weights):
         spans = part.chunks(chunk_bytes)
         rest = iter(spans)
         index = 0
@@ -82,14 +82,14 @@ def test_chunks_cover_every_run_in_order_and_never_straddle_buckets(
 def test_only_the_last_chunk_of_a_bucket_is_shorter(
     layout: BucketLayout, weights: list[int], chunk_bytes: int
 ) -> None:
-    for part in layout.divided(weights):
+    for part in layout.split_into_stripes(weights):
         for span, following in pairwise(part.chunks(chunk_bytes)):
             if span.bucket == following.bucket:
                 assert span.nbytes == chunk_bytes // 4 * 4
 
 
 def test_boundaries_are_those_of_the_agreed_rule() -> None:
-    one, two, three = BucketLayout((160, 32)).divided((1, 1, 2))
+    one, two, three = BucketLayout((160, 32)).split_into_stripes((1, 1, 2))
     assert [(run.bucket, run.start, run.stop) for run in one.runs] == [(0, 0, 32)]
     assert [(run.bucket, run.start, run.stop) for run in two.runs] == [(0, 32, 80), (1, 160, 176)]
     assert [(run.bucket, run.start, run.stop) for run in three.runs] == [
@@ -99,7 +99,7 @@ def test_boundaries_are_those_of_the_agreed_rule() -> None:
 
 
 def test_a_bucket_of_one_cache_line_goes_to_one_stripe_and_the_others_may_be_empty() -> None:
-    parts = BucketLayout((16, 16)).divided((5, 1, 1, 1))
+    parts = BucketLayout((16, 16)).split_into_stripes((5, 1, 1, 1))
     assert [part.elements for part in parts] == [0, 0, 0, 32]
     assert parts[0].chunks(16_384) == ()
 
@@ -108,7 +108,7 @@ def test_sizes_beyond_two_and_four_gib_are_exact() -> None:
     elements = 5 * 2**30 // ELEMENT_BYTES + 48
     layout = BucketLayout((elements, 16))
     assert layout.nbytes == 5 * 2**30 + 4 * 64
-    parts = layout.divided((2**32 - 1, 1, 2**31))
+    parts = layout.split_into_stripes((2**32 - 1, 1, 2**31))
     assert sum(part.elements for part in parts) == layout.elements
     spans = parts[0].chunks(256 * KIB)
     run = parts[0].runs[0]
@@ -118,7 +118,7 @@ def test_sizes_beyond_two_and_four_gib_are_exact() -> None:
 
 
 def test_an_empty_layout_has_no_chunks() -> None:
-    (part,) = BucketLayout(()).divided((1,))
+    (part,) = BucketLayout(()).split_into_stripes((1,))
     assert part.chunks(16384) == ()
     assert part.elements == BucketLayout(()).nbytes == 0
 
@@ -137,4 +137,4 @@ def test_an_order_that_is_none_of_the_buckets_is_refused(order: tuple[int, ...])
 
 def test_a_chunk_without_a_whole_element_is_refused() -> None:
     with pytest.raises(ValueError, match="3 bytes"):
-        BucketLayout((16,)).divided((1,))[0].chunks(3)
+        BucketLayout((16,)).split_into_stripes((1,))[0].chunks(3)

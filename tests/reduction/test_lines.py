@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from greedw_p2p.kernels import lines
+from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, aligned_floats
-from greedw_p2p.kernels.compiled import tally
+from greedw_p2p.kernels.compiled import count_kernels
 
 Vector = NDArray[np.float32]
 
@@ -25,7 +25,7 @@ few = settings(deadline=None, max_examples=60)
 
 @pytest.fixture(scope="module", autouse=True)
 def compiled() -> None:
-    lines.warm()
+    quantization.warm()
 
 
 def numbers(size: int, seed: int) -> Vector:
@@ -35,14 +35,14 @@ def numbers(size: int, seed: int) -> Vector:
 
 
 def packed(values: Vector) -> Vector:
-    found = aligned_floats(ALIGNED_FLOATS * lines.lines_of(len(values)))
-    lines.pack(values, found)
+    found = aligned_floats(ALIGNED_FLOATS * quantization.block_count(len(values)))
+    quantization.quantize(values, found)
     return found
 
 
 def unpacked(vector: Vector, size: int) -> Vector:
     found = np.empty(size, np.float32)
-    lines.unpack(vector, found)
+    quantization.dequantize(vector, found)
     return found
 
 
@@ -55,11 +55,14 @@ def test_packing_and_unpacking_are_bit_equal_to_numpy(size: int) -> None:
     for seed, special in enumerate((0.0, -0.0, 1e-45, 3e38, *SPECIAL)):
         values = numbers(size, seed)
         values[size // 2] = special
-        vector, expected = packed(values), aligned_floats(ALIGNED_FLOATS * lines.lines_of(size))
-        lines.pack_reference(values, expected)
+        vector, expected = (
+            packed(values),
+            aligned_floats(ALIGNED_FLOATS * quantization.block_count(size)),
+        )
+        quantization.quantize_reference(values, expected)
         assert vector.tobytes() == expected.tobytes()
         back = np.empty(size, np.float32)
-        lines.unpack_reference(vector, back)
+        quantization.dequantize_reference(vector, back)
         assert unpacked(vector, size).tobytes() == back.tobytes()
 
 
@@ -71,7 +74,9 @@ def test_each_number_comes_back_to_within_half_a_step_of_its_line(found: list[fl
     for own, other in zip(lines_in(values), lines_in(back), strict=True):
         step = float(np.abs(own.astype(np.float64)).max()) / 127
         error = float(np.abs(own.astype(np.float64) - other).max())
-        assert error <= 0.50001 * step or 127 * step == error < 127 * 1.00001 * lines.SCALE_MIN
+        assert (
+            error <= 0.50001 * step or 127 * step == error < 127 * 1.00001 * quantization.SCALE_MIN
+        )
 
 
 def test_the_greatest_and_the_smallest_floats_keep_their_digits_and_what_is_less_is_zero() -> None:
@@ -96,13 +101,13 @@ def test_what_is_not_finite_shows_in_its_line_and_no_other_and_in_every_sum(
 ) -> None:
     values, place = numbers(size, size), data.draw(st.integers(0, size - 1))
     sound = packed(values)
-    assert lines.is_finite(sound)
+    assert quantization.is_finite(sound)
     values[place] = special
     broken, total = packed(values), np.empty_like(sound)
-    assert not lines.is_finite(broken)
+    assert not quantization.is_finite(broken)
     for own, part in ((sound, broken), (broken, sound)):
-        lines.sum_line_parts(total, own, [part])
-        assert not lines.is_finite(total)
+        quantization.sum_quantized_parts(total, own, [part])
+        assert not quantization.is_finite(total)
         line = np.arange(size) // 60
         assert (np.isnan(unpacked(total, size)) == (line == place // 60)).all()
 
@@ -110,8 +115,8 @@ def test_what_is_not_finite_shows_in_its_line_and_no_other_and_in_every_sum(
 def test_a_sum_beyond_the_greatest_float_is_not_finite() -> None:
     huge = packed(np.full(60, 1.6e38, np.float32))
     total = np.empty_like(huge)
-    lines.sum_line_parts(total, huge, [huge])
-    assert not lines.is_finite(total)
+    quantization.sum_quantized_parts(total, huge, [huge])
+    assert not quantization.is_finite(total)
 
 
 def stacked(size: int, parts: int, seed: int) -> tuple[Vector, Vector]:
@@ -119,7 +124,7 @@ def stacked(size: int, parts: int, seed: int) -> tuple[Vector, Vector]:
     vectors = []
     for number in range(parts + 1):
         exact = np.empty(2 * ALIGNED_FLOATS, np.float32)
-        lines.pack_exact(numbers(20, seed + number), exact)
+        quantization.store_exact(numbers(20, seed + number), exact)
         vectors.append(np.concatenate([packed(numbers(size, seed + 99 * number)), exact]))
     slots = np.zeros((parts, 2, vectors[0].size), np.float32)
     for slot, vector in zip(slots, vectors[1:], strict=True):
@@ -134,8 +139,8 @@ def test_a_sum_is_bit_equal_to_numpy(parts: int, divisor: int) -> None:
         own, slots = stacked(size, parts, size)
         total, expected = np.full((2, own.size), 7, np.float32)
         place = 1, 0, own.size, np.float32(divisor)
-        lines.sum_line_slots(total, own, slots, *place)
-        lines.sum_line_slots_reference(expected, own, slots, *place)
+        quantization.sum_quantized_slots(total, own, slots, *place)
+        quantization.sum_quantized_slots_reference(expected, own, slots, *place)
         assert total.tobytes() == expected.tobytes(), f"{size} numbers"
 
 
@@ -146,12 +151,12 @@ def test_a_sum_has_the_same_bits_however_it_is_cut(
 ) -> None:
     own, slots = stacked(size, parts, size)
     whole, cut = np.zeros((2, own.size), np.float32)
-    lines.sum_line_slots(whole, own, slots, 1, 0, own.size, np.float32(7))
+    quantization.sum_quantized_slots(whole, own, slots, 1, 0, own.size, np.float32(7))
     ends = data.draw(st.sets(st.integers(1, own.size // 16 - 1)))
     bounds = [0, *(16 * end for end in sorted(ends)), own.size]
     for start, stop in pairwise(bounds):
         chunk = np.ascontiguousarray(slots[:, :, start:stop])
-        lines.sum_line_slots(cut, own, chunk, 1, start, stop, np.float32(7))
+        quantization.sum_quantized_slots(cut, own, chunk, 1, start, stop, np.float32(7))
     assert cut.tobytes() == whole.tobytes()
 
 
@@ -159,20 +164,20 @@ def test_what_travels_as_it_is_is_summed_as_floats_are() -> None:
     parts = [numbers(20, seed) for seed in range(3)]
     vectors = [np.empty(2 * ALIGNED_FLOATS, np.float32) for _ in parts]
     for values, vector in zip(parts, vectors, strict=True):
-        lines.pack_exact(values, vector)
+        quantization.store_exact(values, vector)
     total = np.empty_like(vectors[0])
-    lines.sum_line_parts(total, vectors[0], vectors[1:])
-    assert lines.unpack_exact(total, 20).tolist() == (parts[0] + parts[1] + parts[2]).tolist()
+    quantization.sum_quantized_parts(total, vectors[0], vectors[1:])
+    assert quantization.load_exact(total, 20).tolist() == (parts[0] + parts[1] + parts[2]).tolist()
     vectors[1][5] = np.nan
-    assert not lines.is_finite(vectors[1])
+    assert not quantization.is_finite(vectors[1])
 
 
 def test_nothing_compiles_when_a_tree_changes() -> None:
-    before = tally()
+    before = count_kernels()
     for parts in range(4):
         own, slots = stacked(100, parts, 1)
-        lines.sum_line_slots(own, own, slots, 0, 16, 32, np.float32(3))
-    assert tally() == before
+        quantization.sum_quantized_slots(own, own, slots, 0, 16, 32, np.float32(3))
+    assert count_kernels() == before
 
 
 @pytest.mark.parametrize(
@@ -188,4 +193,4 @@ def test_a_range_beyond_any_operand_or_within_a_line_is_refused(
         np.zeros((1, 2, 48), np.float32),
     )
     with pytest.raises(AssertionError):
-        lines.sum_line_slots(*given_, slot, start, stop, ONE)
+        quantization.sum_quantized_slots(*given_, slot, start, stop, ONE)

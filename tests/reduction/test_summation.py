@@ -133,7 +133,7 @@ def test_an_integer_sum_is_exact_or_overflown_for_good(numbers: list[int]) -> No
     summation.sum_integer_parts(total, vectors[0], vectors[1:])
     sums = list(accumulate(numbers))
     fits = all(abs(value) < 2**63 for value in (*numbers, *sums))
-    assert total.view(np.int64)[0] == (sums[-1] if fits else summation.OVERFLOWN)
+    assert total.view(np.int64)[0] == (sums[-1] if fits else summation.OVERFLOWED)
 
 
 @pytest.mark.parametrize(("start", "stop"), [(1, 4), (0, 3), (0, 10)])

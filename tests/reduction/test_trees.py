@@ -20,8 +20,6 @@ from greedw_p2p.reduction.attempt import (
     AttemptPhase,
     ChildChunkArrived,
     ChildFinished,
-    CloseDown,
-    CloseUp,
     Event,
     Finish,
     OwnChunksReady,
@@ -31,8 +29,10 @@ from greedw_p2p.reduction.attempt import (
     ResultFinished,
     ResumeChild,
     SendDown,
-    Shape,
+    SendPartSummary,
+    SendResultSummary,
     StripeAttempt,
+    StripeShape,
 )
 from greedw_p2p.reduction.parts import Contribution, Part, Tally
 
@@ -61,7 +61,7 @@ class SimNode:
     up_children: list[int]
     down_parent: int | None
     down_children: list[int]
-    shape: Shape
+    shape: StripeShape
     own: Vector
     machine: StripeAttempt = field(init=False)
     result: Vector = field(init=False)
@@ -107,7 +107,7 @@ class SimTree:
         for number in range(count):
             up_children = [n for n in range(1, count) if up_parents[n] == number]
             down_children = [n for n in range(1, count) if down_parents[n] == number]
-            shape = Shape(
+            shape = StripeShape(
                 chunks=chunks,
                 children=len(up_children),
                 down_children=len(down_children),
@@ -140,7 +140,7 @@ class SimTree:
             return True
         if isinstance(frame, Tally) or self.is_result(frame):
             return reading_results
-        return node.machine.can_take(node.up_children.index(sender))
+        return node.machine.has_free_slot(node.up_children.index(sender))
 
     def is_result(self, frame: Vector) -> bool:
         return frame.ndim == 2
@@ -166,7 +166,7 @@ class SimTree:
             self.handle(node, ResultChunkArrived())
         else:
             place = node.up_children.index(sender)
-            slot = node.machine.next_of(place) % node.shape.receive_slots
+            slot = node.machine.next_chunk_of(place) % node.shape.receive_slots
             assert node.slots[place][slot] is None, "a chunk that was not summed is overwritten"
             node.slots[place][slot] = frame
             self.handle(node, ChildChunkArrived(place))
@@ -188,13 +188,16 @@ class SimTree:
                     self.reduce(node, chunk)
             case SendDown(chunk):
                 self.send_down(node, chunk)
-            case CloseUp(part):
+            case SendPartSummary(part):
                 self.send(node, node.up_parent, part)
-            case CloseDown(figures):
+            case SendResultSummary(figures):
                 for child in node.down_children:
                     self.send(node, child, figures)
             case ResumeChild(child):
-                assert node.machine.can_take(child) or node.machine.next_of(child) == self.chunks
+                assert (
+                    node.machine.has_free_slot(child)
+                    or node.machine.next_chunk_of(child) == self.chunks
+                )
             case Finish():
                 assert node.finish is None
                 node.finish = action
@@ -261,10 +264,10 @@ class SimTree:
         """Check that every node has the whole sum, once, and nothing is left anywhere."""
         expected = self.expected().tobytes()
         for node in self.nodes:
-            assert node.finish is not None, f"node {node.number} waits: {node.machine.waiting()}"
+            assert node.finish is not None, f"node {node.number} waits: {node.machine.wait_state()}"
             assert node.machine.is_finished
             assert node.result.tobytes() == expected
-            assert node.finish.figures == self.expected_figures()
+            assert node.finish.metrics == self.expected_figures()
         assert not any(self.wires.values())
         part = self.nodes[0].finish.part if self.nodes[0].finish else None
         assert part is not None
@@ -373,7 +376,7 @@ def state_of(tree: SimTree) -> tuple[object, ...]:
             node.own_done,
             node.machine.sent_up,
             node.machine.next_result,
-            *(node.machine.next_of(place) for place in range(len(node.up_children))),
+            *(node.machine.next_chunk_of(place) for place in range(len(node.up_children))),
             node.machine.is_finished,
         )
         for node in tree.nodes
@@ -397,8 +400,8 @@ def test_nobody_finishes_while_one_participant_is_silent(
     tree.run(rng.randrange)
     assert all(other.finish is None for other in tree.nodes)
     for other in tree.nodes:
-        assert other.machine.waiting().phase is not AttemptPhase.FINISHED
-    assert node.machine.waiting().phase is AttemptPhase.COMPUTE
+        assert other.machine.wait_state().phase is not AttemptPhase.FINISHED
+    assert node.machine.wait_state().phase is AttemptPhase.COMPUTE
 
 
 @settings(deadline=None, max_examples=50)

@@ -95,7 +95,7 @@ def closing(cluster: LocalCluster) -> Generator[LocalCluster]:
         for daemon in cluster.daemons.values():  # to leave one after another takes seconds
             daemon.signal(signal.SIGKILL)
         cluster.close()
-    assert cluster.left_behind() == []
+    assert cluster.leftovers() == []
 
 
 @pytest.fixture

@@ -53,14 +53,14 @@ class Ordeal:
         self.cluster.wait_for_members(names, GO_ON_S)
         for daemon in daemons:
             computes = partial(_all_compute, daemon)
-            self.cluster.wait_for(computes, GO_ON_S, "all to compute", concerned=daemon)
+            self.cluster.wait_for(computes, GO_ON_S, "all to compute", log_source=daemon)
         self.job.wait_for_rounds(daemons, rounds, GO_ON_S)
 
     def freezes(self, name: str) -> DaemonProcess:
         """Wait until a daemon says that it hears no quorum."""
         daemon = self.daemons[name]
         is_frozen = partial(_is_frozen, daemon)
-        self.cluster.wait_for(is_frozen, GO_ON_S, f"{name} to freeze", concerned=daemon)
+        self.cluster.wait_for(is_frozen, GO_ON_S, f"{name} to freeze", log_source=daemon)
         return daemon
 
     def ends_whole(self, greedw: Run) -> None:

@@ -112,7 +112,7 @@ def test_machine_whose_packets_are_lost_freezes_and_is_taken_back_when_they_pass
     cluster.network.partition([lost.name], [daemon.name for daemon in others])
     try:
         cluster.wait_for(
-            lambda: lost.status()["state"] == "frozen", SETTLED_S, "it to freeze", concerned=lost
+            lambda: lost.status()["state"] == "frozen", SETTLED_S, "it to freeze", log_source=lost
         )
         for daemon in others:
             assert daemon.status()["state"] == "member"

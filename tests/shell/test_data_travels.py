@@ -99,7 +99,7 @@ def test_job_begins_without_a_machine_whose_data_takes_long_and_whose_holder_die
     job.wait_for_rounds((a, b), 2, WAIT_S)
     told = re.compile(r"1 machine lacks the data: sending 7.85 MB to c, [1-9]\d? % done")
     for daemon in (a, b):
-        cluster.wait_for(partial(says, daemon, told), WAIT_S, "news of c", concerned=daemon)
+        cluster.wait_for(partial(says, daemon, told), WAIT_S, "news of c", log_source=daemon)
 
     # Probes of the link that has just become slow may have held the first one's answer up.
     before = c.log()
@@ -128,7 +128,7 @@ def test_machines_whose_owners_want_no_such_data_say_so_together_and_forget_old_
         cluster.start(daemon.name)
     cluster.wait_for_members("abc")
     for daemon in (b, c):
-        cluster.wait_for(partial(is_empty, daemon), WAIT_S, "old data to go", concerned=daemon)
+        cluster.wait_for(partial(is_empty, daemon), WAIT_S, "old data to go", log_source=daemon)
     write_digits(home(a) / "large", 3)
     path = DIGITS.replace("digits", "large")
     answer = greedw("train", "mnist-2nn", "--data", path, "--state-dir", a.state_dir)

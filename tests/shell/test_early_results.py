@@ -75,9 +75,11 @@ def exported(greedw, daemon, path):
 def wait_for_last_checkpoint(cluster, daemon, job):
     def is_there():
         found = CheckpointStore(daemon.state_dir).newest(job=job.id)
-        return found and not found.is_early and found.checkpoint.entry.job.next_round == ROUNDS
+        return (
+            found and not found.is_provisional and found.checkpoint.entry.job.next_round == ROUNDS
+        )
 
-    cluster.wait_for(is_there, WAIT_S, "the last checkpoint", concerned=daemon)
+    cluster.wait_for(is_there, WAIT_S, "the last checkpoint", log_source=daemon)
 
 
 def metrics_of(daemon, job):

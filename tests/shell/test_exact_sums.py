@@ -10,7 +10,7 @@ import xxhash
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
@@ -33,7 +33,7 @@ SLOWDOWN = 50.0
 
 def computed_alone(rounds: int) -> tuple[str, float]:
     """Return the digest of the state after so many rounds, and the mean loss of the last one."""
-    spec = JobOrder.parse(ORDER).spec(JobId("alone-1"), open_data(ORDER["kind"], ""))
+    spec = JobRequest.parse(ORDER).spec(JobId("alone-1"), open_data(ORDER["kind"], ""))
     job = open_job(spec)
     gradient = aligned_floats(job.layout.gradient.elements)
     state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))

@@ -45,7 +45,7 @@ def survive(ordeal: Ordeal, victims: Iterable[str]) -> None:
             partial(two_commits, daemon, known[daemon.name], killed_s),
             2 * pace_s + RESUME_S + 10,
             f"{daemon.name} to commit after {', '.join(victims)} died",
-            concerned=daemon,
+            log_source=daemon,
         )
         told = (
             f"killed {', '.join(victims)} (leader {led}), rounds of {pace_s:.3f} s: "

@@ -46,7 +46,7 @@ def status_of(daemon, job):
 
 def on_disk(daemon, job):
     """Return the phase and the round of the job's newest checkpoint, without any delay."""
-    newest = next(CheckpointStore(daemon.state_dir).listed(job), None)
+    newest = next(CheckpointStore(daemon.state_dir).list_checkpoints(job), None)
     state = newest and newest.checkpoint.entry.job
     return state and (state.phase.value, state.next_round)
 

@@ -54,7 +54,7 @@ def test_daemon_that_stood_still_when_the_job_ended_exports_the_same_model_as_th
     exported = {}
     for daemon in (a, c):
         is_written = partial(has_written, daemon, ended["a"]["round"])
-        cluster.wait_for(is_written, GO_ON_S, "the last checkpoint", concerned=daemon)
+        cluster.wait_for(is_written, GO_ON_S, "the last checkpoint", log_source=daemon)
         file = tmp_path / f"{daemon.name}.npz"
         told = greedw("export", job.id, "--output", file, "--state-dir", daemon.state_dir)
         assert told.code == 0, told
@@ -66,4 +66,4 @@ def test_daemon_that_stood_still_when_the_job_ended_exports_the_same_model_as_th
     c.kill()
     cluster.start("c")
     knows = partial(shown_by_all, job, a)
-    cluster.wait_for(knows, GO_ON_S, "c to show the state on its disk", concerned=c)
+    cluster.wait_for(knows, GO_ON_S, "c to show the state on its disk", log_source=c)

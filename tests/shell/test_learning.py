@@ -31,7 +31,7 @@ def test_model_knows_its_words_on_every_member_when_the_data_are_gone(
     def told() -> bool:
         return str(greedw("predict", "--text", "a blue word1", *b).out).startswith("blue\t")
 
-    cluster.wait_for(told, 30, "a checkpoint that knows blue", concerned=cluster.daemons["b"])
+    cluster.wait_for(told, 30, "a checkpoint that knows blue", log_source=cluster.daemons["b"])
 
 
 def test_job_that_has_learnt_nothing_says_so_also_when_its_daemon_is_another(

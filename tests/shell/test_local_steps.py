@@ -40,7 +40,7 @@ def test_replicas_stay_equal_and_each_sample_counts_once_though_one_dies_and_ano
         rounds = a.call("measurements", job=job.id)["rounds"]
         return any("d" in one["nodes"] for one in rounds)
 
-    cluster.wait_for(computes, ROUNDS_S, "d to compute", concerned=d)
+    cluster.wait_for(computes, ROUNDS_S, "d to compute", log_source=d)
     ended = job.wait_for_end((a, c, d), 3 * ROUNDS_S)
     assert {told["state"] for told in ended.values()} == {"finished"}
     assert len({told["digests"][name] for name, told in ended.items()}) == 1

@@ -236,7 +236,7 @@ def test_machine_that_joins_during_a_job_catches_up_and_computes_with_the_others
         mine = next(m for m in status["members"] if m["is_self"])
         return bool(mine["share"] > 0 and mine["compute_ms"] > 0)
 
-    cluster.wait_for(computes, WAIT_S, "the newcomer to compute", concerned=third)
+    cluster.wait_for(computes, WAIT_S, "the newcomer to compute", log_source=third)
     (running,) = third.status()["jobs"]
     assert (running["id"], running["state"]) == (job, "running")
     assert greedw("stop", "--state-dir", first.state_dir).code == 0

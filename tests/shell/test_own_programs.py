@@ -16,9 +16,9 @@ from safetensors.numpy import load_file
 
 from greedw_daemon.emulation.conditions import Conditions, NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.lab import CONDITIONS
+from greedw_daemon.harness.lab import CONDITIONS_FILE
 from greedw_daemon.harness.process import DaemonProcess
-from greedw_daemon.jobs.order import JobOrder
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
@@ -83,7 +83,7 @@ def takes_part(daemon: DaemonProcess) -> bool:
 def computed_alone(program: Path, rounds: int) -> Rounds:
     """Return a replica after so many rounds that this process has computed."""
     told = {"kind": PROGRAM, "program": "0" * 32}
-    order = JobOrder.parse(told | ORDER)
+    order = JobRequest.parse(told | ORDER)
     spec = order.spec(JobId("alone-1"), open_data(PROGRAM, str(program), order.data_use()))
     alone = Rounds(msgspec.structs.replace(spec, data_dir=str(program)))
     for _ in range(rounds):
@@ -121,7 +121,7 @@ def test_program_runs_on_machines_that_allow_it_and_comes_to_the_bits_of_one_pro
     shutil.rmtree(c.state_dir / "programs")
     cluster.start()
     job.wait_for_rounds((a, b, c), 10, WAIT_S)
-    cluster.wait_for(partial(takes_part, c), WAIT_S, "c to compute again", concerned=c)
+    cluster.wait_for(partial(takes_part, c), WAIT_S, "c to compute again", log_source=c)
     assert greedw("stop", "--state-dir", c.state_dir).code == 0
     ended = job.wait_for_end((a, b, c), WAIT_S)
     rounds = ended["a"]["round"]
@@ -198,10 +198,10 @@ def test_machine_joins_the_running_job_when_its_owner_allows_programs_after_all(
     job.wait_for_rounds((a, b), 5, WAIT_S)
     cluster.start("c")
     cluster.wait_for(
-        lambda: "c runs no programs" in c.status()["pause"], WAIT_S, "c to refuse", concerned=c
+        lambda: "c runs no programs" in c.status()["pause"], WAIT_S, "c to refuse", log_source=c
     )
     assert greedw("join", "--programs", "--state-dir", c.state_dir).code == 0
-    cluster.wait_for(partial(takes_part, c), WAIT_S, "c to compute", concerned=c)
+    cluster.wait_for(partial(takes_part, c), WAIT_S, "c to compute", log_source=c)
     job.wait_for_rounds((a, b, c), 5, WAIT_S)
     assert greedw("stop", "--state-dir", c.state_dir).code == 0
     job.wait_for_end((a, b, c), WAIT_S)
@@ -238,7 +238,7 @@ def test_model_of_pytorch_is_trained_by_all_and_loaded_without_greedw(
     cluster: LocalCluster, tmp_path: Path, greedw: Run
 ) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    conditions = Conditions(cluster.directory / CONDITIONS)
+    conditions = Conditions(cluster.directory / CONDITIONS_FILE)
     for name, daemon in cluster.daemons.items():
         conditions.set(name, NodeConditions())
         assert greedw("join", "--programs", "--state-dir", daemon.state_dir).code == 0

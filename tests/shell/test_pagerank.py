@@ -12,11 +12,11 @@ import pytest
 import xxhash
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.jobs.order import PageRankOrder
+from greedw_daemon.jobs.job_request import PageRankRequest
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.kernels.pagerank import WHOLE
+from greedw_p2p.kernels.pagerank import FIXED_ONE
 from tests.support.training import Training
 
 ROUNDS: Final = 150
@@ -29,7 +29,7 @@ Start = Callable[..., subprocess.Popen[str]]
 
 def computed_alone(path: str) -> tuple[str, dict[int, float]]:
     """Return the digest of the last state, and the ranks, without any daemon."""
-    order = PageRankOrder(path, tolerance=0, rounds=ROUNDS, weighted=True)
+    order = PageRankRequest(path, tolerance=0, rounds=ROUNDS, weighted=True)
     spec = order.spec(JobId("alone-1"), open_data(order.kind, path))
     job = open_job(spec)
     state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
@@ -40,7 +40,7 @@ def computed_alone(path: str) -> tuple[str, dict[int, float]]:
         job.apply(state, number, sums, other)
         state, other = other, state
     nodes = spec.payload_bytes // 8
-    ranks: list[float] = (state.view(np.int64)[:nodes] / WHOLE).tolist()
+    ranks: list[float] = (state.view(np.int64)[:nodes] / FIXED_ONE).tolist()
     return xxhash.xxh3_128(state.data).hexdigest(), dict(enumerate(ranks))
 
 

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 import pytest
 
-from greedw_daemon.cluster.state_dir import AGREEMENT, StateDir
+from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, StateDir
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.config import Config
@@ -29,12 +29,12 @@ def test_lone_founder_that_was_killed_is_a_member_again_when_it_has_started(form
     cluster = form("a")
     daemon = cluster.first
     before = daemon.status()
-    agreement = daemon.state_dir / AGREEMENT
+    agreement = daemon.state_dir / CONSENSUS_STATE
     cluster.wait_for(agreement.exists, GO_ON_S, "a to remember that it founded the cluster")
     daemon.kill()
     cluster.start("a")
     is_back = partial(is_member_of, before["lineage"], daemon)
-    cluster.wait_for(is_back, 5.0, "a to be a member again", concerned=daemon)
+    cluster.wait_for(is_back, 5.0, "a to be a member again", log_source=daemon)
     after = daemon.status()
     assert after["incarnation"] == before["incarnation"] + 1
     assert [member["name"] for member in after["members"]] == ["a"]
@@ -50,7 +50,7 @@ def test_node_that_gives_up_its_votes_begins_its_next_life_in_the_same_process(f
     cluster.start("a")
     for daemon in (a, b):
         is_back = partial(is_member_of, before["lineage"], daemon)
-        cluster.wait_for(is_back, GO_ON_S, f"{daemon.name} to go on", concerned=daemon)
+        cluster.wait_for(is_back, GO_ON_S, f"{daemon.name} to go on", log_source=daemon)
     cluster.wait_for_members("ab", GO_ON_S)
     after = b.status()
     assert after["pid"] == before["pid"]
@@ -60,7 +60,7 @@ def test_node_that_gives_up_its_votes_begins_its_next_life_in_the_same_process(f
 def _accept_config_of_b_alone(a: DaemonProcess, b: DaemonProcess) -> None:
     """Write to a's disk what it would hold, had it died with an accepted change on its way."""
     with StateDir.open(a.state_dir) as directory:
-        durable = directory.agreement()
+        durable = directory.consensus_state()
         assert durable is not None
         assert durable.config is not None
         member = durable.config.find(b.status()["node"])
@@ -68,4 +68,4 @@ def _accept_config_of_b_alone(a: DaemonProcess, b: DaemonProcess) -> None:
         accepted = AcceptedConfig(
             EntryIndex(durable.index + 100), Ballot(0, directory.identity.node), Config((member,))
         )
-        directory.write_agreement(msgspec.structs.replace(durable, accepted=accepted))
+        directory.write_consensus_state(msgspec.structs.replace(durable, accepted=accepted))

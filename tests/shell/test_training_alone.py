@@ -33,7 +33,7 @@ def who_trains(three: Ordeal, daemon: DaemonProcess, others: str = "abc") -> str
         told = (three.job.at(daemon) or {}).get("ways") or {}
         return str(told.get("alone", "")) if told.get("alone", "") in others else ""
 
-    return str(three.cluster.wait_for(alone, GO_ON_S, "one to train alone", concerned=daemon))
+    return str(three.cluster.wait_for(alone, GO_ON_S, "one to train alone", log_source=daemon))
 
 
 def test_a_faster_newcomer_takes_over(three: Ordeal) -> None:

@@ -108,7 +108,7 @@ def round_at(daemon, job):
 
 def wait_for_round(cluster, daemon, job, least):
     what = f"{daemon.name} to be at round {least}"
-    cluster.wait_for(lambda: round_at(daemon, job) >= least, UPGRADE_S, what, concerned=daemon)
+    cluster.wait_for(lambda: round_at(daemon, job) >= least, UPGRADE_S, what, log_source=daemon)
 
 
 def is_whole(greedw, cluster, job):
@@ -142,7 +142,7 @@ def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
         assert daemon.wait(STOP_S) == 0
         cluster.start(daemon.name)
         seen = partial(concern_of, daemon, "versions")
-        concern = cluster.wait_for(seen, STOP_S, "it to see who is older", concerned=daemon)
+        concern = cluster.wait_for(seen, STOP_S, "it to see who is older", log_source=daemon)
         assert "an older greedw" in concern["text"]
         refused = greedw("recover", "--force", "--yes", "--state-dir", daemon.state_dir)
         assert (refused.code, "older greedw" in refused.err) == (5, True)

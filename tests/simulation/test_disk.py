@@ -9,8 +9,8 @@ from greedw_p2p.ids import EntryIndex, Incarnation, LineageId, NodeId, StateDige
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.durable import Durable
 from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.testing.checkpoint_writer import directory_name, write_steps
 from greedw_p2p.testing.disk import MANIFEST_FILE, STATE_FILE, Disk, DiskFullError
-from greedw_p2p.testing.saving import name_of, steps_of
 
 LINEAGE = LineageId("1" * 32)
 STEPS = 7
@@ -31,7 +31,7 @@ def checkpoint(index: int) -> Checkpoint:
 
 
 def write(disk: Disk, index: int, *, keep: int) -> None:
-    for _ in steps_of(disk, checkpoint(index), keep):
+    for _ in write_steps(disk, checkpoint(index), keep):
         pass
 
 
@@ -47,10 +47,10 @@ def test_older_checkpoint_is_found_whenever_the_power_goes_while_a_new_one_is_wr
 ) -> None:
     disk = Disk()
     write(disk, 1, keep=1)
-    steps = steps_of(disk, checkpoint(2), keep=1)
+    steps = write_steps(disk, checkpoint(2), keep=1)
     for _ in range(done):
         next(steps)
-    assert disk.newest_for_sure() is not None
+    assert disk.newest_durable_index() is not None
     found = survivors(disk, seed)
     assert found
     assert set(found) <= {1, 2}
@@ -60,12 +60,12 @@ def test_checkpoint_whose_files_were_not_synced_is_lost_or_torn_by_some_loss_of_
     lost = 0
     for seed in range(50):
         disk = Disk()
-        name = name_of(checkpoint(2))
+        name = directory_name(checkpoint(2))
         disk.write(f"{name}.new", STATE_FILE, checkpoint(2).state)
         disk.write(f"{name}.new", MANIFEST_FILE, checkpoint(2))
         disk.rename(f"{name}.new", name)
-        disk.sync_names()
-        assert disk.newest_for_sure() is None
+        disk.sync_directory()
+        assert disk.newest_durable_index() is None
         lost += survivors(disk, seed) == []
     assert 0 < lost < 50
 
@@ -81,7 +81,7 @@ def test_name_that_was_not_synced_may_be_gone_and_then_the_one_before_is_back() 
             disk.sync("beside", MANIFEST_FILE)
             disk.rename("beside", "checkpoint")
             if number == 1:
-                disk.sync_names()
+                disk.sync_directory()
         seen.add(tuple(survivors(disk, seed)))
     assert seen == {(1,), (2,)}
 

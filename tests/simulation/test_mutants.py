@@ -16,7 +16,7 @@ import pytest
 
 from greedw_p2p.testing.mutants import MUTANTS, mutant_named
 from greedw_p2p.testing.mutants.mutant import SEEDS_BUDGET
-from greedw_p2p.testing.runner import hunt
+from greedw_p2p.testing.runner import find_mutant
 
 SEEDS = Path(__file__).parent / "mutant_seeds.json"
 NAMES = [mutant.name for mutant in MUTANTS]
@@ -36,8 +36,8 @@ def known_seeds() -> dict[str, int]:
 def test_planted_fault_is_found(name: str) -> None:
     mutant = mutant_named(name)
     assert mutant is not None
-    kill = hunt(mutant, first=known_seeds().get(name, 0))
-    assert kill.seeds is not None, f"{name} survived {SEEDS_BUDGET} runs: {mutant.what}"
+    kill = find_mutant(mutant, first=known_seeds().get(name, 0))
+    assert kill.seeds is not None, f"{name} survived {SEEDS_BUDGET} runs: {mutant.description}"
 
 
 def test_seeds_are_known_of_planted_faults_alone_and_within_the_budget() -> None:
@@ -53,7 +53,7 @@ def cheapest_seed(name: str) -> int | None:
     cost_s, cheapest, stop, seed = float("inf"), None, SEEDS_BUDGET, 0
     while seed < stop and cost_s > SHORT_S:
         begin_s = time.process_time()
-        is_found = hunt(mutant, first=seed, budget=1).seeds is not None
+        is_found = find_mutant(mutant, first=seed, budget=1).seeds is not None
         taken_s = time.process_time() - begin_s
         if is_found and taken_s < cost_s:
             if cheapest is None:

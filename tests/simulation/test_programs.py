@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
-from greedw_p2p.jobs.spec import PASSED_OVER_MAX
-from greedw_p2p.testing.campaign import CampaignOrder
+from greedw_p2p.executor.job_executor import RESTARTS_MAX
+from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX
+from greedw_p2p.testing.campaign import CampaignSpec
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.programs import Wrong
+from greedw_p2p.testing.programs import ProgramFailureMode
 from greedw_p2p.testing.runner import Run, run
-from greedw_p2p.work.job_work import REVIVALS_MAX
 
 SECOND_US = 1_000_000
 
@@ -16,7 +16,7 @@ def training(unit_us: int) -> SimCluster:
     cluster = SimCluster.formed(3, seed=4)
     for host in cluster.hosts:
         host.unit_us = unit_us
-        host.program.revivals_max = REVIVALS_MAX
+        host.program.restarts_max = RESTARTS_MAX
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.oracle.rounds >= 3, within_us=60 * SECOND_US)
     return cluster
@@ -37,42 +37,42 @@ def goes_on(cluster: SimCluster) -> bool:
 
 def test_machine_on_which_samples_raise_leaves_the_job_in_the_third_round() -> None:
     cluster = training(unit_us=20_000)
-    cluster.hosts[1].program.wrong = Wrong.RAISES
+    cluster.hosts[1].program.failure_mode = ProgramFailureMode.RAISES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 1), within_us=20 * SECOND_US)
     assert goes_on(cluster)
     # The third one may have begun early, while the second was not decided.
-    assert 0 < events_of(cluster, 0).count("round passed over") < PASSED_OVER_MAX
+    assert 0 < events_of(cluster, 0).count("round passed over") < CONSECUTIVE_SKIPS_MAX
     assert cluster.are_members(0, 1, 2)
 
 
 def test_machine_on_which_the_program_crashes_starts_it_again_three_times() -> None:
     cluster = training(unit_us=20_000)
-    cluster.hosts[2].program.wrong = Wrong.CRASHES
+    cluster.hosts[2].program.failure_mode = ProgramFailureMode.CRASHES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 2), within_us=20 * SECOND_US)
     (reason,) = [n.fields["reason"] for n in cluster.hosts[2].notes if n.event == "worker failed"]
-    assert f"started again {REVIVALS_MAX} times" in str(reason)
+    assert f"started again {RESTARTS_MAX} times" in str(reason)
     assert goes_on(cluster)
 
 
 def test_others_go_on_without_a_machine_on_which_the_program_hangs_until_it_has_another() -> None:
     cluster = training(unit_us=400_000)
     program = cluster.hosts[2].program
-    program.wrong = Wrong.HANGS
+    program.failure_mode = ProgramFailureMode.HANGS
     cluster.run_until(lambda: "worker lost" in events_of(cluster, 2), within_us=60 * SECOND_US)
     assert goes_on(cluster)
-    program.mend()
-    is_back = cluster.oracle.liveness.none_hangs
+    program.repair()
+    is_back = cluster.oracle.liveness.no_worker_hangs
     cluster.run_until(lambda: is_back() and computes(cluster, 2), within_us=60 * SECOND_US)
 
 
 def test_samples_that_raise_on_every_machine_fail_the_job_and_the_next_one_runs() -> None:
     cluster = training(unit_us=20_000)
     for host in cluster.hosts:
-        host.program.bad = range(64)
+        host.program.bad_samples = range(64)
     cluster.run_until(lambda: cluster.job_state(0) == "failed", within_us=20 * SECOND_US)
     assert cluster.jobs(0)[-1].reason.count("a sample cannot be read (on host-") == 1
     for host in cluster.hosts:
-        host.program.mend()
+        host.program.repair()
     cluster.submit(0, epochs=100_000)
     assert goes_on(cluster)
     assert [job.state for job in cluster.jobs(1)] == ["failed", "running"]
@@ -80,25 +80,25 @@ def test_samples_that_raise_on_every_machine_fail_the_job_and_the_next_one_runs(
 
 def test_others_do_not_wait_for_a_member_that_hangs_over_what_came_before() -> None:
     """It cannot follow to the entry after which it was last asked, and takes part in none."""
-    planned = CampaignOrder(118, 119, profile="programs", only=frozenset({0, 4})).planned(118)
+    planned = CampaignSpec(118, 119, profile="programs", only=frozenset({0, 4})).run_plan(118)
     assert run(planned).fault == ""
 
 
 def test_member_without_a_worker_votes_for_no_state_that_most_others_do_not_have() -> None:
     """Those who propose next would be bound by it, and refused by all who know better."""
-    planned = replace(CampaignOrder(15, 16, profile="programs").planned(15), faults=())
+    planned = replace(CampaignSpec(15, 16, profile="programs").run_plan(15), faults=())
     alone = Run(planned)
     agenda, (bad, *_, broken, _) = alone.cluster.agenda, alone.cluster.hosts[:5]
 
     def spoil() -> None:
         if bad.workers and alone.cluster.oracle.liveness.can_spare(bad):
-            bad.spoil(max(bad.workers))
+            bad.corrupt_next_state(max(bad.workers))
 
     def fail() -> None:
-        broken.program.wrong = Wrong.RAISES
+        broken.program.failure_mode = ProgramFailureMode.RAISES
 
     agenda.at(5_017_000, fail)
-    agenda.at(7_744_000, broken.program.mend)
+    agenda.at(7_744_000, broken.program.repair)
     for after_us in range(0, 1_600_000, 400_000):
         agenda.at(7_525_000 + after_us, spoil)
     assert alone.go().fault == ""

@@ -2,9 +2,9 @@
 
 import pytest
 
-from greedw_p2p.testing.draws import plan_seed
 from greedw_p2p.testing.profiles import profile_named
-from greedw_p2p.testing.routers import planned_behind_routers
+from greedw_p2p.testing.routers import plan_behind_routers
+from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
 
 KINDS = frozenset({"resets", "delays", "pauses", "slow-nodes", "workers", "partial-writes"})
@@ -16,6 +16,6 @@ def test_run_with_faults_is_clean_where_only_two_hosts_can_be_dialled(seed: int)
     profile = profile_named("bad-link")
     assert profile is not None
     planned = plan_seed(seed, profile, nodes=6, kinds=KINDS)
-    outcome = run(planned_behind_routers(planned, open_hosts=2))
+    outcome = run(plan_behind_routers(planned, open_hosts=2))
     assert outcome.fault == ""
     assert outcome.rounds > 0

@@ -6,12 +6,12 @@ from functools import partial
 import pytest
 
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.draws import plan_seed
 from greedw_p2p.testing.faults import KINDS, PlannedFault
 from greedw_p2p.testing.network import NetworkOptions
 from greedw_p2p.testing.profiles import profile_named
+from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
-from greedw_p2p.testing.steps import STEALING_STEPS, Aim
+from greedw_p2p.testing.targeted_faults import STEALING_STEPS, TargetedFault
 
 HOSTS = 4
 SHARE = 40
@@ -57,12 +57,12 @@ def test_who_steals_or_is_stolen_from_may_die_at_each_step(step: str, action: st
     assert profile is not None
     for seed in range(5):
         planned = plan_seed(seed, profile, nodes=4, kinds=frozenset(KINDS))
-        faults: tuple[PlannedFault | Aim, ...] = (
+        faults: tuple[PlannedFault | TargetedFault, ...] = (
             *(PlannedFault("slow-nodes", at * SECOND, SECOND, at % 4, 0, 8) for at in range(3, 9)),
-            *(Aim(step, at * SECOND, 0, False, action, SECOND, 0, (0,)) for at in (3, 5)),
+            *(TargetedFault(step, at * SECOND, 0, False, action, SECOND, 0, (0,)) for at in (3, 5)),
         )
         outcome = run(replace(planned, faults=faults))
         assert outcome.fault == ""
-        if step in outcome.struck:
+        if step in outcome.triggered:
             return
     pytest.fail(f"no run came to the step {step!r}")

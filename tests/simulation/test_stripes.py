@@ -8,8 +8,8 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.plan import fold
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.testing.attempt import SimAttempt
-from greedw_p2p.testing.bulk import SimBulk
-from greedw_p2p.testing.campaign import CampaignOrder, run_seed
+from greedw_p2p.testing.campaign import CampaignSpec, run_seed
+from greedw_p2p.testing.data_plane import SimBulk
 from greedw_p2p.view import Stripe, Traffic, Tree
 
 # pyright: reportPrivateUsage=false
@@ -26,7 +26,7 @@ class Watch:
         self.finished = 0
         self.broken = 0
         self.two_ways = 0
-        finish, break_ = SimBulk._finish, SimBulk._break
+        finish, break_ = SimBulk._finish, SimBulk._fail
 
         def finished(bulk: SimBulk, attempt: SimAttempt, *ended: object) -> None:
             self.finished += len(attempt.stripes) > 1
@@ -38,7 +38,7 @@ class Watch:
             break_(bulk, attempt, peer, reason)
 
         monkeypatch.setattr(SimBulk, "_finish", finished)
-        monkeypatch.setattr(SimBulk, "_break", broken)
+        monkeypatch.setattr(SimBulk, "_fail", broken)
 
 
 def random_tree(rng: random.Random, count: int, root: int) -> Tree:
@@ -75,7 +75,7 @@ def test_faults_strike_rounds_of_several_stripes_and_every_sample_counts_once(
     # Every campaign has many more of these runs: here there are as many as it takes to see that
     # faults strike where they are meant to.
     for seed in SEEDS:
-        outcome = run_seed(CampaignOrder(seed, seed + 1, profile="stripes"), seed)
+        outcome = run_seed(CampaignSpec(seed, seed + 1, profile="stripes"), seed)
         assert outcome.fault == ""
         if watch.finished > 100 and watch.broken > 5 and watch.two_ways > 50:
             return
@@ -87,10 +87,10 @@ def test_faults_strike_rounds_of_several_stripes_and_every_sample_counts_once(
 def test_trees_up_and_down_of_any_shape_end_with_the_same_sums(
     monkeypatch: pytest.MonkeyPatch, profile: str
 ) -> None:
-    monkeypatch.setattr(fold, "choose", any_stripes)
+    monkeypatch.setattr(fold, "select_for_network", any_stripes)
     watch = Watch(monkeypatch)
     for seed in SHAPED:
-        outcome = run_seed(CampaignOrder(seed, seed + 1, profile=profile), seed)
+        outcome = run_seed(CampaignSpec(seed, seed + 1, profile=profile), seed)
         assert outcome.fault == ""
     assert watch.finished > 20
     assert watch.broken > 0

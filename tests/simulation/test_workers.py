@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pytest
 
-from greedw_p2p.testing.campaign import CampaignOrder, run_seed
+from greedw_p2p.executor.job_executor import WorkerState
+from greedw_p2p.executor.requests import Compute
+from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.cluster import SimCluster
-from greedw_p2p.testing.draws import plan_seed
 from greedw_p2p.testing.faults import KINDS, PlannedFault
-from greedw_p2p.testing.mutants.working import frail_workers
+from greedw_p2p.testing.mutants.executor import crashing_workers
 from greedw_p2p.testing.process import SimProcess
 from greedw_p2p.testing.profiles import profile_named
+from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import run
-from greedw_p2p.work.job_work import WorkerState
-from greedw_p2p.work.requests import Compute
 
 # pyright: reportPrivateUsage=false
 
@@ -30,7 +30,9 @@ class Watch:
 
         def computing(process: SimProcess, request: Compute) -> object:
             self.shares += 1
-            self.early += process._early is not None and process._early.begins(request)
+            self.early += process._speculative is not None and process._speculative.is_prefix_of(
+                request
+            )
             return compute(process, request)
 
         monkeypatch.setattr(SimProcess, "_compute", computing)
@@ -62,9 +64,9 @@ def test_rounds_are_right_however_often_workers_are_lost(seed: int) -> None:
 @pytest.mark.slow
 def test_workers_that_die_at_the_worst_moment_are_no_fault_by_themselves() -> None:
     """Planted faults of a job's work are looked for in such runs."""
-    with frail_workers():
+    with crashing_workers():
         for seed in range(6):
-            assert run_seed(CampaignOrder(seed, seed + 1, profile="mixed"), seed).fault == ""
+            assert run_seed(CampaignSpec(seed, seed + 1, profile="mixed"), seed).fault == ""
 
 
 def test_others_go_on_without_a_worker_that_stands_still_until_it_moves_again() -> None:
@@ -78,5 +80,5 @@ def test_others_go_on_without_a_worker_that_stands_still_until_it_moves_again() 
     before = cluster.oracle.rounds
     cluster.run_for(SECOND_US)
     assert cluster.oracle.rounds > before + 10
-    cluster.run_until(lambda: worker.work.worker is WorkerState.ABLE, within_us=4 * SECOND_US)
+    cluster.run_until(lambda: worker.work.worker is WorkerState.READY, within_us=4 * SECOND_US)
     cluster.run_until(lambda: cluster.status(1).jobs[-1].state == "running", within_us=SECOND_US)

@@ -14,9 +14,9 @@ from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.jobs.resumption import ResumeOrder, choose_checkpoint
+from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
 from greedw_daemon.security.certificates import id_of_key, public_key_of
-from greedw_daemon.security.contexts import Contexts
+from greedw_daemon.security.contexts import TlsContexts
 from greedw_p2p.jobs.prediction import predict
 from greedw_p2p.node.status import NodeStatus
 from tests.support.forked_process import ForkedPopen
@@ -59,7 +59,7 @@ def test_identity_keys_and_cluster_are_those_of_the_member(directory, told):
     assert directory.identity.node == member["id"]
     assert id_of_key(public_key_of(directory.node_key())) == member["id"]
     directory.check_keys()
-    assert Contexts.of(directory.path) is not None
+    assert TlsContexts.of(directory.path) is not None
     assert directory.authority() is not None
     cluster = directory.cluster()
     assert (cluster.name, cluster.founder) == ("house", member["name"] == "attic")
@@ -67,7 +67,7 @@ def test_identity_keys_and_cluster_are_those_of_the_member(directory, told):
 
 
 def test_agreement_names_the_members_and_the_history_before_a_power_failure(directory, told):
-    agreement = directory.agreement()
+    agreement = directory.consensus_state()
     assert sorted(agreement.config.nodes) == sorted(member["id"] for member in told["members"])
     assert [ancestor.lineage for ancestor in agreement.ancestors] == [directory.cluster().lineage]
     assert agreement.lineage != directory.cluster().lineage
@@ -96,7 +96,7 @@ def test_every_checkpoint_verifies_and_is_of_the_state_and_the_round_that_its_jo
     store = CheckpointStore(directory.path)
     assert set(store.jobs()) == set(told["ended"].values())
     damaged = []
-    found = list(store.listed(on_damaged=lambda *why: damaged.append(why)))
+    found = list(store.list_checkpoints(on_damaged=lambda *why: damaged.append(why)))
     assert damaged == []
     for stored in found:
         store.load(stored)
@@ -145,9 +145,9 @@ def test_models_predict_as_they_did_and_can_be_exported(sample, told, tmp_path, 
     monkeypatch.chdir(sample)  # where the jobs' data are
     store = CheckpointStore(sample / NAMES[0])
     for job in told["ended"].values():
-        stored = choose_checkpoint(store, ResumeOrder(job=job))
+        stored = choose_checkpoint(store, ResumeRequest(job=job))
         spec, state = stored.checkpoint.entry.job.spec, store.load(stored)
-        assert export(stored, state, tmp_path / f"{job}.npz", whole=True)
+        assert export(stored, state, tmp_path / f"{job}.npz", full_state=True)
         if job in told["predictions"]:
             file = "new.txt" if spec.text else "digits/t10k-images-idx3-ubyte"
             now = [(one.label, one.probability) for one in predict(spec, state, file, "")]

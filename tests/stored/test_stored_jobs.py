@@ -56,7 +56,7 @@ def greedw(sample, fork):
 def test_checkpoints_verify_and_the_history_has_the_ended_jobs(sample, jobs, tmp_path):
     with StateDir.open(shutil.copytree(sample / NAME, tmp_path / "copy")) as directory:
         directory.check_keys()
-        assert directory.agreement().config.find(directory.identity.node) is not None
+        assert directory.consensus_state().config.find(directory.identity.node) is not None
         records = {record.state.spec.id: record.state for record in directory.history().jobs}
         store = CheckpointStore(directory.path)
         for case, job in jobs.items():

@@ -14,7 +14,7 @@ import pytest
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import Incarnation
 from greedw_p2p.plan.fold import next_view
-from greedw_p2p.plan.followers import STRETCH_US, stretch_us
+from greedw_p2p.plan.followers import SEGMENT_US_MIN, segment_us
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.view import RoundReport, View, ViewDelta
 
@@ -33,18 +33,18 @@ STATE_BYTES = 2**20
 
 
 def test_stored_fields_keep_their_positions():
-    assert (VIEW.alone, VIEW.lost_percent) == (VIEW.members[2], 150)
+    assert (VIEW.solo_trainer, VIEW.lost_percent) == (VIEW.members[2], 150)
     assert VIEW.digest().hex() == "4e67586dacef205825907306378e59be"
     assert (DELTA.reports[2].reserved, DELTA.reports[2].is_origin) == (100, True)
 
 
 def test_marked_segment_has_the_usual_length():
-    assert stretch_us(VIEW, CONFIG, VIEW.alone, STATE_BYTES) == STRETCH_US
+    assert segment_us(VIEW, CONFIG, VIEW.solo_trainer, STATE_BYTES) == SEGMENT_US_MIN
 
 
-@pytest.mark.parametrize(("compute_us", "solo"), [(15_000, None), (1_500, VIEW.alone)])
+@pytest.mark.parametrize(("compute_us", "solo"), [(15_000, None), (1_500, VIEW.solo_trainer)])
 def test_fastest_mode_follows_the_marked_segment_and_the_mark_is_cleared(compute_us, solo):
-    segment = RoundReport(VIEW.alone, 150, compute_us, 0, 0, 0, 0, lone_rounds=100)
+    segment = RoundReport(VIEW.solo_trainer, 150, compute_us, 0, 0, 0, 0, solo_rounds=100)
     remaining = RemainingWork(100_000, STATE_BYTES)
     after = next_view(VIEW, CONFIG, ViewDelta((), (segment,)), VIEW.traffic, remaining)
-    assert (after.alone, after.lost_percent) == (solo, 0)
+    assert (after.solo_trainer, after.lost_percent) == (solo, 0)

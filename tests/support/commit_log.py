@@ -11,7 +11,7 @@ from typing import Final
 from greedw_daemon.harness.process import DaemonProcess
 
 # All daemons use this machine's clock, so their timestamps are comparable.
-PACE_ROUNDS: Final = 20
+RECENT_ROUNDS: Final = 20
 """Number of most recent rounds from which the round time is estimated."""
 
 _COMMITTED: Final = re.compile(
@@ -47,7 +47,7 @@ def round_s(commits: Iterable[LoggedCommit]) -> float:
     Raises:
         ValueError: fewer than two rounds were committed.
     """
-    times = [commit.at_s for commit in commits if commit.kind == "round"][-PACE_ROUNDS:]
+    times = [commit.at_s for commit in commits if commit.kind == "round"][-RECENT_ROUNDS:]
     if len(times) < 2:
         raise ValueError("fewer than two rounds were committed")
     return median(later - earlier for earlier, later in pairwise(times))

@@ -32,19 +32,19 @@ class FaultyNamespaces(NamespaceNetwork):
         for group in groups:
             bridge = self._add_bridge()
             for name in group:
-                run_command("ip", "link", "set", self._cable(name), "master", bridge)
+                run_command("ip", "link", "set", self._veth(name), "master", bridge)
 
     def heal(self) -> None:
         """Remove all partitions. Bandwidth limits stay in place."""
         for name in self._numbers:
-            run_command("ip", "link", "set", self._cable(name), "master", self._bridges[0])
+            run_command("ip", "link", "set", self._veth(name), "master", self._bridges[0])
         for bridge in self._bridges[1:]:
             run_command("ip", "link", "del", bridge)
         del self._bridges[1:]
 
     def limit(self, name: str, mbit_per_s: float) -> None:
         """Limit the named daemon's bandwidth in each direction; 0 removes the limit."""
-        self.limit_each(name, mbit_per_s, mbit_per_s)
+        self.limit_bandwidth(name, mbit_per_s, mbit_per_s)
 
 
 def namespaces_are_allowed() -> bool:

@@ -34,20 +34,20 @@ from tests.support.forked_process import (
     ForkedPopen,
     ForkServer,
     Request,
-    read_early,
+    import_time_variables,
 )
 
 _CLONE: Final = {"x86_64": 56, "aarch64": 220}
 _CLONE_PARENT: Final = 0x8000
 
-_ARGUMENTS: Final = 45
-_ENVIRONMENT: Final = 47
+_ARG_START_FIELD: Final = 45
+_ENV_START_FIELD: Final = 47
 """Indexes of ``arg_start`` and ``env_start`` in /proc/self/stat, counted after the command name."""
 
-_DESCRIPTORS: Final = 1024
+_OPEN_DESCRIPTORS_MAX: Final = 1024
 """Upper bound on the file descriptors that a newly started process has open."""
 
-_CANNOT_FLUSH: Final = 120
+_FLUSH_FAILED_EXIT_CODE: Final = 120
 """The exit code that Python uses if it cannot flush standard output."""
 
 
@@ -60,22 +60,22 @@ def main() -> None:
     for name in names:
         _load_main(name)
     if kinds:
-        importlib.import_module("greedw_daemon.warming").warm(kinds.split(","))
+        importlib.import_module("greedw_daemon.process.warming").warm(kinds.split(","))
     gc.collect()
     gc.freeze()  # otherwise each fork would copy these pages at its first collection
-    asked = socket.socket(fileno=int(channel))
-    _serve(ForkServer(asked, frozenset(names), read_early(os.environ)))
+    server_socket = socket.socket(fileno=int(channel))
+    _serve(ForkServer(server_socket, frozenset(names), import_time_variables(os.environ)))
 
 
 def _serve(server: ForkServer) -> None:
     while True:
-        told, descriptors, _, _ = socket.recv_fds(
+        message, descriptors, _, _ = socket.recv_fds(
             server.channel, REQUEST_BYTES_MAX, DESCRIPTORS_MAX
         )
-        if not told:
+        if not message:
             return
         if _fork_sibling() == 0:
-            _become(Request(*json.loads(told)), server, descriptors)
+            _run_request(Request(*json.loads(message)), server, descriptors)
         for descriptor in descriptors:
             os.close(descriptor)
 
@@ -94,7 +94,7 @@ def _fork_sibling() -> int:
     return pid
 
 
-def _become(request: Request, server: ForkServer, descriptors: Sequence[int]) -> NoReturn:
+def _run_request(request: Request, server: ForkServer, descriptors: Sequence[int]) -> NoReturn:
     """Set up the forked process as requested, run its module and exit."""
     try:
         if request.is_session:
@@ -102,10 +102,12 @@ def _become(request: Request, server: ForkServer, descriptors: Sequence[int]) ->
         else:
             os.setpgid(0, os.getpgid(os.getppid()) if request.group < 0 else request.group)
         server.channel.close()
-        answer = _place(descriptors, request.descriptors)
+        reply_fd = _remap_descriptors(descriptors, request.descriptors)
         os.environ.clear()
         os.environ.update(request.environment)
-        _show(_ENVIRONMENT, (f"{name}={text}" for name, text in request.environment.items()))
+        _overwrite_proc_strings(
+            _ENV_START_FIELD, (f"{name}={text}" for name, text in request.environment.items())
+        )
         _fork_own_server(server)
         _open_streams()
         module = _load_main(request.command[3])
@@ -113,39 +115,39 @@ def _become(request: Request, server: ForkServer, descriptors: Sequence[int]) ->
         sys.argv[:] = [str(module.__file__), *request.command[4:]]
         # Reply before publishing the command line, because a test that finds the process by its
         # command line may kill it immediately.
-        os.write(answer, str(os.getpid()).encode())
-        _show(_ARGUMENTS, request.command)
-        os.close(answer)
+        os.write(reply_fd, str(os.getpid()).encode())
+        _overwrite_proc_strings(_ARG_START_FIELD, request.command)
+        os.close(reply_fd)
     except BaseException:  # noqa: BLE001 - two processes must never return from one fork
         traceback.print_exc()
         os._exit(1)
     _run(module)
 
 
-def _place(descriptors: Sequence[int], wanted: Sequence[int]) -> int:
-    """Move the received descriptors to the numbers in ``wanted`` and close all others.
+def _remap_descriptors(descriptors: Sequence[int], targets: Sequence[int]) -> int:
+    """Move the received descriptors to the numbers in ``targets`` and close all others.
 
     The first received descriptor is the reply pipe, whose new number is returned. The last is the
     working directory.
     """
-    above = max(*descriptors, *wanted) + 1
-    answer, *given, place = [fcntl(one, F_DUPFD_CLOEXEC, above) for one in descriptors]
-    os.fchdir(place)
+    above = max(*descriptors, *targets) + 1
+    reply_fd, *received, cwd_fd = [fcntl(one, F_DUPFD_CLOEXEC, above) for one in descriptors]
+    os.fchdir(cwd_fd)
     os.closerange(3, above)
-    for descriptor, number in zip(given, wanted, strict=True):
+    for descriptor, number in zip(received, targets, strict=True):
         os.dup2(descriptor, number)
-    os.closerange(answer + 1, place + 1)
-    return answer
+    os.closerange(reply_fd + 1, cwd_fd + 1)
+    return reply_fd
 
 
-def _show(what: int, texts: Iterable[str]) -> None:
+def _overwrite_proc_strings(field: int, texts: Iterable[str]) -> None:
     """Overwrite the command line or environment in /proc, which a fork inherits unchanged.
 
     The remaining space is filled with one string of spaces. Padding with NUL bytes would create
     thousands of empty strings and slow down every search for a daemon.
     """
     fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
-    begin, end = int(fields[what]), int(fields[what + 1])
+    begin, end = int(fields[field]), int(fields[field + 1])
     shown = b"".join(os.fsencode(text) + b"\0" for text in texts)
     ctypes.memmove(begin, shown[: end - begin - 1].ljust(end - begin - 1), end - begin - 1)
 
@@ -153,14 +155,14 @@ def _show(what: int, texts: Iterable[str]) -> None:
 def _fork_own_server(server: ForkServer) -> None:
     """Fork a new fork server from this process and route ``subprocess.Popen`` through it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    _show(_ARGUMENTS, [sys.executable, "-P", "-m", SERVER_MODULE])
+    _overwrite_proc_strings(_ARG_START_FIELD, [sys.executable, "-P", "-m", SERVER_MODULE])
     if os.fork() == 0:
         os.setpgid(0, 0)
-        nothing = os.open(os.devnull, os.O_RDWR)
+        devnull = os.open(os.devnull, os.O_RDWR)
         for number in (0, 1, 2):
-            os.dup2(nothing, number)
+            os.dup2(devnull, number)
         os.closerange(3, theirs.fileno())
-        os.closerange(theirs.fileno() + 1, _DESCRIPTORS)
+        os.closerange(theirs.fileno() + 1, _OPEN_DESCRIPTORS_MAX)
         _serve(replace(server, channel=theirs))
         os._exit(0)
     theirs.close()
@@ -170,17 +172,17 @@ def _fork_own_server(server: ForkServer) -> None:
 
 def _open_streams() -> None:
     """Reopen the standard streams on the new descriptors, as Python does at startup."""
-    is_direct = bool(os.environ.get("PYTHONUNBUFFERED"))
+    is_unbuffered = bool(os.environ.get("PYTHONUNBUFFERED"))
     for number, name in enumerate(("stdin", "stdout", "stderr")):
-        usual = getattr(sys, f"__{name}__")
+        original = getattr(sys, f"__{name}__")
         stream: IO[Any]
-        if number and is_direct:
+        if number and is_unbuffered:
             raw = open(number, "wb", buffering=0, closefd=False)  # noqa: SIM115 - stays open
-            stream = TextIOWrapper(raw, usual.encoding, usual.errors, write_through=True)
+            stream = TextIOWrapper(raw, original.encoding, original.errors, write_through=True)
         else:
             mode, buffering = "w" if number else "r", 1 if name == "stderr" else -1
             stream = open(  # noqa: SIM115
-                number, mode, buffering, usual.encoding, usual.errors, closefd=False
+                number, mode, buffering, original.encoding, original.errors, closefd=False
             )
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
@@ -188,8 +190,8 @@ def _open_streams() -> None:
 
 def _load_all(name: str) -> None:
     """Import a module and, if it is a package, its direct submodules."""
-    folders = getattr(importlib.import_module(name), "__path__", ())
-    for found in pkgutil.iter_modules(folders):
+    directories = getattr(importlib.import_module(name), "__path__", ())
+    for found in pkgutil.iter_modules(directories):
         if not found.name.startswith("__"):
             importlib.import_module(f"{name}.{found.name}")
 
@@ -218,5 +220,5 @@ def _run(module: ModuleType) -> NoReturn:
     try:
         sys.stdout.flush()
     except OSError:
-        code = _CANNOT_FLUSH
+        code = _FLUSH_FAILED_EXIT_CODE
     os._exit(code or 0)

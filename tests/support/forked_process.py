@@ -30,14 +30,14 @@ REQUEST_BYTES_MAX: Final = 128 * 1024
 """Maximum request size. It fits in Linux's default socket buffers."""
 
 DESCRIPTORS_MAX: Final = 64
-END_S: Final = 10.0
+EXIT_TIMEOUT_S: Final = 10.0
 
-_ROOM: Final = "GREEDW_ROOM"
-_ROOM_BYTES: Final = 4 * 1024
+_PADDING_VARIABLE: Final = "GREEDW_ROOM"
+_PADDING_BYTES: Final = 4 * 1024
 """Padding that reserves space in /proc for a fork's longer command line and environment."""
 
 _THREAD_CAP: Final = "_NUM_THREADS"
-_READ_LATE: Final = frozenset(
+_RUN_TIME_VARIABLES: Final = frozenset(
     {"COLUMNS", "HOME", "KMP_DUPLICATE_LIB_OK", "LINES", "PWD", "TERM", "TMPDIR"}
 )
 """Variables that are not read at import time, so they may differ in a forked process.
@@ -45,14 +45,14 @@ _READ_LATE: Final = frozenset(
 numba itself sets ``KMP_DUPLICATE_LIB_OK``.
 """
 
-_READ_LATE_PREFIXES: Final = ("GREEDW_", "PYTEST_", "XDG_")
+_RUN_TIME_PREFIXES: Final = ("GREEDW_", "PYTEST_", "XDG_")
 
-_GIVEN: Final = (
+_EXECUTE_CHILD_PARAMETERS: Final = (
     "args", "executable", "preexec_fn", "close_fds", "pass_fds", "cwd", "env", "startupinfo",
     "creationflags", "shell", "p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite",
     "restore_signals", "gid", "gids", "uid", "umask", "start_new_session", "process_group",
 )  # fmt: skip
-_FIRST_PIPE: Final = _GIVEN.index("p2cread")
+_FIRST_PIPE: Final = _EXECUTE_CHILD_PARAMETERS.index("p2cread")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,14 +74,14 @@ class ForkServer:
     channel: socket.socket
     modules: frozenset[str]
     """Modules that the server can run like ``python -P -m MODULE``."""
-    read_early: Mapping[str, str]
+    import_time_variables: Mapping[str, str]
     """Environment variables that may have affected the import of those modules."""
 
     def can_start(self, command: Sequence[str], environment: Mapping[str, str]) -> bool:
         """Return whether a forked process would behave like a normally started one."""
         start = [sys.executable, "-P", "-m"]
         is_loaded = list(command[:3]) == start and command[3] in self.modules
-        return is_loaded and read_early(environment) == self.read_early
+        return is_loaded and import_time_variables(environment) == self.import_time_variables
 
     def start(self, request: Request, descriptors: Sequence[int]) -> int:
         """Fork a process and return its PID just before it runs its module.
@@ -91,27 +91,27 @@ class ForkServer:
         Raises:
             OSError: the fork failed, or the process exited during setup.
         """
-        told = json.dumps([getattr(request, name) for name in Request.__slots__]).encode()
-        answer, end = os.pipe()
+        message = json.dumps([getattr(request, name) for name in Request.__slots__]).encode()
+        reply_fd, write_fd = os.pipe()
         try:
-            socket.send_fds(self.channel, [told], [end, *descriptors])
+            socket.send_fds(self.channel, [message], [write_fd, *descriptors])
         finally:
-            os.close(end)
-        with open(answer, encoding="ascii") as lines:
+            os.close(write_fd)
+        with open(reply_fd, encoding="ascii") as lines:
             text = lines.read()
         if not text:
             raise OSError(f"could not fork {request.command}; see its standard error")
         return int(text)
 
 
-def read_early(environment: Mapping[str, str]) -> dict[str, str]:
+def import_time_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that libraries may read at import, except thread limits of 1."""
     return {
         name: text
         for name, text in environment.items()
         if not (
-            name in _READ_LATE
-            or name.startswith(_READ_LATE_PREFIXES)
+            name in _RUN_TIME_VARIABLES
+            or name.startswith(_RUN_TIME_PREFIXES)
             or (name.endswith(_THREAD_CAP) and text == "1")
         )
     }
@@ -137,32 +137,32 @@ class ForkedPopen(subprocess.Popen[AnyStr]):
 
     def _execute_child(self, *given: Any) -> None:
         """Replace the ``fork`` and ``exec`` step. ``Popen`` does the rest."""
-        told: Any = SimpleNamespace(**dict(zip(_GIVEN, given, strict=True)))
-        environment = dict(os.environ if told.env is None else told.env)
+        options: Any = SimpleNamespace(**dict(zip(_EXECUTE_CHILD_PARAMETERS, given, strict=True)))
+        environment = dict(os.environ if options.env is None else options.env)
         server = type(self).server
-        unusual = told.executable, told.preexec_fn, told.gid, told.gids, told.uid
+        unsupported = options.executable, options.preexec_fn, options.gid, options.gids, options.uid
         if (
             server is None
-            or any(one is not None for one in unusual)
-            or told.shell
-            or told.umask >= 0
-            or not server.can_start(told.args, environment)
+            or any(one is not None for one in unsupported)
+            or options.shell
+            or options.umask >= 0
+            or not server.can_start(options.args, environment)
         ):
             super()._execute_child(*given)
             return
-        theirs = told.p2cread, told.c2pwrite, told.errwrite
+        child_fds = options.p2cread, options.c2pwrite, options.errwrite
         standard: list[int] = [
-            number if number >= 0 else usual for usual, number in enumerate(theirs)
+            number if number >= 0 else default for default, number in enumerate(child_fds)
         ]
-        numbers = [0, 1, 2, *told.pass_fds]
+        numbers = [0, 1, 2, *options.pass_fds]
         request = Request(
-            told.args, environment, numbers, told.process_group, told.start_new_session
+            options.args, environment, numbers, options.process_group, options.start_new_session
         )
-        place = os.open(told.cwd or ".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        cwd_fd = os.open(options.cwd or ".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            self.pid = server.start(request, [*standard, *told.pass_fds, place])
+            self.pid = server.start(request, [*standard, *options.pass_fds, cwd_fd])
         finally:
-            os.close(place)
+            os.close(cwd_fd)
         self._child_created = True
         self._close_pipe_fds(*given[_FIRST_PIPE : _FIRST_PIPE + 6])
 
@@ -180,21 +180,21 @@ def fork_server(
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     command = [sys.executable, "-P", "-c", _SERVER_PROGRAM, str(theirs.fileno())]
-    command += [*map(",".join, (modules, libraries, kinds)), " " * _ROOM_BYTES]
+    command += [*map(",".join, (modules, libraries, kinds)), " " * _PADDING_BYTES]
     caps = {f"{name}{_THREAD_CAP}": "1" for name in ("OMP", "OPENBLAS", "MKL", "NUMBA")}
     with ours, theirs:
         server = subprocess.Popen(
             command,
-            env=os.environ | caps | {_ROOM: " " * _ROOM_BYTES},
+            env=os.environ | caps | {_PADDING_VARIABLE: " " * _PADDING_BYTES},
             pass_fds=(theirs.fileno(),),
             process_group=0,
         )
         theirs.close()
-        before = ForkedPopen.server
-        ForkedPopen.server = ForkServer(ours, frozenset(modules), read_early(os.environ))
+        previous = ForkedPopen.server
+        ForkedPopen.server = ForkServer(ours, frozenset(modules), import_time_variables(os.environ))
         try:
             yield
         finally:
-            ForkedPopen.server = before
+            ForkedPopen.server = previous
             ours.close()
-            server.wait(END_S)
+            server.wait(EXIT_TIMEOUT_S)

@@ -1,7 +1,7 @@
 """A TCP relay in front of a daemon that can hold, throttle, delay or cut its traffic.
 
 A daemon advertises its relay's address, so every connection to the daemon passes through the relay.
-The relay reads the dialer's Hello to learn the names of both ends. One ``RelayWay`` controls all
+The relay reads the dialer's Hello to learn the names of both ends. One ``RelayPath`` controls all
 bytes from one name to another, regardless of which end dialed. No privileges are needed.
 
 - A *held* path is silent: data, end of file and resets all wait, and no connection opens or closes
@@ -23,43 +23,43 @@ from greedw_p2p.wire.codec import HANDSHAKE_LIMITS, decode
 from greedw_p2p.wire.framing import PREFIX_BYTES, parse_prefix
 from greedw_p2p.wire.messages import Hello
 
-PIECE_BYTES: Final = 64 * 1024
+READ_BYTES: Final = 64 * 1024
 """Read size on a link without a bandwidth limit."""
 
-LIMITED_PIECE_BYTES: Final = 8 * 1024
+LIMITED_READ_BYTES: Final = 8 * 1024
 """Read size on a limited link: 3 ms at 20 Mbit/s, so that connections share the link fairly."""
 
-UNDER_WAY_MAX: Final = 64
+IN_FLIGHT_MAX: Final = 64
 """Maximum reads in flight per connection and direction. With a long delay, this caps throughput."""
 
 SOCKET_BYTES: Final = 256 * 1024
 """Socket buffer size: large enough for a fast link, too small to hide a slow one."""
 
-LATE_S: Final = 0.01
+TIMER_SLACK_S: Final = 0.01
 """Maximum timer lateness that is compensated, so that throughput reaches the configured limit."""
 
 _RESET: Final = struct.pack("ii", 1, 0)
 
 
-class Limit:
-    """A bandwidth limit in bytes per second, shared by all callers of ``take``; 0 is no limit."""
+class RelayBandwidthLimit:
+    """A bandwidth limit in bytes per second, shared by all callers; 0 is no limit."""
 
     def __init__(self) -> None:
         self.bytes_per_s = 0.0
         self._free_at_s = 0.0
 
-    def take(self, size: int, now_s: float) -> float:
+    def reserve(self, size: int, now_s: float) -> float:
         """Reserve transmission time for ``size`` bytes and return the time at which it ends."""
         if not self.bytes_per_s:
             return now_s
-        self._free_at_s = max(now_s - LATE_S, self._free_at_s) + size / self.bytes_per_s
+        self._free_at_s = max(now_s - TIMER_SLACK_S, self._free_at_s) + size / self.bytes_per_s
         return self._free_at_s
 
 
-class RelayWay:
+class RelayPath:
     """The one-directional path from one daemon to another, with its faults and limits."""
 
-    def __init__(self, *limits: Limit) -> None:
+    def __init__(self, *limits: RelayBandwidthLimit) -> None:
         """Create a path that is subject to the limits of both ends' access links."""
         self.is_cut = False
         self.delay_s = 0.0
@@ -68,10 +68,10 @@ class RelayWay:
         self._is_released.set()
 
     @property
-    def piece_bytes(self) -> int:
+    def read_bytes(self) -> int:
         """The read size in bytes."""
         limited = any(limit.bytes_per_s for limit in self._limits)
-        return LIMITED_PIECE_BYTES if limited else PIECE_BYTES
+        return LIMITED_READ_BYTES if limited else READ_BYTES
 
     def hold(self) -> None:
         """Block all traffic until ``release``."""
@@ -81,14 +81,14 @@ class RelayWay:
         """Unblock the path. Waiting data is delivered first."""
         self._is_released.set()
 
-    async def is_released(self) -> None:
+    async def wait_until_released(self) -> None:
         """Wait until the path is not held."""
         await self._is_released.wait()
 
-    async def pass_through(self, size: int) -> None:
+    async def transmit(self, size: int) -> None:
         """Wait for the transmission time of ``size`` bytes, and then until the path is not held."""
         now_s = asyncio.get_running_loop().time()
-        due_s = max((limit.take(size, now_s) for limit in self._limits), default=now_s)
+        due_s = max((limit.reserve(size, now_s) for limit in self._limits), default=now_s)
         if due_s > now_s:
             await asyncio.sleep(due_s - now_s)
         await self._is_released.wait()
@@ -105,8 +105,8 @@ class _EndFailedError(Exception):
 class Connection:
     """A relayed connection. End 0 is the dialer, end 1 the daemon; path n starts at end n."""
 
-    def __init__(self, ends: tuple[socket.socket, ...], ways: tuple[RelayWay, RelayWay]) -> None:
-        self.ways = ways
+    def __init__(self, ends: tuple[socket.socket, ...], paths: tuple[RelayPath, RelayPath]) -> None:
+        self.paths = paths
         self._ends = ends
         self._loop = asyncio.get_running_loop()
 
@@ -118,39 +118,39 @@ class Connection:
         try:
             async with asyncio.TaskGroup() as group:
                 for end in (0, 1):
-                    under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(UNDER_WAY_MAX)
-                    group.create_task(self._take_in(end, under_way))
-                    group.create_task(self._give_out(1 - end, under_way))
+                    in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(IN_FLIGHT_MAX)
+                    group.create_task(self._receive(end, in_flight))
+                    group.create_task(self._forward(1 - end, in_flight))
         except* _EndFailedError as failures:
             failure = failures.exceptions[0]
             assert isinstance(failure, _EndFailedError)
             # The reset travels over the same path as data, so it waits while the path is held.
-            await self.ways[failure.end].is_released()
-            self.end_with_reset()
+            await self.paths[failure.end].wait_until_released()
+            self.reset_on_close()
 
-    def end_with_reset(self) -> None:
+    def reset_on_close(self) -> None:
         """Make both peers see a reset when the sockets are closed."""
         for end in self._ends:
-            _end_with_reset(end)
+            _reset_on_close(end)
 
-    async def _take_in(self, end: int, under_way: asyncio.Queue[tuple[float, bytes]]) -> None:
-        way = self.ways[end]
+    async def _receive(self, end: int, in_flight: asyncio.Queue[tuple[float, bytes]]) -> None:
+        path = self.paths[end]
         data = b"."
         while data:
-            await way.is_released()
+            await path.wait_until_released()
             try:
-                data = await self._loop.sock_recv(self._ends[end], way.piece_bytes)
+                data = await self._loop.sock_recv(self._ends[end], path.read_bytes)
             except OSError as error:
                 raise _EndFailedError(end) from error
-            await under_way.put((self._loop.time() + way.delay_s, data))
+            await in_flight.put((self._loop.time() + path.delay_s, data))
 
-    async def _give_out(self, end: int, under_way: asyncio.Queue[tuple[float, bytes]]) -> None:
-        way = self.ways[1 - end]
+    async def _forward(self, end: int, in_flight: asyncio.Queue[tuple[float, bytes]]) -> None:
+        path = self.paths[1 - end]
         while True:
-            due_s, data = await under_way.get()
-            if (left_s := due_s - self._loop.time()) > 0:
-                await asyncio.sleep(left_s)
-            await way.pass_through(len(data))
+            due_s, data = await in_flight.get()
+            if (remaining_s := due_s - self._loop.time()) > 0:
+                await asyncio.sleep(remaining_s)
+            await path.transmit(len(data))
             try:
                 if not data:
                     self._ends[end].shutdown(socket.SHUT_WR)
@@ -163,10 +163,10 @@ class Connection:
 class Relay:
     """The listening socket in front of one daemon, and its connections."""
 
-    def __init__(self, name: str, way: Callable[[str, str], RelayWay]) -> None:
+    def __init__(self, name: str, path: Callable[[str, str], RelayPath]) -> None:
         """Listen on an ephemeral loopback port. ``serve`` starts accepting connections."""
         self._name = name
-        self._way = way
+        self._path = path
         self._target: Address | None = None
         self._connections: dict[Connection, asyncio.Task[None]] = {}
         self._tasks = TaskSet()
@@ -179,15 +179,15 @@ class Relay:
         """Start accepting connections."""
         self._tasks.start(self._accept(), f"relay of {self._name}")
 
-    def lead_to(self, target: Address) -> None:
+    def set_target(self, target: Address) -> None:
         """Set the daemon's listen address, which changes when the daemon restarts."""
         self._target = target
 
-    def obey_cuts(self) -> None:
+    def reset_cut_connections(self) -> None:
         """Reset the connections that use a cut path."""
         for connection, task in self._connections.items():
-            if any(way.is_cut for way in connection.ways):
-                connection.end_with_reset()
+            if any(path.is_cut for path in connection.paths):
+                connection.reset_on_close()
                 task.cancel()
 
     async def close(self) -> None:
@@ -198,18 +198,18 @@ class Relay:
     async def _accept(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            dialled, _ = await loop.sock_accept(self._listening)
-            self._tasks.start(self._relay(dialled), f"connection to {self._name}")
+            inbound, _ = await loop.sock_accept(self._listening)
+            self._tasks.start(self._relay(inbound), f"connection to {self._name}")
 
-    async def _relay(self, dialled: socket.socket) -> None:
+    async def _relay(self, inbound: socket.socket) -> None:
         kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
-        with dialled, socket.socket(socket.AF_INET, kind) as onward:
+        with inbound, socket.socket(socket.AF_INET, kind) as outbound:
             try:
-                connection = await self._open(dialled, onward)
+                connection = await self._open(inbound, outbound)
             except (OSError, PeerError):
                 # The path is cut, the daemon is not listening, or the dialer disconnected or sent
                 # no valid Hello.
-                _end_with_reset(dialled)
+                _reset_on_close(inbound)
                 return
             task = asyncio.current_task()
             assert task is not None
@@ -219,17 +219,17 @@ class Relay:
             finally:
                 del self._connections[connection]
 
-    async def _open(self, dialled: socket.socket, onward: socket.socket) -> Connection:
+    async def _open(self, inbound: socket.socket, outbound: socket.socket) -> Connection:
         loop = asyncio.get_running_loop()
-        dialler, first = await _read_hello(loop, dialled)
-        ways = (self._way(dialler, self._name), self._way(self._name, dialler))
-        await ways[0].pass_through(len(first))
-        if self._target is None or any(way.is_cut for way in ways):
+        dialer, first = await _read_hello(loop, inbound)
+        paths = (self._path(dialer, self._name), self._path(self._name, dialer))
+        await paths[0].transmit(len(first))
+        if self._target is None or any(path.is_cut for path in paths):
             raise ConnectionRefusedError
-        _tune(onward)
-        await loop.sock_connect(onward, (self._target.host, self._target.port))
-        await loop.sock_sendall(onward, first)
-        return Connection((dialled, onward), ways)
+        _tune(outbound)
+        await loop.sock_connect(outbound, (self._target.host, self._target.port))
+        await loop.sock_sendall(outbound, first)
+        return Connection((inbound, outbound), paths)
 
 
 def _tune(end: socket.socket) -> None:
@@ -239,16 +239,16 @@ def _tune(end: socket.socket) -> None:
     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def _end_with_reset(end: socket.socket) -> None:
+def _reset_on_close(end: socket.socket) -> None:
     with contextlib.suppress(OSError):
         end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
 
 
-async def _read_hello(loop: asyncio.AbstractEventLoop, dialled: socket.socket) -> tuple[str, bytes]:
+async def _read_hello(loop: asyncio.AbstractEventLoop, inbound: socket.socket) -> tuple[str, bytes]:
     """Read the Hello frame and return the sender's name and the raw frame."""
-    start = await _read_exactly(loop, dialled, PREFIX_BYTES)
+    start = await _read_exactly(loop, inbound, PREFIX_BYTES)
     prefix = parse_prefix(start, HANDSHAKE_LIMITS)
-    header = await _read_exactly(loop, dialled, prefix.header_bytes)
+    header = await _read_exactly(loop, inbound, prefix.header_bytes)
     hello = decode(prefix.kind, header, (Hello,))
     assert isinstance(hello, Hello)
     return hello.member.name, start + header

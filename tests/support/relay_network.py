@@ -15,9 +15,9 @@ import uvloop
 
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_p2p.config import Address
-from tests.support.relay import Limit, Relay, RelayWay
+from tests.support.relay import Relay, RelayBandwidthLimit, RelayPath
 
-CHANGE_S: Final = 10.0
+CHANGE_TIMEOUT_S: Final = 10.0
 """Timeout for applying a change. The relay thread only forwards traffic and never blocks long."""
 
 ResultT = TypeVar("ResultT")
@@ -28,15 +28,15 @@ class RelayNetwork:
 
     def __init__(self, names: Iterable[str]) -> None:
         """Start the relays. ``close`` stops them."""
-        self._ways: dict[tuple[str, str], RelayWay] = {}
-        self._up: dict[str, Limit] = {}
-        self._down: dict[str, Limit] = {}
+        self._paths: dict[tuple[str, str], RelayPath] = {}
+        self._up: dict[str, RelayBandwidthLimit] = {}
+        self._down: dict[str, RelayBandwidthLimit] = {}
         self._relays: dict[str, Relay] = {}
         self._loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="network", daemon=True)
         self._thread.start()
         for name in names:
-            self._change(partial(self._begin, name))
+            self._change(partial(self._start_relay, name))
 
     def address_of(self, name: str) -> Address:
         """Return the address that peers of the named daemon must dial."""
@@ -48,7 +48,7 @@ class RelayNetwork:
 
     def after_start(self, name: str, listening: Address) -> None:
         """Point the relay at the daemon's listen address, which may change on each start."""
-        self._change(lambda: self._relays[name].lead_to(listening))
+        self._change(lambda: self._relays[name].set_target(listening))
 
     def partition(self, *groups: Iterable[str]) -> None:
         """Silently block all traffic between the groups. Traffic within a group is unaffected."""
@@ -58,24 +58,24 @@ class RelayNetwork:
 
     def hold(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Silently block traffic from the sources to the targets, in that direction only."""
-        self._each(sources, targets, RelayWay.hold)
+        self._change_paths(sources, targets, RelayPath.hold)
 
     def cut(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Reset all connections between sources and targets, and refuse new ones."""
 
-        def close(way: RelayWay) -> None:
-            way.is_cut = True
+        def close(path: RelayPath) -> None:
+            path.is_cut = True
 
-        self._each(sources, targets, close)
-        self._change(self._obey_cuts)
+        self._change_paths(sources, targets, close)
+        self._change(self._reset_cut_connections)
 
     def delay(self, sources: Iterable[str], targets: Iterable[str], seconds: float) -> None:
         """Add ``seconds`` of latency from the sources to the targets."""
 
-        def delay(way: RelayWay) -> None:
-            way.delay_s = seconds
+        def delay(path: RelayPath) -> None:
+            path.delay_s = seconds
 
-        self._each(sources, targets, delay)
+        self._change_paths(sources, targets, delay)
 
     def limit(self, name: str, mbit_per_s: float) -> None:
         """Limit the named daemon's bandwidth in each direction; 0 removes the limit."""
@@ -93,9 +93,9 @@ class RelayNetwork:
     def close(self) -> None:
         """Close all relays and stop the thread."""
         if self._thread.is_alive():
-            asyncio.run_coroutine_threadsafe(self._close(), self._loop).result(CHANGE_S)
+            asyncio.run_coroutine_threadsafe(self._close(), self._loop).result(CHANGE_TIMEOUT_S)
             self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join(CHANGE_S)
+            self._thread.join(CHANGE_TIMEOUT_S)
 
     # -- called on the relay thread ---------------------------------------------------------------
 
@@ -106,29 +106,29 @@ class RelayNetwork:
         finally:
             self._loop.close()
 
-    def _begin(self, name: str) -> None:
-        self._relays[name] = relay = Relay(name, self._way)
+    def _start_relay(self, name: str) -> None:
+        self._relays[name] = relay = Relay(name, self._path)
         relay.serve()
 
-    def _way(self, source: str, target: str) -> RelayWay:
-        way = self._ways.get((source, target))
-        if way is None:
-            way = RelayWay(self._limit(self._up, source), self._limit(self._down, target))
-            self._ways[source, target] = way
-        return way
+    def _path(self, source: str, target: str) -> RelayPath:
+        path = self._paths.get((source, target))
+        if path is None:
+            path = RelayPath(self._limit(self._up, source), self._limit(self._down, target))
+            self._paths[source, target] = path
+        return path
 
-    def _limit(self, limits: dict[str, Limit], name: str) -> Limit:
-        return limits.setdefault(name, Limit())
+    def _limit(self, limits: dict[str, RelayBandwidthLimit], name: str) -> RelayBandwidthLimit:
+        return limits.setdefault(name, RelayBandwidthLimit())
 
     def _heal(self) -> None:
-        for way in self._ways.values():
-            way.is_cut = False
-            way.delay_s = 0.0
-            way.release()
+        for path in self._paths.values():
+            path.is_cut = False
+            path.delay_s = 0.0
+            path.release()
 
-    def _obey_cuts(self) -> None:
+    def _reset_cut_connections(self) -> None:
         for relay in self._relays.values():
-            relay.obey_cuts()
+            relay.reset_cut_connections()
 
     async def _close(self) -> None:
         for relay in self._relays.values():
@@ -136,14 +136,14 @@ class RelayNetwork:
 
     # -- called from other threads ----------------------------------------------------------------
 
-    def _each(
-        self, sources: Iterable[str], targets: Iterable[str], change: Callable[[RelayWay], None]
+    def _change_paths(
+        self, sources: Iterable[str], targets: Iterable[str], change: Callable[[RelayPath], None]
     ) -> None:
         pairs = [(s, t) for s in list(sources) for t in targets if s != t]
 
         def change_all() -> None:
             for source, target in pairs:
-                change(self._way(source, target))
+                change(self._path(source, target))
 
         self._change(change_all)
 
@@ -151,11 +151,11 @@ class RelayNetwork:
         """Run ``change`` on the relay thread, which owns all state, and wait for its result."""
         done: Future[ResultT] = Future()
 
-        def make() -> None:
+        def apply() -> None:
             try:
                 done.set_result(change())
             except BaseException as error:  # noqa: BLE001 - re-raised in the caller
                 done.set_exception(error)
 
-        self._loop.call_soon_threadsafe(make)
-        return done.result(CHANGE_S)
+        self._loop.call_soon_threadsafe(apply)
+        return done.result(CHANGE_TIMEOUT_S)

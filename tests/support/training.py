@@ -7,11 +7,11 @@ from typing import Any, Final, Self
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
 
-TRAIN_S: Final = 60.0
+JOB_START_TIMEOUT_S: Final = 60.0
 """Timeout for starting a job, which includes starting workers and compiling kernels."""
 
 ENDED: Final = frozenset({"finished", "paused", "stopped", "failed"})
-_USUAL: Final[dict[str, Any]] = {
+_DEFAULT_OPTIONS: Final[dict[str, Any]] = {
     "kind": "mnist-2nn",
     "data_dir": "",
     "epochs": 1,
@@ -31,10 +31,10 @@ class Training:
         self._cluster = cluster
 
     @classmethod
-    def start(cls, cluster: LocalCluster, at: DaemonProcess, **changes: object) -> Self:
-        """Start a job on the embedded digits. ``changes`` override the default options."""
-        answer = at.call("train", timeout_s=TRAIN_S, **(_USUAL | changes))
-        return cls(cluster, str(answer["job"]))
+    def start(cls, cluster: LocalCluster, at: DaemonProcess, **overrides: object) -> Self:
+        """Start a job on the embedded digits. ``overrides`` override the default options."""
+        response = at.call("train", timeout_s=JOB_START_TIMEOUT_S, **(_DEFAULT_OPTIONS | overrides))
+        return cls(cluster, str(response["job"]))
 
     def at(self, daemon: DaemonProcess) -> dict[str, Any] | None:
         """Return the job's status on a daemon, or None if the daemon does not list the job."""
@@ -50,13 +50,13 @@ class Training:
         self, daemons: Iterable[DaemonProcess], more: int, timeout_s: float
     ) -> None:
         """Wait until each daemon has committed ``more`` additional rounds."""
-        wanted = [(daemon, self.round_at(daemon) + more) for daemon in daemons]
-        for daemon, number in wanted:
+        targets = [(daemon, self.round_at(daemon) + more) for daemon in daemons]
+        for daemon, number in targets:
             self._cluster.wait_for(
-                partial(self._is_beyond, daemon, number),
+                partial(self._has_reached, daemon, number),
                 timeout_s,
                 f"{daemon.name} to commit round {number}",
-                concerned=daemon,
+                log_source=daemon,
             )
 
     def wait_for_end(
@@ -71,7 +71,7 @@ class Training:
                 partial(self._ended_at, daemon),
                 timeout_s,
                 f"job {self.id} to end on {daemon.name}",
-                concerned=daemon,
+                log_source=daemon,
             )
             for daemon in daemons
         }
@@ -82,5 +82,5 @@ class Training:
             return None
         return job if job["state"] == "failed" or daemon.name in job["digests"] else None
 
-    def _is_beyond(self, daemon: DaemonProcess, number: int) -> bool:
+    def _has_reached(self, daemon: DaemonProcess, number: int) -> bool:
         return self.round_at(daemon) >= number

@@ -8,7 +8,7 @@ from greedw_daemon.upgrading.installation import Installation
 from greedw_daemon.upgrading.upgrader import Upgrader, start_installed
 from greedw_p2p.config import Address, Member
 from greedw_p2p.ids import EntryIndex, Incarnation, NodeId
-from greedw_p2p.wire.messages import Tried, TryInstalled
+from greedw_p2p.wire.messages import UpgradeCheck, UpgradeCheckResult
 
 
 def member(number):
@@ -26,7 +26,9 @@ class Pair:
         self.lost = list(lose)
         self.sent = []
         self.restarts = []
-        self.a = Upgrader(self._sender(A, lambda: self.b), self.restarts.append, answer_s=answer_s)
+        self.a = Upgrader(
+            self._sender(A, lambda: self.b), self.restarts.append, response_s=answer_s
+        )
         self.b = Upgrader(self._sender(B, lambda: self.a), self.restarts.append, start=start)
 
     def _sender(self, sender, other):
@@ -35,7 +37,7 @@ class Pair:
             if type(message) in self.lost:
                 self.lost.remove(type(message))
                 return
-            asyncio.get_running_loop().call_soon(lambda: other().received(sender, message))
+            asyncio.get_running_loop().call_soon(lambda: other().on_message(sender, message))
 
         return send
 
@@ -47,7 +49,7 @@ def run(work):
 def test_a_peer_answers_which_build_it_has():
     async def work():
         pair = Pair()
-        answers = await pair.a.look([B])
+        answers = await pair.a.request_trials([B])
         trial = answers[B.node]
         assert trial.running == trial.installed == Installation().running
         assert not trial.failure
@@ -56,20 +58,20 @@ def test_a_peer_answers_which_build_it_has():
 
 
 def test_a_question_that_was_lost_is_asked_again(monkeypatch):
-    monkeypatch.setattr("greedw_daemon.upgrading.upgrader.ASK_AGAIN_S", 0.01)
+    monkeypatch.setattr("greedw_daemon.upgrading.upgrader.RESEND_S", 0.01)
 
     async def work():
-        pair = Pair(lose=(TryInstalled, Tried))
-        assert (await pair.a.look([B]))[B.node] is not None
-        assert pair.sent.count(TryInstalled) >= 3
+        pair = Pair(lose=(UpgradeCheck, UpgradeCheckResult))
+        assert (await pair.a.request_trials([B]))[B.node] is not None
+        assert pair.sent.count(UpgradeCheck) >= 3
 
     run(work)
 
 
 def test_a_peer_that_says_nothing_is_not_waited_for_for_ever():
     async def work():
-        pair = Pair(lose=[TryInstalled] * 100, answer_s=0.05)
-        assert await pair.a.look([B]) == {B.node: None}
+        pair = Pair(lose=[UpgradeCheck] * 100, answer_s=0.05)
+        assert await pair.a.request_trials([B]) == {B.node: None}
 
     run(work)
 
@@ -110,9 +112,9 @@ def test_one_trial_serves_all_who_ask_meanwhile(asked, monkeypatch):
 
     async def work():
         pair = Pair(start=start)
-        trials = await asyncio.gather(*(pair.b.own() for _ in range(asked)))
+        trials = await asyncio.gather(*(pair.b.local_trial() for _ in range(asked)))
         assert {trial.installed for trial in trials} == {"0.3.0 (bb)"}
-        await pair.b.own()
+        await pair.b.local_trial()
         assert len(started) == 1
 
     run(work)

@@ -50,8 +50,8 @@ from greedw_p2p.wire.messages import (
     Commit,
     ContentMessage,
     ControlMessage,
-    FlowHeld,
-    FlowJudged,
+    FlowAttributed,
+    FlowLimited,
     Gossip,
     Heartbeat,
     JoinAccepted,
@@ -59,7 +59,7 @@ from greedw_p2p.wire.messages import (
     PartChunk,
     PartSummary,
     ProbeChunk,
-    ProbeTimed,
+    ProbeTiming,
     Start,
     Welcome,
 )
@@ -114,16 +114,16 @@ def test_heartbeat_has_the_documented_bytes() -> None:
         entry_id=EntryId(b"\x01" * 16),
         state=StateDigest(b""),
         capable=False,
-        deaf=(NodeId("0f" * 16),),
+        unreachable=(NodeId("0f" * 16),),
         newcomers=(),
-        hears_quorum=True,
-        wants_in=False,
+        reaches_quorum=True,
+        requests_admission=False,
         leaving=False,
         progress=0,
-        pace_us=0,
+        min_round_interval_us=0,
         sent_us=5_000_000,
         echo_us=0,
-        held_us=0,
+        echo_delay_us=0,
     )
     expected = (
         "67570110" + "0000005e" + "00000000"  # gW, version 1, kind 16; header 94 bytes; no body
@@ -294,7 +294,7 @@ def test_control_header_shorter_than_a_lineage_is_refused() -> None:
 @pytest.mark.parametrize(
     ("message", "body_bytes"),
     [
-        (Gossip((), (), answer=False), 1),
+        (Gossip((), (), requests_reply=False), 1),
         (ProbeChunk(1, 0, 2, 100), 99),
         (ProbeChunk(1, 0, 2, 100), 0),
         (Bytes(b"\x01" * 16, 0, 0), 1),
@@ -387,14 +387,14 @@ def test_entry_of_all_members_a_cluster_may_have_fits_the_control_limit() -> Non
 @pytest.mark.parametrize(
     ("kind", "fields"),
     [
-        (FlowHeld, [1, 1_000, 0, 3, True, False]),
-        (FlowHeld, [1, 1_000, 2**32, 3, True, False]),
-        (FlowHeld, [1, 1_000, 100, 0, True, False]),
-        (FlowHeld, [1, 2**62, 100, 3, True, False]),
-        (FlowHeld, [1, 1_000, 100, 3, True]),
-        (FlowJudged, [1, 3]),
-        (FlowJudged, [-1, 0]),
-        (ProbeTimed, [1, 1_000, 0]),
+        (FlowLimited, [1, 1_000, 0, 3, True, False]),
+        (FlowLimited, [1, 1_000, 2**32, 3, True, False]),
+        (FlowLimited, [1, 1_000, 100, 0, True, False]),
+        (FlowLimited, [1, 2**62, 100, 3, True, False]),
+        (FlowLimited, [1, 1_000, 100, 3, True]),
+        (FlowAttributed, [1, 3]),
+        (FlowAttributed, [-1, 0]),
+        (ProbeTiming, [1, 1_000, 0]),
     ],
 )
 def test_measurement_out_of_bounds_is_refused(kind: type[Record], fields: list[int]) -> None:

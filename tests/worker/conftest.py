@@ -13,7 +13,6 @@ import pytest
 import uvloop
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.worker.equipment import Equipment
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.main import JobRunner
@@ -27,11 +26,12 @@ from greedw_daemon.worker.messages import (
     OpenJob,
     Report,
     Request,
+    SoloJobFinished,
     StageReached,
-    TrainedToEnd,
     decode_report,
     encode,
 )
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.shared_memory import SharedMemory, create_memory
 from greedw_p2p.ids import Ballot, EntryIndex, JobId, NodeId
 from greedw_p2p.jobs.job import StateBytes
@@ -51,23 +51,23 @@ class Recorder:
 
     def __init__(self) -> None:
         self.reports: list[Report] = []
-        self.ends: list[tuple[TrainedToEnd, bytes]] = []
+        self.ends: list[tuple[SoloJobFinished, bytes]] = []
         self.failures: list[str] = []
         self.losses: list[str] = []
         self._news = asyncio.Event()
 
-    def heard(self, report: Report) -> None:
+    def on_report(self, report: Report) -> None:
         self.reports.append(report)
         self._news.set()
 
-    def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
+    def on_final_state(self, report: SoloJobFinished, state: memoryview) -> None:
         self.ends.append((report, bytes(state)))
         self._news.set()
 
-    def said(self, text: str) -> None:
+    def on_output(self, text: str) -> None:
         pass
 
-    def ended(self, reason: str, *, has_raised: bool) -> None:
+    def on_exit(self, reason: str, *, has_raised: bool) -> None:
         (self.failures if has_raised else self.losses).append(reason)
         self._news.set()
 
@@ -118,7 +118,7 @@ class Handled:
         """Handle requests that came one after the other, and return what was reported."""
         for request in requests:
             self._ours.send(encode(request))
-        while (request := self.runner.inbox.look()) is not None:
+        while (request := self.runner.inbox.poll()) is not None:
             self.runner.handle(request)
         reports: list[Report] = []
         with suppress(BlockingIOError):
@@ -191,7 +191,7 @@ def spec() -> JobSpec:
 
 @asynccontextmanager
 async def _running_worker(
-    threads: int = 1, equipment: Equipment | None = None
+    threads: int = 1, equipment: WorkerResources | None = None
 ) -> AsyncGenerator[tuple[Worker, Recorder], None]:
     recorder = Recorder()
     memory = JobMemory()
@@ -211,7 +211,7 @@ def recorder() -> Recorder:
 
 
 def compute(worker: Worker, round_number: int = 0) -> None:
-    worker.ask(share((0, 64), index=round_number, round_number=round_number))
+    worker.send(share((0, 64), index=round_number, round_number=round_number))
 
 
 def buckets_of(reports: list[Report]) -> list[int]:

@@ -12,8 +12,8 @@ from greedw_daemon.worker.calibration import (
     PASSES_MAX,
     SAMPLES_MAX,
     FixedCost,
-    timed_applying,
-    timed_cost,
+    fit_cost,
+    measure_apply_ns,
 )
 from greedw_p2p.jobs.cost import JobCost
 
@@ -30,9 +30,9 @@ def _times(fixed_ns: int, unit_ns: int, sizes: list[int]) -> Callable[[int], int
 
 @pytest.mark.parametrize(("fixed_ns", "units"), [(0, 0), (6_000, 1), (150_000, 25), (600_000, 100)])
 def test_fixed_cost_is_found_in_units_of_a_sample(fixed_ns: int, units: float) -> None:
-    cost = timed_cost(_times(fixed_ns, 6_000, []), 256)
+    cost = fit_cost(_times(fixed_ns, 6_000, []), 256)
     assert cost.fixed_units == pytest.approx(units, abs=1e-6)
-    assert cost.of(40) == pytest.approx(fixed_ns + 40 * 6_000)
+    assert cost.duration_ns(40) == pytest.approx(fixed_ns + 40 * 6_000)
 
 
 def test_delays_of_all_but_one_pass_change_nothing() -> None:
@@ -43,7 +43,7 @@ def test_delays_of_all_but_one_pass_change_nothing() -> None:
         delay = 0 if passes[count] == count % PASSES_MAX + 1 else 5_000_000
         return 150_000 + count * 6_000 + delay
 
-    assert timed_cost(time_of, 256).fixed_units == pytest.approx(25)
+    assert fit_cost(time_of, 256).fixed_units == pytest.approx(25)
 
 
 def test_a_host_that_is_faster_for_a_moment_is_no_host_with_a_fixed_cost() -> None:
@@ -52,13 +52,13 @@ def test_a_host_that_is_faster_for_a_moment_is_no_host_with_a_fixed_cost() -> No
     def time_of(count: int) -> int:
         return count * (6_000 if next(timed) == 15 else 10_000)  # the largest in one pass
 
-    assert timed_cost(time_of, 256).fixed_units == 0
+    assert fit_cost(time_of, 256).fixed_units == 0
 
 
 def test_no_more_samples_are_timed_than_a_round_has() -> None:
     for samples in (16, 100, 10**6):
         sizes: list[int] = []
-        timed_cost(_times(1_000, 10, sizes), samples)
+        fit_cost(_times(1_000, 10, sizes), samples)
         assert max(sizes) == min(samples, SAMPLES_MAX)
         assert min(sizes) > 1
         assert len(sizes) == 4 * PASSES_MAX
@@ -66,14 +66,14 @@ def test_no_more_samples_are_timed_than_a_round_has() -> None:
 
 def test_whole_grains_are_timed_where_shares_consist_of_them() -> None:
     sizes: list[int] = []
-    timed_cost(_times(1_000, 10, sizes), 100, 16)
+    fit_cost(_times(1_000, 10, sizes), 100, 16)
     assert sorted(set(sizes)) == [16, 48, 96]
 
 
 def test_too_small_a_round_counts_as_without_fixed_cost() -> None:
     for samples in (1, 2, 3):
         sizes: list[int] = []
-        assert timed_cost(_times(1_000_000, 10, sizes), samples) == JobCost()
+        assert fit_cost(_times(1_000_000, 10, sizes), samples) == JobCost()
         assert sizes == []
 
 
@@ -85,25 +85,25 @@ def test_large_computations_that_cannot_be_timed_often_are_left_out() -> None:
         passes[count] = passes.get(count, 0) + 1
         return 400_000 * count + (20_000_000 if passes[count] < 3 else 0)
 
-    assert timed_cost(time_of, 256).fixed_units == pytest.approx(0, abs=1e-6)
+    assert fit_cost(time_of, 256).fixed_units == pytest.approx(0, abs=1e-6)
     assert {size for size, times in passes.items() if times > 1} == {16, 32}
 
 
 def test_slow_computations_are_timed_twice_only() -> None:
     sizes: list[int] = []
-    assert timed_cost(_times(0, BUDGET_NS, sizes), 256).fixed_units == 0
+    assert fit_cost(_times(0, BUDGET_NS, sizes), 256).fixed_units == 0
     assert sizes == [16, 32]
 
 
 def test_fixed_cost_is_bounded_where_more_samples_cost_nothing() -> None:
-    cost = timed_cost(_times(1_000_000, 0, []), 256)
+    cost = fit_cost(_times(1_000_000, 0, []), 256)
     assert cost.fixed_units == pytest.approx(SAMPLES_MAX)
-    assert cost.of(64) == pytest.approx(1_000_000, rel=0.05)
-    assert timed_cost(_times(1_000_000, 1, []), 64).fixed_units == pytest.approx(64)
+    assert cost.duration_ns(64) == pytest.approx(1_000_000, rel=0.05)
+    assert fit_cost(_times(1_000_000, 1, []), 64).fixed_units == pytest.approx(64)
 
 
 def test_times_that_grow_faster_than_the_samples_have_no_negative_fixed_cost() -> None:
-    assert timed_cost(lambda count: count * count, 256).fixed_units == 0
+    assert fit_cost(lambda count: count * count, 256).fixed_units == 0
 
 
 def test_a_share_in_the_middle_of_which_the_host_became_slower_says_nothing() -> None:
@@ -115,7 +115,7 @@ def test_a_share_in_the_middle_of_which_the_host_became_slower_says_nothing() ->
         (140, 24_000),
         (130, 24_000),
     ):
-        cost.learn(count, unit_us * (2 + count))
+        cost.record_share(count, unit_us * (2 + count))
     assert cost.units == pytest.approx(2)
 
 
@@ -126,46 +126,46 @@ def test_wrong_fixed_cost_is_put_right_by_the_first_shares_of_other_sizes(
 ) -> None:
     cost = FixedCost(timed)
     for count in (40, 2):
-        cost.learn(count, 1_000 * (fixed_ms + 100 * count))
+        cost.record_share(count, 1_000 * (fixed_ms + 100 * count))
     assert cost.units == pytest.approx(fixed_ms / 100)
-    assert cost.us_of(1_000 * (fixed_ms + 1_000), 10) == pytest.approx(1_000 * fixed_ms)
+    assert cost.fixed_us_of(1_000 * (fixed_ms + 1_000), 10) == pytest.approx(1_000 * fixed_ms)
 
 
 def test_host_that_becomes_slower_does_not_change_what_is_fixed() -> None:
     cost = FixedCost()
     for count in (40, 4):
-        cost.learn(count, 500 + 100 * count)
+        cost.record_share(count, 500 + 100 * count)
     for count in (40, 10, 12):
-        cost.learn(count, 4 * (500 + 100 * count))
+        cost.record_share(count, 4 * (500 + 100 * count))
     assert cost.units == pytest.approx(5)
 
 
 def test_shares_of_much_the_same_size_tell_nothing_of_what_is_fixed() -> None:
     cost = FixedCost(7)
     for count, compute_us in ((30, 3_100), (40, 3_900), (35, 3_800), (36, 3_300)):
-        cost.learn(count, compute_us)
+        cost.record_share(count, compute_us)
     assert cost.units == 7
 
 
 def test_applying_costs_what_it_did_lately_and_more_on_a_host_that_is_slower() -> None:
     cost = FixedCost(0, 4.0)
-    assert cost.applying_us(1_000) == 4_000
+    assert cost.estimate_apply_us(1_000) == 4_000
     for apply_us in (2_000, 90_000, 2_000, 2_000):  # one was delayed
-        cost.learn_applying(apply_us, 1_000)
-    assert cost.applying_us(1_000) == 2_000
-    assert cost.applying_us(4_000) == 8_000
+        cost.record_apply(apply_us, 1_000)
+    assert cost.estimate_apply_us(1_000) == 2_000
+    assert cost.estimate_apply_us(4_000) == 8_000
 
 
 def test_nothing_is_said_of_applying_before_it_was_timed() -> None:
     cost = FixedCost()
-    cost.learn_applying(0, 1_000)
-    cost.learn_applying(1_000, 0)
-    assert cost.applying_us(1_000) == 0
+    cost.record_apply(0, 1_000)
+    cost.record_apply(1_000, 0)
+    assert cost.estimate_apply_us(1_000) == 0
 
 
 def test_a_result_is_applied_until_the_least_time_is_known_or_took_long() -> None:
     for times, least in (([9, 5, 7, 6, 8, 1], 5), ([APPLY_BUDGET_NS, 1], APPLY_BUDGET_NS)):
-        assert timed_applying(iter(times).__next__) == least
+        assert measure_apply_ns(iter(times).__next__) == least
 
 
 @given(
@@ -177,6 +177,6 @@ def test_fixed_cost_stays_within_bounds_whatever_shares_take(
 ) -> None:
     cost = FixedCost(timed)
     for count, compute_us in shares:
-        cost.learn(count, compute_us)
+        cost.record_share(count, compute_us)
         assert 0 <= cost.units <= SAMPLES_MAX
-        assert 0 <= cost.us_of(compute_us, count) <= compute_us
+        assert 0 <= cost.fixed_us_of(compute_us, count) <= compute_us

@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 
-from greedw_daemon.worker.crowding import CoreWaits, Crowding
+from greedw_daemon.worker.run_queue import CpuContention, RunQueueWait
 
 SPINS = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])})\nwhile True: pass"
 
@@ -20,18 +20,18 @@ def test_two_that_share_a_core_are_crowded_and_a_process_that_sleeps_is_not() ->
     first, second = spinning(core), spinning(core)
     sleeper = subprocess.Popen(["sleep", "60"])
     try:
-        looks = [Crowding(process.pid) for process in (first, second)]
+        looks = [CpuContention(process.pid) for process in (first, second)]
         deadline_s = time.monotonic() + 30
         for crowding in looks:
-            while not crowding.is_crowded():
+            while not crowding.is_contended():
                 assert time.monotonic() < deadline_s
                 time.sleep(0.1)
-        in_a_lab = Crowding(first.pid, lambda: 100.0)
+        in_a_lab = CpuContention(first.pid, lambda: 100.0)
         time.sleep(0.3)
-        assert not in_a_lab.is_crowded(), "its work takes a hundred times longer anyway"
-        crowding = Crowding(sleeper.pid)
-        crowding.is_crowded()  # its start may have been
-        assert not crowding.is_crowded()
+        assert not in_a_lab.is_contended(), "its work takes a hundred times longer anyway"
+        crowding = CpuContention(sleeper.pid)
+        crowding.is_contended()  # its start may have been
+        assert not crowding.is_contended()
     finally:
         for process in (first, second, sleeper):
             process.kill()
@@ -41,7 +41,7 @@ def test_two_that_share_a_core_are_crowded_and_a_process_that_sleeps_is_not() ->
 def test_a_process_that_has_ended_is_not_crowded() -> None:
     process = subprocess.Popen(["true"])
     process.wait()
-    assert not Crowding(process.pid).is_crowded()
+    assert not CpuContention(process.pid).is_contended()
 
 
 def test_a_thread_knows_how_long_it_waited_for_a_core_and_what_it_slept_is_none_of_it() -> None:
@@ -51,7 +51,7 @@ def test_a_thread_knows_how_long_it_waited_for_a_core_and_what_it_slept_is_none_
 
     def work() -> None:
         os.sched_setaffinity(0, {core})  # this thread alone
-        waits, uncounted = CoreWaits(), CoreWaits(is_counted=False)
+        waits, uncounted = RunQueueWait(), RunQueueWait(is_counted=False)
         time.sleep(0.2)
         began_ns, before_ns = time.perf_counter_ns(), waits.total_ns()
         ran_ns = time.thread_time_ns()
@@ -76,7 +76,7 @@ def test_a_thread_knows_how_long_it_waited_for_a_core_and_what_it_slept_is_none_
 
 
 def test_threads_that_compute_together_have_waited_the_mean_of_what_each_has() -> None:
-    alone, together = CoreWaits(), CoreWaits([0, 3_000_000_000, 6_000_000_000])
+    alone, together = RunQueueWait(), RunQueueWait([0, 3_000_000_000, 6_000_000_000])
     before_ns = alone.total_ns()
     found_ns = together.total_ns()
     assert before_ns // 3 <= found_ns - 3_000_000_000 <= alone.total_ns() // 3 + 1

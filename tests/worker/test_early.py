@@ -8,16 +8,16 @@ from threadpoolctl import threadpool_limits
 from greedw_daemon.worker.messages import (
     Applied,
     Apply,
-    BeginEarly,
+    BeginSpeculation,
     BucketArrived,
     Computed,
-    Cut,
     DigestState,
     Flip,
     Report,
     Request,
+    ShareBlocks,
+    SpeculationReport,
     StateDigested,
-    WorkedEarly,
 )
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient, Job, StateBytes
@@ -73,7 +73,7 @@ def begin(opened: Handled, *asked: Request, arrived: tuple[int, ...]) -> list[Re
     for seed in (RESULT, OTHER_RESULT):
         result = opened.memory.results[seed]
         result[:] = np.random.default_rng(seed).normal(0, 0.01, result.size)
-    return opened.ask(BeginEarly(1, 0, RESULT, arrived, SAMPLES, 1), *asked)
+    return opened.ask(BeginSpeculation(1, 0, RESULT, arrived, SAMPLES, 1), *asked)
 
 
 COMMITTED: tuple[Request, ...] = (Apply(ENTRY, 0, RESULT, 1), Flip(ENTRY))
@@ -86,7 +86,7 @@ def test_a_round_begun_early_has_the_bits_of_one_that_waited(
     opened: Handled, reference: Reference, coming: tuple[int, ...], already: int
 ) -> None:
     arriving = [BucketArrived(1, bucket) for bucket in coming[already:]]
-    asked = share((SAMPLES.start, SAMPLES.units), own=1)
+    asked = share((SAMPLES.start, SAMPLES.units), own_vector=1)
     reports = begin(opened, *arriving, *COMMITTED, asked, arrived=coming[:already])
     state = reference.after(opened.memory.results[RESULT])
     assert only(reports, Applied) == [Applied(ENTRY, digest_of(state))]
@@ -97,19 +97,19 @@ def test_a_round_begun_early_has_the_bits_of_one_that_waited(
     (computed,) = only(reports, Computed)
     assert computed.samples == SAMPLES.units
     assert computed.apply_us > 0
-    assert [early.is_kept for early in only(reports, WorkedEarly)] == [True]
+    assert [early.is_kept for early in only(reports, SpeculationReport)] == [True]
 
 
 def test_nothing_is_reported_before_it_is_asked_for(opened: Handled, reference: Reference) -> None:
     # The first question is answered when the round is computed, or has been called off for it.
     reports = begin(opened, DigestState(), arrived=tuple(range(reference.buckets)))
-    assert [type(report) for report in reports] == [WorkedEarly, StateDigested]
+    assert [type(report) for report in reports] == [SpeculationReport, StateDigested]
     assert reports[1] == StateDigested(digest_of(reference.before))
 
 
 def test_a_larger_share_gets_what_is_missing_of_it(opened: Handled, reference: Reference) -> None:
     whole = tuple(range(reference.buckets))
-    reports = begin(opened, *COMMITTED, share((64, 50), (120, 4), own=1), arrived=whole)
+    reports = begin(opened, *COMMITTED, share((64, 50), (120, 4), own_vector=1), arrived=whole)
     state = reference.after(opened.memory.results[RESULT])
     expected = reference.gradient(state, 1, 64, 40)
     expected += reference.gradient(state, 1, 104, 10)
@@ -117,34 +117,34 @@ def test_a_larger_share_gets_what_is_missing_of_it(opened: Handled, reference: R
     assert opened.memory.sums[1].tobytes() == expected.tobytes()
     assert buckets_of(reports) == list(whole)
     assert only(reports, Computed)[0].samples == 54
-    assert only(reports, WorkedEarly)[0].is_kept
+    assert only(reports, SpeculationReport)[0].is_kept
 
 
 def test_others_may_take_what_was_not_begun_early(opened: Handled, reference: Reference) -> None:
-    cut = Cut(5, 8, 8)
-    asked = share((64, 64), own=1, cut=cut)
+    cut = ShareBlocks(5, 8, 8)
+    asked = share((64, 64), own_vector=1, blocks=cut)
     reports = begin(opened, *COMMITTED, asked, arrived=tuple(range(reference.buckets)))
     state = reference.after(opened.memory.results[RESULT])
     expected = reference.gradient(state, 1, 64, 40)
     for start in (104, 112, 120):
         expected += reference.gradient(state, 1, start, 8)
     assert only(reports, Computed)[0].samples == 64
-    assert only(reports, WorkedEarly)[0].is_kept
+    assert only(reports, SpeculationReport)[0].is_kept
     assert opened.memory.sums[1].tobytes() == expected.tobytes()
 
 
 CASES: dict[str, tuple[tuple[Request, ...], int | None, tuple[int, int], int]] = {
-    "another share": ((*COMMITTED, share((70, 40), own=1)), RESULT, (70, 40), 1),
-    "a smaller share": ((*COMMITTED, share((64, 39), own=1)), RESULT, (64, 39), 1),
+    "another share": ((*COMMITTED, share((70, 40), own_vector=1)), RESULT, (70, 40), 1),
+    "a smaller share": ((*COMMITTED, share((64, 39), own_vector=1)), RESULT, (64, 39), 1),
     # The result was not finite: the next round starts from the state before it.
-    "the round is passed over": ((share((64, 40), own=1),), None, (64, 40), 1),
+    "the round is passed over": ((share((64, 40), own_vector=1),), None, (64, 40), 1),
     "another result": (
-        (Apply(OTHER_ENTRY, 0, OTHER_RESULT), Flip(OTHER_ENTRY), share((64, 40), own=1)),
+        (Apply(OTHER_ENTRY, 0, OTHER_RESULT), Flip(OTHER_ENTRY), share((64, 40), own_vector=1)),
         OTHER_RESULT,
         (64, 40),
         1,
     ),
-    "another vector": ((*COMMITTED, share((64, 40), own=0)), RESULT, (64, 40), 0),
+    "another vector": ((*COMMITTED, share((64, 40), own_vector=0)), RESULT, (64, 40), 0),
 }
 """What is asked, which result is applied then, and what is to be in which vector."""
 
@@ -164,7 +164,7 @@ def test_what_is_asked_instead_is_done_as_ever(
         state = reference.after(opened.memory.results[result])
     expected = reference.gradient(state, 1, *samples)
     assert opened.memory.sums[own].tobytes() == expected.tobytes()
-    assert [early.is_kept for early in only(reports, WorkedEarly)] == [False]
+    assert [early.is_kept for early in only(reports, SpeculationReport)] == [False]
     assert opened.ask(DigestState()) == [StateDigested(digest_of(state))]
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.configuration.options import parse_settings
-from greedw_daemon.worker.equipment import Equipment, threads_of
-from greedw_daemon.worker.group_limits import free_bytes, processors, usual_threads
+from greedw_daemon.worker.cgroup_limits import default_threads, free_bytes, processors
 from greedw_daemon.worker.hosting.process import worker_environment
+from greedw_daemon.worker.resources import WorkerResources, resolve_threads
 from greedw_p2p.errors import ConfigError
 
 UNTOLD = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": "/nowhere"}
@@ -17,11 +17,11 @@ UNTOLD = {"GREEDW_CONFIG": os.devnull, "GREEDW_STATE_DIR": "/nowhere"}
 def test_a_job_gets_the_cores_that_are_there_until_told_otherwise() -> None:
     settings = parse_settings([], UNTOLD)
     loaders = max(processors() // 2, 2)
-    assert settings.equipment == Equipment(loaders=loaders, device="auto", python=None)
-    assert threads_of(settings.threads) == usual_threads()
+    assert settings.worker_resources == WorkerResources(loaders=loaders, device="auto", python=None)
+    assert resolve_threads(settings.threads) == default_threads()
     told = parse_settings(["--threads", "3"], UNTOLD | {"GREEDW_LOADERS": "0"})
-    assert threads_of(told.threads) == 3
-    assert told.equipment.loaders == 0
+    assert resolve_threads(told.threads) == 3
+    assert told.worker_resources.loaders == 0
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_usual_threads_are_the_cores_within_the_quota_of_which_a_larger_machine_
         (folder / "thread_siblings_list").write_text(f"{number % (processors // per_core)},...\n")
     (tmp_path / "own").write_text("0::/\n")
     (tmp_path / "cpu.max").write_text(f"{quota} 100000\n")
-    assert usual_threads(tmp_path, tmp_path / "own", tmp_path) == threads
+    assert default_threads(tmp_path, tmp_path / "own", tmp_path) == threads
 
 
 def test_threads_of_a_worker_wait_patiently_unless_its_user_says_otherwise(
@@ -72,7 +72,7 @@ def test_interpreter_is_found_from_the_file_that_names_it_and_a_link_stays_one(
 ) -> None:
     (tmp_path / "greedw.toml").write_text('python = "env/bin/python"\ndevice = "cuda:1"')
     told = parse_settings([], {"GREEDW_CONFIG": str(tmp_path / "greedw.toml")})
-    assert told.equipment.python == str(tmp_path / "env/bin/python")
+    assert told.worker_resources.python == str(tmp_path / "env/bin/python")
     assert told.device == "cuda:1"
 
 

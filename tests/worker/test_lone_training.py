@@ -12,29 +12,29 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.jobs.order import JobOrder
-from greedw_daemon.worker.lone import LoneProgress, is_last_soon
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.worker.messages import (
     Applied,
     Apply,
-    CallOff,
+    CancelComputation,
     DigestState,
+    FinishSegment,
     Flip,
-    HandOver,
     Report,
+    SegmentTrained,
+    SoloJobFinished,
     StageReached,
     StateDigested,
-    TrainAlone,
-    TrainedAlone,
-    TrainedToEnd,
+    TrainSegment,
 )
+from greedw_daemon.worker.solo_trainer import SoloTrainer, job_ends_soon
 from greedw_p2p.ids import NO_CONTENT, EntryId, JobId
 from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.jobs.kinds import TEXT_CNN
 from greedw_p2p.jobs.registry import open_data, open_job
 from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.log.entry import floats_of
+from greedw_p2p.log.entry import unpack_floats
 from greedw_p2p.models.text_settings import TextUse
 from greedw_p2p.reduction.content import content_digest, state_digest
 from greedw_p2p.reduction.parts import Tally
@@ -55,11 +55,11 @@ def alone(spec: JobSpec) -> Iterator[Handled]:
         handled.close()
 
 
-def train(opened: Handled, request: TrainAlone | None = None) -> list[Report]:
+def train(opened: Handled, request: TrainSegment | None = None) -> list[Report]:
     """Ask for a stretch, if one is given, and go on until there is nothing to be done."""
     reports = opened.ask(request) if request is not None else []
-    while opened.runner.trains_alone:
-        opened.runner.train_on()
+    while opened.runner.has_solo_work:
+        opened.runner.step_solo()
     return reports + opened.ask()
 
 
@@ -81,7 +81,7 @@ def test_a_stretch_has_the_bits_of_a_plain_loop_and_all_evaluations(
     alone: Handled,
 ) -> None:
     first = alone.begin_anew()
-    (told,) = only(train(alone, TrainAlone(1, 0, 0, LONG_US, REGION)), TrainedAlone)
+    (told,) = only(train(alone, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
     expected = after(alone.spec, first, 0, 6)
     assert told.rounds == 6
     assert np.float32(told.last_loss).tobytes() == told.losses[-4:]
@@ -98,11 +98,11 @@ def test_a_stretch_has_the_bits_of_a_plain_loop_and_all_evaluations(
 def test_a_stretch_that_is_written_in_place_leaves_the_committed_state(tmp_path: Path) -> None:
     path = tmp_path / "texts.tsv"
     path.write_text("".join(f"{n % 2}\tword{n % 7} word{n % 31}\n" for n in range(100)))
-    order = JobOrder(TEXT_CNN, str(path), epochs=2, batch=16, seed=5)
+    order = JobRequest(TEXT_CNN, str(path), epochs=2, batch=16, seed=5)
     spec = order.spec(JobId("job-1"), open_data(TEXT_CNN, str(path), TextUse(2, 16, 5)))
     with closing(Handled(spec)) as handled:
         first = handled.begin_anew()
-        train(handled, TrainAlone(1, 0, 0, LONG_US, REGION))
+        train(handled, TrainSegment(1, 0, 0, LONG_US, REGION))
         expected = after(spec, first, 0, spec.rounds)
         assert handled.memory.state_results[REGION].tobytes() == expected.tobytes()
         digests = only(handled.ask(DigestState()), StateDigested)
@@ -111,14 +111,14 @@ def test_a_stretch_that_is_written_in_place_leaves_the_committed_state(tmp_path:
 
 def test_the_next_stretch_goes_on_from_what_was_trained_ahead(alone: Handled) -> None:
     first = alone.begin_anew()
-    train(alone, TrainAlone(1, 0, 0, 0, REGION))  # one round, and ahead to the end
+    train(alone, TrainSegment(1, 0, 0, 0, REGION))  # one round, and ahead to the end
     alone.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
     alone.memory.sums[0][:] = np.nan  # nothing is computed again
-    reports = alone.ask(TrainAlone(2, 1, 1, LONG_US, REGION + 1))
+    reports = alone.ask(TrainSegment(2, 1, 1, LONG_US, REGION + 1))
     assert not reports
-    alone.runner.train_on()
+    alone.runner.step_solo()
     (told,) = alone.ask()
-    assert isinstance(told, TrainedAlone)
+    assert isinstance(told, SegmentTrained)
     assert told.rounds == 5
     expected = after(alone.spec, first, 0, 6)
     assert alone.memory.state_results[REGION + 1].tobytes() == expected.tobytes()
@@ -128,10 +128,10 @@ def test_the_end_is_told_once_with_the_rounds_of_a_stretch_that_may_not_be_chose
     alone: Handled,
 ) -> None:
     alone.begin_anew()
-    reports = train(alone, TrainAlone(1, 0, 0, 0, REGION))  # one round, and ahead to the end
+    reports = train(alone, TrainSegment(1, 0, 0, 0, REGION))  # one round, and ahead to the end
     alone.ask(Apply(ENTRY, 0, REGION, is_state=True), Flip(ENTRY))
-    reports += train(alone, TrainAlone(2, 1, 1, LONG_US, REGION + 1))
-    (end,), (first, last) = only(reports, TrainedToEnd), only(reports, TrainedAlone)
+    reports += train(alone, TrainSegment(2, 1, 1, LONG_US, REGION + 1))
+    (end,), (first, last) = only(reports, SoloJobFinished), only(reports, SegmentTrained)
     assert (end.job.phase, end.job.next_round, end.job.loss) == (
         JobPhase.FINISHED,
         6,
@@ -147,7 +147,7 @@ def test_the_last_state_of_a_job_comes_to_the_daemon(spec: JobSpec, run_loop, st
         async with start_worker() as (worker, recorder):
             await worker.prepare(short, initialise=True)
             first = np.frombuffer(worker.memory.state(0), np.uint8)
-            worker.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
+            worker.send(TrainSegment(1, 0, 0, LONG_US, REGION))
             await recorder.until(lambda: recorder.ends)
             ((end, state),) = recorder.ends
             assert end.job.next_round == short.rounds_per_epoch, "it has reached its target"
@@ -158,30 +158,30 @@ def test_the_last_state_of_a_job_comes_to_the_daemon(spec: JobSpec, run_loop, st
 
 def test_a_stretch_that_is_to_end_now_loses_no_round(alone: Handled) -> None:
     first = alone.begin_anew()
-    alone.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
-    alone.runner.train_on()
-    alone.runner.train_on()
-    alone.ask(HandOver())
-    (told,) = only(train(alone), TrainedAlone)
+    alone.ask(TrainSegment(1, 0, 0, LONG_US, REGION))
+    alone.runner.step_solo()
+    alone.runner.step_solo()
+    alone.ask(FinishSegment())
+    (told,) = only(train(alone), SegmentTrained)
     assert told.result == content_digest(after(alone.spec, first, 0, 2).data)
-    assert not alone.ask(HandOver()), "it may come too late"
+    assert not alone.ask(FinishSegment()), "it may come too late"
 
 
 def test_a_worker_that_trains_ahead_stops_when_nobody_will_want_it(alone: Handled) -> None:
     alone.begin_anew()
-    alone.ask(TrainAlone(1, 0, 0, 0, REGION))
-    alone.runner.train_on()  # a round
-    alone.runner.train_on()  # it hands over
-    assert alone.runner.trains_alone
-    alone.ask(CallOff())
-    assert not alone.runner.trains_alone
+    alone.ask(TrainSegment(1, 0, 0, 0, REGION))
+    alone.runner.step_solo()  # a round
+    alone.runner.step_solo()  # it hands over
+    assert alone.runner.has_solo_work
+    alone.ask(CancelComputation())
+    assert not alone.runner.has_solo_work
 
 
 def test_nothing_is_handed_over_just_before_the_last_state() -> None:
     """Rounds of 10 ms, and others that take a second to fetch a state."""
-    assert is_last_soon(200, 2_000_000, 99, 2_000_000)
-    assert not is_last_soon(200, 2_000_000, 101, 2_000_000)
-    assert not is_last_soon(1, 10_000, 1, 0)
+    assert job_ends_soon(200, 2_000_000, 99, 2_000_000)
+    assert not job_ends_soon(200, 2_000_000, 101, 2_000_000)
+    assert not job_ends_soon(1, 10_000, 1, 0)
 
 
 @pytest.mark.parametrize("follows", [(0, 1), (7, 1), (1, 2)])
@@ -189,28 +189,28 @@ def test_a_stretch_that_follows_something_else_begins_at_the_committed_state(
     alone: Handled, follows: tuple[int, int]
 ) -> None:
     first = alone.begin_anew()
-    train(alone, TrainAlone(1, 0, 0, 0, REGION))
+    train(alone, TrainSegment(1, 0, 0, 0, REGION))
     ticket, round_number = follows
-    (told,) = only(train(alone, TrainAlone(2, ticket, round_number, 0, REGION)), TrainedAlone)
+    (told,) = only(train(alone, TrainSegment(2, ticket, round_number, 0, REGION)), SegmentTrained)
     assert told.rounds >= 1
     stop = round_number + told.rounds
     expected = after(alone.spec, first, round_number, stop)
     assert alone.memory.state_results[REGION].tobytes() == expected.tobytes()
 
 
-@pytest.mark.parametrize("asked", [CallOff(), DigestState(), share((0, 8))])
+@pytest.mark.parametrize("asked", [CancelComputation(), DigestState(), share((0, 8))])
 def test_whatever_is_asked_meanwhile_calls_it_off_and_is_answered_after_it(
-    alone: Handled, asked: CallOff | DigestState
+    alone: Handled, asked: CancelComputation | DigestState
 ) -> None:
     alone.begin_anew()
-    alone.ask(TrainAlone(1, 0, 0, LONG_US, REGION))
-    alone.runner.train_on()
+    alone.ask(TrainSegment(1, 0, 0, LONG_US, REGION))
+    alone.runner.step_solo()
     first, *rest = [r for r in alone.ask(asked) if not isinstance(r, StageReached)]
-    assert first == TrainedAlone(0, msgspec.structs.replace(first.tally), NO_CONTENT, 0, 0)
+    assert first == SegmentTrained(0, msgspec.structs.replace(first.tally), NO_CONTENT, 0, 0)
     assert first.tally.samples == 0
     assert math.isfinite(first.tally.loss_sum)
-    assert bool(rest) == (asked != CallOff())
-    assert not alone.runner.trains_alone
+    assert bool(rest) == (asked != CancelComputation())
+    assert not alone.runner.has_solo_work
 
 
 def test_a_round_that_is_not_finite_ends_the_stretch_before_it_and_is_none_by_itself(
@@ -218,7 +218,7 @@ def test_a_round_that_is_not_finite_ends_the_stretch_before_it_and_is_none_by_it
 ) -> None:
     alone.begin_anew()
     alone.memory.states[0].view(np.float32)[:] = np.nan
-    (told,) = only(train(alone, TrainAlone(1, 0, 0, LONG_US, REGION)), TrainedAlone)
+    (told,) = only(train(alone, TrainSegment(1, 0, 0, LONG_US, REGION)), SegmentTrained)
     assert told.rounds == 0
     assert math.isnan(told.tally.loss_sum)
     assert told.result == NO_CONTENT
@@ -245,14 +245,17 @@ def test_stretches_report_weights_skipped_held_out_samples_and_an_exception(alon
         return Tally(tally.samples, 12.0, 0, weight=4.0, skipped=int(number is None))
 
     state, reports = alone.begin_anew(), list[Report]()
-    opened = alone.runner._shares().opened
+    opened = alone.runner._require_share_work().opened
     opened = dataclasses.replace(opened, job=cast("Job", Amended(opened.job, amend)))
-    lone = LoneProgress(opened, reports.append, lambda *_: None, state, 0)
-    for request in (TrainAlone(1, 0, 0, LONG_US, REGION), TrainAlone(2, 1, 5, LONG_US, REGION)):
-        lone.ask(request)
-        while lone.wanted is not None:
-            lone.go_on()
-    trained, failed = only(reports, TrainedAlone)
-    assert (floats_of(trained.losses), floats_of(trained.weights)) == ((3.0,) * 5, (4.0,) * 5)
+    lone = SoloTrainer(opened, reports.append, lambda *_: None, state, 0)
+    for request in (TrainSegment(1, 0, 0, LONG_US, REGION), TrainSegment(2, 1, 5, LONG_US, REGION)):
+        lone.request_segment(request)
+        while lone.pending_request is not None:
+            lone.step()
+    trained, failed = only(reports, SegmentTrained)
+    assert (unpack_floats(trained.losses), unpack_floats(trained.weights)) == (
+        (3.0,) * 5,
+        (4.0,) * 5,
+    )
     assert [(one.tally.mean_loss, one.tally.skipped) for one in trained.evaluations] == [(3.0, 1)]
     assert (failed.rounds, failed.tally.fault) == (0, "sample 3: OSError: \\udcff")

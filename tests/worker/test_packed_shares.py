@@ -9,7 +9,7 @@ from threadpoolctl import threadpool_limits
 from greedw_daemon.worker.messages import Computed
 from greedw_p2p.jobs.registry import open_job
 from greedw_p2p.jobs.spec import JobSpec, Reduction
-from greedw_p2p.kernels import lines
+from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import Floats
 
 from .conftest import Handled, only, share
@@ -18,7 +18,7 @@ from .test_worker import gradient_of, new_state
 
 def numbers_of(packed: Floats) -> Floats:
     found = np.empty(60 * packed.size // 16, np.float32)
-    lines.unpack(packed, found)
+    quantization.dequantize(packed, found)
     return found.reshape(-1, 60)
 
 

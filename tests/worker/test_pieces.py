@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.jobs.open_share import SharedShare
+from greedw_daemon.jobs.open_share import SharedMemoryShare
 from greedw_daemon.system.clock import monotonic_us
-from greedw_daemon.worker.computing import ShareWork
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.main import JobRunner
-from greedw_daemon.worker.messages import Compute, Cut, OpenJob
+from greedw_daemon.worker.messages import Compute, OpenJob, ShareBlocks
 from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
+from greedw_daemon.worker.share_computer import ShareComputer
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId
 from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
@@ -49,9 +49,9 @@ def memory() -> Iterator[JobMemory]:
 
 def opened(
     memory: JobMemory, start: int, units: int, *, block: int = 1, last: int = 1, grain: int = 1
-) -> tuple[SharedShare, WorkerShare]:
-    share = SharedShare(memory, next(TICKETS), FIRST, grain, [UnitRun(start, units)])
-    cut = Cut(share.ticket, block, last)
+) -> tuple[SharedMemoryShare, WorkerShare]:
+    share = SharedMemoryShare(memory, next(TICKETS), FIRST, grain, [UnitRun(start, units)])
+    cut = ShareBlocks(share.ticket, block, last)
     ranges = [UnitRun(FIRST + start, units)]
     return share, WorkerShare(memory.board, memory.descriptor, cut, ranges)
 
@@ -115,9 +115,9 @@ def test_what_is_computed_is_what_the_share_has_in_the_end_each_sample_once(
 
 
 def test_a_share_that_was_begun_early_shows_at_once_how_long_that_took(memory: JobMemory) -> None:
-    share = SharedShare(memory, next(TICKETS), FIRST, 1, [UnitRun(0, 40)])
+    share = SharedMemoryShare(memory, next(TICKETS), FIRST, 1, [UnitRun(0, 40)])
     ranges = [UnitRun(FIRST + 10, 30)]
-    cut = Cut(share.ticket, 8, 8)
+    cut = ShareBlocks(share.ticket, 8, 8)
     began_us = monotonic_us()
     pieces = WorkerShare(
         memory.board, memory.descriptor, cut, ranges, done=10, worked_ns=500_000_000
@@ -127,7 +127,11 @@ def test_a_share_that_was_begun_early_shows_at_once_how_long_that_took(memory: J
     assert progress is not None
     assert (progress.done, progress.block, progress.left) == (10, 8, 22)
     assert progress.unit_ns == 50_000_000
-    assert 500_000 <= progress.began_us - progress.opened_us < 500_000 + monotonic_us() - began_us
+    assert (
+        500_000
+        <= progress.block_started_us - progress.opened_us
+        < 500_000 + monotonic_us() - began_us
+    )
 
 
 def test_a_share_of_which_nothing_is_left_cedes_nothing_and_another_one_is_not_touched(
@@ -170,7 +174,7 @@ class Meddling:
 def test_sums_that_are_exact_have_the_same_bits_whoever_takes_what_in_the_middle(
     spec: JobSpec,
 ) -> None:
-    spec = msgspec.structs.replace(spec, reduction=Reduction.EXACT, grain=16, batch=256)
+    spec = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=16, batch=256)
     memory = JobMemory()
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs, threadpool_limits(1):
@@ -185,16 +189,20 @@ def test_sums_that_are_exact_have_the_same_bits_whoever_takes_what_in_the_middle
             job.compute(state, 0, start, count, gradient=found, ready=lambda _: None)
             return found.view(np.int64)
 
-        share = SharedShare(memory, next(TICKETS), 0, 16, [UnitRun(0, 128)])
+        share = SharedMemoryShare(memory, next(TICKETS), 0, 16, [UnitRun(0, 128)])
         calls = [
             lambda: share.cede(48),
             share.hold,
             lambda: share.add(UnitRun(176, 32)),
             share.release,
         ]
-        opened = replace(runner._shares().opened, job=cast("Job", Meddling(job, list(calls))))
-        runner._work = ShareWork(opened, memory.descriptor, runner._report, runner.inbox.calls_off)
-        cut = Cut(share.ticket, 16, 16)
+        opened = replace(
+            runner._require_share_work().opened, job=cast("Job", Meddling(job, list(calls)))
+        )
+        runner._share_work = ShareComputer(
+            opened, memory.descriptor, runner._report, runner.inbox.has_cancellation
+        )
+        cut = ShareBlocks(share.ticket, 16, 16)
         ballot = Ballot(0, NodeId("0" * 32))
         runner.handle(Compute(EntryIndex(1), ballot, 0, (UnitRun(0, 128),), False, cut))
         assert share.runs == [UnitRun(0, 80), UnitRun(176, 32)]

@@ -12,8 +12,8 @@ from greedw_daemon.worker.shared_memory import (
     Regions,
     SharedMemory,
     create_memory,
-    legend_behind,
-    results_of,
+    read_model_labels,
+    result_count,
 )
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import JobLayout
@@ -49,14 +49,14 @@ def test_regions_start_on_pages_and_do_not_overlap(layout: JobLayout) -> None:
 )
 def test_as_many_results_are_kept_as_fit_but_never_too_few(mib: int, results: int) -> None:
     layout = JobLayout(BucketLayout((mib * MIB // 4,) if mib else ()), mib * MIB)
-    assert results_of(layout) == results
-    assert results_of(replace(layout, has_room=True)) == max(results, 4)
+    assert result_count(layout) == results
+    assert result_count(replace(layout, reserves_state_results=True)) == max(results, 4)
 
 
 def test_legend_stands_behind_all_regions(descriptor: int) -> None:
     memory = SharedMemory.allocate(descriptor, LAYOUT, "\u00e9t\u00e9" * 5000)
     memory.board[:] = -1
-    assert legend_behind(descriptor, LAYOUT) == "\u00e9t\u00e9" * 5000
+    assert read_model_labels(descriptor, LAYOUT) == "\u00e9t\u00e9" * 5000
     assert len(SharedMemory(descriptor, LAYOUT).results) == len(memory.results)
 
 
@@ -69,7 +69,7 @@ def test_a_result_has_room_for_a_state_that_one_node_trains_alone(descriptor: in
     large = JobLayout(BucketLayout((16,)), state_bytes=65 * MIB)
     assert not large.holds_states
     assert large.result_bytes == large.gradient.nbytes
-    assert replace(large, has_room=True).result_bytes == 65 * MIB
+    assert replace(large, reserves_state_results=True).result_bytes == 65 * MIB
 
 
 def test_what_one_side_writes_the_other_reads_region_by_region(descriptor: int) -> None:
@@ -146,7 +146,7 @@ def test_no_page_of_the_memory_is_mapped_at_its_first_use_after_it_was_touched(
     for touches in (False, True):
         memory = SharedMemory(descriptor, layout)  # another process would have its own, too
         if touches:
-            memory.touch()
+            memory.prefault()
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
         memory.results[-1][:] = 1.0
         faults.append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)

@@ -24,7 +24,7 @@ from threadpoolctl import threadpool_info
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import decode_request
 from greedw_daemon.worker.shared_memory import create_memory
-from greedw_p2p.kernels.team import HERE
+from greedw_p2p.kernels.thread_pool import HERE
 
 def pools():
     return [pool["num_threads"] for pool in threadpool_info()]

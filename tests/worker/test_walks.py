@@ -6,8 +6,16 @@ import numpy as np
 import pytest
 from threadpoolctl import threadpool_limits
 
-from greedw_daemon.jobs.order import JobOrder
-from greedw_daemon.worker.messages import Apply, CallOff, Computed, Cut, Flip, Request, StageReached
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.worker.messages import (
+    Apply,
+    CancelComputation,
+    Computed,
+    Flip,
+    Request,
+    ShareBlocks,
+    StageReached,
+)
 from greedw_p2p.ids import EntryId
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.registry import open_data
@@ -25,7 +33,7 @@ def spec() -> JobSpec:
     """Return a job whose steps leave nothing behind that the next share would begin with."""
     order = {"kind": "mnist-2nn", "batch": STEP, "local_steps": 4, "members": 2, "epochs": 1}
     order |= {"optimizer": "sgd", "learning_rate": 0.1}
-    return JobOrder.parse(order).spec(JOB, open_data("mnist-2nn", ""))
+    return JobRequest.parse(order).spec(JOB, open_data("mnist-2nn", ""))
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +54,7 @@ def test_blocks_ranges_and_later_additions_are_parts_of_one_walk(
 ) -> None:
     half = 4 * STEP
     for requests in (
-        [share(WHOLE, round_number=0, cut=Cut(1, 3 * STEP, STEP))],
+        [share(WHOLE, round_number=0, blocks=ShareBlocks(1, 3 * STEP, STEP))],
         [share((0, half), (half, half), round_number=0)],
         [share((0, half), round_number=0), share((half, half), round_number=0, extends=True)],
     ):
@@ -77,7 +85,10 @@ def test_a_host_that_gives_half_of_its_speed_rests_between_the_steps_of_a_long_s
 
 @pytest.mark.parametrize(
     "later",
-    [[CallOff(), share(WHOLE, round_number=0)], [Apply(ENTRY, 0, 0), Flip(ENTRY), CallOff()]],
+    [
+        [CancelComputation(), share(WHOLE, round_number=0)],
+        [Apply(ENTRY, 0, 0), Flip(ENTRY), CancelComputation()],
+    ],
     ids=["another-share", "a-commit"],
 )
 def test_a_long_share_that_nobody_wants_any_more_is_given_up_after_a_step(

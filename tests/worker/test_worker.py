@@ -204,7 +204,7 @@ def test_worker_flips_to_no_entry_twice_and_to_none_that_is_not_applied(opened: 
 
 
 def test_exact_shares_and_extensions_are_the_whole_rounds_sum_in_any_order(spec: JobSpec) -> None:
-    exact = msgspec.structs.replace(spec, reduction=Reduction.EXACT, grain=8)
+    exact = msgspec.structs.replace(spec, reduction=Reduction.EXACT, micro_batch_size=8)
     with threadpool_limits(1):
         job, handled = open_job(exact), Handled(exact)
         state = new_state(job)
@@ -220,7 +220,7 @@ def test_exact_shares_and_extensions_are_the_whole_rounds_sum_in_any_order(spec:
 
 def test_an_undivided_gradient_is_told_of_when_all_of_it_is_computed(spec: JobSpec) -> None:
     with threadpool_limits(1):
-        handled = Handled(msgspec.structs.replace(spec, divides=False))
+        handled = Handled(msgspec.structs.replace(spec, streams_buckets=False))
         reports = handled.ask(share((0, 32), (32, 32)))
         assert buckets_of(reports) == [len(layout_of(spec).gradient.buckets) - 1]
         handled.close()
@@ -246,11 +246,11 @@ def test_worker_tells_which_data_it_has_and_comes_to_readiness_in_stages(
             job.initial_state(expected)
             assert worker.memory.state(0) == expected.data
             assert digest == digest_of(expected)
-            worker.ask(share((64, 40)))
+            worker.send(share((64, 40)))
             await recorder.until(lambda: recorder.computed)
             # Part of the time is the gradient's size, whatever the share; none of it is negative.
             compute_us = recorder.computed[0].compute_us
-            assert 0 < worker.memory.fixed_cost.us_of(compute_us, 40) < compute_us
+            assert 0 < worker.memory.fixed_cost.fixed_us_of(compute_us, 40) < compute_us
 
     uvloop.run(main())
 

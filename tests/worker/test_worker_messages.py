@@ -26,7 +26,7 @@ REQUESTS: list[messages.Request] = [
     messages.Flip(EntryId(b"e" * 16)),
     messages.ReopenJob(SPEC, 1),
     messages.Adopt(),
-    messages.BeginEarly(1, 12, 7, (0, 2), UnitRun(3, 4), 1),
+    messages.BeginSpeculation(1, 12, 7, (0, 2), UnitRun(3, 4), 1),
     messages.BucketArrived(1, 3),
 ]
 REPORTS: list[messages.Report] = [
@@ -42,7 +42,7 @@ REPORTS: list[messages.Report] = [
     messages.Computed(EntryIndex(1), BALLOT, 4, math.inf, 1, 1234, 56),
     messages.Applied(EntryId(b"e" * 16), StateDigest(b"s" * 16)),
     messages.Failed("KeyError: 1", "trace"),
-    messages.WorkedEarly(((5, 6), (12, 3)), is_kept=True),
+    messages.SpeculationReport(((5, 6), (12, 3)), is_kept=True),
 ]
 
 
@@ -79,11 +79,11 @@ def test_garbage_raises_a_peer_error_or_nothing(garbage: bytes) -> None:
 
 @given(text=st.text(st.characters(), max_size=50), copies=st.integers(1, 200))
 def test_a_clipped_text_fits_into_a_failure_whatever_is_in_it(text: str, copies: int) -> None:
-    clipped = messages.clipped(text * copies)
+    clipped = messages.truncate_text(text * copies)
     assert len(clipped) <= TEXT_CHARS_MAX
     report = messages.Failed(clipped, clipped)
     assert messages.decode_report(messages.encode(report)) == report
 
 
 def test_clipping_keeps_the_end_of_a_text() -> None:
-    assert messages.clipped("x" * TEXT_CHARS_MAX + "the cause").endswith("the cause")
+    assert messages.truncate_text("x" * TEXT_CHARS_MAX + "the cause").endswith("the cause")

@@ -141,7 +141,7 @@ def test_exception_in_a_job_is_reported_with_type_text_and_place(
         (reason,) = recorder.failures
         assert reason.startswith("worker of job job-1 failed: RuntimeError: ")
         assert "asked for an exception in round 1" in reason
-        assert "greedw_daemon/worker/computing.py" in reason
+        assert "greedw_daemon/worker/share_computer.py" in reason
         assert [computed.index for computed in recorder.computed] == [0]
         assert (recorder.all(BucketReady)[-1].index, buckets_of(recorder.reports)[-1]) == (1, 0)
 
@@ -277,8 +277,8 @@ def test_another_process_goes_on_in_the_memory_of_a_dead_one(
             await worker.prepare(spec, initialise=True)
             memory = worker.memory
             memory.results[2][:] = 1
-            worker.ask(Apply(entry, 0, 2))
-            worker.ask(Flip(entry))
+            worker.send(Apply(entry, 0, 2))
+            worker.send(Flip(entry))
             compute(worker, 0)
             await recorder.until(lambda: recorder.computed)
             state, own = bytes(memory.state(1)), memory.sums[0].tobytes()
@@ -290,7 +290,7 @@ def test_another_process_goes_on_in_the_memory_of_a_dead_one(
                 await second.resume(spec, 1)
                 assert (bytes(memory.state(1)), memory.sums[0].tobytes()) == (state, own)
                 assert memory.fixed_cost.units == fixed > 0
-                second.ask(DigestState())
+                second.send(DigestState())
                 await recorder.until(lambda: recorder.all(StateDigested))
                 (applied,), (digested,) = recorder.all(Applied), recorder.all(StateDigested)
                 assert digested.state == applied.state
@@ -350,7 +350,7 @@ def test_stop_ends_a_worker_at_once_in_the_middle_of_its_computation(
         async with start_worker() as (worker, recorder):
             await worker.prepare(spec, initialise=True)
             for _ in range(100):
-                worker.ask(share((0, spec.samples)))
+                worker.send(share((0, spec.samples)))
             await recorder.until(lambda: recorder.computed)
             began = time.monotonic()
             await worker.stop()

@@ -8,22 +8,27 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from greedw_cli import figures
-from greedw_cli.console import explain, print_json, print_line
+from greedw_cli import formatting
+from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert
 from greedw_cli.diagnosis.links import dials_only_line
 from greedw_cli.files.token_files import read_token
-from greedw_cli.waiting import PatientClient, telling
-from greedw_daemon.configuration.consent import SETTING, WhosePrograms
-from greedw_daemon.configuration.settings import told_settings
+from greedw_cli.waiting import WaitingClient, reporting_wait
+from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
+from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.configuration.sources import DEFAULT
-from greedw_daemon.control.client import ControlClient, prepare_consent, prepare_init, prepare_join
+from greedw_daemon.control.client import (
+    ControlClient,
+    prepare_init,
+    prepare_join,
+    prepare_program_permission,
+)
 from greedw_daemon.network.addresses import is_loopback
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.invitation import parse_token, token_in
+from greedw_p2p.invitation import extract_token, parse_token
 from greedw_p2p.node.status import NodeState, NodeStatus
 
-Consent = Annotated[
+ProgramsOption = Annotated[
     bool | None,
     typer.Option(
         "--programs/--no-programs",
@@ -48,9 +53,9 @@ ADMITTED_S: Final = 5.0
 """Maximum time that a join waits for admission, which is quick unless a job is running."""
 
 _POLL_S: Final = 0.2
-_WATCH_IT: Final = "Nothing more to do; greedw status shows when this machine is a member."
+_PENDING_HINT: Final = "Nothing more to do; greedw status shows when this machine is a member."
 
-_ONLY_HERE: Final = (
+_LOOPBACK_WARNING: Final = (
     "warning: the daemon listens on loopback, so only this machine can use the token. For other "
     "machines, start it with greedwd --listen ADDRESS:PORT, using an address that they can reach, "
     "and invite again."
@@ -64,21 +69,23 @@ def init(
     context: typer.Context,
     *,
     name: Annotated[str, typer.Option(metavar="NAME", help="Name of the cluster.")] = "greedw",
-    programs: Consent = None,
+    programs: ProgramsOption = None,
     state_dir: StateDir = None,
 ) -> None:
     """Make this machine the first member of a new cluster."""
     directory = chosen_state_dir(context, state_dir)
-    client = PatientClient(directory, JOIN_S)
+    client = WaitingClient(directory, JOIN_S)
     if client.is_running():
-        answer = client.call("init", name=name, programs=programs)
+        response = client.call("init", name=name, programs=programs)
         print_line(f'Created the cluster "{name}"; this daemon is its first member.')
-        explain("Next: greedw invite, and greedw join TOKEN on another machine; or greedw train.")
-        warn_if_overruled(answer, programs)
+        print_stderr(
+            "Next: greedw invite, and greedw join TOKEN on another machine; or greedw train."
+        )
+        warn_if_overruled(response, programs)
     else:
         prepare_init(directory, name, programs=programs)
         print_line(f'The cluster "{name}" is prepared in {directory}.')
-        explain(f"Next: start it with greedwd --state-dir {directory}")
+        print_stderr(f"Next: start it with greedwd --state-dir {directory}")
 
 
 def invite(
@@ -94,16 +101,18 @@ def invite(
     state_dir: StateDir = None,
 ) -> None:
     """Print a token with which another machine can join."""
-    answer = connect(context, state_dir).call("invite", ttl_s=_parse_ttl(ttl), uses=uses)
+    response = connect(context, state_dir).call("invite", ttl_s=_parse_ttl(ttl), uses=uses)
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
     machines = "one machine" if uses == 1 else f"{uses} machines"
-    explain(f"Valid for {machines}, for {ttl}. Anyone with the token can join: share it carefully.")
-    explain("On the other machine, whether or not its greedwd is running: greedw join TOKEN")
-    token = str(answer["token"])
+    print_stderr(
+        f"Valid for {machines}, for {ttl}. Anyone with the token can join: share it carefully."
+    )
+    print_stderr("On the other machine, whether or not its greedwd is running: greedw join TOKEN")
+    token = str(response["token"])
     if all(is_loopback(address.host) for address in parse_token(token).addresses):
-        explain(_ONLY_HERE)
+        print_stderr(_LOOPBACK_WARNING)
     print_line(token)
 
 
@@ -121,7 +130,7 @@ def join(
             help="Read the token from this file; - is standard input.",
         ),
     ] = None,
-    programs: Consent = None,
+    programs: ProgramsOption = None,
     state_dir: StateDir = None,
 ) -> None:
     """Make this machine a member of the cluster that issued the token.
@@ -130,25 +139,25 @@ def join(
     """
     directory = chosen_state_dir(context, state_dir)
     if programs is not None and token is None and token_file is None:
-        keep_consent(directory, programs=programs, timeout_s=JOIN_S)
+        set_program_permission(directory, programs=programs, timeout_s=JOIN_S)
         return
     text = _given_token(token, token_file)
-    programs = asked(directory, programs)
-    client = PatientClient(directory, JOIN_S)
+    programs = prompt_program_permission(directory, programs)
+    client = WaitingClient(directory, JOIN_S)
     if client.is_running():
-        answer = client.call("join", token=text, programs=programs)
-        cluster = str(answer.get("cluster_name", ""))
-        told, what_next = admission_lines(cluster, _wait_admitted(client))
-        print_line(told)
-        if told_more := dials_only_line(client):
-            print_line(told_more)
-        explain(what_next)
-        warn_if_overruled(answer, programs)
+        response = client.call("join", token=text, programs=programs)
+        cluster = str(response.get("cluster_name", ""))
+        status_line, next_step = admission_lines(cluster, _wait_admitted(client))
+        print_line(status_line)
+        if extra_line := dials_only_line(client):
+            print_line(extra_line)
+        print_stderr(next_step)
+        warn_if_overruled(response, programs)
     else:
-        with telling(lambda: "contacting the machine that issued the invitation"):
+        with reporting_wait(lambda: "contacting the machine that issued the invitation"):
             prepare_join(directory, text, programs=programs)
         print_line(f"The token was accepted; {directory} is prepared.")
-        explain(f"Next: start it with greedwd --state-dir {directory}")
+        print_stderr(f"Next: start it with greedwd --state-dir {directory}")
 
 
 def leave(context: typer.Context, *, state_dir: StateDir = None) -> None:
@@ -177,8 +186,8 @@ def evict(
     This also works for a former member or one that is not yet admitted: use the name or id that it
     was known by. To remove a machine that should be able to return, run greedw leave on it instead.
     """
-    answer = connect(context, state_dir, EVICT_S).call("evict", node=node)
-    if answer["was_member"]:
+    response = connect(context, state_dir, EVICT_S).call("evict", node=node)
+    if response["was_member"]:
         print_line(f"{node} is no longer a member; the other members continue without it.")
     else:
         print_line(f"{node} was not a member, and is now blocked from joining.")
@@ -191,23 +200,23 @@ def evict(
 def admission_lines(cluster: str, node: NodeStatus) -> tuple[str, str]:
     """Return the status line and the next step for a join that the cluster has accepted."""
     if node.state is not NodeState.JOINING:
-        members = figures.plural(len(node.members), "member")
+        members = formatting.plural(len(node.members), "member")
         return f'This machine is now a member of "{cluster}" ({members}).', "Next: greedw status"
     # The node's own description of what it is waiting for.
     waits_for = node.pause or "waiting to be admitted"
     condition = re.search(r"that happens when (job \S+ has ended)$", waits_for)
     if condition is None:
-        return f'This machine has been accepted by "{cluster}": {waits_for}.', _WATCH_IT
+        return f'This machine has been accepted by "{cluster}": {waits_for}.', _PENDING_HINT
     return (
         f'This machine has been accepted by "{cluster}"; it becomes a member when {condition[1]}.',
-        _WATCH_IT,
+        _PENDING_HINT,
     )
 
 
 def _wait_admitted(client: ControlClient) -> NodeStatus:
     """Return the node's status once it is a member, or after ``ADMITTED_S``."""
     deadline_s = time.monotonic() + ADMITTED_S
-    with telling(lambda: "the members must admit this machine"):
+    with reporting_wait(lambda: "the members must admit this machine"):
         while True:
             node = convert(client.call("status"), NodeStatus)
             if node.state is not NodeState.JOINING or time.monotonic() > deadline_s:
@@ -232,12 +241,12 @@ def _given_token(token: str | None, token_file: str | None) -> str:
     if (token is None) == (token_file is None):
         raise typer.BadParameter("give either the token or --token-file", param_hint="TOKEN")
     if token is not None:
-        return _demand(token_in(token).strip(), "the token")
+        return _require_nonempty(extract_token(token).strip(), "the token")
     assert token_file is not None
-    return _demand(read_token(token_file), "the token file")
+    return _require_nonempty(read_token(token_file), "the token file")
 
 
-def _demand(token: str, subject: str) -> str:
+def _require_nonempty(token: str, subject: str) -> str:
     if not token:
         raise DaemonError(
             f"{subject} is empty",
@@ -247,37 +256,37 @@ def _demand(token: str, subject: str) -> str:
     return token
 
 
-def asked(directory: Path, programs: bool | None) -> bool | None:
+def prompt_program_permission(directory: Path, programs: bool | None) -> bool | None:
     """Return the program permission; prompt on a terminal if it has not been configured."""
-    is_open = programs is None and sys.stdin.isatty() and sys.stderr.isatty()
-    if not is_open:
+    should_prompt = programs is None and sys.stdin.isatty() and sys.stderr.isatty()
+    if not should_prompt:
         return programs
-    said = told_settings({"state-dir": str(directory)})[SETTING]
-    if said is not None and said.origin != DEFAULT:
+    raw = collect_raw_settings({"state-dir": str(directory)})[SETTING]
+    if raw is not None and raw.origin != DEFAULT:
         return None
-    explain("Members can start their own Python programs on all machines that allow it.")
-    explain("Such a program has all the privileges of the user that greedwd runs as.")
+    print_stderr("Members can start their own Python programs on all machines that allow it.")
+    print_stderr("Such a program has all the privileges of the user that greedwd runs as.")
     return typer.confirm("Allow their programs to run on this machine?", default=False, err=True)
 
 
-def keep_consent(directory: Path, *, programs: bool, timeout_s: float) -> None:
+def set_program_permission(directory: Path, *, programs: bool, timeout_s: float) -> None:
     """Store a node's program permission and print the effective value."""
-    client = PatientClient(directory, timeout_s)
+    client = WaitingClient(directory, timeout_s)
     if client.is_running():
-        answer = client.call("consent", programs=programs)
+        response = client.call("consent", programs=programs)
     else:
-        answer = prepare_consent(directory, programs=programs)
-    of = "all members" if answer["programs"] == WhosePrograms.MEMBERS else "this machine only"
-    print_line(f"This machine now runs programs from {of}.")
-    warn_if_overruled(answer, programs)
+        response = prepare_program_permission(directory, programs=programs)
+    source = "all members" if response["programs"] == ProgramPolicy.MEMBERS else "this machine only"
+    print_line(f"This machine now runs programs from {source}.")
+    warn_if_overruled(response, programs)
 
 
-def warn_if_overruled(answer: dict[str, Any], programs: bool | None) -> None:
+def warn_if_overruled(response: dict[str, Any], programs: bool | None) -> None:
     """Warn if a setting overrides the permission that the owner just gave."""
-    found = answer.get("programs")
-    if programs is None or found is None or (found == WhosePrograms.MEMBERS) == programs:
+    found = response.get("programs")
+    if programs is None or found is None or (found == ProgramPolicy.MEMBERS) == programs:
         return
-    explain(
+    print_stderr(
         f"warning: the setting programs = {found!r} takes precedence; greedw config show --origin "
         "shows where it is set"
     )
@@ -285,16 +294,16 @@ def warn_if_overruled(answer: dict[str, Any], programs: bool | None) -> None:
 
 def invites(context: typer.Context, *, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """List this machine's unexpired invitations and how often each was used."""
-    answer = connect(context, state_dir).call("invites")
+    response = connect(context, state_dir).call("invites")
     if as_json:
-        print_json(answer)
+        print_json(response)
         return
-    for invite in answer["invites"]:
-        left = figures.duration(max(0.0, invite["expires"] - time.time()))
-        used = figures.plural(len(invite["redeemed_by"]), "machine")
-        uses = figures.plural(invite["uses_left"], "use")
+    for invite in response["invites"]:
+        left = formatting.duration(max(0.0, invite["expires"] - time.time()))
+        used = formatting.plural(len(invite["redeemed_by"]), "machine")
+        uses = formatting.plural(invite["uses_left"], "use")
         print_line(f"{invite['id']}  {uses} left, valid for another {left}; {used} joined with it")
-    if not answer["invites"]:
+    if not response["invites"]:
         print_line("This machine has no valid invitations. Next: greedw invite")
 
 
@@ -308,9 +317,9 @@ def revoke(
     state_dir: StateDir = None,
 ) -> None:
     """Cancel an invitation of this machine. Machines that have joined with it stay members."""
-    answer = connect(context, state_dir).call("revoke", id=invitation)
+    response = connect(context, state_dir).call("revoke", id=invitation)
     print_line(f"The invitation {invitation} is revoked.")
-    if answer["redeemed_by"]:
+    if response["redeemed_by"]:
         print_line("It has already been used. To block a machine that used it, admitted or not:")
-    for node in answer["redeemed_by"]:
+    for node in response["redeemed_by"]:
         print_line(f"  greedw evict {node}")

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import typer
 
-from greedw_cli.console import explain, print_json, print_line
+from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, connect
 from greedw_p2p.errors import DaemonError, Exit
 
@@ -48,26 +48,26 @@ def recover(
             exit_code=Exit.WRONG_USAGE,
         )
     client = connect(context, state_dir, RECOVER_S)
-    told = str(client.call("recover", confirmed=False).get("text", ""))
+    text = str(client.call("recover", confirmed=False).get("text", ""))
     if force:
-        explain(f"{_WARNING}\n{_indented(told)}")
+        print_stderr(f"{_WARNING}\n{_indented(text)}")
         if not yes:
             _confirm()
-        told = str(client.call("recover", confirmed=True).get("text", ""))
+        text = str(client.call("recover", confirmed=True).get("text", ""))
     if as_json:
-        print_json({"schema": 1, "done": force, "text": told})
+        print_json({"schema": 1, "done": force, "text": text})
     elif force:
-        print_line(f"The cluster continues with a new history:\n{_indented(told)}")
-        explain("Next: greedw status")
+        print_line(f"The cluster continues with a new history:\n{_indented(text)}")
+        print_stderr("Next: greedw status")
     else:
-        print_line(f"Recovery would have these effects:\n{_indented(told)}")
+        print_line(f"Recovery would have these effects:\n{_indented(text)}")
     if not force:
-        tell = explain if as_json else print_line
-        tell("Nothing was changed; use --force to recover.")
+        write = print_stderr if as_json else print_line
+        write("Nothing was changed; use --force to recover.")
 
 
-def _indented(told: str) -> str:
-    return "\n".join(f"  {line}" for line in told.splitlines())
+def _indented(text: str) -> str:
+    return "\n".join(f"  {line}" for line in text.splitlines())
 
 
 def _confirm() -> None:

@@ -9,36 +9,36 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from greedw_cli import figures
-from greedw_cli.console import explain, print_json, print_line
+from greedw_cli import formatting
+from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import (
-    QUICK_S,
+    CALL_TIMEOUT_S,
     AsJson,
     StateDir,
-    ask_status,
     chosen_state_dir,
     convert,
+    fetch_status,
 )
-from greedw_cli.seen import NodeSeen, newest_job
-from greedw_cli.waiting import PatientClient
+from greedw_cli.status_details import NodeDetails, newest_job
+from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.upgrading.command import MemberBuild, Prospect, Readiness, check_trials
+from greedw_daemon.upgrading.command import MemberBuild, Readiness, UpgradeStatus, check_trials
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NodeId
 from greedw_p2p.node.status import NodeState
 
 SCHEMA: Final = 1
-TRY_S: Final = 300.0
+TRIALS_S: Final = 300.0
 """Timeout of the trials, which recompile all kernels with a small CPU share on each machine."""
 
-BACK_S: Final = 90.0
+REJOIN_S: Final = 90.0
 """Timeout from the restart until this machine is a member again and the job has resumed."""
 
 ROUND_S: Final = 600.0
 """Additional time allowed for the current round, which daemons finish before restarting."""
 
-_LOOK_S: Final = 0.3
-_WORDS: Final = {
+_POLL_S: Final = 0.3
+_READINESS_LABELS: Final = {
     Readiness.READY: "ready",
     Readiness.OTHER: "other version installed",
     Readiness.BROKEN: "does not start",
@@ -46,7 +46,7 @@ _WORDS: Final = {
 }
 
 
-class _Answer(msgspec.Struct, frozen=True):
+class _UpgradeResponse(msgspec.Struct, frozen=True):
     """The daemon's response to the ``upgrade`` call; ``after`` is None if nothing restarts."""
 
     target: str
@@ -87,7 +87,7 @@ def upgrade(
     everywhere, all daemons restart after the same round, and the job resumes with the next one.
     """
     directory = chosen_state_dir(context, state_dir)
-    client = PatientClient(directory, TRY_S)
+    client = WaitingClient(directory, TRIALS_S)
     before = client.call("status")
     if "build" not in before:
         raise DaemonError(
@@ -99,50 +99,52 @@ def upgrade(
             ),
             exit_code=Exit.INCOMPATIBLE,
         )
-    answer = convert(client.call("upgrade", check=check, leave_out=leave_out), _Answer)
+    response = convert(client.call("upgrade", check=check, leave_out=leave_out), _UpgradeResponse)
     if not as_json:
-        for line in lines_of(answer.machines):
+        for line in lines_of(response.machines):
             print_line(line)
-    if answer.after is None:
+    if response.after is None:
         if as_json:
-            print_json(_as_json(answer, None))
-        prospect = Prospect(answer.target, answer.machines)
+            print_json(_as_json(response, None))
+        status = UpgradeStatus(response.target, response.machines)
         if check:
-            check_trials(prospect, leave_out=leave_out)
+            check_trials(status, leave_out=leave_out)
         if not as_json:
-            print_line(summary_of(prospect, leave_out=leave_out))
+            print_line(summary_of(status, leave_out=leave_out))
         return
     if not as_json:
-        explain(f"All machines restart after entry {answer.after:,} ...")
-    began_s = time.monotonic()
-    ready = {m.node for m in answer.machines if m.readiness is Readiness.READY}
-    node = _wait_back(directory, int(before["incarnation"]), ready)
-    took_s = time.monotonic() - began_s
+        print_stderr(f"All machines restart after entry {response.after:,} ...")
+    started_s = time.monotonic()
+    ready = {m.node for m in response.machines if m.readiness is Readiness.READY}
+    node = _wait_for_rejoin(directory, int(before["incarnation"]), ready)
+    took_s = time.monotonic() - started_s
     if as_json:
-        print_json(_as_json(answer, took_s))
+        print_json(_as_json(response, took_s))
         return
     job = newest_job(node)
-    goes_on = "" if job is None or job.state != "running" else f"; {job.id} continues"
+    job_suffix = "" if job is None or job.state != "running" else f"; {job.id} continues"
     print_line(
-        f"greedw {answer.target} runs on {figures.plural(len(node.members), 'machine')} after "
-        f"{took_s:.1f} s{goes_on}."
+        f"greedw {response.target} runs on {formatting.plural(len(node.members), 'machine')} after "
+        f"{took_s:.1f} s{job_suffix}."
     )
 
 
-def summary_of(prospect: Prospect, *, leave_out: bool) -> str:
+def summary_of(status: UpgradeStatus, *, leave_out: bool) -> str:
     """Return the summary line of a run that restarts nothing."""
-    others = [machine.name for machine in prospect.of(Readiness.OTHER)]
-    if others and not (leave_out and prospect.is_news):
+    others = [machine.name for machine in status.with_readiness(Readiness.OTHER)]
+    if others and not (leave_out and status.is_needed):
         verb = "has" if len(others) == 1 else "have"
         return (
-            f"Nothing was restarted. {figures.listing(others)} {verb} a different version "
+            f"Nothing was restarted. {formatting.listing(others)} {verb} a different version "
             "installed than this machine: install the same one everywhere."
         )
-    if prospect.is_news:
+    if status.is_needed:
         option = " --leave-out" if others else ""
         return f"Nothing was restarted; run greedw upgrade{option} to restart."
-    who = "All machines that answer" if prospect.of(Readiness.SILENT) else "All machines"
-    return f"{who} already run greedw {prospect.target}, which is the installed version."
+    subject = (
+        "All machines that answer" if status.with_readiness(Readiness.SILENT) else "All machines"
+    )
+    return f"{subject} already run greedw {status.target}, which is the installed version."
 
 
 def lines_of(machines: Sequence[MemberBuild]) -> list[str]:
@@ -153,50 +155,54 @@ def lines_of(machines: Sequence[MemberBuild]) -> list[str]:
 
 def _state_of(machine: MemberBuild) -> str:
     if machine.readiness is Readiness.SILENT:
-        return _WORDS[machine.readiness]
+        return _READINESS_LABELS[machine.readiness]
     if machine.running == machine.installed:
         return f"runs {machine.running}"
     text = f"runs {machine.running}, has {machine.installed}"
     # The command's error lists the failures of broken machines, each distinct one once.
     if machine.failure and machine.readiness is not Readiness.BROKEN:
-        return f"{text}: {_WORDS[Readiness.BROKEN]}: {machine.failure}"
-    return f"{text}: {_WORDS[machine.readiness]}"
+        return f"{text}: {_READINESS_LABELS[Readiness.BROKEN]}: {machine.failure}"
+    return f"{text}: {_READINESS_LABELS[machine.readiness]}"
 
 
-def _as_json(answer: _Answer, took_s: float | None) -> dict[str, Any]:
-    return {"schema": SCHEMA, **msgspec.to_builtins(answer), "seconds": took_s}
+def _as_json(response: _UpgradeResponse, took_s: float | None) -> dict[str, Any]:
+    return {"schema": SCHEMA, **msgspec.to_builtins(response), "seconds": took_s}
 
 
-def _wait_back(directory: Path, life: int, ready: AbstractSet[NodeId]) -> NodeSeen:
+def _wait_for_rejoin(
+    directory: Path, old_incarnation: int, ready: AbstractSet[NodeId]
+) -> NodeDetails:
     """Wait until this machine and the other restarted ones are members and work resumes.
 
-    ``life`` is this node's incarnation number before the restart.
+    ``old_incarnation`` is this node's incarnation number before the restart.
 
     Raises:
         DaemonError: the wait timed out.
     """
-    client = ControlClient(directory, QUICK_S)
-    deadline_s = time.monotonic() + BACK_S
+    client = ControlClient(directory, CALL_TIMEOUT_S)
+    deadline_s = time.monotonic() + REJOIN_S
     latest_s = deadline_s + ROUND_S
     while time.monotonic() < deadline_s:
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
         try:
-            answer = ask_status(client)
+            response = fetch_status(client)
         except DaemonError:  # the daemon is restarting
             continue
-        if not answer.get("prepared"):
+        if not response.get("prepared"):
             continue
-        if answer["incarnation"] <= life:  # still finishing the current round
-            deadline_s = min(time.monotonic() + BACK_S, latest_s)
+        if response["incarnation"] <= old_incarnation:  # still finishing the current round
+            deadline_s = min(time.monotonic() + REJOIN_S, latest_s)
             continue
-        node = convert(answer, NodeSeen)
+        node = convert(response, NodeDetails)
         job = newest_job(node)
-        works = job is None or job.state != "waiting"
-        is_in = node.state is NodeState.MEMBER and node.hears_quorum and not node.catching_up
-        if is_in and works and ready <= {member.id for member in node.members}:
+        is_working = job is None or job.state != "waiting"
+        is_active_member = (
+            node.state is NodeState.MEMBER and node.hears_quorum and not node.catching_up
+        )
+        if is_active_member and is_working and ready <= {member.id for member in node.members}:
             return node
     raise DaemonError(
-        f"the machines have restarted, but this one has not rejoined after {BACK_S:.0f} s",
+        f"the machines have restarted, but this one has not rejoined after {REJOIN_S:.0f} s",
         hint="greedw status shows what it is waiting for; nothing is lost",
         exit_code=Exit.UNREACHABLE,
     )

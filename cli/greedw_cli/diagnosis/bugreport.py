@@ -12,15 +12,15 @@ from typing import Annotated, Any, BinaryIO, Final, Self
 
 import typer
 
-from greedw_cli.console import explain, json_text, print_line
-from greedw_cli.daemon import QUICK_S, StateDir, chosen_state_dir
-from greedw_cli.diagnosis.daemon_traces import log_of, start_of
-from greedw_cli.diagnosis.doctor import as_answer, examine
+from greedw_cli.console import json_text, print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
+from greedw_cli.dashboard_address import SECRET_FILE
+from greedw_cli.diagnosis.daemon_process import launch_info, log_of
+from greedw_cli.diagnosis.doctor import findings_json, run_checks
 from greedw_cli.diagnosis.machine import versions
-from greedw_cli.page_place import SECRET
 from greedw_daemon.cluster.state_dir import AUTHORITY_KEY, CLUSTER, INVITES, NODE_KEY
-from greedw_daemon.configuration.settings import told_settings
-from greedw_daemon.configuration.sources import described
+from greedw_daemon.configuration.settings import collect_raw_settings
+from greedw_daemon.configuration.sources import describe_settings
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import ConfigError, DaemonError
 
@@ -59,27 +59,29 @@ def bugreport(
     stamp = time.strftime("%Y%m%d-%H%M%S")
     path = output or Path(f"greedw-bugreport-{stamp}.zip")
     with _create(path) as file, zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
-        explain("Collecting diagnostics from this machine and its daemon ...")
+        print_stderr("Collecting diagnostics from this machine and its daemon ...")
         parts = collect(chosen)
         for name, text in parts.items():
             # A log may contain a path that is not valid UTF-8.
             archive.writestr(name, text.encode(errors="backslashreplace"))
     print_line(f"{path}: {', '.join(parts)}.")
-    explain("The archive contains machine names and addresses: review it before you publish it.")
+    print_stderr(
+        "The archive contains machine names and addresses: review it before you publish it."
+    )
 
 
 def collect(state_dir: Path) -> dict[str, str]:
     """Return the redacted contents of a report's files, by file name."""
-    client = ControlClient(state_dir, QUICK_S)
-    answers = {file: _answer_of(client, call) for call, file in _CALLS.items()}
-    pid = answers["status.json"].get("pid")
+    client = ControlClient(state_dir, CALL_TIMEOUT_S)
+    responses = {file: _try_call(client, call) for call, file in _CALLS.items()}
+    pid = responses["status.json"].get("pid")
     now = datetime.now(UTC).isoformat(timespec="seconds")
     files: dict[str, Mapping[str, Any]] = {
         "about.json": {"schema": SCHEMA, "time": now, "versions": versions()},
-        **answers,
-        "doctor.json": as_answer(list(examine(state_dir))),
-        "daemon.json": start_of(pid),
-        "settings.json": _settings_here() if pid is None else _answer_of(client, "settings"),
+        **responses,
+        "doctor.json": findings_json(list(run_checks(state_dir))),
+        "daemon.json": launch_info(pid),
+        "settings.json": _local_settings() if pid is None else _try_call(client, "settings"),
     }
     texts = {name: _as_text(content) for name, content in files.items()}
     texts["daemon.log"] = log_of(pid)
@@ -87,7 +89,7 @@ def collect(state_dir: Path) -> dict[str, str]:
     return {name: redact(text) for name, text in texts.items()}
 
 
-def _answer_of(client: ControlClient, call: str) -> dict[str, Any]:
+def _try_call(client: ControlClient, call: str) -> dict[str, Any]:
     """Return the daemon's response to a call, or the error under the key "missing"."""
     try:
         return client.call(call)
@@ -95,10 +97,10 @@ def _answer_of(client: ControlClient, call: str) -> dict[str, Any]:
         return {"missing": str(error)}
 
 
-def _settings_here() -> dict[str, Any]:
+def _local_settings() -> dict[str, Any]:
     """Return the settings that a daemon started now would use, with their sources."""
     try:
-        return {"settings": described(told_settings({}))}
+        return {"settings": describe_settings(collect_raw_settings({}))}
     except ConfigError as error:
         return {"missing": str(error)}
 
@@ -151,7 +153,7 @@ class Redactor:
             except OSError:
                 continue
         with contextlib.suppress(OSError):
-            found |= set((state_dir / SECRET).read_text(encoding="ascii").split())
+            found |= set((state_dir / SECRET_FILE).read_text(encoding="ascii").split())
         for name in (NODE_KEY, AUTHORITY_KEY):
             with contextlib.suppress(OSError):
                 found |= set((state_dir / name).read_text(encoding="ascii").splitlines()[1:-1])

@@ -37,25 +37,25 @@ def doctor(
     works without a running daemon. The exit code is 7 if any check fails.
     """
     chosen = chosen_state_dir(context, state_dir)
-    found: list[Finding] = []
-    for finding in examine(chosen) if peer is None else peer_findings(chosen, peer):
-        found.append(finding)
+    findings: list[Finding] = []
+    for finding in run_checks(chosen) if peer is None else peer_findings(chosen, peer):
+        findings.append(finding)
         if not as_json:
             for line in lines_of(finding):
                 print_line(line)
     if as_json:
-        print_json(as_answer(found))
-    if any(finding.verdict is Verdict.FAIL for finding in found):
+        print_json(findings_json(findings))
+    if any(finding.verdict is Verdict.FAIL for finding in findings):
         raise typer.Exit(Exit.DEGRADED)
 
 
-def examine(state_dir: Path) -> Iterator[Finding]:
+def run_checks(state_dir: Path) -> Iterator[Finding]:
     """Run all checks; some take several seconds."""
     yield from machine_findings(state_dir)
     yield from daemon_findings(state_dir)
 
 
-def as_answer(found: list[Finding]) -> dict[str, object]:
+def findings_json(findings: list[Finding]) -> dict[str, object]:
     """Return findings as the object that ``--json`` prints."""
-    fails = any(finding.verdict is Verdict.FAIL for finding in found)
-    return {"schema": SCHEMA, "fit": not fails, "findings": msgspec.to_builtins(found)}
+    fails = any(finding.verdict is Verdict.FAIL for finding in findings)
+    return {"schema": SCHEMA, "fit": not fails, "findings": msgspec.to_builtins(findings)}

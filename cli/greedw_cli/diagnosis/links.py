@@ -10,34 +10,34 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_cli import figures
-from greedw_cli.daemon import QUICK_S, convert, member_status
+from greedw_cli import formatting
+from greedw_cli.daemon import CALL_TIMEOUT_S, convert, member_status
 from greedw_cli.diagnosis.findings import Finding, Verdict, fail, failure, ok, warn
-from greedw_cli.observation.status import HEALTHY, concerns_of, verdict_of
-from greedw_cli.waiting import PatientClient
-from greedw_daemon.configuration.settings import read_settings, told_settings
+from greedw_cli.observation.status import HEALTHY, health_warnings_of, verdict_of
+from greedw_cli.waiting import WaitingClient
+from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.network.addresses import is_loopback, parse_listen
-from greedw_daemon.network.examination import PADDING, PeerLink
+from greedw_daemon.network.link_check import PADDING, PeerLink
 from greedw_daemon.network.listener import check_port
-from greedw_daemon.network.reach import LISTEN_HINT, ONLY_HERE
-from greedw_daemon.network.speaking import SpeakerKind, find_speaker
+from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY
+from greedw_daemon.network.service_detection import ServiceKind, detect_service
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError, Exit, PeerError
 from greedw_p2p.explain.responses import RateStatus
 from greedw_p2p.node.status import MemberStatus, NodeStatus
 
-AHEAD_MS_MAX: Final = 2_000
+CLOCK_OFFSET_MS_MAX: Final = 2_000
 """A larger clock offset means that the clocks are not synchronized by a time server."""
 
 _DIALS: Final = 3
-_DIAL_S: Final = 3.0
+_DIAL_TIMEOUT_S: Final = 3.0
 _ASSUMED: Final = "assumed"
-_HEARD: Final = "alive", "leaving"
+_REACHABLE_STATES: Final = "alive", "leaving"
 """States of members that are currently reachable."""
 
 
-class _Answer(msgspec.Struct, frozen=True):
+class _ExamineResponse(msgspec.Struct, frozen=True):
     """The daemon's response to the call ``examine``."""
 
     peers: tuple[PeerLink, ...]
@@ -45,7 +45,7 @@ class _Answer(msgspec.Struct, frozen=True):
 
 def daemon_findings(state_dir: Path) -> Iterator[Finding]:
     """Check the daemon, its port, its cluster and the links to all peers."""
-    client = PatientClient(state_dir, QUICK_S)
+    client = WaitingClient(state_dir, CALL_TIMEOUT_S)
     try:
         status = client.call("status")
     except DaemonError as error:
@@ -56,15 +56,15 @@ def daemon_findings(state_dir: Path) -> Iterator[Finding]:
         yield free_port_finding(state_dir)
         return
     yield version_finding(str(status["version"]))
-    for concern in concerns_of(status):
-        yield warn(concern.subject, concern.text, concern.advice)
+    for warning in health_warnings_of(status):
+        yield warn(warning.subject, warning.text, warning.advice)
     if not status["prepared"]:
         yield warn("cluster", "this machine is not in a cluster yet", str(status["pause"]))
         yield port_finding(str(status["listening"]), ())
         return
     yield cluster_finding(status)
     try:
-        links = convert(client.call("examine"), _Answer).peers
+        links = convert(client.call("examine"), _ExamineResponse).peers
     except DaemonError as error:
         yield failure("links", error)
         return
@@ -75,13 +75,13 @@ def daemon_findings(state_dir: Path) -> Iterator[Finding]:
         is_cut_off=bool(status.get("cut_off")),
         has_open_member=not members or any(not member.dials_only for member in members),
     )
-    yield from link_findings(links, unheard_of(members))
+    yield from link_findings(links, unreachable_members(members))
 
 
 def free_port_finding(state_dir: Path) -> Finding:
     """Check whether a daemon could listen on its configured address."""
     try:
-        listen = read_settings(told_settings({"state-dir": str(state_dir)})).listen
+        listen = read_settings(collect_raw_settings({"state-dir": str(state_dir)})).listen
         check_port(*listen)
     except (ConfigError, DaemonError) as error:
         return failure("port", error)
@@ -102,7 +102,7 @@ def cluster_finding(status: dict[str, Any]) -> Finding:
     """Summarize the cluster's health in one finding."""
     node = convert(status, NodeStatus)
     verdict = verdict_of(node)
-    text = f"{verdict}, {figures.plural(len(node.members), 'member')}"
+    text = f"{verdict}, {formatting.plural(len(node.members), 'member')}"
     if verdict == HEALTHY:
         return ok("cluster", text)
     text = f"{text}: {node.pause}" if node.pause else text
@@ -110,12 +110,12 @@ def cluster_finding(status: dict[str, Any]) -> Finding:
     return make("cluster", text, "greedw status shows what to do")
 
 
-def unheard_of(members: Iterable[MemberStatus]) -> dict[str, str]:
+def unreachable_members(members: Iterable[MemberStatus]) -> dict[str, str]:
     """Return the unreachable members by name, each with text for the outage's duration."""
     return {
-        member.name: "" if member.heard_ms is None else f" for {figures.age(member.heard_ms)}"
+        member.name: "" if member.heard_ms is None else f" for {formatting.age(member.heard_ms)}"
         for member in members
-        if not member.is_self and member.state not in _HEARD
+        if not member.is_self and member.state not in _REACHABLE_STATES
     }
 
 
@@ -141,12 +141,12 @@ def port_finding(
     reached = [link.name for link in links if link.answer.refusal == ""]
     host, port = parse_listen(address, "the address")
     if is_loopback(host) and (refused or is_cut_off):
-        what = f" from {figures.listing(refused)}" if refused else f": {ONLY_HERE}"
-        return fail("port", f"{address} is not reachable{what}", LISTEN_HINT)
+        detail = f" from {formatting.listing(refused)}" if refused else f": {LOOPBACK_ONLY}"
+        return fail("port", f"{address} is not reachable{detail}", LISTEN_HINT)
     if refused or not has_open_member:
         return _closed_finding(address, port, refused, reached, has_open_member=has_open_member)
     if reached:
-        return ok("port", f"{address} is reachable from {figures.listing(reached)}")
+        return ok("port", f"{address} is reachable from {formatting.listing(reached)}")
     if is_loopback(host):
         return ok("port", f"{address}, reachable only from this machine (greedwd --listen)")
     advice = f"try from another machine: greedw doctor {address}"
@@ -164,7 +164,7 @@ def _closed_finding(
     if not has_open_member:
         text = "no member accepts incoming connections, so members cannot connect to each other"
         return fail("port", text, f"on at least one machine, {to_open}")
-    text = f"{address} is not reachable from {figures.listing(refused)}"
+    text = f"{address} is not reachable from {formatting.listing(refused)}"
     if reached:
         advice = f"this machine connects to them instead. To accept their connections, {to_open}"
         return warn("port", text, advice)
@@ -182,9 +182,9 @@ def dials_only_line(client: ControlClient) -> str:
     Raises:
         DaemonError: the daemon does not respond.
     """
-    answers = [link.answer for link in convert(client.call("examine"), _Answer).peers]
-    told = [answer.refusal for answer in answers if answer.refusal is not None]
-    if not told or not all(told):
+    answers = [link.answer for link in convert(client.call("examine"), _ExamineResponse).peers]
+    refusals = [answer.refusal for answer in answers if answer.refusal is not None]
+    if not refusals or not all(refusals):
         return ""
     return (
         "It can only connect outbound: a router or firewall blocks incoming connections. This is "
@@ -193,39 +193,41 @@ def dials_only_line(client: ControlClient) -> str:
 
 
 def link_findings(
-    links: Sequence[PeerLink], unheard: Mapping[str, str] | None = None
+    links: Sequence[PeerLink], unreachable: Mapping[str, str] | None = None
 ) -> Iterator[Finding]:
     """Check large packets, clocks and each link, using the peers' latest responses.
 
-    ``unheard`` maps peers that are connected but send no heartbeats to the outage's duration.
+    ``unreachable`` maps peers that are connected but send no heartbeats to the outage's duration.
     """
     if not links:
         return
-    gone = unheard or {}
+    gone = unreachable or {}
     silent = [link.name for link in links if link.answer.refusal is None and link.name not in gone]
     answered = [link for link in links if link.answer.refusal is not None]
-    size = figures.size(len(PADDING))
+    size = formatting.size(len(PADDING))
     if silent:
         yield fail(
             "packets",
-            f"{figures.listing(silent)} did not respond to a message of {size}, although connected",
+            f"{formatting.listing(silent)} did not respond to a message of {size}, although "
+            "connected",
             "a tunnel on the path may drop full-size packets: try a smaller MTU on that interface "
             "(ip link set dev NAME mtu 1280)",
         )
     elif answered:
-        whom = figures.listing([link.name for link in answered]) if gone else "every peer"
-        yield ok("packets", f"a message of {size} reaches {whom} and returns")
+        peers = formatting.listing([link.name for link in answered]) if gone else "every peer"
+        yield ok("packets", f"a message of {size} reaches {peers} and returns")
     yield clock_finding(links)
     for link in links:
         if link.answer.refusal is None:
             since = gone.get(link.name, "")
-            what = f"unreachable{since}" if link.name in gone else "connected, but not responding"
-            yield warn(f"to {link.name}", what, "on that machine: greedw doctor")
+            detail = f"unreachable{since}" if link.name in gone else "connected, but not responding"
+            yield warn(f"to {link.name}", detail, "on that machine: greedw doctor")
             continue
-        rtt = "RTT unknown" if link.rtt_ms is None else f"{figures.millis(link.rtt_ms)} RTT"
+        rtt = "RTT unknown" if link.rtt_ms is None else f"{formatting.millis(link.rtt_ms)} RTT"
         yield ok(
             f"to {link.name}",
-            f"{rtt}, sends {_rate(link.sends)}, receives {_rate(link.receives)}",
+            f"{rtt}, sends {_bandwidth_text(link.sends)}, receives "
+            f"{_bandwidth_text(link.receives)}",
         )
 
 
@@ -233,26 +235,26 @@ def clock_finding(links: Sequence[PeerLink]) -> Finding:
     """Compare this machine's clock with those of its peers."""
     ahead = {link.name: link.answer.ahead_ms for link in links if link.answer.ahead_ms is not None}
     wrong = [
-        f"{name} is {figures.age(abs(ms))} {'ahead' if ms > 0 else 'behind'}"
+        f"{name} is {formatting.age(abs(ms))} {'ahead' if ms > 0 else 'behind'}"
         for name, ms in ahead.items()
-        if abs(ms) > AHEAD_MS_MAX
+        if abs(ms) > CLOCK_OFFSET_MS_MAX
     ]
     if wrong:
         advice = "synchronize the clocks (timedatectl set-ntp true): tokens and logs depend on them"
-        return warn("clock", figures.listing(wrong), advice)
+        return warn("clock", formatting.listing(wrong), advice)
     if not ahead:
         return warn(
             "clock",
             "no peer has reported its clock",
             "greedw status shows which members are reachable",
         )
-    most = max(abs(ms) for ms in ahead.values())
-    whose = (
+    offset_ms = max(abs(ms) for ms in ahead.values())
+    reference = (
         "every peer's clock"
         if len(ahead) == len(links)
-        else f"the clocks of {figures.listing([*ahead])}"
+        else f"the clocks of {formatting.listing([*ahead])}"
     )
-    return ok("clock", f"within {figures.millis(most)} of {whose}")
+    return ok("clock", f"within {formatting.millis(offset_ms)} of {reference}")
 
 
 def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
@@ -264,7 +266,7 @@ def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
             raise DaemonError(str(error), hint=error.hint, exit_code=Exit.WRONG_USAGE) from error
         yield dial_finding(address)
         return
-    client = PatientClient(state_dir, QUICK_S)
+    client = WaitingClient(state_dir, CALL_TIMEOUT_S)
     node = member_status(client)
     found = [member for member in node.members if member.name == peer and not member.is_self]
     if not found:
@@ -275,60 +277,62 @@ def peer_findings(state_dir: Path, peer: str) -> Iterator[Finding]:
             exit_code=Exit.WRONG_USAGE,
         )
     yield dial_finding(Address(*parse_listen(found[0].address, "the address")))
-    links = convert(client.call("examine", node=peer), _Answer).peers
+    links = convert(client.call("examine", node=peer), _ExamineResponse).peers
     if links:
         yield port_finding(node.address, links)
-        yield from link_findings(links, unheard_of(node.members))
+        yield from link_findings(links, unreachable_members(node.members))
     else:
         yield fail("link", f"{peer} is not connected", "greedw status shows since when")
 
 
 def dial_finding(address: Address) -> Finding:
     """Connect to an address several times; the fastest attempt gives the round-trip time."""
-    took_s: list[float] = []
+    times_s: list[float] = []
     for _ in range(_DIALS):
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         try:
-            socket.create_connection((address.host, address.port), _DIAL_S).close()
+            socket.create_connection((address.host, address.port), _DIAL_TIMEOUT_S).close()
         except OSError as error:
-            reason = error.strerror or f"no response within {_DIAL_S:g} s"
+            reason = error.strerror or f"no response within {_DIAL_TIMEOUT_S:g} s"
             return fail(
                 "dial",
                 f"{address} cannot be reached: {reason.lower()}",
                 "check that greedwd is running there, listens on that address, and that TCP port "
                 f"{address.port} is open (on that machine: greedw doctor)",
             )
-        took_s.append(time.monotonic() - began_s)
-    return speaker_finding(address, f"responds in {figures.millis(1000 * min(took_s))}")
+        times_s.append(time.monotonic() - start_s)
+    return service_finding(address, f"responds in {formatting.millis(1000 * min(times_s))}")
 
 
-def speaker_finding(address: Address, answers: str) -> Finding:
+def service_finding(address: Address, latency_text: str) -> Finding:
     """Check that the service at an address is a greedw daemon."""
     try:
-        speaker = asyncio.run(find_speaker(address))
+        speaker = asyncio.run(detect_service(address))
     except PeerError as error:
-        return fail("dial", f"{address} {answers}, then fails: {error}", "try again")
-    holder = (
+        return fail("dial", f"{address} {latency_text}, then fails: {error}", "try again")
+    owner_hint = (
         f"check on that machine which process owns the port: ss -ltnp 'sport = :{address.port}'"
     )
-    if speaker is SpeakerKind.SILENT:
-        return fail("dial", f"{address} accepts connections, but sends nothing", holder)
-    if speaker is SpeakerKind.STRANGER:
-        return fail("dial", f"{address} {answers}, but is not a greedw daemon", holder)
-    if speaker is SpeakerKind.HANGS_UP:
+    if speaker is ServiceKind.SILENT:
+        return fail("dial", f"{address} accepts connections, but sends nothing", owner_hint)
+    if speaker is ServiceKind.STRANGER:
+        return fail("dial", f"{address} {latency_text}, but is not a greedw daemon", owner_hint)
+    if speaker is ServiceKind.HANGS_UP:
         advice = (
             "greedwd does this until it is in a cluster (run greedw join there); otherwise "
-            f"{holder}"
+            f"{owner_hint}"
         )
         return warn(
             "dial", f"{address} accepts connections, but closes them without a response", advice
         )
-    how = "with TLS" if speaker is SpeakerKind.SECURED else "without encryption"
-    return ok("dial", f"{address} {answers}, {how}")
+    how = "with TLS" if speaker is ServiceKind.SECURED else "without encryption"
+    return ok("dial", f"{address} {latency_text}, {how}")
 
 
-def _rate(rate: RateStatus | None) -> str:
+def _bandwidth_text(rate: RateStatus | None) -> str:
     is_known = rate is not None and rate.source != _ASSUMED
     return (
-        figures.rate(rate.mbit) if rate is not None and is_known else "at an unmeasured bandwidth"
+        formatting.bandwidth(rate.mbit)
+        if rate is not None and is_known
+        else "at an unmeasured bandwidth"
     )

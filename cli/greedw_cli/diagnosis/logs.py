@@ -9,11 +9,11 @@ from typing import Annotated, Final
 
 import typer
 
-from greedw_cli.console import explain, print_line
-from greedw_cli.daemon import QUICK_S, StateDir, chosen_state_dir
-from greedw_cli.diagnosis.daemon_traces import is_of_a_user, stderr_of
+from greedw_cli.console import print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
+from greedw_cli.diagnosis.daemon_process import is_user_service, stderr_of
 from greedw_cli.machine.service import UNIT, unit_path
-from greedw_cli.waiting import PatientClient
+from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster.state_dir import LOCK
 from greedw_p2p.errors import DaemonError, Exit
 
@@ -37,10 +37,10 @@ def logs(
     """
     directory = chosen_state_dir(context, state_dir)
     # Makes no control call, because the log is needed most when the daemon hangs.
-    if PatientClient(directory, QUICK_S).is_running():
-        command = command_of_running(int((directory / LOCK).read_text(encoding="ascii")))
+    if WaitingClient(directory, CALL_TIMEOUT_S).is_running():
+        command = daemon_log_command(int((directory / LOCK).read_text(encoding="ascii")))
     else:
-        command = _command_of_service(directory)
+        command = _service_log_command(directory)
     command += [f"--lines={lines}", *(["--follow"] if follow else [])]
     # Python ignores SIGPIPE; restore it so that both tail and journalctl end with their reader.
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
@@ -69,7 +69,7 @@ def _relay(command: list[str]) -> int:
             process.kill()
 
 
-def command_of_running(pid: int) -> list[str]:
+def daemon_log_command(pid: int) -> list[str]:
     """Return the command that shows a running daemon's log.
 
     Raises:
@@ -86,7 +86,7 @@ def command_of_running(pid: int) -> list[str]:
     if stat.S_ISREG(mode):
         return [_TAIL, str(target)]
     if stat.S_ISSOCK(mode):
-        return _journal(user=is_of_a_user(pid))
+        return _journal(user=is_user_service(pid))
     raise DaemonError(
         f"the daemon logs to {target.readlink()}, which cannot be read back",
         hint="greedw events shows what has happened. To keep the log, start the daemon with"
@@ -94,11 +94,11 @@ def command_of_running(pid: int) -> list[str]:
     )
 
 
-def _command_of_service(directory: Path) -> list[str]:
+def _service_log_command(directory: Path) -> list[str]:
     """Return the command that shows the installed service's log; prefer a user service."""
     for user in (True, False):
         if unit_path(user=user).exists():
-            explain(f"No daemon is running on {directory}. Showing the log of the service:")
+            print_stderr(f"No daemon is running on {directory}. Showing the log of the service:")
             return _journal(user=user)
     raise DaemonError(
         f"no daemon is running on {directory}, and no service is installed",

@@ -8,12 +8,12 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.diagnosis.findings import Finding, fail, failure, ok, warn
-from greedw_cli.diagnosis.needs import need_findings
-from greedw_cli.experiments.simulation_pool import Pool
-from greedw_cli.measuring.bench_kernels import own_pace
-from greedw_daemon.kernels import keep_in
+from greedw_cli.diagnosis.requirements import requirement_findings
+from greedw_cli.experiments.simulation_pool import SimulationPool
+from greedw_cli.measuring.bench_kernels import single_thread_throughput
+from greedw_daemon.process.kernels import allow_cache_in
 from greedw_p2p.errors import ConfigError
 from greedw_p2p.jobs.kinds import MNIST_2NN, PAGERANK, TEXT_CNN
 from greedw_p2p.jobs.registry import open_data
@@ -23,14 +23,14 @@ EMBEDDED: Final = {"digits": MNIST_2NN, "definitions": TEXT_CNN, "graph": PAGERA
 """The built-in data sets, each with a job kind that uses it."""
 
 _LIBRARIES: Final = ("numpy", "numba", "msgspec", "uvloop")
-_LITTLE_BYTES: Final = 1024 * MIB
+_WARN_BELOW_BYTES: Final = 1024 * MIB
 """Free space below which doctor warns: enough for several jobs' checkpoints and other writers."""
 
-_TOO_LITTLE_BYTES: Final = 64 * MIB
+_FAIL_BELOW_BYTES: Final = 64 * MIB
 _STEPS: Final = 50
 
 
-class ComputingCheck(NamedTuple):
+class KernelTrialResult(NamedTuple):
     """Kernel cache statistics and throughput from a short training run in a subprocess."""
 
     compiled: int
@@ -42,40 +42,40 @@ class ComputingCheck(NamedTuple):
 
 def machine_findings(state_dir: Path) -> Iterator[Finding]:
     """Check versions, kernels, the daemon's system requirements, data and disk space."""
-    keep_in(state_dir)
+    allow_cache_in(state_dir)
     yield ok("versions", ", ".join(f"{name} {number}" for name, number in versions().items()))
     yield from kernel_findings()
-    yield from need_findings(state_dir)
+    yield from requirement_findings(state_dir)
     yield data_finding()
     yield disk_finding(state_dir)
 
 
 def versions() -> dict[str, str]:
     """Return the versions of greedw, Python, and the compute and network libraries."""
-    found = {"greedw": version("greedw-p2p"), "Python": platform.python_version()}
-    return found | {name: version(name) for name in _LIBRARIES}
+    result = {"greedw": version("greedw-p2p"), "Python": platform.python_version()}
+    return result | {name: version(name) for name in _LIBRARIES}
 
 
-def compute() -> ComputingCheck:
+def run_kernel_trial() -> KernelTrialResult:
     """Train for a few steps, and return the throughput and kernel cache statistics."""
-    pace = own_pace(MNIST_2NN, _STEPS)
+    throughput = single_thread_throughput(MNIST_2NN, _STEPS)
     # Imported lazily: it loads numba, which would slow down other commands.
-    from greedw_p2p.kernels.compiled import tally  # noqa: PLC0415
-    from greedw_p2p.kernels.vectors import LANES  # noqa: PLC0415
+    from greedw_p2p.kernels.compiled import count_kernels  # noqa: PLC0415
+    from greedw_p2p.kernels.simd import LANES  # noqa: PLC0415
 
-    done = tally()
-    return ComputingCheck(done.compiled, done.loaded, done.folder, LANES, pace)
+    counts = count_kernels()
+    return KernelTrialResult(counts.compiled, counts.loaded, counts.folder, LANES, throughput)
 
 
-def kernel_findings(trial: Callable[[], ComputingCheck] = compute) -> Iterator[Finding]:
+def kernel_findings(trial: Callable[[], KernelTrialResult] = run_kernel_trial) -> Iterator[Finding]:
     """Check the kernels by training briefly in a subprocess, which may crash.
 
     If executable memory is forbidden (systemd's MemoryDenyWriteExecute), LLVM aborts the process
     that requests it.
     """
     try:
-        with Pool(2) as pool:  # a pool of one would run in this process
-            (found,) = pool.map(_carry_out, trial, (1,))
+        with SimulationPool(2) as pool:  # a pool of one would run in this process
+            (result,) = pool.map(_run_trial, trial, (1,))
     except (ImportError, OSError, RuntimeError) as error:
         yield fail(
             "kernels",
@@ -83,27 +83,27 @@ def kernel_findings(trial: Callable[[], ComputingCheck] = compute) -> Iterator[F
             "reinstall numba and llvmlite; a service must not set MemoryDenyWriteExecute",
         )
         return
-    yield from judge_kernels(found)
+    yield from evaluate_kernels(result)
 
 
-def _carry_out(trial: Callable[[], ComputingCheck], _number: int) -> ComputingCheck:
+def _run_trial(trial: Callable[[], KernelTrialResult], _number: int) -> KernelTrialResult:
     return trial()
 
 
-def judge_kernels(found: ComputingCheck) -> Iterator[Finding]:
-    """Convert the result of ``compute`` into findings."""
-    pace = f"{found.samples_per_s:,.0f} digits/s on one of {os.cpu_count()} processors"
-    if found.lanes:
-        yield ok("processor", f"{pace} ({MNIST_2NN}), SIMD width {found.lanes}")
+def evaluate_kernels(result: KernelTrialResult) -> Iterator[Finding]:
+    """Convert the result of ``run_kernel_trial`` into findings."""
+    throughput = f"{result.samples_per_s:,.0f} digits/s on one of {os.cpu_count()} processors"
+    if result.lanes:
+        yield ok("processor", f"{throughput} ({MNIST_2NN}), SIMD width {result.lanes}")
     else:
         yield warn(
             "processor",
-            f"{pace}; it has no fused multiply-add, so models use plain numpy",
+            f"{throughput}; it has no fused multiply-add, so models use plain numpy",
             "a virtual machine may hide this feature: configure it to use the host's CPU type",
         )
-    if found.cache:
-        kept = f"{found.loaded} loaded from the cache, {found.compiled} compiled"
-        yield ok("kernels", f"{kept}; cache in {found.cache}")
+    if result.cache:
+        counts = f"{result.loaded} loaded from the cache, {result.compiled} compiled"
+        yield ok("kernels", f"{counts}; cache in {result.cache}")
     else:
         yield warn(
             "kernels",
@@ -123,18 +123,19 @@ def data_finding() -> Finding:
 
 def disk_finding(state_dir: Path) -> Finding:
     """Check write access and free space in the state directory, which holds checkpoints."""
-    place = next(path for path in (state_dir, *state_dir.parents) if os.path.exists(path))
-    if not os.access(place, os.W_OK):
+    existing_dir = next(path for path in (state_dir, *state_dir.parents) if os.path.exists(path))
+    if not os.access(existing_dir, os.W_OK):
         advice = "run the command as the user that the daemon runs as, or choose another directory"
-        return fail("disk", f"this user cannot write to {place}", advice)
+        return fail("disk", f"this user cannot write to {existing_dir}", advice)
     try:
-        free = shutil.disk_usage(place).free
+        free = shutil.disk_usage(existing_dir).free
     except OSError as error:
         return failure(
-            "disk", ConfigError(f"cannot determine the free space in {place}: {error.strerror}")
+            "disk",
+            ConfigError(f"cannot determine the free space in {existing_dir}: {error.strerror}"),
         )
-    text = f"{figures.size(free)} free for {state_dir}"
-    if free >= _LITTLE_BYTES:
+    text = f"{formatting.size(free)} free for {state_dir}"
+    if free >= _WARN_BELOW_BYTES:
         return ok("disk", text)
     advice = "free up space, or keep fewer checkpoints: greedwd --keep-checkpoints 1"
-    return (warn if free >= _TOO_LITTLE_BYTES else fail)("disk", text, advice)
+    return (warn if free >= _FAIL_BELOW_BYTES else fail)("disk", text, advice)

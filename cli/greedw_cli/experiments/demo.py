@@ -10,46 +10,46 @@ from typing import Annotated, Final
 
 import typer
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json
 from greedw_cli.daemon import AsJson, convert
-from greedw_cli.experiments.demo_machines import Mishap, Speeds, speeds_of
+from greedw_cli.experiments.demo_machines import OutageInjector, SpeedEmulator, speeds_of
 from greedw_cli.experiments.demo_screen import (
     DemoOutcome,
     DemoScreen,
     as_json_object,
     print_summary,
 )
-from greedw_cli.experiments.local_cluster import node_of, with_local_cluster
+from greedw_cli.experiments.local_cluster import node_status, with_local_cluster
 from greedw_cli.jobs import jobs
-from greedw_cli.jobs.audit import AuditAnswer
+from greedw_cli.jobs.audit import AuditResponse
 from greedw_cli.jobs.job_choice import ENDED
-from greedw_cli.jobs.pace import Pace
-from greedw_cli.jobs.progress import POLL_S, note_pace
-from greedw_cli.seen import JobSeen, NodeSeen
+from greedw_cli.jobs.progress import POLL_S, record_progress
+from greedw_cli.jobs.throughput import ThroughputMeter
+from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.process import CALL_S, DaemonProcess
+from greedw_daemon.harness.process import CALL_TIMEOUT_S, DaemonProcess
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.log.audit_report import AuditReport
-from greedw_p2p.node.status import WaysStatus
+from greedw_p2p.node.status import ModeStatus
 
-_USUAL: Final = DEFAULTS[MNIST_2NN]
+_MODEL_DEFAULTS: Final = DEFAULTS[MNIST_2NN]
 BATCH: Final = 800
 """Larger than the model's default, so that per-round overhead is a small part of the time."""
 
 NODES_MAX: Final = 32
 
-LINKS_S: Final = 3.0
+LINKS_TIMEOUT_S: Final = 3.0
 """Maximum wait for all links to be measured. Training starts afterwards in any case."""
 
-STANDSTILL_S: Final = 60.0
+STALL_TIMEOUT_S: Final = 60.0
 """The demo fails if no round completes for this long, so that it cannot hang."""
 
-_END: Final = "training to finish"
-_WHY_SLOW: Final = "the first run is slower because kernels are compiled"
+_AWAIT_FINISH: Final = "training to finish"
+_SLOW_START_HINT: Final = "the first run is slower because kernels are compiled"
 
-AGREE_S: Final = 30.0
+FINISH_TIMEOUT_S: Final = 30.0
 """Maximum delay between the job finishing on the first daemon and on each other daemon."""
 
 
@@ -58,9 +58,9 @@ def demo(
     nodes: Annotated[
         int, typer.Option(min=1, max=NODES_MAX, help="Number of emulated machines.")
     ] = 4,
-    epochs: jobs.Epochs = _USUAL.epochs,
+    epochs: jobs.Epochs = _MODEL_DEFAULTS.epochs,
     batch: jobs.Batch = BATCH,
-    seed: jobs.Seed = _USUAL.seed,
+    seed: jobs.Seed = _MODEL_DEFAULTS.seed,
     keep: Annotated[
         Path | None,
         typer.Option(
@@ -74,74 +74,76 @@ def demo(
     """Train on emulated machines of unequal speed while one of them fails and rejoins."""
     directory = None if keep is None else _empty_directory(keep)
     names = [f"lab-{number}" for number in range(nodes)]
-    work = _Work(epochs=epochs, batch=batch, seed=seed)
+    options = _DemoOptions(epochs=epochs, batch=batch, seed=seed)
     screen = DemoScreen(make_console(stderr=as_json), names)
-    about_logs = "The logs were deleted. To keep them, run: greedw demo --keep DIR"
+    logs_hint = "The logs were deleted. To keep them, run: greedw demo --keep DIR"
     if directory is not None:
-        about_logs = f"All logs are kept in {directory}"
+        logs_hint = f"All logs are kept in {directory}"
     outcome = with_local_cluster(
         names,
-        lambda cluster: _train(cluster, work, screen),
+        lambda cluster: _train(cluster, options, screen),
         directory=directory,
-        about_logs=about_logs,
+        logs_hint=logs_hint,
     )
     if as_json:
         print_json(as_json_object(outcome))
     else:
         print_summary(screen.console, outcome, kept=directory)
-    _check(outcome)
+    _check_outcome(outcome)
 
 
 @dataclass(frozen=True, slots=True)
-class _Work:
+class _DemoOptions:
     epochs: int
     batch: int
     seed: int
 
 
-def _train(cluster: LocalCluster, work: _Work, screen: DemoScreen) -> DemoOutcome:
+def _train(cluster: LocalCluster, options: _DemoOptions, screen: DemoScreen) -> DemoOutcome:
     names = list(cluster.daemons)
-    speeds = Speeds(cluster)
-    start = f"Starting {figures.plural(len(names), 'emulated machine')} on this computer ..."
-    with screen.stage(start, why_slow=_WHY_SLOW):
+    speeds = SpeedEmulator(cluster)
+    start = f"Starting {formatting.plural(len(names), 'emulated machine')} on this computer ..."
+    with screen.stage(start, slow_hint=_SLOW_START_HINT):
         cluster.start()
     with screen.stage("Forming a cluster ...") as result:
         cluster.form("demo")
         result.append(_wait_for_links(cluster))
-    with screen.stage("Loading data ...", why_slow=_WHY_SLOW):
-        job_id = _submit(cluster, work)
+    with screen.stage("Loading data ...", slow_hint=_SLOW_START_HINT):
+        job_id = _submit(cluster, options)
         job = cluster.wait_for(
-            partial(_begun, cluster.first, job_id), jobs.PREPARE_S, "training to start"
+            partial(_started_job, cluster.first, job_id),
+            jobs.PREPARE_TIMEOUT_S,
+            "training to start",
         )
-    screen.say(
+    screen.print_line(
         f"Training {job.kind} on {job.samples:,} digits, batch {job.batch:,}, "
-        f"{figures.plural(job.epochs, 'epoch')}"
+        f"{formatting.plural(job.epochs, 'epoch')}"
     )
     return _watch(cluster, job_id, speeds, screen)
 
 
-def _submit(cluster: LocalCluster, work: _Work) -> str:
-    answer = cluster.call(
+def _submit(cluster: LocalCluster, options: _DemoOptions) -> str:
+    response = cluster.call(
         cluster.first,
         "train",
         "training to start",
-        timeout_s=jobs.PREPARE_S,
+        timeout_s=jobs.PREPARE_TIMEOUT_S,
         kind=MNIST_2NN,
         data_dir="",
-        epochs=work.epochs,
-        batch=work.batch,
-        learning_rate=_USUAL.learning_rate,
-        momentum=_USUAL.momentum,
-        seed=work.seed,
+        epochs=options.epochs,
+        batch=options.batch,
+        learning_rate=_MODEL_DEFAULTS.learning_rate,
+        momentum=_MODEL_DEFAULTS.momentum,
+        seed=options.seed,
     )
-    return str(answer["job"])
+    return str(response["job"])
 
 
 def _wait_for_links(cluster: LocalCluster) -> str:
-    """Wait up to ``LINKS_S`` for link measurements and return a summary of their progress."""
-    deadline_s = time.monotonic() + LINKS_S
+    """Wait up to ``LINKS_TIMEOUT_S`` for link measurements, and summarize their progress."""
+    deadline_s = time.monotonic() + LINKS_TIMEOUT_S
     while True:
-        tree = _look(cluster, "the links to be measured").topology
+        tree = _poll_status(cluster, "the links to be measured").topology
         all_known = tree.links_known >= tree.links_wanted
         if all_known or time.monotonic() > deadline_s:
             break
@@ -155,84 +157,91 @@ def _wait_for_links(cluster: LocalCluster) -> str:
     return f"{members}, {tree.links_known} of {tree.links_wanted} links measured"
 
 
-def _look(cluster: LocalCluster, what: str) -> NodeSeen:
-    """Return the first daemon's status. ``what`` names the awaited event in error messages."""
-    return cluster.wait_for(partial(node_of, cluster.first), CALL_S, what)
+def _poll_status(cluster: LocalCluster, description: str) -> NodeDetails:
+    """Return the first daemon's status.
+
+    ``description`` names the awaited event in error messages.
+    """
+    return cluster.wait_for(partial(node_status, cluster.first), CALL_TIMEOUT_S, description)
 
 
-def _job_of(node: NodeSeen, job_id: str) -> JobSeen | None:
+def _job_of(node: NodeDetails, job_id: str) -> JobDetails | None:
     return next((job for job in node.jobs if job.id == job_id), None)
 
 
-def _begun(daemon: DaemonProcess, job_id: str) -> JobSeen | None:
-    job = _job_of(node_of(daemon), job_id)
+def _started_job(daemon: DaemonProcess, job_id: str) -> JobDetails | None:
+    job = _job_of(node_status(daemon), job_id)
     return None if job is None or job.state == "preparing" else job
 
 
-def _watch(cluster: LocalCluster, job_id: str, speeds: Speeds, screen: DemoScreen) -> DemoOutcome:
+def _watch(
+    cluster: LocalCluster, job_id: str, speeds: SpeedEmulator, screen: DemoScreen
+) -> DemoOutcome:
     """Display the job until it ends, then collect every daemon's replica digest."""
-    pace = Pace()
+    pace = ThroughputMeter()
     # Kill the second daemon. The first is polled for status, and in a two-node cluster only the
     # first (the oldest member) can continue without the other.
-    mishap = Mishap(next(islice(cluster.daemons.values(), 1, None), None))
-    begin_s = moved_s = time.monotonic()
+    injector = OutageInjector(next(islice(cluster.daemons.values(), 1, None), None))
+    start_s = last_progress_s = time.monotonic()
     last_round = -1
-    working: NodeSeen | None = None
-    ways: list[WaysStatus] = []
+    running_status: NodeDetails | None = None
+    estimates: list[ModeStatus] = []
     with screen.live():
         while True:
-            speeds.keep(job_id)
-            node, now_s = _look(cluster, _END), time.monotonic()
+            speeds.update(job_id)
+            node, now_s = _poll_status(cluster, _AWAIT_FINISH), time.monotonic()
             job = _job_of(node, job_id)
             if job is None:
                 raise DaemonError(
                     f"job {job_id} is missing from the status of {cluster.first.name}"
                 )
-            note_pace(pace, job, now_s)
+            record_progress(pace, job, now_s)
             screen.show(node, job, pace, now_s)
             if job.state in ENDED and not job.handing_over:
                 break
-            working = node
+            running_status = node
             if job.ways is not None:
-                ways.append(job.ways)
-            left_s = pace.seconds_left(job.rounds - job.round)
-            if happened := mishap.go_on(node, job, left_s):
-                screen.say(happened)
+                estimates.append(job.ways)
+            remaining_s = pace.seconds_left(job.rounds - job.round)
+            if message := injector.advance(node, job, remaining_s):
+                screen.print_line(message)
             if job.round > last_round:
-                last_round, moved_s = job.round, now_s
-            _check_moving(cluster, job, now_s - moved_s)
+                last_round, last_progress_s = job.round, now_s
+            _check_progress(cluster, job, now_s - last_progress_s)
             cluster.pause(POLL_S)
     if job.state != "finished":
         raise DaemonError(f"training {job.state}: {job.reason}", hint=cluster.first.log_tail())
     return DemoOutcome(
         job=job,
-        seconds=now_s - begin_s,
-        alone_s=median(way.alone_ms for way in ways) * job.round / 1000 if ways else None,
-        outage=mishap.outage,
+        seconds=now_s - start_s,
+        solo_s=median(estimate.alone_ms for estimate in estimates) * job.round / 1000
+        if estimates
+        else None,
+        outage=injector.outage,
         speeds=speeds_of(list(cluster.daemons)),
         round_ms_median=pace.round_ms_median(),
-        working=working if working is not None else node,
+        running=running_status if running_status is not None else node,
         final=node,
-        digests=_replicas(cluster, job_id, mishap.absent),
+        digests=_replica_digests(cluster, job_id, injector.absent),
         audit=_audit(cluster, job_id),
     )
 
 
-def _check_moving(cluster: LocalCluster, job: JobSeen, still_s: float) -> None:
-    cluster.check_running(_END)
-    if still_s > STANDSTILL_S:
+def _check_progress(cluster: LocalCluster, job: JobDetails, stalled_s: float) -> None:
+    cluster.check_running(_AWAIT_FINISH)
+    if stalled_s > STALL_TIMEOUT_S:
         raise DaemonError(
-            f"no round completed for {still_s:.0f} s; the job is {job.state}: {job.reason}",
+            f"no round completed for {stalled_s:.0f} s; the job is {job.state}: {job.reason}",
             hint=cluster.first.log_tail(),
             exit_code=Exit.UNREACHABLE,
         )
 
 
-def _replicas(cluster: LocalCluster, job_id: str, absent: str | None) -> dict[str, str]:
+def _replica_digests(cluster: LocalCluster, job_id: str, absent: str | None) -> dict[str, str]:
     """Return the replica digest that each daemon except ``absent`` reports for itself."""
     return {
         name: cluster.wait_for(
-            partial(_final_digest, daemon, job_id), AGREE_S, f"{name} to finish the job"
+            partial(_final_digest, daemon, job_id), FINISH_TIMEOUT_S, f"{name} to finish the job"
         )
         for name, daemon in cluster.daemons.items()
         if name != absent
@@ -240,16 +249,16 @@ def _replicas(cluster: LocalCluster, job_id: str, absent: str | None) -> dict[st
 
 
 def _audit(cluster: LocalCluster, job_id: str) -> AuditReport:
-    answer = cluster.call(cluster.first, "audit", "the audit", job=job_id)
-    return convert(answer, AuditAnswer).audit
+    response = cluster.call(cluster.first, "audit", "the audit", job=job_id)
+    return convert(response, AuditResponse).audit
 
 
 def _final_digest(daemon: DaemonProcess, job_id: str) -> str | None:
-    job = _job_of(node_of(daemon), job_id)
+    job = _job_of(node_status(daemon), job_id)
     return job.digests.get(daemon.name) if job is not None and job.state == "finished" else None
 
 
-def _check(outcome: DemoOutcome) -> None:
+def _check_outcome(outcome: DemoOutcome) -> None:
     if not outcome.replicas_identical:
         raise DaemonError("the replicas differ; this is a bug in greedw, please report it")
     if not outcome.audit.complete:

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from itertools import cycle, islice
 from typing import Final
 
-from greedw_cli.seen import JobSeen, NodeSeen
-from greedw_daemon.emulation.conditions import NodeConditions, job_number
+from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_daemon.emulation.conditions import NodeConditions, job_hash
 from greedw_daemon.emulation.token_bucket import SECOND_NS
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
@@ -20,16 +20,16 @@ SPEEDS: Final = (1600, 1280, 800, 400)
 They are low enough that computation dominates a round even if all daemons share two cores.
 """
 
-USUAL_SLOWDOWN: Final = 30.0
+INITIAL_SLOWDOWN: Final = 30.0
 """Slowdown of the fastest machine until the host's time per sample has been measured."""
 
-DIES_AFTER: Final = 0.3
+KILL_AFTER_FRACTION: Final = 0.3
 """Fraction of the rounds before the kill, so that the user first sees all machines train."""
 
-RETURN_S: Final = 10.0
+REMAINING_MIN_S: Final = 10.0
 """Minimum remaining training time for the kill, because a restart takes several seconds."""
 
-DEAD_S: Final = 1.0
+RESTART_DELAY_S: Final = 1.0
 """Delay between the kill and the restart."""
 
 
@@ -38,24 +38,24 @@ def speeds_of(names: Sequence[str]) -> dict[str, int]:
     return dict(zip(names, islice(cycle(SPEEDS), len(names)), strict=True))
 
 
-class Speeds:
+class SpeedEmulator:
     """Holds the machines at their configured throughput, independent of the host's speed."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         """Set the initial slowdowns. Call before the daemons start. Bandwidth is not limited."""
         self._speeds = speeds_of(list(cluster.daemons))
-        usual = {
-            name: NodeConditions(slowdown=USUAL_SLOWDOWN * SPEEDS[0] / speed)
+        initial = {
+            name: NodeConditions(slowdown=INITIAL_SLOWDOWN * SPEEDS[0] / speed)
             for name, speed in self._speeds.items()
         }
-        self._conditions = set_conditions(cluster, usual)
+        self._conditions = set_conditions(cluster, initial)
 
-    def keep(self, job_id: str) -> None:
+    def update(self, job_id: str) -> None:
         """Recompute the slowdowns from the job's time per sample on this host, if measured.
 
         A restarted machine measures the job again. The lowest measurement applies to all machines.
         """
-        cost = self._conditions.cost_of(job_number(job_id))
+        cost = self._conditions.cost_of(job_hash(job_id))
         if not cost.sample_ns:
             return
         for name, speed in self._speeds.items():
@@ -78,14 +78,14 @@ class Outage:
     back_round: int | None = None
 
 
-class Mishap:
+class OutageInjector:
     """Kills and restarts one machine during training. Does nothing if given no daemon."""
 
     def __init__(self, daemon: DaemonProcess | None) -> None:
         """Schedule the outage of ``daemon``. Call when training starts."""
         self._daemon = daemon
-        self._begin_s = time.monotonic()
-        self._life = 0
+        self._start_s = time.monotonic()
+        self._killed_incarnation = 0
         self.outage: Outage | None = None
 
     @property
@@ -94,36 +94,41 @@ class Mishap:
         outage = self.outage
         return None if outage is None or outage.back_s is not None else outage.name
 
-    def go_on(self, node: NodeSeen, job: JobSeen, left_s: float | None) -> str:
+    def advance(self, node: NodeDetails, job: JobDetails, remaining_s: float | None) -> str:
         """Take the next step if its time has come: kill, restart, or record the rejoin.
 
         Args:
             node: status reported by another machine.
             job: status of the training job.
-            left_s: estimated remaining training time, or None if unknown.
+            remaining_s: estimated remaining training time, or None if unknown.
 
         Returns:
             A message that describes the step, or an empty string if no step was taken.
         """
-        daemon, now_s = self._daemon, time.monotonic() - self._begin_s
+        daemon, now_s = self._daemon, time.monotonic() - self._start_s
         if daemon is None:
             return ""
         # A killed node may have been evicted. It rejoins with a new incarnation.
-        lives = [member for member in node.members if member.name == daemon.name]
+        matches = [member for member in node.members if member.name == daemon.name]
         if self.outage is None:
-            is_due = job.round >= DIES_AFTER * job.rounds and (left_s or 0) > RETURN_S
-            if is_due and lives:
-                self._life = lives[0].incarnation
+            should_kill = (
+                job.round >= KILL_AFTER_FRACTION * job.rounds
+                and (remaining_s or 0) > REMAINING_MIN_S
+            )
+            if should_kill and matches:
+                self._killed_incarnation = matches[0].incarnation
                 daemon.signal(signal.SIGKILL)
                 self.outage = Outage(daemon.name, now_s, job.round)
                 return f"Killed {daemon.name}. Training continues without it."
         elif not daemon.expected_to_run:
-            if now_s > self.outage.died_s + DEAD_S and not daemon.is_running():
+            if now_s > self.outage.died_s + RESTART_DELAY_S and not daemon.is_running():
                 # A signal during the start leaks no process: the cluster finds its processes by
                 # tag.
                 daemon.start()
                 return f"Restarted {daemon.name}."
-        elif self.absent and any(m.incarnation != self._life and m.can_compute for m in lives):
+        elif self.absent and any(
+            m.incarnation != self._killed_incarnation and m.can_compute for m in matches
+        ):
             self.outage = replace(self.outage, back_s=now_s, back_round=job.round)
             return f"{daemon.name} has rejoined and caught up."
         return ""

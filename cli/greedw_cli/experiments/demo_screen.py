@@ -13,44 +13,46 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.experiments.demo_machines import Outage, speeds_of
 from greedw_cli.jobs.jobs import SCHEMA
-from greedw_cli.jobs.pace import Pace
 from greedw_cli.jobs.progress import Reporter
+from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.observation.topology import parents_of
-from greedw_cli.seen import JobSeen, NodeSeen
-from greedw_cli.waiting import TOLD_AFTER_S
+from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_cli.waiting import REPORT_AFTER_S
 from greedw_p2p.log.audit_report import AuditReport
 
 _STAGE_COLUMNS_MAX: Final = 80
 """Maximum width of a stage line, so that right-aligned times stay close to their text."""
 
-_LEARNED_ACCURACY: Final = 0.5
-_HARDLY_LEARNED: Final = (
+_POOR_ACCURACY_BELOW: Final = 0.5
+_POOR_ACCURACY_WARNING: Final = (
     "Accuracy is poor: training diverged or learned little. Try more --epochs, a --batch of 64 to "
     "1,000, or another --seed."
 )
 
-_TOO_BUSY: Final = "This computer is too busy or has too few cores to emulate this many machines."
+_OVERLOAD_WARNING: Final = (
+    "This computer is too busy or has too few cores to emulate this many machines."
+)
 
 
 @dataclass(frozen=True, slots=True)
 class DemoOutcome:
     """The demo's result.
 
-    ``working`` is the last status taken while the job ran, and ``final`` the status after it ended.
-    ``alone_s`` is the estimated training time of the fastest machine alone, from its measured
+    ``running`` is the last status taken while the job ran, and ``final`` the status after it ended.
+    ``solo_s`` is the estimated training time of the fastest machine alone, from its measured
     throughput.
     """
 
-    job: JobSeen
+    job: JobDetails
     seconds: float
-    alone_s: float | None
+    solo_s: float | None
     outage: Outage | None
     round_ms_median: float | None
-    working: NodeSeen
-    final: NodeSeen
+    running: NodeDetails
+    final: NodeDetails
     speeds: dict[str, int]
     digests: dict[str, str]
     """Replica digests of the machines that were participating at the end."""
@@ -74,32 +76,32 @@ class DemoScreen:
     def __init__(self, console: Console, names: Sequence[str]) -> None:
         self.console = console
         self._names = names
-        self._node: NodeSeen | None = None
-        self._reporter = Reporter(console, self._below_the_bar)
+        self._node: NodeDetails | None = None
+        self._reporter = Reporter(console, self._footer)
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print one line."""
         self.console.print(Text(text), soft_wrap=True)
 
     @contextlib.contextmanager
-    def stage(self, text: str, *, why_slow: str = "") -> Generator[list[str]]:
+    def stage(self, text: str, *, slow_hint: str = "") -> Generator[list[str]]:
         """Print a stage's name, then its result and duration when the block ends.
 
         The caller appends the result to the yielded list. If the stage takes longer than
-        ``TOLD_AFTER_S``, ``why_slow`` is printed on an extra line in the meantime.
+        ``REPORT_AFTER_S``, ``slow_hint`` is printed on an extra line in the meantime.
         """
-        begin_s = time.monotonic()
+        start_s = time.monotonic()
         result: list[str] = []
         lines = [text]
         self.console.print(Text(text), end="", soft_wrap=True)
 
         def explain_slowness() -> None:
-            lines.append(f"  {why_slow} ...")
+            lines.append(f"  {slow_hint} ...")
             self.console.print(Text(f"\n{lines[-1]}"), end="", soft_wrap=True)
 
-        timer = threading.Timer(TOLD_AFTER_S, explain_slowness)
+        timer = threading.Timer(REPORT_AFTER_S, explain_slowness)
         timer.daemon = True
-        if why_slow:
+        if slow_hint:
             timer.start()
         try:
             yield result
@@ -108,10 +110,10 @@ class DemoScreen:
             self.console.print()
             raise
         timer.cancel()
-        if why_slow:
+        if slow_hint:
             timer.join()  # the timer thread may be printing
         rest = " ".join(["", *result])
-        took = f"{time.monotonic() - begin_s:.1f} s"
+        took = f"{time.monotonic() - start_s:.1f} s"
         columns = min(self.console.width, _STAGE_COLUMNS_MAX)
         padding = " " * max(1, columns - len(lines[-1]) - len(rest) - len(took))
         self.console.print(Text(rest + padding + took), soft_wrap=True)
@@ -122,13 +124,13 @@ class DemoScreen:
         with self._reporter:
             yield
 
-    def show(self, node: NodeSeen, job: JobSeen, pace: Pace, now_s: float) -> None:
+    def show(self, node: NodeDetails, job: JobDetails, pace: ThroughputMeter, now_s: float) -> None:
         """Display the latest status."""
         if job.state == "running" or self._node is None:
             self._node = node
         self._reporter.show(job, pace, now_s)
 
-    def _below_the_bar(self) -> list[RenderableType]:
+    def _footer(self) -> list[RenderableType]:
         return [] if self._node is None else [Text(), _shares_table(self._names, self._node)]
 
 
@@ -141,17 +143,17 @@ def print_summary(console: Console, outcome: DemoOutcome, *, kept: Path | None) 
     console.print()
     console.print(_work_table(outcome))
     console.print()
-    console.print(Text(_soundness(outcome)))
-    score = f"Accuracy {figures.percent(job.accuracy)} on {job.held_out:,} held-out digits"
+    console.print(Text(_correctness_summary(outcome)))
+    score = f"Accuracy {formatting.percent(job.accuracy)} on {job.held_out:,} held-out digits"
     console.print(Text(f"{score} (not the official test set)."))
-    if job.accuracy is not None and job.accuracy < _LEARNED_ACCURACY:
-        console.print(Text(_HARDLY_LEARNED, style="yellow"))
-    left = (
+    if job.accuracy is not None and job.accuracy < _POOR_ACCURACY_BELOW:
+        console.print(Text(_POOR_ACCURACY_WARNING, style="yellow"))
+    cleanup = (
         "All temporary processes and files were removed."
         if kept is None
         else f"State and logs are kept in {kept}."
     )
-    console.print(Text(left), soft_wrap=True)
+    console.print(Text(cleanup), soft_wrap=True)
     console.print(
         Text("Next: run greedw init and greedw invite here, then greedw join on another machine.")
     )
@@ -159,14 +161,14 @@ def print_summary(console: Console, outcome: DemoOutcome, *, kept: Path | None) 
 
 def _duration(outcome: DemoOutcome) -> str:
     """Return the training time, compared with the estimate for the fastest machine alone."""
-    took, alone_s = f"Done in {outcome.seconds:.1f} s.", outcome.alone_s
-    if alone_s is None:
+    took, solo_s = f"Done in {outcome.seconds:.1f} s.", outcome.solo_s
+    if solo_s is None:
         return took
-    text = f"{took} The fastest machine alone would have taken {alone_s:.1f} s."
-    return text if outcome.seconds < alone_s else f"{text}\n{_TOO_BUSY}"
+    text = f"{took} The fastest machine alone would have taken {solo_s:.1f} s."
+    return text if outcome.seconds < solo_s else f"{text}\n{_OVERLOAD_WARNING}"
 
 
-def _soundness(outcome: DemoOutcome) -> str:
+def _correctness_summary(outcome: DemoOutcome) -> str:
     """Return the verdict of the sample audit and of the replica comparison."""
     audit, count = outcome.audit, len(outcome.digests)
     counted = "Each digit was counted once per epoch"
@@ -182,7 +184,7 @@ def _soundness(outcome: DemoOutcome) -> str:
 
 def as_json_object(outcome: DemoOutcome) -> dict[str, Any]:
     """Return the object that ``--json`` prints."""
-    job, tree = outcome.job, outcome.working.topology
+    job, tree = outcome.job, outcome.running.topology
     return {
         "schema": SCHEMA,
         "nodes": len(outcome.speeds),
@@ -202,17 +204,17 @@ def as_json_object(outcome: DemoOutcome) -> dict[str, Any]:
         "tree": parents_of(tree),
         "predicted_ms": tree.predicted_ms,
         "bound_ms": tree.bound_ms,
-        "shares": {member.name: member.share for member in outcome.working.members},
+        "shares": {member.name: member.share for member in outcome.running.members},
         "sent_bytes": {member.name: member.sent_bytes for member in outcome.final.members},
         "speeds": outcome.speeds,
-        "seconds_alone": None if outcome.alone_s is None else round(outcome.alone_s, 3),
+        "seconds_alone": None if outcome.solo_s is None else round(outcome.solo_s, 3),
         "counted_once": outcome.audit.complete,
         "samples_counted": {node.name: node.samples for node in outcome.audit.nodes},
         "outage": None if outcome.outage is None else asdict(outcome.outage),
     }
 
 
-def _shares_table(names: Sequence[str], node: NodeSeen) -> Padding:
+def _shares_table(names: Sequence[str], node: NodeDetails) -> Padding:
     """Return a table of each machine's share and state. An evicted one is shown as failed."""
     members = {member.name: member for member in node.members}
     batch = node.jobs[-1].batch if node.jobs else 0
@@ -236,23 +238,23 @@ def _work_table(outcome: DemoOutcome) -> Padding:
     for name, speed in outcome.speeds.items():
         row = [name, f"{speed:,}", f"{done.get(name, 0):,}"]
         if outage is not None and outage.name == name:
-            row.append(_in_words(outage))
+            row.append(_format_outage(outage))
         table.add_row(*row)
     return _indented(table)
 
 
-def _in_words(outage: Outage) -> str:
+def _format_outage(outage: Outage) -> str:
     killed = f"killed after {outage.died_s:.1f} s"
     if outage.back_s is None:
         return f"{killed}, did not rejoin before the end"
     return f"{killed}, rejoined after {outage.back_s:.1f} s"
 
 
-def _table(*figures_of: str) -> Table:
+def _table(*numeric_columns: str) -> Table:
     """Return an empty table with a machine column and the given numeric columns."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("machine")
-    for name in figures_of:
+    for name in numeric_columns:
         table.add_column(name, justify="right")
     return table
 

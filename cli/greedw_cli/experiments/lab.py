@@ -6,21 +6,21 @@ from typing import Annotated, Final
 import typer
 from rich.table import Table
 
-from greedw_cli import figures
-from greedw_cli.console import explain, make_console, print_json, print_line
+from greedw_cli import formatting
+from greedw_cli.console import make_console, print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, convert
-from greedw_cli.experiments.lab_host import Lab, LabOrder, start_lab, usual_directory
-from greedw_cli.waiting import telling
+from greedw_cli.experiments.lab_host import Lab, LabSpec, default_lab_directory, start_lab
+from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.emulation.conditions import NodeConditions
-from greedw_daemon.harness.lab import slowdown_for_all
-from greedw_daemon.harness.lab_profile import PROFILES, checked, load_profile
+from greedw_daemon.harness.lab import common_slowdown
+from greedw_daemon.harness.lab_profile import PROFILES, load_profile, validate_conditions
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.node.status import MemberStatus, NodeStatus
 
 SCHEMA: Final = 1
-_QUICK_S: Final = 2.0
+_STATUS_TIMEOUT_S: Final = 2.0
 
 Directory = Annotated[
     Path | None,
@@ -73,15 +73,17 @@ def up(
 ) -> None:
     """Start a local cluster of daemons on emulated machines and links."""
     names = [f"lab-{number}" for number in range(nodes)]
-    chosen = load_profile(profile)
+    lab_profile = load_profile(profile)
     if slow_all is None:
-        slow_all = slowdown_for_all(chosen.conditions(names))
-    order = LabOrder(names=tuple(names), profile=chosen, slow_all=slow_all, netns=netns)
-    with telling(lambda: "the lab's daemons are starting; the first start also compiles kernels"):
-        lab = start_lab(order, _place(directory))
+        slow_all = common_slowdown(lab_profile.conditions(names))
+    spec = LabSpec(names=tuple(names), profile=lab_profile, slow_all=slow_all, netns=netns)
+    with reporting_wait(
+        lambda: "the lab's daemons are starting; the first start also compiles kernels"
+    ):
+        lab = start_lab(spec, _lab_directory(directory))
     first = lab.directory / names[0]
     machines = "machine" if nodes == 1 else "machines"
-    print_line(f"The lab is up: {nodes} {machines}, {chosen.about or profile}.")
+    print_line(f"The lab is up: {nodes} {machines}, {lab_profile.about or profile}.")
     if slow_all > 1:
         print_line(
             f"All machines are slowed down by a factor of {slow_all:g} because they share this "
@@ -134,14 +136,14 @@ def change(
 
     A profile with changing links overwrites the bandwidth at its next change.
     """
-    lab = Lab(_place(directory))
-    name = node if node in lab.order.names else f"lab-{node}"
-    if name not in lab.order.names:
-        raise typer.BadParameter(f"{node!r} is not one of {', '.join(lab.order.names)}")
+    lab = Lab(_lab_directory(directory))
+    name = node if node in lab.spec.names else f"lab-{node}"
+    if name not in lab.spec.names:
+        raise typer.BadParameter(f"{node!r} is not one of {', '.join(lab.spec.names)}")
     before = lab.node(name)
     both_up, both_down = (before.up_mbit, before.down_mbit) if rate is None else (rate, rate)
     try:
-        after = checked(
+        after = validate_conditions(
             NodeConditions(
                 up_mbit=both_up if up_rate is None else up_rate,
                 down_mbit=both_down if down_rate is None else down_rate,
@@ -151,12 +153,12 @@ def change(
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     lab.set_node(name, after)
-    print_line(f"{name}: {_in_words(after)}")
+    print_line(f"{name}: {_format_conditions(after)}")
 
 
 def status(*, as_json: AsJson = False, directory: Directory = None) -> None:
     """Show each machine's current limits and whether its daemon is reachable."""
-    lab = Lab(_place(directory))
+    lab = Lab(_lab_directory(directory))
     members = _members(lab)
     if as_json:
         nodes = [
@@ -168,44 +170,46 @@ def status(*, as_json: AsJson = False, directory: Directory = None) -> None:
                 "up_mbit": lab.node(name).up_mbit,
                 "down_mbit": lab.node(name).down_mbit,
             }
-            for name in lab.order.names
+            for name in lab.spec.names
         ]
-        print_json({"schema": SCHEMA, "slow_all": lab.order.slow_all, "nodes": nodes})
+        print_json({"schema": SCHEMA, "slow_all": lab.spec.slow_all, "nodes": nodes})
         return
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
     for title in ("node", "state"):
         table.add_column(title)
     for title in ("slow", "up", "down", "share", "compute"):
         table.add_column(title, justify="right")
-    for name in lab.order.names:
+    for name in lab.spec.names:
         node, member = lab.node(name), members.get(name)
         work = (
-            ("", "") if member is None else (str(member.share), figures.millis(member.compute_ms))
+            ("", "")
+            if member is None
+            else (str(member.share), formatting.millis(member.compute_ms))
         )
-        rates = _rate(node.up_mbit), _rate(node.down_mbit)
-        table.add_row(name, _state(member), f"{node.slowdown:g} x", *rates, *work)
+        bandwidths = _format_bandwidth(node.up_mbit), _format_bandwidth(node.down_mbit)
+        table.add_row(name, _state(member), f"{node.slowdown:g} x", *bandwidths, *work)
     make_console().print(table)
-    if lab.order.slow_all > 1:
+    if lab.spec.slow_all > 1:
         print_line(
-            f"All machines are also slowed down by a factor of {lab.order.slow_all:g} because "
+            f"All machines are also slowed down by a factor of {lab.spec.slow_all:g} because "
             "they share this computer's cores."
         )
 
 
 def down(*, directory: Directory = None) -> None:
     """Stop the lab's daemons and remove its files."""
-    Lab(_place(directory)).end()
-    explain("The lab is down. Its processes and files were removed.")
+    Lab(_lab_directory(directory)).stop()
+    print_stderr("The lab is down. Its processes and files were removed.")
 
 
-def _place(given: Path | None) -> Path:
-    return usual_directory() if given is None else given.expanduser().absolute()
+def _lab_directory(given: Path | None) -> Path:
+    return default_lab_directory() if given is None else given.expanduser().absolute()
 
 
 def _members(lab: Lab) -> dict[str, MemberStatus]:
     """Return the members as reported by the first daemon that responds."""
-    for name in lab.order.names:
-        client = ControlClient(lab.directory / name, _QUICK_S, starting_s=0)
+    for name in lab.spec.names:
+        client = ControlClient(lab.directory / name, _STATUS_TIMEOUT_S, starting_s=0)
         try:
             node = convert(client.call("status"), NodeStatus)
         except DaemonError:
@@ -218,10 +222,12 @@ def _state(member: MemberStatus | None) -> str:
     return "not heard" if member is None else str(member.state)
 
 
-def _rate(mbit: float) -> str:
-    return figures.rate(mbit) if mbit else "no limit"
+def _format_bandwidth(mbit: float) -> str:
+    return formatting.bandwidth(mbit) if mbit else "no limit"
 
 
-def _in_words(node: NodeConditions) -> str:
-    rates = f"upload {_rate(node.up_mbit)}, download {_rate(node.down_mbit)}"
-    return f"{rates}, compute slowdown {node.slowdown:g}x"
+def _format_conditions(node: NodeConditions) -> str:
+    bandwidths = (
+        f"upload {_format_bandwidth(node.up_mbit)}, download {_format_bandwidth(node.down_mbit)}"
+    )
+    return f"{bandwidths}, compute slowdown {node.slowdown:g}x"

@@ -22,29 +22,29 @@ import platformdirs
 import typer
 
 from greedw_cli.experiments.local_cluster import with_local_cluster
-from greedw_daemon.configuration.consent import write_consent
-from greedw_daemon.configuration.sources import user_folder
+from greedw_daemon.configuration.program_permission import write_program_permission
+from greedw_daemon.configuration.sources import user_directory
 from greedw_daemon.emulation.conditions import Conditions, NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.lab import CONDITIONS, KernelLab, LinkChanges, set_conditions
+from greedw_daemon.harness.lab import CONDITIONS_FILE, KernelLab, LinkChanges, set_conditions
 from greedw_daemon.harness.lab_profile import LabProfile
 from greedw_p2p.errors import DaemonError, Exit
 
-START_S: Final = 240.0
+START_TIMEOUT_S: Final = 240.0
 """Startup timeout. It allows for many daemons compiling their kernels for the first time."""
 
-END_S: Final = 30.0
+STOP_TIMEOUT_S: Final = 30.0
 """Shutdown timeout, of which the daemons may use 8 s."""
 
 LOG_CHARS: Final = 2000
-_LOOK_S: Final = 0.1
-_ORDER: Final = "lab.json"
-_LOCK: Final = "lab.lock"
-_LOG: Final = "lab.log"
-_READY: Final = "ready"
+_POLL_S: Final = 0.1
+_SPEC_FILE: Final = "lab.json"
+_LOCK_FILE: Final = "lab.lock"
+_LOG_FILE: Final = "lab.log"
+_READY_FILE: Final = "ready"
 
 
-class LabOrder(msgspec.Struct, frozen=True):
+class LabSpec(msgspec.Struct, frozen=True):
     """A lab's configuration, stored in its directory."""
 
     names: tuple[str, ...]
@@ -56,11 +56,11 @@ class LabOrder(msgspec.Struct, frozen=True):
         """Return each node's initial conditions."""
         return self.profile.conditions(self.names)
 
-    def on_this_machine(self, node: NodeConditions) -> NodeConditions:
+    def to_effective(self, node: NodeConditions) -> NodeConditions:
         """Convert user-visible conditions to effective ones by applying ``slow_all``."""
         return replace(node, slowdown=node.slowdown * self.slow_all)
 
-    def as_told(self, node: NodeConditions) -> NodeConditions:
+    def to_configured(self, node: NodeConditions) -> NodeConditions:
         """Convert effective conditions to user-visible ones by dividing out ``slow_all``."""
         return replace(node, slowdown=node.slowdown / self.slow_all)
 
@@ -76,7 +76,7 @@ class Lab:
         """
         self.directory = directory
         try:
-            self.order = msgspec.json.decode((directory / _ORDER).read_bytes(), type=LabOrder)
+            self.spec = msgspec.json.decode((directory / _SPEC_FILE).read_bytes(), type=LabSpec)
         except (OSError, msgspec.MsgspecError) as error:
             raise DaemonError(
                 f"no lab is running in {directory}",
@@ -86,41 +86,41 @@ class Lab:
 
     def is_running(self) -> bool:
         """Return whether the host process is running."""
-        return self._host() is not None
+        return self._host_pid() is not None
 
     def node(self, name: str) -> NodeConditions:
         """Return a node's current conditions, without the ``slow_all`` factor."""
-        return self.order.as_told(self._conditions.of(name))
+        return self.spec.to_configured(self._conditions.of(name))
 
     def set_node(self, name: str, node: NodeConditions) -> None:
         """Change a node's conditions with immediate effect."""
-        self._conditions.set(name, self.order.on_this_machine(node))
+        self._conditions.set(name, self.spec.to_effective(node))
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop the lab and remove its directory.
 
         Raises:
-            DaemonError: the host process did not exit within ``END_S``.
+            DaemonError: the host process did not exit within ``STOP_TIMEOUT_S``.
         """
-        deadline_s = time.monotonic() + END_S
-        if (host := self._host()) is not None:
+        deadline_s = time.monotonic() + STOP_TIMEOUT_S
+        if (host := self._host_pid()) is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(host, signal.SIGTERM)
         while self.is_running():
             if time.monotonic() > deadline_s:
-                hint = f"its process ID is {host}; see {self.directory / _LOG} for details"
-                raise DaemonError(f"the lab did not stop within {END_S:.0f} s", hint=hint)
-            time.sleep(_LOOK_S)
+                hint = f"its process ID is {host}; see {self.directory / _LOG_FILE} for details"
+                raise DaemonError(f"the lab did not stop within {STOP_TIMEOUT_S:.0f} s", hint=hint)
+            time.sleep(_POLL_S)
         shutil.rmtree(self.directory, ignore_errors=True)
 
     @cached_property
     def _conditions(self) -> Conditions:
-        return Conditions(self.directory / CONDITIONS)
+        return Conditions(self.directory / CONDITIONS_FILE)
 
-    def _host(self) -> int | None:
+    def _host_pid(self) -> int | None:
         """Return the PID of the host process, or None if it is not running."""
         try:
-            with (self.directory / _LOCK).open("r+b") as lock:
+            with (self.directory / _LOCK_FILE).open("r+b") as lock:
                 try:
                     fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
@@ -130,20 +130,20 @@ class Lab:
         return None
 
 
-def usual_directory() -> Path:
+def default_lab_directory() -> Path:
     """Return the current user's default lab directory."""
-    return user_folder(platformdirs.user_state_dir) / "lab"
+    return user_directory(platformdirs.user_state_dir) / "lab"
 
 
-def start_lab(order: LabOrder, directory: Path) -> Lab:
+def start_lab(spec: LabSpec, directory: Path) -> Lab:
     """Start a lab in the background and wait until its nodes have formed a cluster.
 
     Raises:
         DaemonError: the directory holds a running lab or other files, or the lab did not start.
     """
-    _clear(directory)
-    (directory / _ORDER).write_bytes(msgspec.json.encode(order))
-    with (directory / _LOG).open("wb") as log:
+    _prepare_directory(directory)
+    (directory / _SPEC_FILE).write_bytes(msgspec.json.encode(spec))
+    with (directory / _LOG_FILE).open("wb") as log:
         host = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [sys.executable, "-P", "-m", "greedw_cli", "lab", "host", str(directory)],
             stdin=subprocess.DEVNULL,
@@ -157,70 +157,70 @@ def start_lab(order: LabOrder, directory: Path) -> Lab:
     except BaseException:
         host.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            host.wait(END_S)
-        lab.end()
+            host.wait(STOP_TIMEOUT_S)
+        lab.stop()
         raise
     return lab
 
 
 def _wait_until_ready(host: "subprocess.Popen[bytes]", directory: Path) -> None:
-    deadline_s = time.monotonic() + START_S
-    while not (directory / _READY).exists():
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    while not (directory / _READY_FILE).exists():
         if host.poll() is not None or time.monotonic() > deadline_s:
-            words = (directory / _LOG).read_text(encoding="utf-8", errors="replace")
-            raise DaemonError("the lab did not start", hint=words[-LOG_CHARS:].strip())
-        time.sleep(_LOOK_S)
+            log_text = (directory / _LOG_FILE).read_text(encoding="utf-8", errors="replace")
+            raise DaemonError("the lab did not start", hint=log_text[-LOG_CHARS:].strip())
+        time.sleep(_POLL_S)
 
 
 def host(directory: Annotated[Path, typer.Argument(help="The lab's directory.")]) -> None:
     """Run a lab until a signal stops it. Used internally by greedw lab up."""
-    order = Lab(directory).order
-    nodes = {name: order.on_this_machine(node) for name, node in order.conditions().items()}
-    with (directory / _LOCK).open("w", encoding="ascii") as lock:
+    spec = Lab(directory).spec
+    nodes = {name: spec.to_effective(node) for name, node in spec.conditions().items()}
+    with (directory / _LOCK_FILE).open("w", encoding="ascii") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         lock.write(str(os.getpid()))
         lock.flush()
-        kernel = KernelLab(nodes) if order.netns else None
+        kernel = KernelLab(nodes) if spec.netns else None
 
         def work(cluster: LocalCluster) -> None:
-            conditions = _begin(cluster, nodes, kernel)
-            (directory / _READY).touch()
+            conditions = _start_cluster(cluster, nodes, kernel)
+            (directory / _READY_FILE).touch()
             cluster.hurry = True  # the whole lab is removed, so skip graceful leaves
-            _live(cluster, order, conditions, kernel)
+            _serve(cluster, spec, conditions, kernel)
 
-        with_local_cluster(order.names, work, directory=directory, network=kernel)
+        with_local_cluster(spec.names, work, directory=directory, network=kernel)
 
 
-def _begin(
+def _start_cluster(
     cluster: LocalCluster, nodes: dict[str, NodeConditions], kernel: KernelLab | None
 ) -> Conditions:
     if kernel is None:
         conditions = set_conditions(cluster, nodes)
     else:
-        conditions = Conditions.create(cluster.directory / CONDITIONS, nodes)
+        conditions = Conditions.create(cluster.directory / CONDITIONS_FILE, nodes)
     cluster.start()
     cluster.form("lab")
     for daemon in cluster.daemons.values():
         # Export and predict also run programs, but do not see the daemons' environment.
-        write_consent(daemon.state_dir, allowed=True)
+        write_program_permission(daemon.state_dir, allowed=True)
     return conditions
 
 
-def _live(
-    cluster: LocalCluster, order: LabOrder, conditions: Conditions, kernel: KernelLab | None
+def _serve(
+    cluster: LocalCluster, spec: LabSpec, conditions: Conditions, kernel: KernelLab | None
 ) -> None:
     """Apply scheduled and requested changes of conditions until a signal arrives."""
-    changes = LinkChanges(order.profile, conditions, time.monotonic())
+    changes = LinkChanges(spec.profile, conditions, time.monotonic())
     while True:
-        changes.keep_up(time.monotonic())
+        changes.poll(time.monotonic())
         if kernel is not None:
-            kernel.apply({name: conditions.of(name) for name in order.names})
-        cluster.pause(_LOOK_S)
+            kernel.apply({name: conditions.of(name) for name in spec.names})
+        cluster.pause(_POLL_S)
 
 
-def _clear(directory: Path) -> None:
+def _prepare_directory(directory: Path) -> None:
     """Create an empty directory, first removing the files of a stopped lab."""
-    if (directory / _ORDER).exists():
+    if (directory / _SPEC_FILE).exists():
         lab = Lab(directory)
         if lab.is_running():
             raise DaemonError(
@@ -228,7 +228,7 @@ def _clear(directory: Path) -> None:
                 hint="stop it with greedw lab down, or choose another directory with --directory",
                 exit_code=Exit.REFUSED,
             )
-        lab.end()
+        lab.stop()
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         is_occupied = any(directory.iterdir())

@@ -6,25 +6,25 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson
-from greedw_cli.experiments.interruptions import Interrupted, Interruptions
-from greedw_cli.experiments.simulation_pool import Pool, cpus
+from greedw_cli.experiments.interruptions import Interrupted, InterruptHandler
+from greedw_cli.experiments.simulation_pool import SimulationPool, available_cpus
 from greedw_cli.experiments.simulation_progress import SimulationProgress
 from greedw_p2p.errors import Exit
 from greedw_p2p.testing.campaign import (
-    CampaignOrder,
+    CampaignSpec,
     CampaignTotals,
     Failure,
     explain_failure,
-    hunt_named,
+    find_named_mutant,
     run_seed,
 )
 from greedw_p2p.testing.faults import KINDS
 from greedw_p2p.testing.mutants import MUTANTS, mutant_named
 from greedw_p2p.testing.profiles import NAMED_ONLY, PROFILES, profile_named
-from greedw_p2p.testing.runner import Kill, RunOutcome
+from greedw_p2p.testing.runner import MutantResult, RunOutcome
 
 SCHEMA: Final = 1
 SEEDS: Final = "0:300"
@@ -69,11 +69,11 @@ ProfileName = Annotated[
             f"Simulation profile: {_PROFILE_NAMES}. Default: each of these in turn. Also "
             "available: "
         )
-        + "; or ".join(f"{profile.name}: {profile.what}" for profile in NAMED_ONLY)
+        + "; or ".join(f"{profile.name}: {profile.description}" for profile in NAMED_ONLY)
         + ".",
     ),
 ]
-OnlyNumbers = Annotated[
+FaultIndexes = Annotated[
     str | None,
     typer.Option(
         metavar="LIST",
@@ -84,13 +84,13 @@ OnlyNumbers = Annotated[
         ),
     ),
 ]
-PlantAll = Annotated[
+AllMutants = Annotated[
     bool,
     typer.Option(
         "--mutants", help="Inject each known bug in turn and check that the simulator detects it."
     ),
 ]
-PlantSome = Annotated[
+MutantNames = Annotated[
     list[str] | None,
     typer.Option(
         "--mutant", metavar="NAME", show_default=False, help="Inject only this known bug."
@@ -111,9 +111,9 @@ def simulate(
     nodes: Nodes = None,
     faults: FaultList = None,
     profile: ProfileName = None,
-    only: OnlyNumbers = None,
-    mutants: PlantAll = False,
-    mutant: PlantSome = None,
+    only: FaultIndexes = None,
+    mutants: AllMutants = False,
+    mutant: MutantNames = None,
     jobs: Jobs = 0,
     as_json: AsJson = False,
 ) -> None:
@@ -123,23 +123,25 @@ def simulate(
     prints a command that replays the run, and another with a minimal set of faults that still
     fails.
     """
-    order = _order(seeds, nodes, faults, profile, only)
+    spec = _campaign_spec(seeds, nodes, faults, profile, only)
     if mutants or mutant:
-        _refuse_others(context)
-    hunted = _mutants(mutant) if mutant else tuple(m.name for m in MUTANTS) if mutants else ()
-    campaign = _Campaign(jobs or cpus(), as_json=as_json)
-    with Interruptions(hurry=lambda: None) as interruptions:
+        _reject_run_options(context)
+    mutant_names = (
+        _parse_mutants(mutant) if mutant else tuple(m.name for m in MUTANTS) if mutants else ()
+    )
+    campaign = _Campaign(jobs or available_cpus(), as_json=as_json)
+    with InterruptHandler(on_repeat=lambda: None) as interrupts:
         with contextlib.suppress(Interrupted):
             try:
-                if hunted:
-                    campaign.hunt(hunted)
+                if mutant_names:
+                    campaign.run_mutants(mutant_names)
                 else:
-                    campaign.run(order)
+                    campaign.run(spec)
             finally:
-                interruptions.stop_raising()
+                interrupts.stop_raising()
         campaign.report()
-    if interruptions.exit_code is not None:
-        raise typer.Exit(interruptions.exit_code)
+    if interrupts.exit_code is not None:
+        raise typer.Exit(interrupts.exit_code)
     if campaign.has_failed:
         raise typer.Exit(Exit.FAILED)
 
@@ -150,10 +152,10 @@ class _Campaign:
     def __init__(self, jobs: int, *, as_json: bool) -> None:
         self._jobs = jobs
         self._as_json = as_json
-        self._begun_s = time.monotonic()
+        self._start_s = time.monotonic()
         self._totals = CampaignTotals()
         self._failures: list[Failure] = []
-        self._kills: dict[str, Kill] | None = None
+        self._kills: dict[str, MutantResult] | None = None
 
     @property
     def has_failed(self) -> bool:
@@ -161,30 +163,30 @@ class _Campaign:
         survived = any(kill.seeds is None for kill in (self._kills or {}).values())
         return survived or self._totals.violations + self._totals.stalls > 0
 
-    def run(self, order: CampaignOrder) -> None:
-        """Run every seed of ``order``."""
+    def run(self, spec: CampaignSpec) -> None:
+        """Run every seed of ``spec``."""
         console = make_console(stderr=True)
         with (
-            Pool(self._jobs) as pool,
-            SimulationProgress(console, order.stop - order.first) as progress,
+            SimulationPool(self._jobs) as pool,
+            SimulationProgress(console, spec.stop - spec.first) as progress,
         ):
-            for outcome in pool.map(run_seed, order, range(order.first, order.stop)):
+            for outcome in pool.map(run_seed, spec, range(spec.first, spec.stop)):
                 self._totals.add(outcome)
                 if outcome.fault and len(self._failures) < SHOWN_MAX:
-                    self._tell_of(order, outcome, progress)
+                    self._report_failure(spec, outcome, progress)
                 progress.show(self._totals)
 
-    def _tell_of(
-        self, order: CampaignOrder, outcome: RunOutcome, progress: SimulationProgress
+    def _report_failure(
+        self, spec: CampaignSpec, outcome: RunOutcome, progress: SimulationProgress
     ) -> None:
         """Report a failed run immediately, then shrink it, since shrinking may be interrupted."""
-        shrinks = len(self._failures) < SHRUNK_MAX and order.only is None
-        failure = explain_failure(order, outcome, shrinks=False)
+        shrinks = len(self._failures) < SHRUNK_MAX and spec.only is None
+        failure = explain_failure(spec, outcome, minimize=False)
         self._failures.append(failure)
         self._print(_failure_lines(failure), progress)
         if shrinks:
-            progress.say(f"seed {outcome.seed} failed; minimizing its faults")
-            failure = self._failures[-1] = explain_failure(order, outcome, shrinks=True)
+            progress.show_message(f"seed {outcome.seed} failed; minimizing its faults")
+            failure = self._failures[-1] = explain_failure(spec, outcome, minimize=True)
             self._print(_shrunk_lines(failure), progress)
 
     def _print(self, lines: list[str], progress: SimulationProgress) -> None:
@@ -193,11 +195,11 @@ class _Campaign:
             for line in lines:
                 print_line(line)
 
-    def hunt(self, names: tuple[str, ...]) -> None:
+    def run_mutants(self, names: tuple[str, ...]) -> None:
         """Check whether the simulator detects each of the named mutants."""
         self._kills = {}
-        with Pool(self._jobs) as pool:
-            for kill in pool.map(_hunt, None, names):
+        with SimulationPool(self._jobs) as pool:
+            for kill in pool.map(_run_mutant, None, names):
                 self._kills[kill.mutant] = kill
                 for outcome in kill.runs:
                     self._totals.count(outcome)
@@ -206,20 +208,20 @@ class _Campaign:
 
     def report(self) -> None:
         """Print the final report."""
-        seconds = time.monotonic() - self._begun_s
+        seconds = time.monotonic() - self._start_s
         if self._as_json:
-            print_json(self._answer(seconds))
+            print_json(self._as_json_object(seconds))
         elif self._kills is not None:
             found = sum(kill.seeds is not None for kill in self._kills.values())
-            total = figures.plural(len(self._kills), "mutant")
-            print_line(f"{found:,} of {total} detected in {figures.duration(seconds)}")
+            total = formatting.plural(len(self._kills), "mutant")
+            print_line(f"{found:,} of {total} detected in {formatting.duration(seconds)}")
         else:
             for line in summary_lines(self._totals, seconds):
                 print_line(line)
 
-    def _answer(self, seconds: float) -> dict[str, Any]:
+    def _as_json_object(self, seconds: float) -> dict[str, Any]:
         totals = self._totals
-        answer: dict[str, Any] = {
+        result: dict[str, Any] = {
             "schema": SCHEMA,
             "seeds": totals.seeds,
             "rounds": totals.rounds,
@@ -245,8 +247,8 @@ class _Campaign:
         }
         if self._kills is not None:
             kills = sorted(self._kills.items())
-            answer["mutants"] = {name: kill.seeds for name, kill in kills}
-        return answer
+            result["mutants"] = {name: kill.seeds for name, kill in kills}
+        return result
 
 
 def summary_lines(totals: CampaignTotals, seconds: float) -> list[str]:
@@ -254,27 +256,28 @@ def summary_lines(totals: CampaignTotals, seconds: float) -> list[str]:
     profiles = ", ".join(f"{name} {count:,}" for name, count in sorted(totals.profiles.items()))
     hours = totals.virtual_us / 3.6e9
     done = (
-        f"{figures.plural(totals.seeds, 'seed')} in {figures.duration(seconds)}: "
-        f"{figures.plural(totals.rounds, 'round')}, {totals.entries:,} entries, "
+        f"{formatting.plural(totals.seeds, 'seed')} in {formatting.duration(seconds)}: "
+        f"{formatting.plural(totals.rounds, 'round')}, {totals.entries:,} entries, "
         f"{totals.recoveries:,} recoveries, {hours:.1f} h of virtual time"
     )
     frozen = (
-        f"{figures.plural(totals.frozen, 'run')} ended with too few nodes up to make progress "
+        f"{formatting.plural(totals.safety_only, 'run')} ended with too few nodes up to make "
+        "progress "
         "(checked for safety only)"
     )
-    violations = figures.plural(totals.violations, "violation")
-    stalls = figures.plural(totals.stalls, "stall")
+    violations = formatting.plural(totals.violations, "violation")
+    stalls = formatting.plural(totals.stalls, "stall")
     return [done, f"profiles: {profiles or 'none'}", frozen, f"{violations}, {stalls}"]
 
 
-def _hunt(_order: None, name: str) -> Kill:
-    return hunt_named(name)
+def _run_mutant(_campaign_spec: None, name: str) -> MutantResult:
+    return find_named_mutant(name)
 
 
-def _kill_line(kill: Kill) -> str:
+def _kill_line(kill: MutantResult) -> str:
     if kill.seeds is None:
         return f"{kill.mutant}: SURVIVED"
-    return f"{kill.mutant}: detected after {figures.plural(kill.seeds, 'seed')} ({kill.fault})"
+    return f"{kill.mutant}: detected after {formatting.plural(kill.seeds, 'seed')} ({kill.fault})"
 
 
 def _failure_lines(failure: Failure) -> list[str]:
@@ -292,14 +295,16 @@ def _shrunk_lines(failure: Failure) -> list[str]:
 # -- options --------------------------------------------------------------------------------------
 
 
-def _order(
+def _campaign_spec(
     seeds: str, nodes: int | None, faults: str | None, profile: str | None, only: str | None
-) -> CampaignOrder:
+) -> CampaignSpec:
     first, stop = _seed_range(seeds)
     if profile is not None and profile_named(profile) is None:
         names = ", ".join((_PROFILE_NAMES, *(profile.name for profile in NAMED_ONLY)))
         raise typer.BadParameter(f"{profile!r} is not one of {names}", param_hint="--profile")
-    return CampaignOrder(first, stop, profile or "", nodes, _kinds(faults), _numbers(only))
+    return CampaignSpec(
+        first, stop, profile or "", nodes, _parse_fault_kinds(faults), _parse_indexes(only)
+    )
 
 
 def _seed_range(text: str) -> tuple[int, int]:
@@ -313,7 +318,7 @@ def _seed_range(text: str) -> tuple[int, int]:
     )
 
 
-def _kinds(text: str | None) -> frozenset[str]:
+def _parse_fault_kinds(text: str | None) -> frozenset[str]:
     if text is None:
         return frozenset(KINDS)
     names = [] if text == "none" else [name.strip() for name in text.split(",")]
@@ -322,16 +327,16 @@ def _kinds(text: str | None) -> frozenset[str]:
         raise typer.BadParameter(
             f"{unknown[0]!r} is not one of {', '.join(KINDS)}", param_hint="--faults"
         )
-    without = frozenset(name.removeprefix("-") for name in names if name.startswith("-"))
-    wanted = frozenset(name for name in names if not name.startswith("-"))
-    if without and wanted:
+    excluded = frozenset(name.removeprefix("-") for name in names if name.startswith("-"))
+    included = frozenset(name for name in names if not name.startswith("-"))
+    if excluded and included:
         raise typer.BadParameter(
             "either all kinds or none of them must have a minus prefix", param_hint="--faults"
         )
-    return frozenset(KINDS) - without if without else wanted
+    return frozenset(KINDS) - excluded if excluded else included
 
 
-def _numbers(text: str | None) -> frozenset[int] | None:
+def _parse_indexes(text: str | None) -> frozenset[int] | None:
     if text is None:
         return None
     numbers = [] if text == "none" else text.split(",")
@@ -342,7 +347,7 @@ def _numbers(text: str | None) -> frozenset[int] | None:
     return frozenset(int(number) for number in numbers)
 
 
-def _refuse_others(context: typer.Context) -> None:
+def _reject_run_options(context: typer.Context) -> None:
     """Reject options that select runs, because each mutant has its own seeds and profiles."""
     for name in ("seeds", "nodes", "faults", "profile", "only"):
         source = context.get_parameter_source(name)
@@ -353,7 +358,7 @@ def _refuse_others(context: typer.Context) -> None:
             )
 
 
-def _mutants(names: list[str]) -> tuple[str, ...]:
+def _parse_mutants(names: list[str]) -> tuple[str, ...]:
     for name in names:
         if mutant_named(name) is None:
             known = ", ".join(mutant.name for mutant in MUTANTS)

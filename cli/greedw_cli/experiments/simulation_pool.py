@@ -13,16 +13,16 @@ ArgumentT = TypeVar("ArgumentT")
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
 
-AHEAD = 4
+IN_FLIGHT_PER_PROCESS = 4
 """Number of items in flight per process, so that no process waits for work."""
 
 
-def cpus() -> int:
+def available_cpus() -> int:
     """Return the number of CPUs that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-class Pool:
+class SimulationPool:
     """A pool of ``jobs`` processes. With one job, the calling process does the work.
 
     Processes are spawned, because forking a multithreaded process can deadlock. They exit with the
@@ -38,7 +38,7 @@ class Pool:
             self._executor = concurrent.futures.ProcessPoolExecutor(
                 self._jobs,
                 mp_context=multiprocessing.get_context("spawn"),
-                initializer=_serve,
+                initializer=_initialize_process,
             )
         return self
 
@@ -67,30 +67,30 @@ class Pool:
             for item in items:
                 yield work(argument, item)
             return
-        waiting: set[concurrent.futures.Future[ResultT]] = set()
+        pending: set[concurrent.futures.Future[ResultT]] = set()
         for item in items:
-            waiting.add(self._executor.submit(work, argument, item))
-            if len(waiting) >= self._jobs * AHEAD:
-                yield from _done(waiting)
-        while waiting:
-            yield from _done(waiting)
+            pending.add(self._executor.submit(work, argument, item))
+            if len(pending) >= self._jobs * IN_FLIGHT_PER_PROCESS:
+                yield from _take_finished(pending)
+        while pending:
+            yield from _take_finished(pending)
 
 
-def _done(waiting: set[concurrent.futures.Future[ResultT]]) -> list[ResultT]:
+def _take_finished(pending: set[concurrent.futures.Future[ResultT]]) -> list[ResultT]:
     """Wait for at least one future, then remove all finished ones and return their results."""
-    done, _ = concurrent.futures.wait(waiting, return_when=concurrent.futures.FIRST_COMPLETED)
-    waiting -= done
+    done, _ = concurrent.futures.wait(pending, return_when=concurrent.futures.FIRST_COMPLETED)
+    pending -= done
     return [future.result() for future in done]
 
 
-def _serve() -> None:
+def _initialize_process() -> None:
     """Initialize a pool process: leave signals to the parent, and exit when the parent does."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
 
 
-def _end_with_parent() -> None:
+def _exit_with_parent() -> None:
     parent = multiprocessing.parent_process()
     assert parent is not None, "a pool process must have a parent process"
     parent.join()

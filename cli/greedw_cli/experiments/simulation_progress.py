@@ -8,7 +8,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_p2p.testing.campaign import CampaignTotals
 
 LINE_INTERVAL_S: Final = 10.0
@@ -21,8 +21,8 @@ class SimulationProgress:
     def __init__(self, console: Console, seeds: int) -> None:
         self._console = console
         self._seeds = seeds
-        self._begun_s = time.monotonic()
-        self._due_s = self._begun_s
+        self._start_s = time.monotonic()
+        self._next_update_s = self._start_s
         self._live: Live | None = None
 
     def __enter__(self) -> Self:
@@ -39,17 +39,17 @@ class SimulationProgress:
     def show(self, totals: CampaignTotals) -> None:
         """Display the current totals, subject to a rate limit."""
         now_s = time.monotonic()
-        if now_s < self._due_s:
+        if now_s < self._next_update_s:
             return
-        line = progress_line(totals, self._seeds, now_s - self._begun_s)
+        line = progress_line(totals, self._seeds, now_s - self._start_s)
         if self._console.is_terminal:
             self._redraw(line)
-            self._due_s = now_s + REDRAW_S
-        elif now_s - self._begun_s >= LINE_INTERVAL_S:
+            self._next_update_s = now_s + REDRAW_S
+        elif now_s - self._start_s >= LINE_INTERVAL_S:
             self._console.print(Text(line), soft_wrap=True)
-            self._due_s = now_s + LINE_INTERVAL_S
+            self._next_update_s = now_s + LINE_INTERVAL_S
 
-    def say(self, text: str) -> None:
+    def show_message(self, text: str) -> None:
         """Replace the live line with a status message. Does nothing without a terminal."""
         if self._console.is_terminal:
             self._redraw(text)
@@ -69,10 +69,12 @@ class SimulationProgress:
 
 def progress_line(totals: CampaignTotals, seeds: int, elapsed_s: float) -> str:
     """Return the progress line: seeds done, rate, remaining time and failures."""
-    pace = totals.seeds / elapsed_s if elapsed_s > 0 else 0.0
-    left = f", {figures.duration((seeds - totals.seeds) / pace)} left" if pace else ""
+    seeds_per_s = totals.seeds / elapsed_s if elapsed_s > 0 else 0.0
+    remaining = (
+        f", {formatting.duration((seeds - totals.seeds) / seeds_per_s)} left" if seeds_per_s else ""
+    )
     return (
-        f"seed {totals.seeds:,} of {seeds:,}, {pace:.1f}/s{left}: "
-        f"{figures.plural(totals.violations, 'violation')}, "
-        f"{figures.plural(totals.stalls, 'stall')}"
+        f"seed {totals.seeds:,} of {seeds:,}, {seeds_per_s:.1f}/s{remaining}: "
+        f"{formatting.plural(totals.violations, 'violation')}, "
+        f"{formatting.plural(totals.stalls, 'stall')}"
     )

@@ -15,13 +15,13 @@ from greedw_cli.jobs.program_start import (
     Extra,
     PackedProgram,
     Variables,
-    refuse_for_others,
+    reject_program_options,
 )
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import ConfigError, DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM_DEFAULTS
 from greedw_p2p.optim.settings import OptimizerKind
-from greedw_p2p.programs.settings import Precision, ProgramUse
+from greedw_p2p.programs.settings import Precision, ProgramOptions
 
 SCHEMA: Final = 1
 
@@ -103,26 +103,26 @@ def check(
     shows what would be sent, the memory and time needed, and any problems.
     """
     if not file.exists():
-        _refuse(
+        _report_invalid(
             ConfigError(f"{path_text(file)} does not exist", hint="check the path"), as_json=as_json
         )
     try:
-        found = kind or (kind_of(file) if texts is None else FileKind.VECTORS)
-        if found is FileKind.PROGRAM:
+        detected = kind or (kind_of(file) if texts is None else FileKind.VECTORS)
+        if detected is FileKind.PROGRAM:
             program = PackedProgram.of(file, extra or (), arguments or (), variables or ())
-            use = ProgramUse(seed, batch, micro_batch, precision)
-            where = chosen_state_dir(context, state_dir)
-            check_program(program, use, optimizer, where, as_json=as_json)
+            use = ProgramOptions(seed, batch, micro_batch, precision)
+            directory = chosen_state_dir(context, state_dir)
+            check_program(program, use, optimizer, directory, as_json=as_json)
             return
-        refuse_for_others(path_text(file), with_=extra, arguments=arguments, env=variables)
+        reject_program_options(path_text(file), with_=extra, arguments=arguments, env=variables)
         # Imported lazily: it loads numpy, which a program check needs only in its subprocess.
-        from greedw_cli.files.file_facts import facts_of  # noqa: PLC0415
+        from greedw_cli.files.file_summary import summarize_file  # noqa: PLC0415
 
-        facts = facts_of(file, found, texts)
+        facts = summarize_file(file, detected, texts)
     except (ConfigError, typer.BadParameter) as error:
-        _refuse(error, as_json=as_json)
+        _report_invalid(error, as_json=as_json)
     if as_json:
-        about = {"schema": SCHEMA, "kind": found.value, "digest": facts.digest}
+        about = {"schema": SCHEMA, "kind": detected.value, "digest": facts.digest}
         print_json({**about, **facts.fields, "notes": list(facts.notes)})
         return
     print_line(facts.line)
@@ -130,12 +130,12 @@ def check(
         print_line(f"note: {note}")
 
 
-def _refuse(error: ConfigError | typer.BadParameter, *, as_json: bool) -> NoReturn:
+def _report_invalid(error: ConfigError | typer.BadParameter, *, as_json: bool) -> NoReturn:
     """Report why a file cannot be used, with the same exit code for every kind of error."""
     message = str(error)
     if isinstance(error, typer.BadParameter):
-        place = "" if error.param_hint == "--config" else f"{error.param_hint}: "
-        message = place + error.message
+        prefix = "" if error.param_hint == "--config" else f"{error.param_hint}: "
+        message = prefix + error.message
     hint = str(getattr(error, "hint", ""))
     if as_json:
         print_json({"schema": SCHEMA, "error": message, "hint": hint})

@@ -7,15 +7,15 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_cli import figures
-from greedw_cli.apart import answer_of, daemon_environment
+from greedw_cli import formatting
 from greedw_cli.console import print_json, print_line
+from greedw_cli.isolation import daemon_environment, run_isolated
 from greedw_cli.jobs.program_start import PackedProgram
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.optim.settings import OptimizerKind
 from greedw_p2p.programs.bundle import unpack, write
 from greedw_p2p.programs.packages import packages_of
-from greedw_p2p.programs.settings import ProgramUse
+from greedw_p2p.programs.settings import ProgramOptions
 
 SCHEMA: Final = 1
 
@@ -24,11 +24,11 @@ class RoundTrial(msgspec.Struct, frozen=True):
     """The request for a trial round in a subprocess; ``path`` is the program's copy."""
 
     path: str
-    use: ProgramUse
+    use: ProgramOptions
     optimizer: OptimizerKind
 
 
-class Found(msgspec.Struct, frozen=True):
+class TrialResult(msgspec.Struct, frozen=True):
     """The result of a trial round; ``error`` is empty if the program can be trained."""
 
     digest: str = ""
@@ -43,30 +43,32 @@ class Found(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
-def _tried(
-    program: PackedProgram, use: ProgramUse, optimizer: OptimizerKind, state_dir: Path
-) -> Found:
+def _run_trial(
+    program: PackedProgram, use: ProgramOptions, optimizer: OptimizerKind, state_dir: Path
+) -> TrialResult:
     """Run a copy of the program in the daemon's environment, as a worker does."""
     daemon = environment = daemon_environment(state_dir)
     if environment is None:  # a daemon started later may lack this shell's variables
         environment = {n: v for n, v in os.environ.items() if n not in program.launch.mentioned}
-    with tempfile.TemporaryDirectory(prefix="greedw-check-", ignore_cleanup_errors=True) as folder:
+    with tempfile.TemporaryDirectory(
+        prefix="greedw-check-", ignore_cleanup_errors=True
+    ) as directory:
         try:
-            path = write(unpack(program.packed), Path(folder, "program", "files").resolve())
+            path = write(unpack(program.packed), Path(directory, "program", "files").resolve())
         except OSError as error:
-            raise DataSetError(f"the program cannot be copied to {folder}: {error}") from error
+            raise DataSetError(f"the program cannot be copied to {directory}: {error}") from error
         trial = RoundTrial(str(path), use, optimizer)
         module = "greedw_cli.files.check_round"
-        answer = answer_of(module, trial, state_dir=state_dir, environment=environment)
-    found, note = msgspec.json.decode(answer, type=Found), program.shell_note(daemon)
-    if found.error:
-        raise DataSetError(found.error, hint="\n".join(filter(None, (found.hint, note))))
-    return msgspec.structs.replace(found, notes=(*found.notes, note)) if note else found
+        response = run_isolated(module, trial, state_dir=state_dir, environment=environment)
+    result, note = msgspec.json.decode(response, type=TrialResult), program.shell_note(daemon)
+    if result.error:
+        raise DataSetError(result.error, hint="\n".join(filter(None, (result.hint, note))))
+    return msgspec.structs.replace(result, notes=(*result.notes, note)) if note else result
 
 
 def check_program(
     program: PackedProgram,
-    use: ProgramUse,
+    use: ProgramOptions,
     optimizer: OptimizerKind,
     state_dir: Path,
     *,
@@ -77,13 +79,13 @@ def check_program(
     Raises:
         DataSetError: the program cannot be trained.
     """
-    found, packages = _tried(program, use, optimizer, state_dir), packages_of(program.bundle)
-    notes, files = list(found.notes), program.files
+    result, packages = _run_trial(program, use, optimizer, state_dir), packages_of(program.bundle)
+    notes, files = list(result.notes), program.files
     if packages:
-        notes.append(f"every member needs {figures.listing([str(one) for one in packages])}")
+        notes.append(f"every member needs {formatting.listing([str(one) for one in packages])}")
     if as_json:
         answer = {
-            name: getattr(found, name)
+            name: getattr(result, name)
             for name in (
                 "digest",
                 "parameters",
@@ -94,17 +96,20 @@ def check_program(
             )
         }
         about: dict[str, Any] = {"schema": SCHEMA, "kind": "program"}
-        print_json(about | answer | {"batch_ms": found.batch_ms, "files": files, "notes": notes})
+        print_json(about | answer | {"batch_ms": result.batch_ms, "files": files, "notes": notes})
         return
     print_line(
-        f"{figures.plural(found.parameters, 'parameter')}, {figures.size(found.round_bytes)} to"
-        f" send per round; {figures.plural(found.samples, 'sample')}, {found.held_out:,} held out"
+        f"{formatting.plural(result.parameters, 'parameter')}, "
+        f"{formatting.size(result.round_bytes)} to"
+        f" send per round; {formatting.plural(result.samples, 'sample')}, {result.held_out:,} "
+        "held out"
     )
     print_line(
-        f"{figures.plural(min(use.batch, found.samples), 'sample')} take "
-        f"{figures.millis(found.batch_ms)} here; the job needs {figures.size(found.memory_bytes)} "
+        f"{formatting.plural(min(use.batch, result.samples), 'sample')} take "
+        f"{formatting.millis(result.batch_ms)} here; the job needs "
+        f"{formatting.size(result.memory_bytes)} "
         "of memory on each machine"
     )
-    print_line(f"sent to the members: {program.summary} ({figures.size(len(program.packed))})")
+    print_line(f"sent to the members: {program.summary} ({formatting.size(len(program.packed))})")
     for note in notes:
         print_line(f"note: {note}")

@@ -12,34 +12,34 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.apart import serve
-from greedw_cli.files.check_program import Found, RoundTrial
-from greedw_daemon.jobs.order import JobOrder
-from greedw_daemon.worker.programs.program_memory import room_for
+from greedw_cli.files.check_program import RoundTrial, TrialResult
+from greedw_cli.isolation import serve
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.worker.programs.program_memory import memory_headroom
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.limits import KIB
-from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.machine import PROGRAM_HOST
 
-_TIMED_S: Final = 2.0
+_MEASURE_S_MAX: Final = 2.0
 """The time of a batch that would take longer is extrapolated instead of measured."""
 
 
-def main(order: bytes) -> Found:
+def main(request: bytes) -> TrialResult:
     """Run the trial round, and return its result or error."""
     try:
-        return _tried(msgspec.json.decode(order, type=RoundTrial))
+        return _run_trial(msgspec.json.decode(request, type=RoundTrial))
     except GreedwError as error:
         hint = error.hint if isinstance(error, ConfigError | DaemonError) else ""
-        return Found(error=str(error), hint=hint)
+        return TrialResult(error=str(error), hint=hint)
 
 
-def _tried(trial: RoundTrial) -> Found:
-    HERE.room_for, use = room_for, trial.use
+def _run_trial(trial: RoundTrial) -> TrialResult:
+    PROGRAM_HOST.measure_headroom, use = memory_headroom, trial.use
     facts = open_data(PROGRAM, trial.path, use)
-    order = JobOrder(
+    request = JobRequest(
         PROGRAM,
         data_dir=trial.path,
         batch=min(use.batch, facts.samples),
@@ -50,52 +50,57 @@ def _tried(trial: RoundTrial) -> Found:
         micro_batch=use.micro_batch,
         precision=use.precision,
     )
-    spec = order.spec(JobId("check-1"), facts)
+    spec = request.spec(JobId("check-1"), facts)
     # Imported lazily: they load numba, which would delay reporting a program's import error.
     from greedw_daemon.worker.shared_memory import SharedMemory, create_memory  # noqa: PLC0415
     from greedw_p2p.jobs.programs.program import open_job  # noqa: PLC0415
 
     job = open_job(spec)
     memory = SharedMemory.allocate(create_memory(), job.layout)
-    memory.touch()
+    memory.prefault()
     job.warm()
     state, new_state = memory.states
     job.initial_state(state)
     start, stop = spec.batch_range(0)
 
-    def compute(places: range, into: int) -> float:
-        began = time.perf_counter()
+    def compute(positions: range, into: int) -> float:
+        start_s = time.perf_counter()
         tally = job.compute(
-            state, 0, places.start, len(places), gradient=memory.sums[into], ready=lambda _: None
+            state,
+            0,
+            positions.start,
+            len(positions),
+            gradient=memory.sums[into],
+            ready=lambda _: None,
         )
         if tally.fault:
             raise GreedwError(tally.fault)
-        return time.perf_counter() - began
+        return time.perf_counter() - start_s
 
-    first = range(start, min(start + spec.grain, stop))
+    first = range(start, min(start + spec.micro_batch_size, stop))
     compute(first, 0)
     seconds = compute(first, 1)
-    batch_s = _whole(compute, range(start, stop), seconds, len(first))
+    batch_s = _batch_seconds(compute, range(start, stop), seconds, len(first))
     job.apply(state, 0, memory.sums[0], new_state)
-    job.evaluate(new_state, 0, min(spec.held_out, spec.grain))
-    return Found(
+    job.evaluate(new_state, 0, min(spec.held_out, spec.micro_batch_size))
+    return TrialResult(
         digest=facts.digest.hex(),
-        parameters=job.parameters,
+        parameters=job.parameter_count,
         samples=spec.samples,
         held_out=spec.held_out,
         round_bytes=job.layout.gradient.nbytes,
         memory_bytes=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KIB,
         batch_ms=round(1000 * batch_s, 3),
-        notes=tuple(line.removeprefix("note: ") for line in facts.about),
+        notes=tuple(line.removeprefix("note: ") for line in facts.description),
     )
 
 
-def _whole(
-    compute: Callable[[range, int], float], places: range, seconds: float, samples: int
+def _batch_seconds(
+    compute: Callable[[range, int], float], positions: range, seconds: float, samples: int
 ) -> float:
     """Return the time of a whole batch, extrapolated from a part if the batch is slow."""
-    projected = seconds / samples * len(places)
-    return compute(places, 0) if projected < _TIMED_S else projected
+    projected = seconds / samples * len(positions)
+    return compute(positions, 0) if projected < _MEASURE_S_MAX else projected
 
 
 if __name__ == "__main__":

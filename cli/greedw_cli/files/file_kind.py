@@ -8,12 +8,17 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.configuration.settings import all_settings
-from greedw_p2p.data.graphs.foreign_graphs import is_foreign
-from greedw_p2p.data.language.labelled import ABOVE_MAX, LABEL_NAMES, TEXT_NAMES, name_in
+from greedw_p2p.data.graphs.unsupported_formats import is_unsupported_graph
+from greedw_p2p.data.language.columns import (
+    HEADER_SEARCH_ROWS,
+    LABEL_NAMES,
+    TEXT_NAMES,
+    normalize_column_name,
+)
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import pieces_of
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.invitation import token_in
+from greedw_p2p.invitation import extract_token
 from greedw_p2p.limits import KIB
 
 
@@ -45,17 +50,17 @@ _ARROW: Final = re.compile(r"\s*(?:<?[-=]+>|--|[→↔])\s*")
 _ATTRIBUTES: Final = re.compile(r"\S\s+\S.*\s\{.*\}\s*")
 """The attribute dictionary that networkx writes after an edge's two nodes."""
 
-_BETWEEN: Final = re.compile(r"""["'\s,;|]+""")
-_ENDS_OF_EDGES: Final = frozenset(
+_SEPARATOR: Final = re.compile(r"""["'\s,;|]+""")
+_EDGE_COLUMNS: Final = frozenset(
     {"source", "target", "from", "to", "fromnodeid", "tonodeid", "src", "dst"}
 )
-_FORMS_OF_TEXTS: Final = ("__label__", "{", "[")
+_TEXT_PREFIXES: Final = ("__label__", "{", "[")
 _IDS: Final = frozenset({"id", "node id", "nodeid", "node"})
 _NAMES: Final = frozenset({"name", "names", "label", "title", "node name", "node label"})
 _NUMBER: Final = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
-_LEAST_VECTOR: Final = 2
+_DIMENSION_MIN: Final = 2
 _ID: Final = re.compile(r"\d+(?:\.0*)?", re.ASCII)
-_MOST: Final = 0.8
+_MAJORITY_FRACTION: Final = 0.8
 _TEXTS: Final = frozenset(TEXT_NAMES) - _NAMES
 _TEXT_WORDS: Final = 3
 """Minimum mean words per line for lines to count as texts rather than node names."""
@@ -68,7 +73,7 @@ def kind_of(file: Path) -> FileKind:
         DataSetError: the path cannot be read or is of no supported kind.
     """
     if file.is_dir():
-        return _kind_of_folder(file)
+        return _kind_of_directory(file)
     if file.suffix == ".py":
         return FileKind.PROGRAM
     if "ubyte" in file.name:
@@ -81,16 +86,16 @@ def kind_of(file: Path) -> FileKind:
     text = head.decode(errors="replace").replace("\r\n", "\n")
     if file.suffix.lower() == ".toml":
         return _kind_of_options(text)
-    return FileKind.TOKEN if _TOKEN.search(token_in(text)) else _kind_of_lines(text)
+    return FileKind.TOKEN if _TOKEN.search(extract_token(text)) else _kind_of_lines(text)
 
 
-def _kind_of_folder(folder: Path) -> FileKind:
-    if any(folder.glob("*ubyte*")):
+def _kind_of_directory(directory: Path) -> FileKind:
+    if any(directory.glob("*ubyte*")):
         return FileKind.IMAGES
-    if any(folder.glob("train.*")):
+    if any(directory.glob("train.*")):
         return FileKind.TEXTS
     raise DataSetError(
-        f"{path_text(folder)} is a directory without images or texts to train on",
+        f"{path_text(directory)} is a directory without images or texts to train on",
         hint="specify a file; or a directory with the MNIST files, or with train.tsv and test.tsv",
     )
 
@@ -106,15 +111,19 @@ def _kind_of_options(text: str) -> FileKind:
 def _kind_of_lines(text: str) -> FileKind:
     """Distinguish edge lists, word vectors, node names and texts."""
     lines = [line for line in text.split("\n") if line.strip() and not _COMMENT.match(line)]
-    is_graph = _GRAPH_HEAD.search(text) or is_foreign("\n".join(lines))
+    is_graph = _GRAPH_HEAD.search(text) or is_unsupported_graph("\n".join(lines))
     if is_graph or _most([bool(_ATTRIBUTES.search(line)) for line in lines]):
         return FileKind.GRAPH
-    if not lines or lines[0].startswith(_FORMS_OF_TEXTS) or any(map(_has_texts, lines[:ABOVE_MAX])):
+    if (
+        not lines
+        or lines[0].startswith(_TEXT_PREFIXES)
+        or any(map(_has_texts, lines[:HEADER_SEARCH_ROWS]))
+    ):
         return FileKind.TEXTS
-    rows = [_BETWEEN.split(_ARROW.sub(" ", line).strip("\"' \t,;|")) for line in lines]
+    rows = [_SEPARATOR.split(_ARROW.sub(" ", line).strip("\"' \t,;|")) for line in lines]
     first = {cell.casefold() for cell in rows[0]}
     body = rows[1:] or rows
-    if len(first & _ENDS_OF_EDGES) > 1 or 2 * sum(map(_is_edge, body)) > len(body):
+    if len(first & _EDGE_COLUMNS) > 1 or 2 * sum(map(_is_edge, body)) > len(body):
         return FileKind.GRAPH
     if all(map(_ARROW.search, lines)) and _most([len(row) == 2 for row in body]):
         return FileKind.GRAPH
@@ -126,14 +135,14 @@ def _kind_of_lines(text: str) -> FileKind:
 
 def _has_texts(line: str) -> bool:
     """Return whether a header line has a text column and a label or id column."""
-    names = {name_in(cell.strip("\"'")) for cell in re.split(r"[\t,;|]", line)}
+    names = {normalize_column_name(cell.strip("\"'")) for cell in re.split(r"[\t,;|]", line)}
     return not names.isdisjoint(_IDS.union(LABEL_NAMES)) and bool(names & _TEXTS)
 
 
 def _kind_of_words(lines: Sequence[str]) -> FileKind:
     """Distinguish node names, which are short or paired with ids, from texts."""
     rows = [[cell.strip(" \"'") for cell in re.split(r"[\t,;|]", line)] for line in lines]
-    heading = {name_in(cell) for cell in rows[0]}
+    heading = {normalize_column_name(cell) for cell in rows[0]}
     if heading & _NAMES and (heading & _IDS or len(rows[0]) == 1):
         return FileKind.NAMES
     words = sum(len(line.split()) for line in lines)
@@ -156,7 +165,7 @@ def _is_edge(row: Sequence[str]) -> bool:
 
 
 def _is_vector(row: Sequence[str]) -> bool:
-    return len(row) > _LEAST_VECTOR and all(map(_is_number, row[1:]))
+    return len(row) > _DIMENSION_MIN and all(map(_is_number, row[1:]))
 
 
 def _is_number(field: str) -> bool:
@@ -164,4 +173,4 @@ def _is_number(field: str) -> bool:
 
 
 def _most(found: Sequence[bool]) -> bool:
-    return sum(found) > _MOST * len(found)
+    return sum(found) > _MAJORITY_FRACTION * len(found)

@@ -6,7 +6,7 @@ from typing import Final
 
 from greedw_p2p.data.lines import text_in
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.invitation import token_in
+from greedw_p2p.invitation import extract_token
 
 STANDARD_INPUT: Final = "-"
 
@@ -32,4 +32,4 @@ def read_token(name: str) -> str:
             f"the token file {name} cannot be read ({error.strerror})",
             exit_code=Exit.WRONG_USAGE,
         ) from error
-    return token_in(text_in(content, Path(name), [])).strip()
+    return extract_token(text_in(content, Path(name), [])).strip()

@@ -6,20 +6,20 @@ from typing import Annotated
 import msgspec
 import typer
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import print_json, print_line
-from greedw_cli.daemon import QUICK_S, AsJson, StateDir, connect, convert
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, connect, convert
 from greedw_cli.jobs.job_choice import choose_job, known_jobs
-from greedw_cli.jobs.job_words import LEARNING, Words, words_of
-from greedw_cli.seen import JobSeen
+from greedw_cli.jobs.job_text import TRAINING, JobTerms, terms_of
+from greedw_cli.status_details import JobDetails
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.limits import HANDING_OVER_S
+from greedw_p2p.limits import STATE_TRANSFER_TIMEOUT_S
 from greedw_p2p.log.audit_report import AuditReport, EpochSamples, RoundSpan
 
 _INDENT = " " * 12
 
 
-class AuditAnswer(msgspec.Struct, frozen=True):
+class AuditResponse(msgspec.Struct, frozen=True):
     """The daemon's response to the call ``audit``."""
 
     audit: AuditReport
@@ -40,24 +40,24 @@ def audit(
     state_dir: StateDir = None,
 ) -> None:
     """Verify that each sample was counted exactly once per epoch; exit with 1 if not."""
-    client = connect(context, state_dir, QUICK_S + HANDING_OVER_S)
+    client = connect(context, state_dir, CALL_TIMEOUT_S + STATE_TRANSFER_TIMEOUT_S)
     jobs = known_jobs(client)
-    asked = _asked(jobs, job)
-    job_id = asked.id
+    selected = _select_job(jobs, job)
+    job_id = selected.id
     answer = client.call("audit", job=job_id)
-    report = convert(answer, AuditAnswer).audit
+    report = convert(answer, AuditResponse).audit
     if as_json:
         print_json({"schema": answer["schema"]} | answer["audit"])
     else:
-        for line in audit_lines(report, words_of(asked.kind)):
+        for line in audit_lines(report, terms_of(selected.kind)):
             print_line(line)
-        if asked.state == "interrupted":
-            print_line(f"unknown     rounds after {report.round:,}: {_elsewhere(job_id)}")
+        if selected.state == "interrupted":
+            print_line(f"unknown     rounds after {report.round:,}: {_other_member_hint(job_id)}")
     if not report.complete:
         raise typer.Exit(Exit.FAILED)
 
 
-def _asked(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
+def _select_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
     """Return the job with the given id prefix, or the newest job.
 
     Raises:
@@ -66,49 +66,49 @@ def _asked(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
     if given is not None and not any(job.id.startswith(given) for job in jobs):
         raise DaemonError(
             f"this node does not know a job {given!r}",
-            hint=f"greedw jobs lists the known jobs; or {_elsewhere(given)}",
+            hint=f"greedw jobs lists the known jobs; or {_other_member_hint(given)}",
         )
     if not jobs:
         raise DaemonError("no job has been started here", hint="greedw train mnist-2nn starts one")
     return jobs[-1] if given is None else choose_job(jobs, given)
 
 
-def _elsewhere(job: str) -> str:
+def _other_member_hint(job: str) -> str:
     return f"run greedw jobs audit {job} on another member"
 
 
-def audit_lines(report: AuditReport, words: Words = LEARNING) -> Iterator[str]:
+def audit_lines(report: AuditReport, words: JobTerms = TRAINING) -> Iterator[str]:
     """Yield the verdict, then the details; ``words`` are the terms for the job's kind."""
     yield f"audit       {_verdict(report, words.unit)}"
     yield f"job         {report.job}, {report.state}, round {report.round:,} of {report.rounds:,}"
     if report.resumed_from is not None:
-        before = figures.plural(report.first_round - 1, "round")
+        before = formatting.plural(report.first_round - 1, "round")
         yield f"{_INDENT}resumed after {before} of {report.resumed_from}, which has its own audit"
     if not report.known:
-        yield f"{_INDENT}{_elsewhere(report.job)}"
+        yield f"{_INDENT}{_other_member_hint(report.job)}"
         return
-    counted = f"{report.samples:,} of {figures.plural(report.expected, words.unit)}"
+    counted = f"{report.samples:,} of {formatting.plural(report.expected, words.unit)}"
     yield f"{f'{words.unit}s':<11} {counted} counted"
     if report.skipped:
-        skipped = figures.plural(report.skipped, words.unit)
+        skipped = formatting.plural(report.skipped, words.unit)
         yield f"missing     {skipped} in skipped local steps"
     if report.missing:
         yield f"missing     {_rounds(report.missing)}"
         if not report.faults:
-            yield f"{_INDENT}this node may not have received them; {_elsewhere(report.job)}"
+            yield f"{_INDENT}this node may not have received them; {_other_member_hint(report.job)}"
     for number, fault in enumerate(report.faults):
         head = "wrong       " if number == 0 else _INDENT
         yield f"{head}round {fault.round:,} in entry {fault.entry:,}: {fault.kind}, {fault.what}"
     if report.more_faults:
         yield f"{_INDENT}and {report.more_faults:,} more"
     for number, epochs in enumerate(report.epochs):
-        head = f"{f'{words.run}s':<12}" if number == 0 else _INDENT
+        head = f"{f'{words.pass_name}s':<12}" if number == 0 else _INDENT
         yield f"{head}{_epochs(epochs, words.unit)}"
     computed = report.samples + report.skipped
     for number, node in enumerate(report.nodes):
         head = "nodes       " if number == 0 else _INDENT
-        share = figures.percent(node.samples / computed if computed else None)
-        yield f"{head}{node.name}: {figures.plural(node.samples, words.unit)} ({share})"
+        share = formatting.percent(node.samples / computed if computed else None)
+        yield f"{head}{node.name}: {formatting.plural(node.samples, words.unit)} ({share})"
     yield f"witness     {_witness(report)}"
 
 
@@ -138,5 +138,5 @@ def _epochs(epochs: EpochSamples, unit: str) -> str:
 def _witness(report: AuditReport) -> str:
     if not report.not_witnessed:
         return "this node saw every round committed"
-    told = _rounds(report.not_witnessed)
-    return f"this node did not see these rounds committed in its current incarnation: {told}"
+    rounds = _rounds(report.not_witnessed)
+    return f"this node did not see these rounds committed in its current incarnation: {rounds}"

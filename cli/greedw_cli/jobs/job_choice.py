@@ -5,27 +5,27 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli.daemon import ask_status, convert
-from greedw_cli.seen import JobSeen
+from greedw_cli.daemon import convert, fetch_status
+from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 
 ENDED: Final = frozenset({"finished", "paused", "stopped", "failed", "interrupted"})
-_LIST_THEM: Final = "greedw jobs lists them"
+_LIST_HINT: Final = "greedw jobs lists them"
 
 
 class JobList(msgspec.Struct, frozen=True):
     """The jobs in a daemon's response, newest last."""
 
-    jobs: tuple[JobSeen, ...]
+    jobs: tuple[JobDetails, ...]
 
 
-def known_jobs(client: ControlClient) -> tuple[JobSeen, ...]:
+def known_jobs(client: ControlClient) -> tuple[JobDetails, ...]:
     """Return the jobs that the daemon knows, newest last."""
-    return convert(ask_status(client), JobList).jobs
+    return convert(fetch_status(client), JobList).jobs
 
 
-def choose_job(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
+def choose_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
     """Return the job whose id equals or starts with ``given``; by default, the active job.
 
     Raises:
@@ -34,16 +34,16 @@ def choose_job(jobs: Sequence[JobSeen], given: str | None) -> JobSeen:
     if given is None:
         active = [job for job in jobs if job.state not in ENDED]
         if not active:
-            raise DaemonError("no job is running", hint=_LIST_THEM)
+            raise DaemonError("no job is running", hint=_LIST_HINT)
         return _only(active, "more than one job is running")
     exact = [job for job in jobs if job.id == given]
     found = exact or [job for job in jobs if given and job.id.startswith(given)]
     if not found:
-        raise DaemonError(f"there is no job {given!r} here", hint=_LIST_THEM)
+        raise DaemonError(f"there is no job {given!r} here", hint=_LIST_HINT)
     return _only(found, f"{given!r} matches more than one job id")
 
 
-def _only(found: Sequence[JobSeen], ambiguity: str) -> JobSeen:
+def _only(found: Sequence[JobDetails], ambiguity: str) -> JobDetails:
     if len(found) > 1:
         ids = ", ".join(job.id for job in found)
         raise DaemonError(ambiguity, hint=f"specify one of: {ids}", exit_code=Exit.WRONG_USAGE)

@@ -10,24 +10,24 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from greedw_cli.jobs.job_words import words_of
-from greedw_daemon.jobs.curves import (
+from greedw_cli.jobs.job_text import terms_of
+from greedw_daemon.history.curves import (
     DIRECTORY,
+    DOWNSAMPLED_SUFFIX,
     OLD_SUFFIX,
     SUFFIX,
-    THIN_SUFFIX,
     Curve,
     JobCurves,
 )
 from greedw_p2p.node.status import JobStatus
 
 WINDOW_S_MIN: Final = 60.0
-WINDOW_PART: Final = 0.1
+WINDOW_FRACTION: Final = 0.1
 """Throughput is averaged over the last tenth of the job's run time, and at least a minute, so that
 the estimate of the remaining time is stable."""
 
-LATELY_PART: Final = 0.01
-CHANGE: Final = 2.0
+RECENT_FRACTION: Final = 0.01
+CHANGE_FACTOR: Final = 2.0
 """If throughput over the last hundredth differs by this factor, that recent value is used instead:
 a machine has joined or left, or the job was stalled for hours."""
 
@@ -49,7 +49,7 @@ class CurveReader:
         self._head = b""
         self._offset = 0
 
-    def read_on(self) -> None:
+    def update(self) -> None:
         """Read the lines that were written since the previous call."""
         with contextlib.ExitStack() as stack:
             # Open the newest log first: if it is rotated in between, both are the same file.
@@ -61,15 +61,15 @@ class CurveReader:
             if newest is None or not heads[0] or heads[0] == heads[1]:
                 return  # no log, or rotation in progress: the next call catches up
             if self._head not in heads or not self._head:
-                self.curves = JobCurves.read(self._directory / f"{self.job}{THIN_SUFFIX}")
+                self.curves = JobCurves.read(self._directory / f"{self.job}{DOWNSAMPLED_SUFFIX}")
                 self._head, self._offset = heads[1], 0
             if old is not None and self._head == heads[1]:
-                self._take(old, self.curves.end_s if self._offset == 0 else 0.0)
+                self._read_lines(old, self.curves.end_s if self._offset == 0 else 0.0)
                 self._offset = 0
             self._head = heads[0]
-            self._take(newest)
+            self._read_lines(newest)
 
-    def _take(self, file: BinaryIO, after_s: float = 0.0) -> None:
+    def _read_lines(self, file: BinaryIO, after_s: float = 0.0) -> None:
         """Add the complete lines after the current offset; the last one may be partial."""
         file.seek(self._offset)
         for line in file:
@@ -79,26 +79,26 @@ class CurveReader:
             self.curves.add(line, after_s)
 
 
-class WholeHistory:
+class CurveHistory:
     """The curves of a job, preceded by those of the jobs that it was resumed from."""
 
     def __init__(self, state_dir: Path, job: str) -> None:
         """Create the reader without reading any file."""
         self._state_dir = state_dir
-        self._now = CurveReader(state_dir, job)
+        self._current = CurveReader(state_dir, job)
         self._before: list[JobCurves] | None = None
 
     @property
     def job(self) -> str:
         """The job's id."""
-        return self._now.job
+        return self._current.job
 
-    def read_on(self, jobs: Sequence[JobStatus]) -> list[JobCurves]:
+    def update(self, jobs: Sequence[JobStatus]) -> list[JobCurves]:
         """Update and return the non-empty curves, oldest first; ``jobs`` is from the status."""
         if self._before is None:
             self._before = list(self._earlier(jobs))[::-1]
-        self._now.read_on()
-        return [curves for curves in (*self._before, self._now.curves) if curves.rounds.points]
+        self._current.update()
+        return [curves for curves in (*self._before, self._current.curves) if curves.rounds.points]
 
     def _earlier(self, jobs: Sequence[JobStatus]) -> Iterator[JobCurves]:
         known = {str(job.id): job for job in jobs}
@@ -107,9 +107,9 @@ class WholeHistory:
             if job is None or job.resumed_from is None:
                 return
             history = CurveReader(self._state_dir, job.resumed_from)
-            history.read_on()
+            history.update()
             for curve in (history.curves.rounds, history.curves.accuracy, history.curves.held_out):
-                _cut(curve, job.first_round)
+                _truncate(curve, job.first_round)
             yield history.curves
             job = known.get(str(job.resumed_from))
 
@@ -121,7 +121,7 @@ def seconds_left(
 
     Only a few lines of the log are read, by binary search, regardless of its length.
     """
-    if job is None or job.state != "running" or words_of(job.kind).ends_when_done:
+    if job is None or job.state != "running" or terms_of(job.kind).ends_on_convergence:
         return None
     now_s = time.time() if now_s is None else now_s
     log = state_dir / DIRECTORY / f"{job.id}{SUFFIX}"
@@ -131,15 +131,15 @@ def seconds_left(
         if not logs or (newest := _line_before(logs[0], len(logs[0]))) is None:
             return None
         first = _line_before(logs[-1], logs[-1].find(b"\n") + 1) or newest
-        took_s = newest.time - first.time
+        elapsed_s = newest.time - first.time
         long, short = (
-            _pace(logs, newest, newest.time - max(WINDOW_S_MIN, part * took_s), first.time)
-            for part in (WINDOW_PART, LATELY_PART)
+            _throughput(logs, newest, newest.time - max(WINDOW_S_MIN, part * elapsed_s), first.time)
+            for part in (WINDOW_FRACTION, RECENT_FRACTION)
         )
     if long is None or short is None:
         return None
-    pace = long if 1 / CHANGE < short / long < CHANGE else short
-    return max(0.0, (job.rounds - newest.round) / pace - max(0.0, now_s - newest.time))
+    throughput = long if 1 / CHANGE_FACTOR < short / long < CHANGE_FACTOR else short
+    return max(0.0, (job.rounds - newest.round) / throughput - max(0.0, now_s - newest.time))
 
 
 class _Line(msgspec.Struct):
@@ -152,12 +152,14 @@ class _Line(msgspec.Struct):
 _LINE: Final = msgspec.json.Decoder(_Line)
 
 
-def _pace(logs: Sequence[mmap.mmap], newest: _Line, since_s: float, first_s: float) -> float | None:
+def _throughput(
+    logs: Sequence[mmap.mmap], newest: _Line, since_s: float, first_s: float
+) -> float | None:
     """Return rounds per second since ``since_s``, or since the first line if later.
 
     If the job was stalled at that time for longer than it has run since, the stall is excluded.
     """
-    found = [_around(data, max(since_s, first_s)) for data in logs]
+    found = [_lines_around(data, max(since_s, first_s)) for data in logs]
     since = next((before for before, _ in found if before), None)
     after = next((after for _, after in reversed(found) if after), None)
     if since and after and after.round < newest.round:
@@ -167,7 +169,7 @@ def _pace(logs: Sequence[mmap.mmap], newest: _Line, since_s: float, first_s: flo
     return (newest.round - since.round) / (newest.time - since.time)
 
 
-def _around(data: mmap.mmap, wanted_s: float) -> tuple[_Line | None, _Line | None]:
+def _lines_around(data: mmap.mmap, time_s: float) -> tuple[_Line | None, _Line | None]:
     """Return the last line written at or before the given time, and the line after it."""
 
     def time_at(end: int) -> float:
@@ -175,7 +177,7 @@ def _around(data: mmap.mmap, wanted_s: float) -> tuple[_Line | None, _Line | Non
         return float("-inf") if line is None else line.time
 
     by_time: Callable[[int], float] = time_at
-    end = bisect_right(range(len(data) + 1), wanted_s, key=by_time)
+    end = bisect_right(range(len(data) + 1), time_s, key=by_time)
     return _line_before(data, end - 1), _line_before(data, end) if end <= len(data) else None
 
 
@@ -206,6 +208,6 @@ def _head(file: BinaryIO | None) -> bytes:
     return b"" if file is None else file.read(_HEAD_BYTES)
 
 
-def _cut(curve: Curve, rounds: int) -> None:
+def _truncate(curve: Curve, rounds: int) -> None:
     """Drop the points after round ``rounds``, which the resumed job has repeated."""
     curve.points = [point for point in curve.points if point.round <= rounds]

@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 import typer
 
 from greedw_daemon.configuration.option_file import OptionFile
-from greedw_daemon.jobs.local_order import LOCAL_STEPS_MAX
+from greedw_daemon.jobs.local_sgd_request import LOCAL_STEPS_MAX
 from greedw_p2p.data.paths import absolute_text, path_of
 from greedw_p2p.errors import ConfigError, DaemonError, Exit
 from greedw_p2p.jobs.kinds import TEXT_CNN, training_kinds
@@ -28,7 +28,7 @@ from greedw_p2p.optim.settings import (
 from greedw_p2p.programs.settings import Precision
 
 EPOCHS_MAX: Final = 1_000_000
-PYTHON: Final = ".py"
+PROGRAM_SUFFIX: Final = ".py"
 """File name suffix of a user's program."""
 
 Value = str | int | float | list[str]
@@ -40,17 +40,17 @@ class _Rule:
 
     type: type[str] | type[int] | type[float] | type[bool] | type[list[str]]
     allows: Callable[[Any], bool]
-    words: str
+    message: str
     argument: str = ""
     """Name of the daemon's argument, if it differs from the option's name."""
 
-    word: tuple[str, int] | None = None
+    keyword: tuple[str, int] | None = None
     """A keyword that is accepted instead of a number, and the number that it stands for."""
 
 
-def _whole(least: int, most: int) -> _Rule:
-    words = f"must be a whole number from {least:,} to {most:,}"
-    return _Rule(int, lambda value: least <= value <= most, words)
+def _integer_range(minimum: int, maximum: int) -> _Rule:
+    message = f"must be a whole number from {minimum:,} to {maximum:,}"
+    return _Rule(int, lambda value: minimum <= value <= maximum, message)
 
 
 def _one_of(names: tuple[str, ...]) -> _Rule:
@@ -61,7 +61,7 @@ def _are_names(values: list[object]) -> bool:
     return all(isinstance(value, str) and value.strip() for value in values)
 
 
-def _are_texts(values: list[object]) -> bool:
+def _are_strings(values: list[object]) -> bool:
     return all(isinstance(value, str) for value in values)
 
 
@@ -75,15 +75,16 @@ _BETA: Final = _Rule(float, lambda value: 0 <= value < 1, "must be at least 0 an
 _RULES: Final[dict[str, _Rule]] = {
     "kind": _Rule(
         str,
-        lambda value: value in training_kinds() or value.endswith(PYTHON),
-        f"must be one of: {', '.join(training_kinds())}; or your own program, a {PYTHON} file",
+        lambda value: value in training_kinds() or value.endswith(PROGRAM_SUFFIX),
+        f"must be one of: {', '.join(training_kinds())}; or your own program, a {PROGRAM_SUFFIX} "
+        "file",
     ),
     "data": _Rule(str, lambda value: bool(value.strip()), "must not be empty", "data_dir"),
     "embeddings": _Rule(str, lambda value: bool(value.strip()), "must not be empty"),
     "static": _Rule(bool, lambda _: True, "must be true or false"),
-    "epochs": _whole(1, EPOCHS_MAX),
-    "batch": _whole(1, 2**31 - 1),
-    "seed": _whole(0, 2**62 - 1),
+    "epochs": _integer_range(1, EPOCHS_MAX),
+    "batch": _integer_range(1, 2**31 - 1),
+    "seed": _integer_range(0, 2**62 - 1),
     "lr": _Rule(
         float,
         lambda value: 0 < value <= LEARNING_RATE_MAX,
@@ -102,16 +103,16 @@ _RULES: Final[dict[str, _Rule]] = {
         float, lambda value: 0 <= value <= 1e30, "must be positive, or 0 to disable clipping"
     ),
     "schedule": _one_of(_names(ScheduleKind)),
-    "warmup-rounds": _whole(0, 2**62 - 1),
-    "step-epochs": _whole(1, EPOCHS_MAX),
+    "warmup-rounds": _integer_range(0, 2**62 - 1),
+    "step-epochs": _integer_range(1, EPOCHS_MAX),
     "step-factor": _Rule(float, lambda value: 0 < value <= 1, "must be above 0 and at most 1"),
-    "evaluate-every": _whole(1, EPOCHS_MAX),
-    "evaluate-rounds": _whole(1, 2**62 - 1),
+    "evaluate-every": _integer_range(1, EPOCHS_MAX),
+    "evaluate-rounds": _integer_range(1, 2**62 - 1),
     "target-accuracy": _Rule(
         float, lambda value: 0 < value <= 1, "must be above 0 and at most 1: 0.98 is 98 %"
     ),
-    "micro-batch": _whole(1, 65_536),
-    "args": _Rule(list, _are_texts, 'must be a list of program arguments: ["--layers", "4"]'),
+    "micro-batch": _integer_range(1, 65_536),
+    "args": _Rule(list, _are_strings, 'must be a list of program arguments: ["--layers", "4"]'),
     "env": _Rule(list, _are_names, 'must be a list of variables: ["HF_HOME", "SIZE=2"]'),
     "precision": _one_of(_names(Precision)),
     "reduction": _one_of(_names(Reduction)),
@@ -119,7 +120,7 @@ _RULES: Final[dict[str, _Rule]] = {
         int,
         lambda value: 0 <= value <= LOCAL_STEPS_MAX,
         f"must be a whole number from 1 to {LOCAL_STEPS_MAX:,}, or auto",
-        word=("auto", 0),
+        keyword=("auto", 0),
     ),
     "plan": _one_of(_names(PlanStyle)),
     "stealing": _Rule(bool, lambda _: True, "must be true or false"),
@@ -135,7 +136,7 @@ _NUMBER: Final = re.compile(r"[+-]?\d{1,18}(?:\.\d*)?(?:[eE][+-]?\d{1,2})?", re.
 _PATHS: Final = ("data", "embeddings")
 
 
-def order_of(options: Mapping[str, Value | None], config: Path | None) -> dict[str, Value]:
+def build_request(options: Mapping[str, Value | None], config: Path | None) -> dict[str, Value]:
     """Validate the options and return the job request for the daemon.
 
     Args:
@@ -146,25 +147,25 @@ def order_of(options: Mapping[str, Value | None], config: Path | None) -> dict[s
         typer.BadParameter: a value is out of bounds, or the file is invalid.
         DaemonError: neither source specifies what to train.
     """
-    told = {} if config is None else _read(config)
-    order: dict[str, Value] = {}
+    file_values = {} if config is None else _read(config)
+    request: dict[str, Value] = {}
     for name, rule in _RULES.items():
         value = options.get(name)
         where = "KIND" if name == "kind" else f"--{name}"
-        if value is None and name in told:
-            value, where = told[name], f"{name} in {config}"
+        if value is None and name in file_values:
+            value, where = file_values[name], f"{name} in {config}"
         if value is None:
             continue
         checked = _checked(rule, value, where)
         from_file = options.get(name) is None and config is not None
-        beside = config.parent if from_file and config else Path()
-        if name == "kind" and str(checked).endswith(PYTHON):
-            checked = os.path.abspath(beside / os.path.expanduser(str(checked)))
+        base_dir = config.parent if from_file and config else Path()
+        if name == "kind" and str(checked).endswith(PROGRAM_SUFFIX):
+            checked = os.path.abspath(base_dir / os.path.expanduser(str(checked)))
         if name in _PATHS:
-            may_be_file = name != "data" or order.get("kind") == TEXT_CNN
-            checked = _path(str(checked), beside, where, may_be_file=may_be_file)
-        order[rule.argument or name.replace("-", "_")] = checked
-    if "kind" not in order:
+            may_be_file = name != "data" or request.get("kind") == TEXT_CNN
+            checked = _path(str(checked), base_dir, where, may_be_file=may_be_file)
+        request[rule.argument or name.replace("-", "_")] = checked
+    if "kind" not in request:
         raise DaemonError(
             "no model or program to train was given",
             hint=(
@@ -173,10 +174,10 @@ def order_of(options: Mapping[str, Value | None], config: Path | None) -> dict[s
             ),
             exit_code=Exit.WRONG_USAGE,
         )
-    return order
+    return request
 
 
-def checked_rate(value: float | None) -> float | None:
+def checked_learning_rate(value: float | None) -> float | None:
     """Validate and return a learning rate; for use as an option's ``callback``.
 
     Raises:
@@ -187,15 +188,15 @@ def checked_rate(value: float | None) -> float | None:
     return value
 
 
-def parse_resumed_steps(told: str) -> int:
+def parse_resumed_steps(text: str) -> int:
     """Parse ``--local-steps`` for a resumed job; for use as an option's ``parser``.
 
     Raises:
         typer.BadParameter: the value is not a whole number within bounds.
     """
-    words = f"must be a whole number from 1 to {LOCAL_STEPS_MAX:,}; only greedw train takes auto"
-    rule = _Rule(int, lambda value: 1 <= value <= LOCAL_STEPS_MAX, words)
-    return cast("int", _checked(rule, told, "--local-steps"))
+    message = f"must be a whole number from 1 to {LOCAL_STEPS_MAX:,}; only greedw train takes auto"
+    rule = _Rule(int, lambda value: 1 <= value <= LOCAL_STEPS_MAX, message)
+    return cast("int", _checked(rule, text, "--local-steps"))
 
 
 def _checked(rule: _Rule, value: object, where: str) -> Value:
@@ -206,31 +207,31 @@ def _checked(rule: _Rule, value: object, where: str) -> Value:
         value = float(value)
     if rule.type is int and isinstance(value, float) and value.is_integer():
         value = int(value)
-    if rule.word is not None:
-        value = _numbered(rule.word, value)
+    if rule.keyword is not None:
+        value = _keyword_or_number(rule.keyword, value)
     # Not isinstance, which would accept a bool as an int.
     if type(value) is not rule.type and not (rule.type is str and isinstance(value, str)):
-        raise typer.BadParameter(rule.words, param_hint=where)
+        raise typer.BadParameter(rule.message, param_hint=where)
     if not rule.allows(value):
-        raise typer.BadParameter(rule.words, param_hint=where)
+        raise typer.BadParameter(rule.message, param_hint=where)
     return cast("Callable[[object], Value]", rule.type)(value)
 
 
-def _numbered(word: tuple[str, int], value: object) -> object:
+def _keyword_or_number(keyword: tuple[str, int], value: object) -> object:
     """Convert an option that takes a keyword or a number, possibly given as a string."""
-    if value == word[0]:
-        return word[1]
+    if value == keyword[0]:
+        return keyword[1]
     is_number = isinstance(value, str) and re.fullmatch(r"[0-9]{1,18}", value)
     number = int(str(value)) if is_number else value
-    return -1 if number == word[1] else number  # invalid: only the keyword selects this value
+    return -1 if number == keyword[1] else number  # invalid: only the keyword selects this value
 
 
-def _path(given: str, beside: Path, where: str, *, may_be_file: bool) -> str:
+def _path(given: str, base_dir: Path, where: str, *, may_be_file: bool) -> str:
     """Return the absolute path for the daemon; paths in a config file are relative to it.
 
     A leading ~ is expanded because a shell does so only at the start of a word.
     """
-    path = absolute_text(os.path.expanduser(given), beside)
+    path = absolute_text(os.path.expanduser(given), base_dir)
     if path_of(path).is_file() and not may_be_file:
         raise typer.BadParameter(
             f"{path} is a file; specify the directory that contains it", param_hint=where

@@ -3,30 +3,30 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from greedw_cli import figures
-from greedw_cli.jobs.job_words import (
-    LEARNING,
+from greedw_cli import formatting
+from greedw_cli.jobs.job_text import (
     RANKING,
+    TRAINING,
     short_loss,
     short_score,
+    terms_of,
     warnings_of,
-    words_of,
 )
-from greedw_cli.seen import JobSeen
+from greedw_cli.status_details import JobDetails
 
 _HEADER: Final = ("job", "state", "round", "loss", "change", "accuracy", "replica")
-_TO_THE_RIGHT: Final = frozenset({"round", "loss", "change", "accuracy"})
+_RIGHT_ALIGNED: Final = frozenset({"round", "loss", "change", "accuracy"})
 _DIGEST_CHARS: Final = 10
 
 
-def job_lines(jobs: Sequence[JobSeen]) -> list[str]:
+def job_lines(jobs: Sequence[JobDetails]) -> list[str]:
     """Return the table's lines; each job is followed by its data summary and messages."""
     rows = [_row(job) for job in jobs]
-    kinds = {words_of(job.kind).loss for job in jobs}
+    kinds = {terms_of(job.kind).loss for job in jobs}
     widths = {
         name: max(map(len, (name, *column)))
         for name, *column in zip(_HEADER, *rows, strict=True)
-        if name not in {LEARNING.loss, RANKING.loss} - kinds
+        if name not in {TRAINING.loss, RANKING.loss} - kinds
     }
     lines = [_format(_HEADER, widths)]
     for job, row in zip(jobs, rows, strict=True):
@@ -37,7 +37,7 @@ def job_lines(jobs: Sequence[JobSeen]) -> list[str]:
     return lines
 
 
-def replica(job: JobSeen) -> str:
+def replica(job: JobDetails) -> str:
     """Return the digest that all replicas share, "differ!", or a dash if none is known."""
     digests = {digest for digest in job.digests.values() if digest}
     if len(digests) > 1:
@@ -45,13 +45,13 @@ def replica(job: JobSeen) -> str:
     return next(iter(digests))[:_DIGEST_CHARS] if digests else "-"
 
 
-def _row(job: JobSeen) -> tuple[str, ...]:
+def _row(job: JobDetails) -> tuple[str, ...]:
     return (
         job.id,
         job.state,
         f"{job.round:,}/{job.rounds:,}",
-        short_loss(job) if words_of(job.kind) is LEARNING else "",
-        figures.loss(job.loss) if words_of(job.kind) is RANKING else "",
+        short_loss(job) if terms_of(job.kind) is TRAINING else "",
+        formatting.loss(job.loss) if terms_of(job.kind) is RANKING else "",
         short_score(job) if job.held_out else "",
         replica(job),
     )
@@ -59,7 +59,7 @@ def _row(job: JobSeen) -> tuple[str, ...]:
 
 def _format(row: Sequence[str], widths: Mapping[str, int]) -> str:
     cells = [
-        cell.rjust(widths[name]) if name in _TO_THE_RIGHT else cell.ljust(widths[name])
+        cell.rjust(widths[name]) if name in _RIGHT_ALIGNED else cell.ljust(widths[name])
         for name, cell in zip(_HEADER, row, strict=True)
         if name in widths
     ]

@@ -11,26 +11,26 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from greedw_cli import figures
-from greedw_cli.console import explain, make_console, print_json, print_line
-from greedw_cli.daemon import AsJson, StateDir, ask_status, connect, convert
+from greedw_cli import formatting
+from greedw_cli.console import make_console, print_json, print_line, print_stderr
+from greedw_cli.daemon import AsJson, StateDir, connect, convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList, choose_job, known_jobs
-from greedw_cli.jobs.job_options import checked_rate, parse_resumed_steps
+from greedw_cli.jobs.job_options import checked_learning_rate, parse_resumed_steps
 from greedw_cli.jobs.job_table import job_lines
-from greedw_cli.jobs.job_words import RANKING, has_loss_alone, loss_text, score_text, words_of
-from greedw_cli.jobs.pace import Pace
+from greedw_cli.jobs.job_text import RANKING, loss_text, reports_only_loss, score_text, terms_of
 from greedw_cli.jobs.progress import Reporter, follow
-from greedw_cli.late_commands import Late, LateGroup
-from greedw_cli.seen import JobSeen
+from greedw_cli.jobs.throughput import ThroughputMeter
+from greedw_cli.lazy_commands import LazyCommand, LazyGroup
+from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.local_order import Choice, Way
+from greedw_daemon.jobs.local_sgd_request import ModeChoice, ModeName
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
 
-PREPARE_S: Final = 300.0
+PREPARE_TIMEOUT_S: Final = 300.0
 """Timeout of a submission: every member first loads the data and may compile kernels."""
 
-STOP_S: Final = 60.0
+STOP_TIMEOUT_S: Final = 60.0
 """Timeout of a stop, which waits for the current round."""
 
 SCHEMA: Final = 1
@@ -45,7 +45,7 @@ _SEED: Final = typer.Option(
 Epochs = Annotated[int, _EPOCHS]
 Batch = Annotated[int, _BATCH]
 Seed = Annotated[int, _SEED]
-After = Callable[[JobSeen], tuple[dict[str, Any], list[str]]]
+ExtraResults = Callable[[JobDetails], tuple[dict[str, Any], list[str]]]
 """Callback that returns extra output for a finished job: ``--json`` fields and text lines."""
 
 Without = Annotated[
@@ -94,7 +94,7 @@ def resume(
         float | None,
         typer.Option(
             "--lr",
-            callback=checked_rate,
+            callback=checked_learning_rate,
             show_default=False,
             help="Learning rate from now on. Default: as before.",
         ),
@@ -121,7 +121,7 @@ def resume(
     state_dir: StateDir = None,
 ) -> None:
     """Resume an unfinished job from its newest checkpoint on this machine."""
-    order = {
+    request = {
         "job": job or "",
         "checkpoint": "" if checkpoint is None else str(checkpoint.absolute()),
         "epochs": epochs,
@@ -130,8 +130,8 @@ def resume(
         "without": without or [],
         "all_members": all_members,
     }
-    submission = Submission(connect(context, state_dir, PREPARE_S), "resume", order)
-    submission.carry_out(detach=detach, as_json=as_json, embedded=False)
+    submission = Submission(connect(context, state_dir, PREPARE_TIMEOUT_S), "resume", request)
+    submission.run(detach=detach, as_json=as_json, embedded=False)
 
 
 def jobs(
@@ -170,15 +170,15 @@ def jobs(
         return
     client = connect(context, state_dir)
     if follow_it:
-        _follow_again(client, choose_job(known_jobs(client), job), as_json=as_json)
+        _reattach(client, choose_job(known_jobs(client), job), as_json=as_json)
         return
-    answer = ask_status(client)
+    answer = fetch_status(client)
     listed = convert(answer, JobList).jobs
     if job is not None:
         chosen = choose_job(listed, job)
         is_watched = follow_it is None and not as_json and sys.stdout.isatty()
         if is_watched and chosen.state not in ENDED:
-            _follow_again(client, chosen, as_json=False)
+            _reattach(client, chosen, as_json=False)
             return
         listed = (chosen,)
     if as_json:
@@ -206,7 +206,7 @@ def stop(
     state_dir: StateDir = None,
 ) -> None:
     """Stop a job on every member, after the current round."""
-    client = connect(context, state_dir, STOP_S)
+    client = connect(context, state_dir, STOP_TIMEOUT_S)
     job_id = choose_job(known_jobs(client), job).id
     client.call("stop", job=job_id)
     if any(known.id == job_id and known.state == "finished" for known in known_jobs(client)):
@@ -215,129 +215,136 @@ def stop(
         print_line(f"The job {job_id} is stopped.")
 
 
-def _follow_again(client: ControlClient, job: JobSeen, *, as_json: bool) -> None:
+def _reattach(client: ControlClient, job: JobDetails, *, as_json: bool) -> None:
     try:
-        _follow_to_the_end(client, job.id, time.monotonic(), as_json=as_json, embedded=False)
+        _follow_and_report(client, job.id, time.monotonic(), as_json=as_json, embedded=False)
     except KeyboardInterrupt:
-        _explain_going_on(job.id)
+        _print_still_running(job.id)
         raise typer.Exit(Exit.INTERRUPTED) from None
 
 
 class Submission:
     """Submits a job to the daemon and follows it until it ends."""
 
-    def __init__(self, client: ControlClient, call: str, order: dict[str, Any]) -> None:
+    def __init__(self, client: ControlClient, call: str, request: dict[str, Any]) -> None:
         """Store the name and arguments of the control call."""
         self._client = client
         self._call = call
-        self._order = order
+        self._request = request
         self._job = ""
 
-    def carry_out(
-        self, *, detach: bool, as_json: bool, embedded: bool, after: After | None = None
+    def run(
+        self,
+        *,
+        detach: bool,
+        as_json: bool,
+        embedded: bool,
+        extra_results: ExtraResults | None = None,
     ) -> None:
         """Submit the job and, unless ``detach``, follow it until it ends."""
-        begin_s = time.monotonic()  # some rounds may run before the daemon responds
+        start_s = time.monotonic()  # some rounds may run before the daemon responds
         try:
             answer = self._send()
             if detach:
                 _print_detached(answer, as_json=as_json)
             else:
-                _follow_to_the_end(
+                _follow_and_report(
                     self._client,
                     self._job,
-                    begin_s,
+                    start_s,
                     as_json=as_json,
                     embedded=embedded,
-                    after=after,
+                    extra_results=extra_results,
                 )
         except KeyboardInterrupt:
-            self._explain_interruption()
+            self._report_interruption()
             raise typer.Exit(Exit.INTERRUPTED) from None
 
     def _send(self) -> dict[str, Any]:
-        answer = self._client.call(self._call, **self._order)
+        answer = self._client.call(self._call, **self._request)
         self._job = str(answer["job"])
         for line in answer.pop("about", ()):
-            explain(line)
+            print_stderr(line)
         if "resumed_from" in answer:
-            explain(
+            print_stderr(
                 f"{self._job} resumes {answer['resumed_from']} after round {answer['round']:,} of "
                 f"{answer['rounds']:,}, from a checkpoint written "
-                f"{figures.ago(max(0, int(time.time() - answer['checkpoint_written'])) * 1000)}."
+                f"{formatting.ago(max(0, int(time.time() - answer['checkpoint_written'])) * 1000)}."
             )
         for warning in answer.get("warnings", ()):
-            explain(f"warning: {warning}")
+            print_stderr(f"warning: {warning}")
         if chosen := answer.get("local_steps"):
-            for line in choice_lines(convert(chosen, Choice)):
-                explain(line)
-        if times := answer.pop("local_times", 0.0):
-            explain(
+            for line in choice_lines(convert(chosen, ModeChoice)):
+                print_stderr(line)
+        if speedup := answer.pop("local_times", 0.0):
+            print_stderr(
                 "This job is communication-bound: local SGD (--local-steps auto) would make it "
-                f"about {times:.0f} times as fast."
+                f"about {speedup:.0f} times as fast."
             )
         with contextlib.suppress(DaemonError):  # the job is running even if this call fails
             started = [job for job in known_jobs(self._client) if job.id == self._job]
             for job in started:
                 later = {skip.text for skip in job.skips}  # printed while the job is followed
                 for warning in (text for text in job.warnings if text not in later):
-                    explain(f"warning: {warning}")
+                    print_stderr(f"warning: {warning}")
         return answer
 
-    def _explain_interruption(self) -> None:
+    def _report_interruption(self) -> None:
         """Print the state of the job after Ctrl-C has interrupted this command."""
         if self._job:
-            _explain_going_on(self._job)
+            _print_still_running(self._job)
         else:
-            explain("The job is canceled, unless it had just started: see greedw jobs.")
+            print_stderr("The job is canceled, unless it had just started: see greedw jobs.")
 
 
-def _explain_going_on(job_id: str) -> None:
-    explain(f"The job {job_id} continues in the background.")
-    explain(f"To follow it again: greedw jobs {job_id}")
-    explain(f"To stop it: greedw stop {job_id}")
+def _print_still_running(job_id: str) -> None:
+    print_stderr(f"The job {job_id} continues in the background.")
+    print_stderr(f"To follow it again: greedw jobs {job_id}")
+    print_stderr(f"To stop it: greedw stop {job_id}")
 
 
 def _print_detached(answer: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(answer)
         return
-    explain(f"The job is running; greedw jobs {answer['job']} shows its progress.")
+    print_stderr(f"The job is running; greedw jobs {answer['job']} shows its progress.")
     print_line(str(answer["job"]))
 
 
-def _follow_to_the_end(
+def _follow_and_report(
     client: ControlClient,
     job_id: str,
-    begin_s: float,
+    start_s: float,
     *,
     as_json: bool,
     embedded: bool,
-    after: After | None = None,
+    extra_results: ExtraResults | None = None,
 ) -> None:
     console = make_console(stderr=as_json)
     with Reporter(console) as reporter:
-        job = follow(client, job_id, reporter, Pace())
-    took_s = time.monotonic() - begin_s
-    fields, lines = after(job) if after is not None and job.state == "finished" else ({}, [])
+        job = follow(client, job_id, reporter, ThroughputMeter())
+    elapsed_s = time.monotonic() - start_s
+    fields, lines = (
+        extra_results(job) if extra_results is not None and job.state == "finished" else ({}, [])
+    )
     if as_json:
         print_json({"schema": SCHEMA, "job": msgspec.to_builtins(job)} | fields)
     elif job.state == "finished":
-        console.print(result_sentence(job, took_s, embedded=embedded))
+        console.print(result_sentence(job, elapsed_s, embedded=embedded))
         if job.lesson:
             console.print(job.lesson, soft_wrap=True)
         for line in lines:
             print_line(line)
     if job.save_error:
-        explain(f"warning: the result was not saved on this machine: {job.save_error}")
+        print_stderr(f"warning: the result was not saved on this machine: {job.save_error}")
     if job.handing_over:
-        explain(
+        print_stderr(
             "The result is on this machine. The others are still receiving it: see greedw jobs."
         )
     if job.state == "failed":
         raise DaemonError(
             f"the job {job_id} failed: {job.reason or 'no reason was given'}",
-            hint=_mending(job),
+            hint=_failure_hint(job),
         )
     if job.state == "paused":
         raise DaemonError(f"the job {job_id} is paused after round {job.round:,}: {job.reason}")
@@ -352,58 +359,58 @@ def _follow_to_the_end(
         raise DaemonError(f"the job {job_id} was stopped after round {job.round:,}{reason}")
 
 
-def _mending(job: JobSeen) -> str:
+def _failure_hint(job: JobDetails) -> str:
     """Return the hint for a failed job. A resumed job keeps its original program."""
-    again = f"resume from the last checkpoint: greedw resume {job.id}"
+    resume_hint = f"resume from the last checkpoint: greedw resume {job.id}"
     if job.kind != PROGRAM:
-        return f"once that is fixed, {again}"
-    mend = "fix the program and start it again: greedw train FILE"
-    return f"{mend}; or if a machine was at fault, {again}"
+        return f"once that is fixed, {resume_hint}"
+    fix = "fix the program and start it again: greedw train FILE"
+    return f"{fix}; or if a machine was at fault, {resume_hint}"
 
 
-def choice_lines(chosen: Choice) -> list[str]:
+def choice_lines(chosen: ModeChoice) -> list[str]:
     """Describe the mode that ``--local-steps auto`` chose, with each mode's time per step."""
     names = {
-        Way.LOCAL: "local SGD",
-        Way.TOGETHER: "all-reduce every step",
-        Way.ALONE: f"{chosen.fastest} alone",
+        ModeName.LOCAL_SGD: "local SGD",
+        ModeName.DATA_PARALLEL: "all-reduce every step",
+        ModeName.SOLO: f"{chosen.fastest} alone",
     }
-    takes = sorted(chosen.takes_ms.items(), key=lambda way: (way[0] != chosen.best, way[1]))
-    (best, best_ms), *others = takes
-    told = [f"{names[best]}: {figures.millis(best_ms)} per step"]
-    lines = [", ".join(told + [f"{names[way]}: {figures.millis(ms)}" for way, ms in others])]
-    if best is Way.LOCAL:
-        sending, step = figures.millis(chosen.sending_ms), figures.millis(chosen.step_ms)
-        steps = figures.plural(chosen.steps, "step")
+    step_times = sorted(chosen.takes_ms.items(), key=lambda mode: (mode[0] != chosen.best, mode[1]))
+    (best, best_ms), *others = step_times
+    parts = [f"{names[best]}: {formatting.millis(best_ms)} per step"]
+    lines = [", ".join(parts + [f"{names[mode]}: {formatting.millis(ms)}" for mode, ms in others])]
+    if best is ModeName.LOCAL_SGD:
+        sending, step = formatting.millis(chosen.sending_ms), formatting.millis(chosen.step_ms)
+        steps = formatting.plural(chosen.steps, "step")
         lines.append(f"An all-reduce takes {sending} and a step {step}: using {steps} per round.")
     return lines
 
 
-def result_sentence(job: JobSeen, seconds: float, *, embedded: bool) -> str:
+def result_sentence(job: JobDetails, seconds: float, *, embedded: bool) -> str:
     """Return a finished job's result. The embedded digits have no official test set."""
-    if words_of(job.kind) is RANKING:
-        rounds = figures.plural(job.round, "round")
+    if terms_of(job.kind) is RANKING:
+        rounds = formatting.plural(job.round, "round")
         if job.round == job.rounds:
             rounds = f"reached the limit of {rounds}"
         return f"Done: {loss_text(job)}, {rounds}, {seconds:.1f} s."
-    what = f"{job.held_out:,} held-out samples"
+    samples = f"{job.held_out:,} held-out samples"
     if embedded:
-        what = f"{job.held_out:,} held-out digits (not the official test set)"
+        samples = f"{job.held_out:,} held-out digits (not the official test set)"
     if job.held_out_skipped:
         # The accuracy counts all samples; only the loss omits some.
-        some = f"{job.held_out - job.held_out_skipped:,} of {what}"
-        what = some if has_loss_alone(job) else f"{what} (loss on {some})"
-    rounds = figures.plural(job.round - job.first_round, "round")
+        some = f"{job.held_out - job.held_out_skipped:,} of {samples}"
+        samples = some if reports_only_loss(job) else f"{samples} (loss on {some})"
+    rounds = formatting.plural(job.round - job.first_round, "round")
     if job.skipped_rounds:
         rounds = f"{rounds} ({job.skipped_rounds:,} skipped)"
-    return f"Done: {score_text(job)} on {what}, {rounds}, {seconds:.1f} s."
+    return f"Done: {score_text(job)} on {samples}, {rounds}, {seconds:.1f} s."
 
 
 # ``greedw jobs [JOB] [--follow]`` lists or follows; ``greedw jobs audit [JOB]`` is a subcommand.
-class JobsGroup(LateGroup):
+class JobsGroup(LazyGroup):
     """A group whose first argument is a job id, unless it names a subcommand."""
 
-    late = MappingProxyType({"audit": Late("jobs.audit:audit")})
+    lazy_commands = MappingProxyType({"audit": LazyCommand("jobs.audit:audit")})
 
     # The context class varies by typer version.
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401

@@ -6,12 +6,12 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from greedw_cli.console import explain
+from greedw_cli.console import print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
-from greedw_cli.jobs.jobs import PREPARE_S, Detach, Submission
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, Submission
 from greedw_cli.models.export import Names, check_output, names_of
-from greedw_cli.seen import JobSeen
-from greedw_cli.waiting import telling
+from greedw_cli.status_details import JobDetails
+from greedw_cli.waiting import reporting_wait
 from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.ranks import ranking_of
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
@@ -21,10 +21,10 @@ from greedw_p2p.data.paths import absolute_text, path_text
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import CheckpointError, DaemonError
 
-WRITTEN_S: Final = 60.0
+CHECKPOINT_TIMEOUT_S: Final = 60.0
 """Timeout for the last checkpoint, which the daemon starts writing when the job ends."""
 
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 
 
 def pagerank(
@@ -116,8 +116,8 @@ def pagerank(
         notes: Notes = []
         read_names(str(names), notes)
         for note in notes:
-            explain(note)
-    order = {
+            print_stderr(note)
+    request = {
         "data_dir": "" if file is None else absolute_text(file),
         "damping": damping,
         "tolerance": tolerance,
@@ -129,15 +129,15 @@ def pagerank(
     }
     store = CheckpointStore(chosen_state_dir(context, state_dir).expanduser())
 
-    def after(job: JobSeen) -> tuple[dict[str, Any], list[str]]:
+    def extra_results(job: JobDetails) -> tuple[dict[str, Any], list[str]]:
         return _results(store, job, top, names, output)
 
-    submission = Submission(connect(context, state_dir, PREPARE_S), "pagerank", order)
-    submission.carry_out(detach=detach, as_json=as_json, embedded=False, after=after)
+    submission = Submission(connect(context, state_dir, PREPARE_TIMEOUT_S), "pagerank", request)
+    submission.run(detach=detach, as_json=as_json, embedded=False, extra_results=extra_results)
 
 
 def _results(
-    store: CheckpointStore, job: JobSeen, top: int, names: Path | None, output: Path | None
+    store: CheckpointStore, job: JobDetails, top: int, names: Path | None, output: Path | None
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the top ranks as JSON fields and as lines; write all ranks to ``output``."""
     stored, state = _last_checkpoint(store, job)
@@ -157,25 +157,25 @@ def _results(
     ]
     if output is not None:
         notes: Notes = []
-        export(stored, state, output, whole=False, names=named, notes=notes)
+        export(stored, state, output, full_state=False, names=named, notes=notes)
         for note in notes:
-            explain(f"warning: {note}")
+            print_stderr(f"warning: {note}")
         fields["output"] = str(output)
         lines.append(f"All ranks are in {path_text(output)}.")
     return fields, lines
 
 
-def _last_checkpoint(store: CheckpointStore, job: JobSeen) -> tuple[StoredCheckpoint, bytearray]:
+def _last_checkpoint(store: CheckpointStore, job: JobDetails) -> tuple[StoredCheckpoint, bytearray]:
     """Wait until the daemon has written a job's final checkpoint, and load it.
 
     Raises:
         DaemonError: the checkpoint does not appear in time; the daemon's log and ``greedw status``
             show why.
     """
-    until_s = time.monotonic() + WRITTEN_S
-    with telling(lambda: "the daemon is writing the ranks to disk"):
-        while time.monotonic() < until_s:
-            for stored in store.listed(job.id):
+    deadline_s = time.monotonic() + CHECKPOINT_TIMEOUT_S
+    with reporting_wait(lambda: "the daemon is writing the ranks to disk"):
+        while time.monotonic() < deadline_s:
+            for stored in store.list_checkpoints(job.id):
                 state = stored.checkpoint.entry.job
                 if state is not None and state.next_round == job.round:
                     try:
@@ -183,9 +183,9 @@ def _last_checkpoint(store: CheckpointStore, job: JobSeen) -> tuple[StoredCheckp
                     except CheckpointError:
                         if not stored.is_removed:  # the agreed state replaces a provisional result
                             raise
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
     raise DaemonError(
-        f"the ranks are not in {store.root / job.id} after {WRITTEN_S:.0f} s",
+        f"the ranks are not in {store.root / job.id} after {CHECKPOINT_TIMEOUT_S:.0f} s",
         hint=(
             f"greedw status shows why; once they are saved, greedw export {job.id} writes them, "
             "here or on another member"

@@ -5,16 +5,16 @@ from typing import Final
 
 import msgspec
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.daemon import convert
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.errors import DaemonError, Exit
 
-_REST_S: Final = 2.0
+_DRAIN_TIMEOUT_S: Final = 2.0
 """Time to wait for the last lines of a program that has ended."""
 
-_AGAIN_S: Final = 0.05
+_POLL_S: Final = 0.05
 
 
 class _Page(msgspec.Struct, frozen=True):
@@ -33,34 +33,34 @@ class ProgramOutput:
         self._client = client
         self._job_id = job_id
         self._newest = 0
-        self._is_known = True
+        self._is_supported = True
 
-    def news(self) -> list[str]:
+    def read_new(self) -> list[str]:
         """Return the lines printed since the previous call."""
-        return self._ask()[0]
+        return self._fetch()[0]
 
-    def rest(self) -> list[str]:
+    def drain(self) -> list[str]:
         """Return the last lines of an ended job, waiting for its worker to exit."""
-        lines, has_ended = self._ask()
-        until_s = time.monotonic() + _REST_S
-        while not has_ended and time.monotonic() < until_s:
-            time.sleep(_AGAIN_S)
-            more, has_ended = self._ask()
+        lines, has_ended = self._fetch()
+        deadline_s = time.monotonic() + _DRAIN_TIMEOUT_S
+        while not has_ended and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+            more, has_ended = self._fetch()
             lines += more
         return lines
 
-    def _ask(self) -> tuple[list[str], bool]:
+    def _fetch(self) -> tuple[list[str], bool]:
         """Return new lines, and whether the output has ended."""
-        if not self._is_known:
+        if not self._is_supported:
             return [], True
         try:
             answer = self._client.call("printed", job=self._job_id, after=self._newest)
         except DaemonError as error:
             # A daemon started before an upgrade may lack this call. Any other error is reported by
             # the next status call.
-            self._is_known = error.exit_code != Exit.INCOMPATIBLE
+            self._is_supported = error.exit_code != Exit.INCOMPATIBLE
             return [], True
         page = convert(answer, _Page)
         self._newest = page.newest
-        gap = [f"({figures.plural(page.dropped, 'older line')} omitted)"] if page.dropped else []
+        gap = [f"({formatting.plural(page.dropped, 'older line')} omitted)"] if page.dropped else []
         return [*gap, *map(plain, page.lines)], page.ended

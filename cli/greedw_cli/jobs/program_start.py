@@ -10,14 +10,14 @@ from typing import Annotated, Final, Self
 import typer
 
 from greedw_p2p.programs.bundle import Bundle, collect, pack
-from greedw_p2p.programs.faults import listing
-from greedw_p2p.programs.launch import Launch
+from greedw_p2p.programs.errors import format_names
+from greedw_p2p.programs.launch import LaunchSettings
 from greedw_p2p.programs.packages import with_packages
 
 PANEL: Final = "Your own program"
 
 _NAMED_MAX: Final = 12
-_FOLDER_FILES_MAX: Final = 3
+_DIRECTORY_FILES_MAX: Final = 3
 """A directory with more files is summarized as one item."""
 
 Arguments = Annotated[
@@ -62,7 +62,7 @@ class PackedProgram:
     """A program's files, its launch settings, and the packed bytes sent to members."""
 
     bundle: Bundle
-    launch: Launch
+    launch: LaunchSettings
     packed: bytes
 
     @classmethod
@@ -77,7 +77,7 @@ class PackedProgram:
         """
         bundle, origin = collect(path, extra), Path(os.path.abspath(path)).parent
         try:
-            launch = Launch.of(bundle, origin, arguments, variables)
+            launch = LaunchSettings.create(bundle, origin, arguments, variables)
         except ValueError as error:
             raise typer.BadParameter(str(error), param_hint="--env") from error
         return cls(bundle, launch, pack(launch.added_to(with_packages(bundle))))
@@ -94,24 +94,25 @@ class PackedProgram:
         shown: dict[str, None] = {}
         for name in self.files:
             count = tops[top := name.partition("/")[0]]
-            shown[f"{top}/ ({count:,} files)" if count > _FOLDER_FILES_MAX else name] = None
+            shown[f"{top}/ ({count:,} files)" if count > _DIRECTORY_FILES_MAX else name] = None
         more = f" and {len(shown) - _NAMED_MAX:,} more" if len(shown) > _NAMED_MAX else ""
         return ", ".join(list(shown)[:_NAMED_MAX]) + more
 
     def shell_note(self, daemon: Mapping[str, str] | None) -> str:
         """Return a note on shell variables that the program reads but will not inherit."""
-        here = self.launch.inherited(os.environ)
-        lost = [name for name in here if (daemon or {}).get(name) != os.environ[name]]
+        referenced = self.launch.inherited(os.environ)
+        lost = [name for name in referenced if (daemon or {}).get(name) != os.environ[name]]
         if not lost:
             return ""
         return (
-            f"{self.bundle.main} reads {listing(lost)}, but a job does not inherit this shell's "
+            f"{self.bundle.main} reads {format_names(lost)}, but a job does not inherit this "
+            "shell's "
             f"variables. To pass one: --env {lost[0]}"
         )
 
 
-def refuse_for_others(what: str, **given: object) -> None:
-    """Reject options that apply only to programs, because ``what`` is not a program.
+def reject_program_options(target: str, **given: object) -> None:
+    """Reject options that apply only to programs, because ``target`` is not a program.
 
     Raises:
         typer.BadParameter: one of the options is given.
@@ -120,5 +121,5 @@ def refuse_for_others(what: str, **given: object) -> None:
         if value:
             option = "ARGUMENTS" if name == "arguments" else f"--{name.rstrip('_')}"
             raise typer.BadParameter(
-                f"applies only to your own programs, not to {what}", param_hint=option
+                f"applies only to your own programs, not to {target}", param_hint=option
             )

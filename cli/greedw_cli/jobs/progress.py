@@ -12,21 +12,21 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from greedw_cli import figures
-from greedw_cli.console import explain
-from greedw_cli.daemon import ask_status, convert
+from greedw_cli import formatting
+from greedw_cli.console import print_stderr
+from greedw_cli.daemon import convert, fetch_status
 from greedw_cli.jobs.job_choice import ENDED, JobList
-from greedw_cli.jobs.job_words import (
+from greedw_cli.jobs.job_text import (
     loss_text,
     score_text,
     short_loss,
     skipped_text,
-    words_of,
+    terms_of,
     work_text,
 )
-from greedw_cli.jobs.pace import Pace
 from greedw_cli.jobs.program_output import ProgramOutput
-from greedw_cli.seen import JobSeen, unwell
+from greedw_cli.jobs.throughput import ThroughputMeter
+from greedw_cli.status_details import JobDetails, unavailable_members
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.kinds import PROGRAM
@@ -39,7 +39,7 @@ WARNING_DELAY_S: Final = 2.0
 """Delay of a skip warning. Its cause often ends the job immediately, and the job's error then
 reports it."""
 
-_FIGURES: Final = re.compile(r"\d+")
+_DIGITS: Final = re.compile(r"\d+")
 _BAR_COLUMNS_MAX: Final = 40
 _BAR_COLUMNS_MIN: Final = 6
 """A narrower bar is uninformative and is omitted."""
@@ -68,7 +68,7 @@ class SkipWarnings:
         self._pending: dict[str, tuple[float, str]] = {}
         self._printed: set[str] = set()
 
-    def due(self, job: JobSeen, now_s: float, *, has_ended: bool) -> list[str]:
+    def due(self, job: JobDetails, now_s: float, *, has_ended: bool) -> list[str]:
         """Return the warnings to print now; at the job's end, all the rest and the totals."""
         for skip in job.skips:
             if skip.cause not in self._printed:
@@ -98,7 +98,7 @@ class Reporter:
             self._live = Live(console=console, auto_refresh=False, transient=detail is not None)
         self._is_live = False
         self._line_due_s = 0.0
-        self._told = ("", "")
+        self._last_shown = ("", "")
 
     def __enter__(self) -> Self:
         return self
@@ -107,15 +107,15 @@ class Reporter:
         if self._live is not None and self._is_live:
             self._live.stop()
 
-    def say(self, lines: Sequence[str]) -> None:
+    def print_lines(self, lines: Sequence[str]) -> None:
         """Print lines verbatim above the bar."""
         if lines:
             self._console.print(Text("\n".join(lines)), soft_wrap=True)
 
-    def show(self, job: JobSeen, pace: Pace, now_s: float) -> None:
+    def show(self, job: JobDetails, meter: ThroughputMeter, now_s: float) -> None:
         """Display the job's current state."""
-        left_s = pace.seconds_left(job.rounds - job.round)
-        if job.saving or words_of(job.kind).ends_when_done:
+        left_s = meter.seconds_left(job.rounds - job.round)
+        if job.saving or terms_of(job.kind).ends_on_convergence:
             left_s = None
         if self._live is not None:
             below = self._detail() if self._detail is not None else []
@@ -126,14 +126,14 @@ class Reporter:
                 self._live.start(refresh=True)
             return
         # Ignore digits, so that "7 s ago" changing to "8 s ago" does not print a new line.
-        told = job.state, _FIGURES.sub("", _progress_reason(job))
-        if told != self._told or now_s >= self._line_due_s:
+        shown = job.state, _DIGITS.sub("", _progress_reason(job))
+        if shown != self._last_shown or now_s >= self._line_due_s:
             self._console.print(Text(round_text(job, left_s)), soft_wrap=True)
             self._line_due_s = now_s + LINE_INTERVAL_S
-            self._told = told
+            self._last_shown = shown
 
 
-def round_text(job: JobSeen, left_s: float | None) -> str:
+def round_text(job: JobDetails, left_s: float | None) -> str:
     """Return a job's progress as one line of plain text."""
     if job.state == "preparing":
         return "loading data and compiling kernels on every member"
@@ -145,7 +145,7 @@ def round_text(job: JobSeen, left_s: float | None) -> str:
     reason = _progress_reason(job)
     if job.state == "running":
         if left_s is not None:
-            parts.append(f"{figures.duration(left_s)} left")
+            parts.append(f"{formatting.duration(left_s)} left")
         if reason:
             parts.append(reason)
     else:
@@ -153,24 +153,24 @@ def round_text(job: JobSeen, left_s: float | None) -> str:
     return ", ".join(parts)
 
 
-def round_bar(job: JobSeen, left_s: float | None, width: int) -> RenderableType:
+def round_bar(job: JobDetails, left_s: float | None, width: int) -> RenderableType:
     """Return the progress line; the bar fills the part of ``width`` that the text leaves."""
     if job.state == "preparing":
         return Text("  loading data and compiling kernels on every member ...", no_wrap=True)
-    begin = f"  round {job.round:,}/{job.rounds:,}"
-    parts = [f"{words_of(job.kind).loss} {short_loss(job)}"]
+    prefix = f"  round {job.round:,}/{job.rounds:,}"
+    parts = [f"{terms_of(job.kind).loss} {short_loss(job)}"]
     if job.held_out:
         parts.append(score_text(job))
     if left_s is not None and job.state not in ENDED:
-        parts.insert(0, f"{figures.duration(left_s)} left")
+        parts.insert(0, f"{formatting.duration(left_s)} left")
     # On a narrow terminal, drop whole metrics instead of truncating them.
-    while (room := width - len(begin) - sum(len(text) + _GAP_COLUMNS for text in parts)) < 0:
+    while (room := width - len(prefix) - sum(len(text) + _GAP_COLUMNS for text in parts)) < 0:
         if len(parts) == 1:
             break
         del parts[0]
     room -= _GAP_COLUMNS
     line = Table.grid(padding=(0, _GAP_COLUMNS))
-    cells: list[RenderableType] = [begin]
+    cells: list[RenderableType] = [prefix]
     if room >= _BAR_COLUMNS_MIN:
         bar_width = min(room, _BAR_COLUMNS_MAX)
         cells.append(ProgressBar(total=max(1, job.rounds), completed=job.round, width=bar_width))
@@ -180,7 +180,9 @@ def round_bar(job: JobSeen, left_s: float | None, width: int) -> RenderableType:
     return line
 
 
-def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -> JobSeen:
+def follow(
+    client: ControlClient, job_id: str, reporter: Reporter, meter: ThroughputMeter
+) -> JobDetails:
     """Show a job's progress until it ends, and return its final status.
 
     Raises:
@@ -188,13 +190,13 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
     """
     missing_until_s = time.monotonic() + _MISSING_S_MAX
     interrupted_until_s = time.monotonic() + _INTERRUPTED_S_MAX
-    others, shown_way = False, None
+    has_live_peers, shown_mode = False, None
     output, warnings = ProgramOutput(client, job_id), SkipWarnings()
     while True:
         try:
-            answer = ask_status(client)
+            answer = fetch_status(client)
         except DaemonError as error:
-            if error.exit_code != Exit.NOT_RUNNING or not others:
+            if error.exit_code != Exit.NOT_RUNNING or not has_live_peers:
                 raise
             raise DaemonError(
                 "the daemon on this machine has stopped; the job is left to the other members",
@@ -202,7 +204,7 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
                 exit_code=Exit.NOT_RUNNING,
             ) from error
         members = convert(answer, _Members).members
-        others = any(member.state == "alive" and not member.is_self for member in members)
+        has_live_peers = any(member.state == "alive" and not member.is_self for member in members)
         job = _job_of(answer, job_id)
         now_s = time.monotonic()
         if job is None or job.state != "interrupted":
@@ -215,26 +217,26 @@ def follow(client: ControlClient, job_id: str, reporter: Reporter, pace: Pace) -
                 )
         else:
             missing_until_s = now_s + _MISSING_S_MAX
-            note_pace(pace, job, now_s)
+            record_progress(meter, job, now_s)
             if job.ways is not None:
-                way = job.ways.alone, job.ways.resting, len(unwell(members))
-                if way != shown_way:
-                    shown_way = way
-                    reporter.say([f"{work_text(job.ways, members)}."])
+                mode = job.ways.alone, job.ways.resting, len(unavailable_members(members))
+                if mode != shown_mode:
+                    shown_mode = mode
+                    reporter.print_lines([f"{work_text(job.ways, members)}."])
             has_ended = job.state in ENDED and (
                 job.state != "interrupted" or now_s > interrupted_until_s
             )
             if job.kind == PROGRAM:
-                reporter.say(output.rest() if has_ended else output.news())
+                reporter.print_lines(output.drain() if has_ended else output.read_new())
             for warning in warnings.due(job, now_s, has_ended=has_ended):
-                explain(f"warning: {warning}")
-            reporter.show(job, pace, now_s)
+                print_stderr(f"warning: {warning}")
+            reporter.show(job, meter, now_s)
             if has_ended:
                 return job
         time.sleep(POLL_S)
 
 
-def _job_of(answer: dict[str, Any], job_id: str) -> JobSeen | None:
+def _job_of(answer: dict[str, Any], job_id: str) -> JobDetails | None:
     """Return the job from a status response; None if the daemon does not list it.
 
     Raises:
@@ -247,24 +249,24 @@ def _job_of(answer: dict[str, Any], job_id: str) -> JobSeen | None:
     return job
 
 
-def note_pace(pace: Pace, job: JobSeen, now_s: float) -> None:
-    """Record a running job's progress in ``pace``; pauses are excluded."""
+def record_progress(meter: ThroughputMeter, job: JobDetails, now_s: float) -> None:
+    """Record a running job's progress in ``meter``; pauses are excluded."""
     if job.state == "running" or (job.state in ENDED and job.round > 0):
-        pace.look(job.round, now_s)
+        meter.record(job.round, now_s)
     else:
-        pace.pause()
+        meter.pause()
 
 
-def _progress_reason(job: JobSeen) -> str:
+def _progress_reason(job: JobDetails) -> str:
     """Return the job's reason, unless a warning or the command's error prints it."""
     is_error = job.state in {"failed", "paused"}
     is_skip = any(skip.cause in job.reason for skip in job.skips)
     return "" if job.handing_over or is_error or is_skip else job.reason
 
 
-def _reason(job: JobSeen) -> list[RenderableType]:
+def _reason(job: JobDetails) -> list[RenderableType]:
     reason = _progress_reason(job)
     if not reason:
         return []
-    told = reason if job.state == "running" else f"{job.state}: {reason}"
-    return [Text(f"  {told}", style="yellow")]
+    text = reason if job.state == "running" else f"{job.state}: {reason}"
+    return [Text(f"  {text}", style="yellow")]

@@ -7,21 +7,21 @@ from typing import Annotated, Final, cast
 
 import typer
 
-from greedw_cli import figures
-from greedw_cli.apart import daemon_environment
-from greedw_cli.console import explain
+from greedw_cli import formatting
+from greedw_cli.console import print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
-from greedw_cli.jobs.job_options import PYTHON, order_of
-from greedw_cli.jobs.jobs import PREPARE_S, Detach, Submission, Without
+from greedw_cli.dashboard_address import display_url
+from greedw_cli.isolation import daemon_environment
+from greedw_cli.jobs.job_options import PROGRAM_SUFFIX, build_request
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, Detach, Submission, Without
 from greedw_cli.jobs.program_start import (
     PANEL,
     Arguments,
     Extra,
     PackedProgram,
     Variables,
-    refuse_for_others,
+    reject_program_options,
 )
-from greedw_cli.page_place import whole_or_hidden
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, training_kinds
 from greedw_p2p.jobs.spec import PlanStyle, Reduction
@@ -344,34 +344,34 @@ def train(
         "target-accuracy": target_accuracy,
     }
     options |= {"args": arguments or None, "env": variables or None}
-    order = order_of(options, config)
-    start = [cast("list[str]", order.pop(name, [])) for name in ("args", "env")]
-    client = connect(context, state_dir, PREPARE_S)
-    is_digits = "data_dir" not in order and order["kind"] != TEXT_CNN
-    where = chosen_state_dir(context, state_dir)
-    if str(order["kind"]).endswith(PYTHON):
-        program = PackedProgram.of(Path(str(order["kind"])), extra or (), *start)
-        order |= hand_over(client, program)
-        if note := program.shell_note(daemon_environment(where)):
-            explain(f"note: {note}")
+    request = build_request(options, config)
+    start = [cast("list[str]", request.pop(name, [])) for name in ("args", "env")]
+    client = connect(context, state_dir, PREPARE_TIMEOUT_S)
+    is_digits = "data_dir" not in request and request["kind"] != TEXT_CNN
+    directory = chosen_state_dir(context, state_dir)
+    if str(request["kind"]).endswith(PROGRAM_SUFFIX):
+        program = PackedProgram.of(Path(str(request["kind"])), extra or (), *start)
+        request |= upload_program(client, program)
+        if note := program.shell_note(daemon_environment(directory)):
+            print_stderr(f"note: {note}")
         is_digits = False
     else:
-        refuse_for_others(str(order["kind"]), with_=extra, arguments=start[0], env=start[1])
-    if page := whole_or_hidden(where, is_private=sys.stderr.isatty()):
-        explain(f"Dashboard: {page}")
-    submission = Submission(client, "train", order)
-    submission.carry_out(detach=detach, as_json=as_json, embedded=is_digits)
+        reject_program_options(str(request["kind"]), with_=extra, arguments=start[0], env=start[1])
+    if url := display_url(directory, is_private=sys.stderr.isatty()):
+        print_stderr(f"Dashboard: {url}")
+    submission = Submission(client, "train", request)
+    submission.run(detach=detach, as_json=as_json, embedded=is_digits)
 
 
 PART_BYTES: Final = 45_000
 """Program bytes per control call. Base64 adds a third, and the daemon accepts 64 KiB per line."""
 
 
-def hand_over(client: ControlClient, program: PackedProgram) -> dict[str, str]:
+def upload_program(client: ControlClient, program: PackedProgram) -> dict[str, str]:
     """Upload a program to the daemon, list its files, and return its job request fields."""
     packed = program.packed
     digest = digest_of(packed).hex()
-    explain(f"Files sent with the job: {program.summary} ({figures.size(len(packed))})")
+    print_stderr(f"Files sent with the job: {program.summary} ({formatting.size(len(packed))})")
     for offset in range(0, len(packed), PART_BYTES):
         data = base64.b64encode(packed[offset : offset + PART_BYTES]).decode()
         client.call("program", digest=digest, nbytes=len(packed), offset=offset, data=data)

@@ -16,7 +16,7 @@ import typer
 
 import greedw_daemon
 from greedw_cli.console import print_line
-from greedw_cli.page_place import resolved
+from greedw_cli.dashboard_address import resolve_listen
 from greedw_daemon.configuration.settings import all_settings
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, SYSTEM_FILE, gather, user_file
 from greedw_p2p.errors import DaemonError, Exit
@@ -82,20 +82,20 @@ def install(
     dry_run: DryRun = False,
 ) -> None:
     """Write a systemd unit for greedwd and reload systemd. The service is not started."""
-    program = _beside("greedwd")
+    program = _find_executable("greedwd")
     plan = plan_for_user(program) if user else plan_for_system(program)
     if with_page or page_listen is not None:
-        plan = plan_with_page(plan, _beside("greedw"), user=user, listen=page_listen)
+        plan = plan_with_page(plan, _find_executable("greedw"), user=user, listen=page_listen)
     reload = _systemctl("daemon-reload", user=user)
     if dry_run:
         for path, text in plan.files.items():
             print_line(f"==> {path} <==\n{text}")
         print_line(shlex.join(reload))
     if not user:
-        _demand_seen(program, Path(sys.executable), Path(greedw_daemon.__file__))
+        _require_accessible(program, Path(sys.executable), Path(greedw_daemon.__file__))
     if dry_run:
         return
-    _demand_rights(user=user)
+    _require_privileges(user=user)
     for path, text in plan.files.items():
         _write(path, text)
         print_line(f"Wrote {path}")
@@ -113,23 +113,25 @@ def uninstall(*, user: ForUser = False, dry_run: DryRun = False) -> None:
         raise DaemonError(f"there is no {unit}", hint="greedw service install creates it")
     units = [path for path in (unit, unit.with_name(WEB_UNIT)) if path.exists()]
     stop = _systemctl("disable", "--now", *(path.name for path in units), user=user)
-    forget = _systemctl("daemon-reload", user=user)
+    reload = _systemctl("daemon-reload", user=user)
     found = [*units, *(path for path in firewalls if path.exists())]
     if dry_run:
-        for command in (stop, ("rm", *map(str, found)), forget):
+        for command in (stop, ("rm", *map(str, found)), reload):
             print_line(shlex.join(command))
         return
-    _demand_rights(user=user)
-    failure = _try(stop)
+    _require_privileges(user=user)
+    failure = _try_run(stop)
     # Without a bus, systemctl does not remove the links that start the service at boot or login.
     links = (link for path in units for link in unit.parent.glob(f"*.wants/{path.name}"))
     for path in (*found, *links):
         path.unlink()
         print_line(f"Removed {path}")
-    failure = failure or _try(forget)
+    failure = failure or _try_run(reload)
     if failure is not None:
-        still = f"if the daemon is still running: {shlex.join(_systemctl('stop', UNIT, user=user))}"
-        raise DaemonError(str(failure), hint="\n".join(filter(None, (failure.hint, still))))
+        stop_hint = (
+            f"if the daemon is still running: {shlex.join(_systemctl('stop', UNIT, user=user))}"
+        )
+        raise DaemonError(str(failure), hint="\n".join(filter(None, (failure.hint, stop_hint))))
     print_line("The node's state and settings were kept: greedw paths shows where they are.")
 
 
@@ -149,11 +151,11 @@ def plan_for_system(program: Path, settings: Path = SYSTEM_FILE) -> ServiceFiles
             "there"
         )
     else:
-        written[SYSTEM_FILE] = _text("greedw.toml")
-    for path, source, opening in _FIREWALLS:
+        written[SYSTEM_FILE] = _read_template("greedw.toml")
+    for path, source, open_command in _FIREWALLS:
         if path.parent.is_dir():
-            written[path] = _text(source)
-            steps.append(opening)
+            written[path] = _read_template(source)
+            steps.append(open_command)
     steps += ["systemctl enable --now greedwd", "greedw init, or greedw join TOKEN"]
     return ServiceFiles(written, tuple(steps))
 
@@ -162,8 +164,8 @@ def _device_in(settings: Path) -> str:
     """Return the ``device`` setting in a settings file; empty if it is not set."""
     if not settings.exists():
         return ""
-    told = gather(list(all_settings()), {}, {CONFIG_VARIABLE: str(settings)}).get("device")
-    return "" if told is None else told.text
+    raw = gather(list(all_settings()), {}, {CONFIG_VARIABLE: str(settings)}).get("device")
+    return "" if raw is None else raw.text
 
 
 def plan_for_user(program: Path) -> ServiceFiles:
@@ -183,33 +185,33 @@ def plan_with_page(
     """Add a unit that serves the dashboard to a plan; ``program`` is the greedw executable."""
     unit = _unit("greedw-web-user.service" if user else WEB_UNIT, program, "web")
     if listen is not None:
-        resolved(listen)  # validate now, or the service would fail every 5 s
-        word = listen.replace("%", "%%")
-        unit = re.sub(r"(?m)^ExecStart=.*$", lambda start: f"{start[0]} --listen {word}", unit)
+        resolve_listen(listen)  # validate now, or the service would fail every 5 s
+        escaped = listen.replace("%", "%%")
+        unit = re.sub(r"(?m)^ExecStart=.*$", lambda start: f"{start[0]} --listen {escaped}", unit)
     systemctl, sudo = ("systemctl --user", "") if user else ("systemctl", "sudo ")
     steps = (
         *plan.next_steps,
         f"{systemctl} enable --now greedw-web",
         f"{sudo}greedw web, which prints the address of the dashboard",
     )
-    return ServiceFiles(plan.files | {_units(user=user) / WEB_UNIT: unit}, steps)
+    return ServiceFiles(plan.files | {_unit_directory(user=user) / WEB_UNIT: unit}, steps)
 
 
-def why_unseen(path: Path) -> str:
+def inaccessible_reason(path: Path) -> str:
     """Return why the system unit cannot read a file, or "" if it can."""
     for place in (path.absolute(), path.resolve()):
         for hidden in _HIDDEN:
             if place.is_relative_to(hidden):
                 return f"is in {hidden}, which is hidden from the service"
-        for folder in place.parents:
-            if not folder.stat().st_mode & 0o001:
-                return f"is in {folder}, which other users cannot access"
+        for directory in place.parents:
+            if not directory.stat().st_mode & 0o001:
+                return f"is in {directory}, which other users cannot access"
     return "" if path.stat().st_mode & 0o004 else "is not readable by other users"
 
 
-def _demand_seen(*paths: Path) -> None:
+def _require_accessible(*paths: Path) -> None:
     for path in paths:
-        if reason := why_unseen(path):
+        if reason := inaccessible_reason(path):
             raise DaemonError(
                 f"the service could not run greedwd: {path} {reason}",
                 hint=(
@@ -219,10 +221,10 @@ def _demand_seen(*paths: Path) -> None:
             )
 
 
-def _beside(name: str) -> Path:
+def _find_executable(name: str) -> Path:
     """Find an executable of this installation, next to the interpreter or on PATH."""
-    beside = Path(sys.executable).with_name(name)
-    found = str(beside) if beside.exists() else shutil.which(name)
+    sibling = Path(sys.executable).with_name(name)
+    found = str(sibling) if sibling.exists() else shutil.which(name)
     if found is None:
         raise DaemonError(
             f"{name} was not found next to this command or on PATH", hint="reinstall greedw"
@@ -230,32 +232,32 @@ def _beside(name: str) -> Path:
     return Path(found).absolute()
 
 
-def _text(name: str) -> str:
+def _read_template(name: str) -> str:
     return files("greedw_cli").joinpath("systemd", name).read_text(encoding="utf-8")
 
 
-def _unit(name: str, program: Path, *words: str) -> str:
+def _unit(name: str, program: Path, *arguments: str) -> str:
     """Return the text of a unit that starts ``program`` with these arguments."""
     command = str(program).replace("%", "%%")  # systemd.unit(5): a single % starts a specifier
     if re.search(r"[^\w%+,./:=@-]", command):
         command = '"' + command.replace("\\", "\\\\").replace('"', '\\"') + '"'
-    start = " ".join((f"ExecStart={command}", *words))
-    text, count = re.subn(r"(?m)^ExecStart=.*$", lambda _: start, _text(name))
+    start = " ".join((f"ExecStart={command}", *arguments))
+    text, count = re.subn(r"(?m)^ExecStart=.*$", lambda _: start, _read_template(name))
     assert count == 1
     return text
 
 
 def unit_path(*, user: bool) -> Path:
     """Return where ``service install`` writes the unit."""
-    return _units(user=user) / UNIT
+    return _unit_directory(user=user) / UNIT
 
 
-def _units(*, user: bool) -> Path:
+def _unit_directory(*, user: bool) -> Path:
     return Path(platformdirs.user_config_dir(), "systemd", "user") if user else SYSTEM_UNITS
 
 
-def _systemctl(*words: str, user: bool) -> tuple[str, ...]:
-    return ("systemctl", "--user", *words) if user else ("systemctl", *words)
+def _systemctl(*arguments: str, user: bool) -> tuple[str, ...]:
+    return ("systemctl", "--user", *arguments) if user else ("systemctl", *arguments)
 
 
 def _no_bus_hint() -> str:
@@ -267,7 +269,7 @@ def _no_bus_hint() -> str:
     )
 
 
-def _demand_rights(*, user: bool) -> None:
+def _require_privileges(*, user: bool) -> None:
     if shutil.which("systemctl") is None:
         raise DaemonError("this machine has no systemd", hint="greedwd also runs without it")
     if not user and os.geteuid() != 0:
@@ -288,7 +290,7 @@ def _write(path: Path, text: str) -> None:
         raise DaemonError(f"cannot write {path}: {error.strerror}") from error
 
 
-def _try(command: tuple[str, ...]) -> DaemonError | None:
+def _try_run(command: tuple[str, ...]) -> DaemonError | None:
     """Run a command and return its error, or None on success."""
     try:
         _run(command)
@@ -298,15 +300,17 @@ def _try(command: tuple[str, ...]) -> DaemonError | None:
 
 
 def _run(command: tuple[str, ...]) -> None:
-    words = shlex.join(command)
+    command_line = shlex.join(command)
     try:
-        done = subprocess.run(  # noqa: S603 - systemctl with fixed arguments
+        result = subprocess.run(  # noqa: S603 - systemctl with fixed arguments
             command, capture_output=True, text=True, timeout=COMMAND_S, check=False
         )
     except subprocess.TimeoutExpired:
-        raise DaemonError(f"{words} did not finish within {COMMAND_S:.0f} s") from None
-    if done.returncode != 0:
-        reason = done.stderr.strip()
-        is_unreached = "--user" in command and " bus" in reason
-        raise DaemonError(f"{words} failed: {reason}", hint=_no_bus_hint() if is_unreached else "")
-    print_line(f"Ran {words}")
+        raise DaemonError(f"{command_line} did not finish within {COMMAND_S:.0f} s") from None
+    if result.returncode != 0:
+        reason = result.stderr.strip()
+        has_no_bus = "--user" in command and " bus" in reason
+        raise DaemonError(
+            f"{command_line} failed: {reason}", hint=_no_bus_hint() if has_no_bus else ""
+        )
+    print_line(f"Ran {command_line}")

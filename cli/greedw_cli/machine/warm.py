@@ -5,10 +5,10 @@ from typing import Final
 
 import typer
 
-from greedw_cli import figures
-from greedw_cli.console import explain, print_json, print_line
+from greedw_cli import formatting
+from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, chosen_state_dir
-from greedw_daemon.kernels import keep_in
+from greedw_daemon.process.kernels import allow_cache_in
 
 SCHEMA: Final = 1
 
@@ -20,31 +20,31 @@ def warm(context: typer.Context, *, as_json: AsJson = False) -> None:
     a kernel waits for it to compile.
     """
     # Imported lazily, because these modules load numba, which would slow down every command.
-    from greedw_daemon import warming  # noqa: PLC0415
-    from greedw_p2p.kernels.compiled import tally  # noqa: PLC0415
-    from greedw_p2p.kernels.vectors import LANES  # noqa: PLC0415
+    from greedw_daemon.process import warming  # noqa: PLC0415
+    from greedw_p2p.kernels.compiled import count_kernels  # noqa: PLC0415
+    from greedw_p2p.kernels.simd import LANES  # noqa: PLC0415
 
-    keep_in(chosen_state_dir(context, None))
-    began_s = time.monotonic()
+    allow_cache_in(chosen_state_dir(context, None))
+    started_s = time.monotonic()
     warming.warm(warming.all_kinds())
-    done, seconds = tally(), time.monotonic() - began_s
+    counts, seconds = count_kernels(), time.monotonic() - started_s
     if as_json:
         print_json(
             {
                 "schema": SCHEMA,
-                "compiled": done.compiled,
-                "loaded": done.loaded,
+                "compiled": counts.compiled,
+                "loaded": counts.loaded,
                 "lanes": LANES,
-                "cache": done.folder,
+                "cache": counts.folder,
                 "seconds": seconds,
             }
         )
         return
     print_line(
-        f"{figures.plural(done.compiled, 'kernel')} compiled, {done.loaded} loaded from the "
+        f"{formatting.plural(counts.compiled, 'kernel')} compiled, {counts.loaded} loaded from the "
         f"cache, {seconds:.1f} s."
     )
-    if not done.folder:
-        explain("The kernels cannot be cached: set NUMBA_CACHE_DIR to a writable directory.")
+    if not counts.folder:
+        print_stderr("The kernels cannot be cached: set NUMBA_CACHE_DIR to a writable directory.")
     if not LANES:
-        explain("This processor has no fused multiply-add: models use plain numpy instead.")
+        print_stderr("This processor has no fused multiply-add: models use plain numpy instead.")

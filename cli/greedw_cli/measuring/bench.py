@@ -8,15 +8,15 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from greedw_cli import figures
-from greedw_cli.console import explain, make_console, print_json, print_line
-from greedw_cli.daemon import QUICK_S, AsJson, StateDir, chosen_state_dir, connect
-from greedw_cli.experiments.local_cluster import node_of, with_local_cluster
+from greedw_cli import formatting
+from greedw_cli.console import make_console, print_json, print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, chosen_state_dir, connect
+from greedw_cli.experiments.local_cluster import node_status, with_local_cluster
 from greedw_cli.measuring.bench_results import SizeResult, as_json_object, result_lines
-from greedw_cli.measuring.bench_runs import Bench, BenchProgress
+from greedw_cli.measuring.bench_runs import AllReduceBench, BenchProgress
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.process import CALL_S
+from greedw_daemon.harness.process import CALL_TIMEOUT_S as CALL_S
 from greedw_daemon.worker.shared_memory import Regions, available_bytes
 from greedw_p2p import sizes
 from greedw_p2p.errors import DaemonError, Exit
@@ -29,10 +29,10 @@ DEFAULT_ROUNDS: Final = 10
 ROUNDS_MAX: Final = 100_000
 LOCAL_MAX: Final = 32
 
-LINKS_S: Final = 20.0
+LINKS_TIMEOUT_S: Final = 20.0
 """Maximum wait for local daemons to measure their links and for the estimates to settle."""
 
-QUIET_S: Final = 1.5
+SETTLE_S: Final = 1.5
 """Time without a new log entry after which the link estimates count as stable."""
 
 DAEMON_BYTES: Final = 200 * MIB
@@ -84,15 +84,17 @@ def allreduce(
     commit on the slowest node. With several sizes, --json prints an object whose "runs" list holds
     the single-size output for each size.
     """
-    wanted = _sizes(nbytes)
+    payload_sizes = _parse_sizes(nbytes)
     plans = list(dict.fromkeys(plan))
     with BenchProgress(make_console(stderr=True)) as progress:
         if local is None:
             connect(context, state_dir).call("status")  # waits if the daemon is still starting
-            client = partial(_ask, chosen_state_dir(context, state_dir))
-            results = _run_on_cluster(Bench(client, progress), wanted, plans, rounds)
+            client = partial(_call_daemon, chosen_state_dir(context, state_dir))
+            results = _run_on_cluster(
+                AllReduceBench(client, progress), payload_sizes, plans, rounds
+            )
         else:
-            results = _run_locally(local, progress, wanted, plans, rounds)
+            results = _run_locally(local, progress, payload_sizes, plans, rounds)
     if as_json:
         print_json(as_json_object(results))
         return
@@ -102,16 +104,16 @@ def allreduce(
 
 
 def _run_on_cluster(
-    bench: Bench, wanted: Sequence[int], plans: Sequence[PlanStyle], rounds: int
+    bench: AllReduceBench, payload_sizes: Sequence[int], plans: Sequence[PlanStyle], rounds: int
 ) -> list[SizeResult]:
     """Benchmark the daemon's cluster, and stop the running job if interrupted."""
     try:
-        return bench.run(wanted, plans, rounds)
+        return bench.run(payload_sizes, plans, rounds)
     except KeyboardInterrupt:
         try:
             bench.stop()
         except (DaemonError, KeyboardInterrupt):
-            explain(
+            print_stderr(
                 f"Job {bench.job or ''} may still be running. Check with greedw jobs and stop it "
                 "with greedw stop."
             )
@@ -121,12 +123,12 @@ def _run_on_cluster(
 def _run_locally(
     count: int,
     progress: BenchProgress,
-    wanted: Sequence[int],
+    payload_sizes: Sequence[int],
     plans: Sequence[PlanStyle],
     rounds: int,
 ) -> list[SizeResult]:
     """Benchmark a temporary cluster of ``count`` daemons on this machine."""
-    _check_memory(count, max(wanted))
+    _check_memory(count, max(payload_sizes))
 
     def work(cluster: LocalCluster) -> list[SizeResult]:
         progress.show(f"starting {count} daemons on this machine")
@@ -135,33 +137,35 @@ def _run_locally(
         cluster.form("bench")
         wait_until_measured(cluster)
 
-        def ask(name: str, /, *, timeout_s: float, **arguments: object) -> dict[str, Any]:
+        def call(name: str, /, *, timeout_s: float, **arguments: object) -> dict[str, Any]:
             return cluster.call(cluster.first, name, name, timeout_s=timeout_s, **arguments)
 
-        return Bench(ask, progress, pause=cluster.pause).run(wanted, plans, rounds)
+        return AllReduceBench(call, progress, pause=cluster.pause).run(payload_sizes, plans, rounds)
 
     return with_local_cluster([f"lab-{number}" for number in range(count)], work)
 
 
 def wait_until_measured(cluster: LocalCluster) -> None:
-    """Wait until all links are measured and the log is idle, or until ``LINKS_S`` passes."""
+    """Wait until all links are measured and the log is idle, at most ``LINKS_TIMEOUT_S``."""
     now_s = time.monotonic()
-    deadline_s, quiet_s, newest = now_s + LINKS_S, now_s, -1
-    while now_s < min(deadline_s, quiet_s + QUIET_S):
-        node = cluster.wait_for(partial(node_of, cluster.first), CALL_S, "the link measurements")
+    deadline_s, last_change_s, newest = now_s + LINKS_TIMEOUT_S, now_s, -1
+    while now_s < min(deadline_s, last_change_s + SETTLE_S):
+        node = cluster.wait_for(
+            partial(node_status, cluster.first), CALL_S, "the link measurements"
+        )
         now_s = time.monotonic()
         if node.committed != newest or node.topology.links_known < node.topology.links_wanted:
-            newest, quiet_s = node.committed, now_s
-        cluster.pause(QUIET_S / 10)
+            newest, last_change_s = node.committed, now_s
+        cluster.pause(SETTLE_S / 10)
 
 
-def _ask(
-    state_dir: Path, name: str, /, *, timeout_s: float = QUICK_S, **arguments: object
+def _call_daemon(
+    state_dir: Path, name: str, /, *, timeout_s: float = CALL_TIMEOUT_S, **arguments: object
 ) -> dict[str, Any]:
     return ControlClient(state_dir, timeout_s).call(name, **arguments)
 
 
-def _sizes(given: Sequence[str]) -> list[int]:
+def _parse_sizes(given: Sequence[str]) -> list[int]:
     """Parse the sizes into bytes and remove duplicates."""
     found: list[int] = []
     for text in given:
@@ -180,11 +184,12 @@ def _sizes(given: Sequence[str]) -> list[int]:
 
 def _check_memory(count: int, nbytes: int) -> None:
     """Check that all daemons together fit in memory. Each daemon checks only its own needs."""
-    wanted = count * (Regions.of(allreduce_layout(nbytes)).total + DAEMON_BYTES)
+    required = count * (Regions.of(allreduce_layout(nbytes)).total + DAEMON_BYTES)
     available = available_bytes()
-    if wanted > available:
+    if required > available:
         raise DaemonError(
-            f"{count} daemons with a payload of {sizes.shown_size(nbytes)} need "
-            f"{figures.size(wanted)} of memory, but only {figures.size(available)} is available",
+            f"{count} daemons with a payload of {sizes.format_size(nbytes)} need "
+            f"{formatting.size(required)} of memory, but only {formatting.size(available)} is "
+            "available",
             hint="use fewer daemons or a smaller --bytes",
         )

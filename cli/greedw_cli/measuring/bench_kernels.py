@@ -17,11 +17,11 @@ from typing import Annotated, Any, Final
 import numpy as np
 import typer
 
-from greedw_cli.console import explain, print_json, print_line
+from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson
 from greedw_cli.measuring.torch_models import Batch, torch_step, torch_version
 from greedw_daemon.configuration.settings import THREADS_MAX
-from greedw_daemon.worker.group_limits import usual_threads
+from greedw_daemon.worker.cgroup_limits import default_threads
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.jobs.kinds import DEFAULTS, TEXT_CNN, training_kinds
 from greedw_p2p.jobs.registry import open_model
@@ -106,84 +106,104 @@ def kernels(
     """
     torch = torch_version()
     if torch is None:
-        explain("PyTorch is not installed, so only greedw is measured (pip install torch).")
-    counts = sorted({1, threads or usual_threads()})
+        print_stderr("PyTorch is not installed, so only greedw is measured (pip install torch).")
+    counts = sorted({1, threads or default_threads()})
     results = [
-        _measured(kind, batch, steps, counts, with_torch=torch is not None)
+        _measure_model(kind, batch, steps, counts, with_torch=torch is not None)
         for kind in training_kinds()
     ]
-    machine = _machine(torch)
+    machine = _machine_info(torch)
     if as_json:
-        alone, *together = ([times[place] for times in results] for place in range(len(counts)))
-        several = {"count": counts[-1], "steps": _as_json(together[0])} if together else None
-        told = {"schema": SCHEMA, "machine": machine, "steps": _as_json(alone), "threads": several}
-        print_json(told)
+        single_threaded, *multithreaded = (
+            [times[index] for times in results] for index in range(len(counts))
+        )
+        several = (
+            {"count": counts[-1], "steps": _as_json(multithreaded[0])} if multithreaded else None
+        )
+        output = {
+            "schema": SCHEMA,
+            "machine": machine,
+            "steps": _as_json(single_threaded),
+            "threads": several,
+        }
+        print_json(output)
         return
     print_line(f"One training step, median of {steps}; {machine['processor']}")
     print_line("")
-    for line in _lines(results):
+    for line in _table_lines(results):
         print_line(line)
 
 
-def _measured(
-    kind: str, given: int | None, steps: int, counts: Sequence[int], *, with_torch: bool
+def _measure_model(
+    kind: str, requested_batch: int | None, steps: int, counts: Sequence[int], *, with_torch: bool
 ) -> list[StepTimes]:
     """Time one model with each thread count, interleaving all implementations."""
-    batch = min(given or TEXT_BATCH, TEXT_BATCH_MAX) if kind == TEXT_CNN else given or DEFAULT_BATCH
-    rivals = [_rivals(kind, batch, threads, with_torch=with_torch) for threads in counts]
-    medians = medians_in_turn([step for steps in rivals for step in steps], steps)
-    own, torch = medians[:: len(rivals[0])], medians[1::2] if with_torch else [None] * len(counts)
+    batch = (
+        min(requested_batch or TEXT_BATCH, TEXT_BATCH_MAX)
+        if kind == TEXT_CNN
+        else requested_batch or DEFAULT_BATCH
+    )
+    step_functions = [
+        _step_functions(kind, batch, threads, with_torch=with_torch) for threads in counts
+    ]
+    medians = interleaved_medians([step for steps in step_functions for step in steps], steps)
+    own, torch = (
+        medians[:: len(step_functions[0])],
+        medians[1::2] if with_torch else [None] * len(counts),
+    )
     return [
         StepTimes(kind, batch, threads, _MS_PER_S * ours, theirs and _MS_PER_S * theirs)
         for threads, ours, theirs in zip(counts, own, torch, strict=True)
     ]
 
 
-def _rivals(kind: str, count: int, threads: int, *, with_torch: bool) -> list[Step]:
+def _step_functions(kind: str, count: int, threads: int, *, with_torch: bool) -> list[Step]:
     """Return greedw's step function and optionally PyTorch's, using ``threads`` threads."""
-    from greedw_p2p.kernels.team import HERE, Team  # noqa: PLC0415 - lazy import, see below
+    from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool  # noqa: PLC0415 - lazy import, see below
 
-    before, HERE.team = HERE.team, Team(threads)
+    before, PROCESS_DEFAULTS.thread_pool = PROCESS_DEFAULTS.thread_pool, ThreadPool(threads)
     try:
         if kind == TEXT_CNN:
             from greedw_cli.measuring.text_steps import text_steps  # noqa: PLC0415
 
             return text_steps(count, TEXT_WORDS, with_torch=with_torch, threads=threads)
         batches, defaults = _batches(count), DEFAULTS[kind]
-        rivals = [_our_step(kind, batches)]
+        step_functions = [_greedw_step(kind, batches)]
         if with_torch:
-            rate, momentum = _rate_of(kind, count), defaults.momentum
-            theirs = torch_step(kind, batches, rate=rate, momentum=momentum, threads=threads)
-            rivals.append(theirs)
-        return rivals
+            rate, momentum = _learning_rate(kind, count), defaults.momentum
+            theirs = torch_step(
+                kind, batches, learning_rate=rate, momentum=momentum, threads=threads
+            )
+            step_functions.append(theirs)
+        return step_functions
     finally:
-        HERE.team = before
+        PROCESS_DEFAULTS.thread_pool = before
 
 
-def own_pace(kind: str, steps: int) -> float:
+def single_thread_throughput(kind: str, steps: int) -> float:
     """Return this machine's single-thread training throughput in samples per second."""
-    step = _our_step(kind, _batches(DEFAULT_BATCH))
-    return DEFAULT_BATCH / medians_in_turn([step], steps)[0]
+    step = _greedw_step(kind, _batches(DEFAULT_BATCH))
+    return DEFAULT_BATCH / interleaved_medians([step], steps)[0]
 
 
-def medians_in_turn(rivals: Sequence[Step], steps: int) -> list[float]:
+def interleaved_medians(step_functions: Sequence[Step], steps: int) -> list[float]:
     """Return each step function's median time in seconds, running them in alternating turns."""
-    times: list[list[float]] = [[] for _ in rivals]
+    times: list[list[float]] = [[] for _ in step_functions]
     for done in range(-TURN_STEPS, steps, TURN_STEPS):
-        for step, own_times in zip(rivals, times, strict=True):
+        for step, step_times in zip(step_functions, times, strict=True):
             turn = [_seconds(step) for _ in range(min(TURN_STEPS, steps - done))]
             if done >= 0:
-                own_times.extend(turn)
-    return [statistics.median(own_times) for own_times in times]
+                step_times.extend(turn)
+    return [statistics.median(step_times) for step_times in times]
 
 
 def _seconds(step: Step) -> float:
-    began = time.perf_counter()
+    start_s = time.perf_counter()
     step()
-    return time.perf_counter() - began
+    return time.perf_counter() - start_s
 
 
-def _our_step(kind: str, batches: Sequence[Batch]) -> Step:
+def _greedw_step(kind: str, batches: Sequence[Batch]) -> Step:
     """Return greedw's step function, which double-buffers its state as a worker does."""
     # Imported lazily: these modules load numba, which would slow down other commands.
     from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
@@ -193,8 +213,8 @@ def _our_step(kind: str, batches: Sequence[Batch]) -> Step:
     # greedw sums the gradient over the batch and PyTorch averages it, so the learning rate is
     # divided by the batch size.
     optimizer = Optimizer(OptimizerSettings(), defaults.momentum)
-    count, coming = len(batches[0][1]), cycle(batches)
-    once = Step(1, _rate_of(kind, count) / count)
+    count, batch_iterator = len(batches[0][1]), cycle(batches)
+    update_step = Step(1, _learning_rate(kind, count) / count)
     elements = sum(model.buckets)
     gradient = aligned_floats(elements)
     states = [aligned_floats(optimizer.rows, elements) for _ in range(2)]
@@ -202,14 +222,14 @@ def _our_step(kind: str, batches: Sequence[Batch]) -> Step:
     model.initial_parameters(defaults.seed, states[0][0])
 
     def step() -> None:
-        model.gradient(states[0][0], *next(coming), gradient, ready=lambda _bucket: None)
-        optimizer.apply(states[0], gradient, states[1], once)
+        model.gradient(states[0][0], *next(batch_iterator), gradient, ready=lambda _bucket: None)
+        optimizer.apply(states[0], gradient, states[1], update_step)
         states.reverse()
 
     return step
 
 
-def _rate_of(kind: str, count: int) -> float:
+def _learning_rate(kind: str, count: int) -> float:
     """Return a learning rate at which the model learns, since dead units make steps faster."""
     defaults = DEFAULTS[kind]
     return defaults.learning_rate * min(count / defaults.batch, 1)
@@ -221,12 +241,12 @@ def _batches(count: int) -> list[Batch]:
     order = np.random.default_rng(1).permutation(len(digits.labels))
     chosen = order[: len(order) // count * count].reshape(-1, count)
     images = digits.images.astype(np.float32) / np.float32(255)
-    return [(images[some], digits.labels[some]) for some in chosen]
+    return [(images[indexes], digits.labels[indexes]) for indexes in chosen]
 
 
-def _machine(torch: str | None) -> dict[str, Any]:
+def _machine_info(torch: str | None) -> dict[str, Any]:
     """Return the hardware and software versions needed to interpret the results."""
-    from greedw_p2p.kernels.vectors import LANES  # noqa: PLC0415
+    from greedw_p2p.kernels.simd import LANES  # noqa: PLC0415
 
     return {
         "processor": _processor(),
@@ -258,7 +278,7 @@ def _as_json(results: Sequence[StepTimes]) -> dict[str, Any]:
     }
 
 
-def _lines(results: Sequence[Sequence[StepTimes]]) -> list[str]:
+def _table_lines(results: Sequence[Sequence[StepTimes]]) -> list[str]:
     """Return the lines of the results table."""
     lines = [f"{'model':10}  {'batch':>5}  threads  {'greedw':>9}  {'PyTorch':>9}  ratio"]
     for times in (times for counts in results for times in counts):

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from statistics import mean, median, quantiles
 from typing import Any, Final
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.noted.measurements import RoundMeasurement
-from greedw_p2p.sizes import shown_size
+from greedw_p2p.node.stats.measurements import RoundMeasurement
+from greedw_p2p.sizes import format_size
 
 SCHEMA: Final = 1
 
@@ -16,7 +16,7 @@ WARM_UP_ROUNDS: Final = 3
 """Unmeasured rounds per plan, in which connections open and TCP's congestion window grows."""
 
 _HEADER: Final = ("plan", "median", "quartiles", "x bound", "predicted", "sent", "trees", "depth")
-_FIRST_COLUMNS_TO_THE_LEFT: Final = 1
+_LEFT_ALIGNED_COLUMNS: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class SizeResult:
 
 
 def check_rounds(
-    job: str, names: Sequence[str], rounds: Sequence[RoundMeasurement], wanted: int
+    job: str, names: Sequence[str], rounds: Sequence[RoundMeasurement], expected_rounds: int
 ) -> None:
     """Check that every node verified the result of every round as exact.
 
@@ -103,7 +103,7 @@ def check_rounds(
         DaemonError: a result is wrong or missing. The message names the first such round and node.
     """
     by_number = {measured.number: measured for measured in rounds}
-    for number in range(wanted):
+    for number in range(expected_rounds):
         measured = by_number.get(number)
         where = f"round {number + 1} of job {job}"
         if measured is None:
@@ -133,17 +133,19 @@ def as_json_object(results: Sequence[SizeResult]) -> dict[str, Any]:
 
 def result_lines(result: SizeResult) -> list[str]:
     """Return the human-readable report for one payload size."""
-    rounds = figures.plural(len(next(iter(result.plans.values())).times_s), "round")
+    rounds = formatting.plural(len(next(iter(result.plans.values())).times_s), "round")
     rows = [_row(result, name, plan) for name, plan in result.plans.items()]
-    what = f"All-reduce of {shown_size(result.nbytes)} on {figures.plural(result.nodes, 'node')}"
-    bound = figures.millis(result.bound_s * 1000)
+    title = (
+        f"All-reduce of {format_size(result.nbytes)} on {formatting.plural(result.nodes, 'node')}"
+    )
+    bound = formatting.millis(result.bound_s * 1000)
     return [
-        f"{what}: the lower bound for the measured links is {bound}.",
+        f"{title}: the lower bound for the measured links is {bound}.",
         f"Times are over {rounds}, from start to commit on the slowest node.",
         "Every result was exact on every node.",
         "",
         *table_lines(_HEADER, rows),
-        *_changes(result.plans),
+        *_plan_change_lines(result.plans),
     ]
 
 
@@ -152,8 +154,8 @@ def table_lines(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[st
     widths = [max(map(len, column)) for column in zip(header, *rows, strict=True)]
     return [
         "  ".join(
-            cell.ljust(width) if place < _FIRST_COLUMNS_TO_THE_LEFT else cell.rjust(width)
-            for place, (cell, width) in enumerate(zip(row, widths, strict=True))
+            cell.ljust(width) if index < _LEFT_ALIGNED_COLUMNS else cell.rjust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
         ).rstrip()
         for row in (header, *rows)
     ]
@@ -161,8 +163,8 @@ def table_lines(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[st
 
 def job_error(job: str, state: str, reason: str, done: int) -> DaemonError:
     """Return the error for a job that ended without finishing."""
-    told = f": {reason}" if reason else ""
-    return DaemonError(f"job {job} {state} after round {done:,}{told}", exit_code=Exit.FAILED)
+    suffix = f": {reason}" if reason else ""
+    return DaemonError(f"job {job} {state} after round {done:,}{suffix}", exit_code=Exit.FAILED)
 
 
 def _as_run(result: SizeResult) -> dict[str, Any]:
@@ -192,24 +194,24 @@ def _as_run(result: SizeResult) -> dict[str, Any]:
 
 def _row(result: SizeResult, name: str, plan: PlanResult) -> tuple[str, ...]:
     ratio = result.ratio(plan)
-    first, third = (figures.millis(seconds * 1000) for seconds in plan.quartiles_s)
+    first, third = (formatting.millis(seconds * 1000) for seconds in plan.quartiles_s)
     return (
         name,
-        figures.millis(plan.median_s * 1000),
+        formatting.millis(plan.median_s * 1000),
         f"{first} to {third}",
         "-" if ratio is None else f"{ratio:.2f}",
-        figures.millis(plan.predicted_s * 1000),
-        shown_size(plan.sent_bytes_per_node),
+        formatting.millis(plan.predicted_s * 1000),
+        format_size(plan.sent_bytes_per_node),
         str(plan.stripes),
         str(plan.depth),
     )
 
 
-def _changes(plans: Mapping[str, PlanResult]) -> list[str]:
+def _plan_change_lines(plans: Mapping[str, PlanResult]) -> list[str]:
     """Return a note for each plan whose trees changed during the measurement."""
     return [
         (
-            f"{name}: the trees changed {figures.plural(plan.plan_changes, 'time')} during the "
+            f"{name}: the trees changed {formatting.plural(plan.plan_changes, 'time')} during the "
             "measurement"
         )
         for name, plan in plans.items()

@@ -9,9 +9,9 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from greedw_cli.daemon import QUICK_S, convert
+from greedw_cli.daemon import CALL_TIMEOUT_S, convert
 from greedw_cli.jobs.job_choice import ENDED, JobList
-from greedw_cli.jobs.jobs import PREPARE_S, STOP_S
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, STOP_TIMEOUT_S
 from greedw_cli.jobs.progress import LINE_INTERVAL_S
 from greedw_cli.measuring.bench_results import (
     WARM_UP_ROUNDS,
@@ -23,18 +23,18 @@ from greedw_cli.measuring.bench_results import (
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.kinds import ALLREDUCE
 from greedw_p2p.jobs.spec import PlanStyle
-from greedw_p2p.node.noted.measurements import RoundMeasurement
+from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import JobStatus
-from greedw_p2p.sizes import shown_size
+from greedw_p2p.sizes import format_size
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """Polling interval. Each poll takes daemon time away from the rounds being measured."""
 
-STANDSTILL_S: Final = 120.0
+STALL_TIMEOUT_S: Final = 120.0
 """The command fails if no round completes for this long, so that it cannot hang."""
 
 
-class Asking(Protocol):
+class DaemonCaller(Protocol):
     """Function that makes a control-socket call and raises DaemonError on failure."""
 
     def __call__(self, name: str, /, *, timeout_s: float, **arguments: object) -> dict[str, Any]:
@@ -42,14 +42,14 @@ class Asking(Protocol):
         ...
 
 
-class _Started(msgspec.Struct, frozen=True):
+class _AllReduceResponse(msgspec.Struct, frozen=True):
     """The daemon's response to the ``allreduce`` call."""
 
     job: str
     nodes: tuple[str, ...]
 
 
-class _Rounds(msgspec.Struct, frozen=True):
+class _MeasurementsResponse(msgspec.Struct, frozen=True):
     """The daemon's response to the ``measurements`` call."""
 
     rounds: tuple[RoundMeasurement, ...]
@@ -63,7 +63,7 @@ class BenchProgress:
         self._live: Live | None = None
         if console.is_terminal:
             self._live = Live(console=console, auto_refresh=False, transient=True)
-        self._line_due_s = 0.0
+        self._next_line_s = 0.0
 
     def __enter__(self) -> Self:
         if self._live is not None:
@@ -78,19 +78,23 @@ class BenchProgress:
         """Display a progress message."""
         if self._live is not None:
             self._live.update(Text(text, no_wrap=True, overflow="ellipsis"), refresh=True)
-        elif (now_s := time.monotonic()) >= self._line_due_s:
+        elif (now_s := time.monotonic()) >= self._next_line_s:
             self._console.print(Text(text), soft_wrap=True)
-            self._line_due_s = now_s + LINE_INTERVAL_S
+            self._next_line_s = now_s + LINE_INTERVAL_S
 
 
-class Bench:
+class AllReduceBench:
     """Runs benchmark jobs on one cluster. ``job`` is the running job, or empty between jobs."""
 
     def __init__(
-        self, ask: Asking, progress: BenchProgress, *, pause: Callable[[float], None] = time.sleep
+        self,
+        call: DaemonCaller,
+        progress: BenchProgress,
+        *,
+        pause: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Use ``ask`` to call the daemon and ``pause`` to sleep between polls."""
-        self._ask = ask
+        """Use ``call`` to call the daemon and ``pause`` to sleep between polls."""
+        self._call = call
         self._progress = progress
         self._pause = pause
         self._is_starting = False
@@ -119,55 +123,57 @@ class Bench:
             running = [job for job in self._jobs() if job.state not in ENDED]
             self.job = next((job.id for job in running if job.kind == ALLREDUCE), "")
         if self.job:
-            self._ask("stop", timeout_s=STOP_S, job=self.job)
+            self._call("stop", timeout_s=STOP_TIMEOUT_S, job=self.job)
 
     def _measure(self, nbytes: int, plan: PlanStyle, rounds: int) -> tuple[PlanResult, int]:
         """Run one job to completion and return its result and the number of participants."""
-        what = f"{plan.value}, {shown_size(nbytes)}"
-        wanted = WARM_UP_ROUNDS + rounds
-        self._progress.show(f"{what}: members are preparing")
+        label = f"{plan.value}, {format_size(nbytes)}"
+        total_rounds = WARM_UP_ROUNDS + rounds
+        self._progress.show(f"{label}: members are preparing")
         self._is_starting = True
-        answer = self._ask(
+        response = self._call(
             "allreduce",
-            timeout_s=PREPARE_S,
+            timeout_s=PREPARE_TIMEOUT_S,
             payload_bytes=nbytes,
-            rounds=wanted,
+            rounds=total_rounds,
             plan=plan.value,
         )
-        started = convert(answer, _Started)
+        started = convert(response, _AllReduceResponse)
         self.job, self._is_starting = started.job, False
-        measured = self._follow(started.job, what, wanted)
-        check_rounds(started.job, started.nodes, measured, wanted)
+        measured = self._collect_rounds(started.job, label, total_rounds)
+        check_rounds(started.job, started.nodes, measured, total_rounds)
         self.job = ""
         counted = [found for found in measured if found.number >= WARM_UP_ROUNDS]
         return PlanResult.of(counted), len(started.nodes)
 
-    def _follow(self, job: str, what: str, wanted: int) -> list[RoundMeasurement]:
+    def _collect_rounds(self, job: str, label: str, total_rounds: int) -> list[RoundMeasurement]:
         """Collect round measurements until the job ends."""
         rounds: list[RoundMeasurement] = []
-        moved_s = time.monotonic()
+        last_progress_s = time.monotonic()
         while True:
             newest = rounds[-1].number if rounds else -1
-            answer = self._ask("measurements", timeout_s=QUICK_S, job=job, after=newest)
-            found = convert(answer, _Rounds).rounds
+            response = self._call("measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=newest)
+            found = convert(response, _MeasurementsResponse).rounds
             rounds += found
             if found:
-                moved_s = time.monotonic()
-                self._progress.show(f"{what}: round {rounds[-1].number + 1} of {wanted}")
-            if len(rounds) == wanted:
+                last_progress_s = time.monotonic()
+                self._progress.show(f"{label}: round {rounds[-1].number + 1} of {total_rounds}")
+            if len(rounds) == total_rounds:
                 return rounds
-            if not found and self._has_ended(job):
+            if not found and self._has_finished(job):
                 # Fetch the rounds that completed between the last poll and the job's end.
-                answer = self._ask("measurements", timeout_s=QUICK_S, job=job, after=newest)
-                return rounds + list(convert(answer, _Rounds).rounds)
-            if time.monotonic() - moved_s > STANDSTILL_S:
+                response = self._call(
+                    "measurements", timeout_s=CALL_TIMEOUT_S, job=job, after=newest
+                )
+                return rounds + list(convert(response, _MeasurementsResponse).rounds)
+            if time.monotonic() - last_progress_s > STALL_TIMEOUT_S:
                 raise DaemonError(
-                    f"no round of job {job} completed for {STANDSTILL_S:.0f} s",
+                    f"no round of job {job} completed for {STALL_TIMEOUT_S:.0f} s",
                     hint="run greedw status to see what the job is waiting for",
                 )
-            self._pause(LOOK_S)
+            self._pause(POLL_S)
 
-    def _has_ended(self, job: str) -> bool:
+    def _has_finished(self, job: str) -> bool:
         """Return whether the job has finished.
 
         Raises:
@@ -183,4 +189,4 @@ class Bench:
         return state.state == "finished"
 
     def _jobs(self) -> tuple[JobStatus, ...]:
-        return convert(self._ask("jobs", timeout_s=QUICK_S), JobList).jobs
+        return convert(self._call("jobs", timeout_s=CALL_TIMEOUT_S), JobList).jobs

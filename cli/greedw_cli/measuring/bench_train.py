@@ -14,18 +14,18 @@ from typing import Annotated, Final, TypeVar
 
 import typer
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson
 from greedw_cli.experiments.local_cluster import with_local_cluster
 from greedw_cli.measuring.bench import wait_until_measured
 from greedw_cli.measuring.bench_runs import BenchProgress
 from greedw_cli.measuring.train_plots import draw
-from greedw_cli.measuring.train_results import Results, RunSettings, Variant, result_lines
-from greedw_cli.measuring.train_runs import ALONE, PLANS, TrainBench
+from greedw_cli.measuring.train_results import RunSettings, TrainResultStore, Variant, result_lines
+from greedw_cli.measuring.train_runs import PLANS, SOLO, TrainBench
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.lab import set_conditions, slowdown_for_all
+from greedw_daemon.harness.lab import common_slowdown, set_conditions
 from greedw_daemon.harness.lab_profile import PROFILES, load_profile
 from greedw_p2p.jobs.kinds import PAGERANK, training_kinds
 from greedw_p2p.jobs.spec import Shares
@@ -42,30 +42,30 @@ class Switch(StrEnum):
     OFF = "off"
 
 
-def _some_of(what: str, names: Iterable[str]) -> typer.models.OptionInfo:
+def _list_option(summary: str, names: Iterable[str]) -> typer.models.OptionInfo:
     """Return an option that takes a comma-separated subset of ``names``."""
-    told = f"{what}. One or more of: {', '.join(names)}."
-    option: typer.models.OptionInfo = typer.Option(metavar="A,B", help=told)
+    help_text = f"{summary}. One or more of: {', '.join(names)}."
+    option: typer.models.OptionInfo = typer.Option(metavar="A,B", help=help_text)
     return option
 
 
 def train(
     *,
     models: Annotated[
-        str, _some_of("Models to train; model:PATH uses your own data", _MODELS)
+        str, _list_option("Models to train; model:PATH uses your own data", _MODELS)
     ] = ",".join(_MODELS),
-    plans: Annotated[str, _some_of("All-reduce plans", PLANS)] = ",".join(PLANS),
+    plans: Annotated[str, _list_option("All-reduce plans", PLANS)] = ",".join(PLANS),
     shares: Annotated[
-        str, _some_of("How samples are distributed among the nodes", Shares)
+        str, _list_option("How samples are distributed among the nodes", Shares)
     ] = ",".join(Shares),
     stealing: Annotated[
-        str, _some_of("Whether fast nodes take over samples from slow ones", Switch)
+        str, _list_option("Whether fast nodes take over samples from slow ones", Switch)
     ] = ",".join(Switch),
     division: Annotated[
-        str, _some_of("Whether sending gradients overlaps with computing them", Switch)
+        str, _list_option("Whether sending gradients overlaps with computing them", Switch)
     ] = ",".join(Switch),
     profiles: Annotated[
-        str, _some_of("Lab profiles, by name or file (see greedw lab up)", PROFILES)
+        str, _list_option("Lab profiles, by name or file (see greedw lab up)", PROFILES)
     ] = "heterogeneous-machines,changing-network",
     nodes: Annotated[
         int,
@@ -120,23 +120,23 @@ def train(
     when you run the command again.
     """
     grid = product(
-        _chosen(profiles, None, "--profiles"),
-        _chosen(models, _MODELS, "--models"),
-        _chosen(plans, PLANS, "--plans"),
-        _chosen(shares, Shares, "--shares"),
-        _chosen(stealing, Switch, "--stealing"),
-        _chosen(division, Switch, "--division"),
+        _parse_choices(profiles, None, "--profiles"),
+        _parse_choices(models, _MODELS, "--models"),
+        _parse_choices(plans, PLANS, "--plans"),
+        _parse_choices(shares, Shares, "--shares"),
+        _parse_choices(stealing, Switch, "--stealing"),
+        _parse_choices(division, Switch, "--division"),
     )
     all_variants = (
         Variant(profile, model, plan, Shares(share), steals == Switch.ON, divides == Switch.ON)
         for profile, model, plan, share, steals, divides in grid
     )
-    variants = list(dict.fromkeys(_plain_if_alone(variant) for variant in all_variants))
+    variants = list(dict.fromkeys(_normalize_solo(variant) for variant in all_variants))
     settings = RunSettings(nodes, rounds, batch, seed, target, slow_all)
-    results = Results(output, settings, describe())
+    results = TrainResultStore(output, settings, machine_info())
     with BenchProgress(make_console(stderr=True)) as progress:
         _run_missing(results, settings, variants, progress)
-    draw(results.folder, [results.runs[variant] for variant in variants])
+    draw(results.directory, [results.runs[variant] for variant in variants])
     if as_json:
         print_json(results.as_object(variants))
         return
@@ -145,90 +145,93 @@ def train(
 
 
 def _run_missing(
-    results: Results, settings: RunSettings, variants: Sequence[Variant], progress: BenchProgress
+    results: TrainResultStore,
+    settings: RunSettings,
+    variants: Sequence[Variant],
+    progress: BenchProgress,
 ) -> None:
     """Run the variants that have no stored result, with one lab per profile."""
     missing = [variant for variant in variants if variant not in results.runs]
-    missing.sort(key=lambda variant: (variant.profile, variant.plan == ALONE))
-    left = _Left(progress, len(missing), settings.rounds)
+    missing.sort(key=lambda variant: (variant.profile, variant.plan == SOLO))
+    grid_progress = _GridProgress(progress, len(missing), settings.rounds)
     names = [f"lab-{number}" for number in range(settings.nodes)]
-    for (profile, is_alone), group in groupby(missing, lambda v: (v.profile, v.plan == ALONE)):
+    for (profile, is_solo), group in groupby(missing, lambda v: (v.profile, v.plan == SOLO)):
         nodes = load_profile(profile).conditions(names)
-        slow_all = settings.slow_all or slowdown_for_all(nodes)
+        slow_all = settings.slow_all or common_slowdown(nodes)
         slowed = {n: replace(node, slowdown=node.slowdown * slow_all) for n, node in nodes.items()}
-        if is_alone:
+        if is_solo:
             slowed = dict([min(slowed.items(), key=lambda item: item[1].slowdown)])
-        work = partial(_run_profile, results, settings, profile, slowed, list(group), left)
+        work = partial(_run_profile, results, settings, profile, slowed, list(group), grid_progress)
         with_local_cluster(
             list(slowed),
             work,
-            about_logs="Completed runs were saved. Run the command again to resume.",
+            logs_hint="Completed runs were saved. Run the command again to resume.",
         )
 
 
-def _plain_if_alone(variant: Variant) -> Variant:
+def _normalize_solo(variant: Variant) -> Variant:
     """Reset the settings that do not affect a single-node run, so that duplicates collapse."""
-    if variant.plan != ALONE:
+    if variant.plan != SOLO:
         return variant
-    return Variant(variant.profile, variant.model, ALONE, Shares.ADAPTIVE, False, True)
+    return Variant(variant.profile, variant.model, SOLO, Shares.ADAPTIVE, False, True)
 
 
 def _run_profile(
-    results: Results,
+    results: TrainResultStore,
     settings: RunSettings,
     profile: str,
     nodes: dict[str, NodeConditions],
     variants: Sequence[Variant],
-    left: "_Left",
+    grid_progress: "_GridProgress",
     cluster: LocalCluster,
 ) -> None:
-    left.progress.show(f"starting {figures.plural(len(nodes), 'daemon')}: {profile}")
+    grid_progress.progress.show(f"starting {formatting.plural(len(nodes), 'daemon')}: {profile}")
     conditions = set_conditions(cluster, nodes)
     cluster.start()
     cluster.form("bench")
     wait_until_measured(cluster)
     bench = TrainBench(cluster, settings, load_profile(profile), conditions)
     for variant in variants:
-        results.add(bench.run(variant, partial(left.tell, str(variant))))
-        left.run_ended()
+        results.add(bench.run(variant, partial(grid_progress.update, str(variant))))
+        grid_progress.count_run()
 
 
-class _Left:
+class _GridProgress:
     """Displays the overall progress and the estimated remaining time."""
 
     def __init__(self, progress: BenchProgress, runs: int, rounds: int) -> None:
         self.progress = progress
         self._runs = runs
         self._rounds = rounds
-        self._ended = 0
-        self._begin_s = time.monotonic()
+        self._completed = 0
+        self._start_s = time.monotonic()
 
-    def tell(self, what: str, done: int) -> None:
+    def update(self, label: str, done: int) -> None:
         """Report that ``done`` rounds of the current run are complete."""
-        part = (self._ended + done / self._rounds) / self._runs
-        elapsed_s = time.monotonic() - self._begin_s
-        left = figures.duration(elapsed_s * (1 - part) / part)
-        run = f"run {self._ended + 1} of {self._runs}"
-        self.progress.show(f"{run}, {left} left: {what}, round {done} of {self._rounds}")
+        fraction = (self._completed + done / self._rounds) / self._runs
+        elapsed_s = time.monotonic() - self._start_s
+        remaining = formatting.duration(elapsed_s * (1 - fraction) / fraction)
+        run = f"run {self._completed + 1} of {self._runs}"
+        self.progress.show(f"{run}, {remaining} left: {label}, round {done} of {self._rounds}")
 
-    def run_ended(self) -> None:
+    def count_run(self) -> None:
         """Count a completed run."""
-        self._ended += 1
+        self._completed += 1
 
 
-def _chosen(text: str, allowed: Iterable[str] | None, option: str) -> list[str]:
+def _parse_choices(text: str, allowed: Iterable[str] | None, option: str) -> list[str]:
     """Parse a comma-separated list without duplicates. Text after a colon is not validated."""
     names = list(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
     known = None if allowed is None else list(allowed)
-    wrong = [name for name in names if known and name.partition(":")[0] not in known]
-    if wrong or not names:
-        problem = f"unknown: {', '.join(wrong)}" if wrong else "no name given"
+    unknown = [name for name in names if known and name.partition(":")[0] not in known]
+    if unknown or not names:
+        problem = f"unknown: {', '.join(unknown)}" if unknown else "no name given"
         choices = ", ".join(known or PROFILES)
         raise typer.BadParameter(f"{problem}; choose from {choices}", param_hint=option)
     return names
 
 
-def describe() -> dict[str, str]:
+def machine_info() -> dict[str, str]:
     """Return the machine details needed to interpret the results."""
     cpu = ""
     with contextlib.suppress(OSError):

@@ -7,13 +7,13 @@ from typing import Any, Final, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_cli.measuring.torch_models import on_threads
+from greedw_cli.measuring.torch_models import with_threads
 from greedw_p2p.data.language.texts import TextSet, load_texts
-from greedw_p2p.jobs.built_in.texts import TouchedUpdate
+from greedw_p2p.jobs.built_in.texts import SparseEmbeddingUpdate
 from greedw_p2p.jobs.kinds import ADAM_LEARNING_RATE
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.dropout import sample_keys
-from greedw_p2p.kernels.over_time import Spans
+from greedw_p2p.kernels.time_pooling import Spans
 from greedw_p2p.models.text_cnn import HIDDEN, MAPS, WIDTHS, TextCnn, Texts
 from greedw_p2p.models.text_settings import DIMENSION, TextSettings
 from greedw_p2p.optim.optimizer import Optimizer, Step
@@ -37,23 +37,23 @@ def text_steps(
     texts = load_texts("")
     tokens = texts.train.tokens[: count * words].reshape(count, words)
     labels = texts.train.labels[:count]
-    steps = [_our_step(texts, tokens, labels)]
+    steps = [_greedw_step(texts, tokens, labels)]
     if with_torch:
         steps.append(_torch_step(texts, tokens, labels, threads))
     return steps
 
 
-def _our_step(texts: TextSet, tokens: Tokens, labels: Labels) -> Callable[[], None]:
+def _greedw_step(texts: TextSet, tokens: Tokens, labels: Labels) -> Callable[[], None]:
     count, words = tokens.shape
     touched, rows = np.unique(tokens.astype(np.int64), return_inverse=True)
     settings = TextSettings(texts.tokens, DIMENSION, len(texts.classes), words, len(touched))
     model = TextCnn(settings)
     optimizer = Optimizer(OptimizerSettings(OptimizerKind.ADAM))
-    update = TouchedUpdate(optimizer, model, settings, lambda _round: touched)
-    firsts = np.arange(0, count * words, words, dtype=np.int32)
+    update = SparseEmbeddingUpdate(optimizer, model, settings, lambda _round: touched)
+    starts = np.arange(0, count * words, words, dtype=np.int32)
     batch = Texts(
         tokens.reshape(-1),
-        Spans(firsts, firsts + np.int32(words)),
+        Spans(starts, starts + np.int32(words)),
         rows.reshape(-1).astype(np.int32),
         sample_keys(SEED, 0, np.arange(count, dtype=np.int64)),
     )
@@ -61,11 +61,11 @@ def _our_step(texts: TextSet, tokens: Tokens, labels: Labels) -> Callable[[], No
     states = [aligned_floats(update.rows, model.elements) for _ in range(2)]
     states[0][...] = 0
     model.initial_parameters(SEED, states[0][0])
-    once = Step(1, ADAM_LEARNING_RATE)
+    update_step = Step(1, ADAM_LEARNING_RATE)
 
     def step() -> None:
         model.gradient(states[0][0], batch, labels, gradient, ready=lambda _bucket: None)
-        update.apply(states[0], gradient, states[1], once)
+        update.apply(states[0], gradient, states[1], update_step)
         states.reverse()
 
     return step
@@ -94,7 +94,7 @@ def _torch_step(texts: TextSet, tokens: Tokens, labels: Labels, threads: int) ->
         for optimizer in optimizers:
             optimizer.step()
 
-    return on_threads(torch, threads, step)
+    return with_threads(torch, threads, step)
 
 
 def torch_text_cnn(words: int, dimension: int, classes: int) -> tuple[Any, Any, Any]:

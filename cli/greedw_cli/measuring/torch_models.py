@@ -27,22 +27,22 @@ def torch_version() -> str | None:
         return None
 
 
-def on_threads(torch: Any, threads: int, step: Callable[[], None]) -> Callable[[], None]:  # noqa: ANN401
+def with_threads(torch: Any, threads: int, step: Callable[[], None]) -> Callable[[], None]:  # noqa: ANN401
     """Wrap a PyTorch step so that it uses ``threads`` threads, whatever the previous step used."""
 
-    def own_step() -> None:
+    def wrapped_step() -> None:
         if torch.get_num_threads() != threads:
             torch.set_num_threads(threads)
         step()
 
-    return own_step
+    return wrapped_step
 
 
 def torch_step(
     kind: str,
     batches: Sequence[Batch],
     *,
-    rate: float,
+    learning_rate: float,
     momentum: float,
     threads: int = 1,
 ) -> Callable[[], None]:
@@ -57,19 +57,21 @@ def torch_step(
     inputs = [torch.from_numpy(images.copy()) for images, _ in batches]
     labels = [torch.from_numpy(digits.astype(np.int64)) for _, digits in batches]
     if kind == MNIST_CNN:
-        order = torch.channels_last
-        model = model.to(memory_format=order)
-        inputs = [batch.reshape(-1, 1, _SIDE, _SIDE).to(memory_format=order) for batch in inputs]
-    coming = cycle(zip(inputs, labels, strict=True))
-    optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=momentum, fused=True)
+        memory_format = torch.channels_last
+        model = model.to(memory_format=memory_format)
+        inputs = [
+            batch.reshape(-1, 1, _SIDE, _SIDE).to(memory_format=memory_format) for batch in inputs
+        ]
+    batch_iterator = cycle(zip(inputs, labels, strict=True))
+    optimizer = torch.optim.SGD(model.parameters(), lr=learning_rate, momentum=momentum, fused=True)
 
     def step() -> None:
-        batch, targets = next(coming)
+        batch, targets = next(batch_iterator)
         optimizer.zero_grad(set_to_none=True)
         torch.nn.functional.cross_entropy(model(batch), targets).backward()
         optimizer.step()
 
-    return on_threads(torch, threads, step)
+    return with_threads(torch, threads, step)
 
 
 def torch_model(kind: str) -> Any:  # noqa: ANN401

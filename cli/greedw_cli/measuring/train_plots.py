@@ -5,20 +5,20 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_cli.console import explain
+from greedw_cli.console import print_stderr
 from greedw_cli.measuring.train_results import TrainRun
 
 PLOT: Final = "results-{model}-{profile}.svg"
 
 
-def draw(folder: Path, runs: Sequence[TrainRun]) -> None:
+def draw(directory: Path, runs: Sequence[TrainRun]) -> None:
     """Write one plot per model and profile, or print a notice if matplotlib is missing."""
     try:
         matplotlib: Any = import_module("matplotlib")
         matplotlib.use("Agg")
         plt: Any = import_module("matplotlib.pyplot")
     except ImportError:
-        explain(
+        print_stderr(
             "Plots require matplotlib. Run pip install matplotlib, then run this command again."
         )
         return
@@ -27,7 +27,7 @@ def draw(folder: Path, runs: Sequence[TrainRun]) -> None:
             run for run in runs if (run.variant.model, run.variant.profile) == (model, profile)
         ]
         name = PLOT.format(model=Path(model).name.replace(":", "-"), profile=Path(profile).name)
-        _draw_one(plt, f"{model}, {profile}", chosen, folder / name)
+        _draw_one(plt, f"{model}, {profile}", chosen, directory / name)
 
 
 def _draw_one(plt: Any, title: str, runs: Sequence[TrainRun], target: Path) -> None:  # noqa: ANN401
@@ -35,10 +35,10 @@ def _draw_one(plt: Any, title: str, runs: Sequence[TrainRun], target: Path) -> N
     figure, (scores, idle, times) = plt.subplots(1, 3, figsize=(15, 5), layout="constrained")
     width = 0.8 / len(runs)
     for number, run in enumerate(runs):
-        label = run.variant.how
+        label = run.variant.label
         scores.plot(*zip(*run.accuracy, strict=True) if run.accuracy else ((), ()), label=label)
-        places = [place + number * width for place in range(len(run.idle))]
-        idle.bar(places, [100 * part for part in run.idle.values()], width)
+        positions = [position + number * width for position in range(len(run.idle))]
+        idle.bar(positions, [100 * fraction for fraction in run.idle.values()], width)
         times.plot(run.round_ms)
     scores.set(title=title, xlabel="seconds", ylabel="accuracy")
     idle.set(title="idle time of each node", ylabel="%")

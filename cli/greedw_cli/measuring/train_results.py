@@ -9,17 +9,17 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.measuring.bench_results import table_lines
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.spec import Shares
-from greedw_p2p.node.noted.measurements import RoundMeasurement
+from greedw_p2p.node.stats.measurements import RoundMeasurement
 
 SCHEMA: Final = 1
-RESULTS: Final = "results.json"
-TABLE: Final = "results.csv"
+JSON_FILE: Final = "results.json"
+CSV_FILE: Final = "results.csv"
 
-SETTLED_ROUNDS: Final = 2
+SETTLING_ROUNDS: Final = 2
 """Initial rounds excluded from the idle time, while shares adapt to the first measurements."""
 
 _HEADER: Final = (
@@ -40,10 +40,10 @@ class Variant(msgspec.Struct, frozen=True, order=True):
 
     def __str__(self) -> str:
         """Return the label for the progress line."""
-        return f"{self.model} on {self.profile}: {self.how}"
+        return f"{self.model} on {self.profile}: {self.label}"
 
     @property
-    def how(self) -> str:
+    def label(self) -> str:
         """A label for the plan and the settings."""
         stealing = ", stealing" if self.stealing else ""
         division = "" if self.division else ", undivided"
@@ -111,46 +111,46 @@ class TrainRun(msgspec.Struct, frozen=True):
         }
 
 
-def idle_of(rounds: Sequence[RoundMeasurement]) -> dict[str, float]:
+def idle_fractions(rounds: Sequence[RoundMeasurement]) -> dict[str, float]:
     """Return each node's mean idle time as a fraction of the busiest node's working time."""
     found: dict[str, list[float]] = {}
     for measured in rounds:
         finish_s = max(node.busy_s for node in measured.nodes.values())
         for name, node in measured.nodes.items():
             found.setdefault(name, []).append(1 - node.busy_s / finish_s if finish_s else 0.0)
-    return {name: mean(parts) for name, parts in sorted(found.items())}
+    return {name: mean(fractions) for name, fractions in sorted(found.items())}
 
 
-class _Stored(msgspec.Struct, frozen=True):
+class _StoredResults(msgspec.Struct, frozen=True):
     schema: int
     settings: RunSettings
     machine: dict[str, str]
     runs: tuple[TrainRun, ...]
 
 
-class Results:
+class TrainResultStore:
     """The runs in a results directory. Each run is written as soon as it is added."""
 
-    def __init__(self, folder: Path, settings: RunSettings, machine: dict[str, str]) -> None:
+    def __init__(self, directory: Path, settings: RunSettings, machine: dict[str, str]) -> None:
         """Load the results of earlier invocations, if any.
 
         Raises:
             DaemonError: the directory is unusable or holds results with different settings.
         """
-        self.folder = folder
+        self.directory = directory
         self._settings = settings
         self._machine = machine
         self.runs: dict[Variant, TrainRun] = {}
         try:
-            folder.mkdir(parents=True, exist_ok=True)
-            stored = msgspec.json.decode((folder / RESULTS).read_bytes(), type=_Stored)
+            directory.mkdir(parents=True, exist_ok=True)
+            stored = msgspec.json.decode((directory / JSON_FILE).read_bytes(), type=_StoredResults)
         except FileNotFoundError:
             return
         except (OSError, msgspec.MsgspecError) as error:
-            raise DaemonError(f"{folder / RESULTS} cannot be used: {error}") from error
+            raise DaemonError(f"{directory / JSON_FILE} cannot be used: {error}") from error
         if stored.settings != settings:
             raise DaemonError(
-                f"{folder} contains runs with different settings, which are not comparable",
+                f"{directory} contains runs with different settings, which are not comparable",
                 hint="choose another directory with --output, or use the same settings: "
                 + msgspec.json.encode(stored.settings).decode(),
             )
@@ -159,9 +159,9 @@ class Results:
     def add(self, run: TrainRun) -> None:
         """Add a run and rewrite the JSON and CSV files."""
         self.runs[run.variant] = run
-        stored = _Stored(SCHEMA, self._settings, self._machine, tuple(self.runs.values()))
-        self._write(RESULTS, msgspec.json.format(msgspec.json.encode(stored)))
-        self._write(TABLE, as_csv(self.runs.values()).encode())
+        stored = _StoredResults(SCHEMA, self._settings, self._machine, tuple(self.runs.values()))
+        self._write(JSON_FILE, msgspec.json.format(msgspec.json.encode(stored)))
+        self._write(CSV_FILE, as_csv(self.runs.values()).encode())
 
     def as_object(self, variants: Iterable[Variant]) -> dict[str, Any]:
         """Return the object that ``--json`` prints."""
@@ -169,9 +169,9 @@ class Results:
         return {"schema": SCHEMA, "machine": self._machine, "runs": runs}
 
     def _write(self, name: str, data: bytes) -> None:
-        new = self.folder / f"{name}.new"
+        new = self.directory / f"{name}.new"
         new.write_bytes(data)
-        new.replace(self.folder / name)
+        new.replace(self.directory / name)
 
 
 def as_csv(runs: Iterable[TrainRun]) -> str:
@@ -203,9 +203,9 @@ def _row(run: TrainRun) -> tuple[str, ...]:
         variant.shares.value,
         "on" if variant.stealing else "off",
         "on" if variant.division else "off",
-        figures.millis(run.round_ms_median),
+        formatting.millis(run.round_ms_median),
         f"{100 * run.idle_mean:.0f} %",
-        figures.size(run.bytes_per_round),
+        formatting.size(run.bytes_per_round),
         "-" if target_s is None else f"{target_s:.1f} s",
         f"{run.losses[-1]:.6g}" if run.losses else "-",
     )

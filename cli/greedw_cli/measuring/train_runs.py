@@ -8,22 +8,22 @@ import msgspec
 
 from greedw_cli.daemon import convert
 from greedw_cli.jobs.job_choice import ENDED, JobList
-from greedw_cli.jobs.jobs import PREPARE_S, STOP_S
+from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S, STOP_TIMEOUT_S
 from greedw_cli.measuring.bench_results import job_error
-from greedw_cli.measuring.bench_runs import LOOK_S, STANDSTILL_S
+from greedw_cli.measuring.bench_runs import POLL_S, STALL_TIMEOUT_S
 from greedw_cli.measuring.train_results import (
-    SETTLED_ROUNDS,
+    SETTLING_ROUNDS,
     RunSettings,
     TrainRun,
     Variant,
-    idle_of,
+    idle_fractions,
 )
 from greedw_daemon.emulation.conditions import Conditions
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import LinkChanges
 from greedw_daemon.harness.lab_profile import LabProfile
-from greedw_daemon.harness.process import CALL_S
-from greedw_daemon.jobs.metrics import (
+from greedw_daemon.harness.process import CALL_TIMEOUT_S
+from greedw_daemon.history.metrics_log import (
     DIRECTORY,
     SUFFIX,
     EvaluationMetrics,
@@ -34,13 +34,13 @@ from greedw_p2p.data.paths import absolute_text
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.kinds import PAGERANK
 from greedw_p2p.jobs.spec import PlanStyle
-from greedw_p2p.node.noted.measurements import RoundMeasurement
+from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.node.status import JobStatus
 
 GREEDW: Final = "greedw"
-ALONE: Final = "alone"
+SOLO: Final = "alone"
 PLANS: Final = {
-    ALONE: PlanStyle.AUTO,
+    SOLO: PlanStyle.AUTO,
     "star": PlanStyle.STAR,
     "sharded-star": PlanStyle.SHARDED_STAR,
     "ring": PlanStyle.RING,
@@ -55,7 +55,7 @@ EPOCHS: Final = 1_000_000
 EVALUATE_ROUNDS: Final = 8
 """Rounds between accuracy evaluations if a target is set."""
 
-WRITTEN_S: Final = 15.0
+METRICS_TIMEOUT_S: Final = 15.0
 """Maximum wait for the metrics file, which a daemon writes once per second."""
 
 _Metrics = RoundMetrics | EvaluationMetrics | RankingMetrics
@@ -66,7 +66,7 @@ _TRAINING: Final[msgspec.json.Decoder[RoundMetrics | EvaluationMetrics]] = msgsp
 _RANKING: Final = msgspec.json.Decoder(RankingMetrics)
 
 
-class _Rounds(msgspec.Struct, frozen=True):
+class _MeasurementsResponse(msgspec.Struct, frozen=True):
     """The daemon's response to the ``measurements`` call."""
 
     rounds: tuple[RoundMeasurement, ...]
@@ -88,21 +88,21 @@ class TrainBench:
         self._profile = profile
         self._conditions = conditions
 
-    def run(self, variant: Variant, tell: Callable[[int], None]) -> TrainRun:
-        """Run one variant, calling ``tell`` with the number of completed rounds.
+    def run(self, variant: Variant, on_progress: Callable[[int], None]) -> TrainRun:
+        """Run one variant, calling ``on_progress`` with the number of completed rounds.
 
         Raises:
             DaemonError: the job failed or stalled.
         """
         job = self._start(variant)
-        rounds = self._follow(job, tell)
+        rounds = self._collect_rounds(job, on_progress)
         metrics = self._metrics(job, rounds[-1].number + 1)
         return _summary(variant, rounds, metrics, self._settings.target)
 
     def _start(self, variant: Variant) -> str:
         settings = self._settings
         kind, _, data = variant.model.partition(":")
-        order: dict[str, Any] = {
+        request: dict[str, Any] = {
             "plan": PLANS[variant.plan].value,
             "shares": variant.shares.value,
             "stealing": variant.stealing,
@@ -111,53 +111,59 @@ class TrainBench:
             "data_dir": data and absolute_text(data),
         }
         if kind == PAGERANK:
-            order |= {"rounds": settings.rounds, "tolerance": settings.target or 0.0}
+            request |= {"rounds": settings.rounds, "tolerance": settings.target or 0.0}
         else:
-            order |= {"kind": kind, "epochs": EPOCHS, "seed": settings.seed}
-            order |= {"batch": settings.batch} if settings.batch else {}
+            request |= {"kind": kind, "epochs": EPOCHS, "seed": settings.seed}
+            request |= {"batch": settings.batch} if settings.batch else {}
             if settings.target:
                 target = {"target_accuracy": settings.target}
-                order |= target | {"evaluate_rounds": EVALUATE_ROUNDS}
+                request |= target | {"evaluate_rounds": EVALUATE_ROUNDS}
             else:
-                order["evaluate_every"] = EPOCHS
+                request["evaluate_every"] = EPOCHS
         call = "pagerank" if kind == PAGERANK else "train"
         first = self._cluster.first
-        answer = self._cluster.call(first, call, str(variant), timeout_s=PREPARE_S, **order)
-        return str(answer["job"])
+        response = self._cluster.call(
+            first, call, str(variant), timeout_s=PREPARE_TIMEOUT_S, **request
+        )
+        return str(response["job"])
 
-    def _follow(self, job: str, tell: Callable[[int], None]) -> list[RoundMeasurement]:
+    def _collect_rounds(
+        self, job: str, on_progress: Callable[[int], None]
+    ) -> list[RoundMeasurement]:
         """Collect round measurements until the job ends or reaches the round limit."""
         rounds: list[RoundMeasurement] = []
-        moved_s = time.monotonic()
+        last_progress_s = time.monotonic()
         # Restart the schedule of link changes, so that every run sees the same sequence.
-        changes = LinkChanges(self._profile, self._conditions, moved_s)
+        changes = LinkChanges(self._profile, self._conditions, last_progress_s)
         while True:
             state = self._state_of(job)
             newest = rounds[-1].number if rounds else -1
-            answer = self._ask("measurements", job=job, after=newest)
-            found = convert(answer, _Rounds).rounds
+            response = self._call("measurements", job=job, after=newest)
+            found = convert(response, _MeasurementsResponse).rounds
             rounds += found
             now_s = time.monotonic()
             if found:
-                moved_s = now_s
-                tell(len(rounds))
+                last_progress_s = now_s
+                on_progress(len(rounds))
             if state.state in ENDED and not state.handing_over:
                 if state.state != "finished" or not rounds:
                     raise job_error(job, state.state, state.reason, state.round)
                 return rounds[: self._settings.rounds]
             if len(rounds) >= self._settings.rounds:
-                self._ask("stop", STOP_S, job=job)
+                self._call("stop", STOP_TIMEOUT_S, job=job)
                 return rounds[: self._settings.rounds]
-            if now_s - moved_s > STANDSTILL_S:
-                raise DaemonError(f"no round of job {job} completed for {STANDSTILL_S:.0f} s")
-            changes.keep_up(now_s)
-            self._cluster.pause(LOOK_S)
+            if now_s - last_progress_s > STALL_TIMEOUT_S:
+                raise DaemonError(f"no round of job {job} completed for {STALL_TIMEOUT_S:.0f} s")
+            changes.poll(now_s)
+            self._cluster.pause(POLL_S)
 
     def _state_of(self, job: str) -> JobStatus:
-        known = convert(self._ask("jobs"), JobList).jobs
+        known = convert(self._call("jobs"), JobList).jobs
         return next(state for state in known if state.id == job)
 
-    def _ask(self, name: str, timeout_s: float = CALL_S, **arguments: object) -> dict[str, Any]:
+    def _call(
+        self, name: str, timeout_s: float = CALL_TIMEOUT_S, **arguments: object
+    ) -> dict[str, Any]:
         first = self._cluster.first
         return self._cluster.call(first, name, name, timeout_s=timeout_s, **arguments)
 
@@ -168,19 +174,23 @@ class TrainBench:
         """
         path = self._cluster.first.state_dir / DIRECTORY / f"{job}{SUFFIX}"
         decode = (_RANKING if job.startswith(PAGERANK) else _TRAINING).decode
-        is_scored = self._state_of(job).accuracy_round >= rounds
+        is_evaluated = self._state_of(job).accuracy_round >= rounds
 
         def written() -> list[_Metrics] | None:
             lines = path.read_bytes().splitlines() if path.exists() else []
-            told: list[_Metrics] = [decode(line) for line in lines]
-            newest = [isinstance(one, EvaluationMetrics) for one in told if one.round >= rounds]
-            return told if is_scored in newest else None
+            records: list[_Metrics] = [decode(line) for line in lines]
+            newest = [
+                isinstance(record, EvaluationMetrics)
+                for record in records
+                if record.round >= rounds
+            ]
+            return records if is_evaluated in newest else None
 
-        return self._cluster.wait_for(written, WRITTEN_S, f"the metrics of {job}")
+        return self._cluster.wait_for(written, METRICS_TIMEOUT_S, f"the metrics of {job}")
 
 
-def _has_reached(one: _Metrics, target: float | None) -> bool:
-    match one:
+def _has_reached(record: _Metrics, target: float | None) -> bool:
+    match record:
         case EvaluationMetrics(accuracy=accuracy):
             return target is not None and accuracy >= target
         case RankingMetrics(change=change):
@@ -196,21 +206,21 @@ def _summary(
     target: float | None,
 ) -> TrainRun:
     times_s = [max(node.round_s for node in one.nodes.values()) for one in rounds]
-    begin_s = metrics[0].time - times_s[0]
+    start_s = metrics[0].time - times_s[0]
     counted = [one for one in metrics if one.round <= len(rounds)]
-    scored = [one for one in counted if isinstance(one, EvaluationMetrics)]
-    reached = [one.time - begin_s for one in metrics if _has_reached(one, target)]
+    evaluations = [one for one in counted if isinstance(one, EvaluationMetrics)]
+    reached = [one.time - start_s for one in metrics if _has_reached(one, target)]
     sent = [sum(node.sent_bytes for node in one.nodes.values()) for one in rounds]
     return TrainRun(
         variant=variant,
         round_ms=tuple(1000 * seconds for seconds in times_s),
-        idle=idle_of(rounds[SETTLED_ROUNDS:] or rounds),
+        idle=idle_fractions(rounds[SETTLING_ROUNDS:] or rounds),
         bytes_per_round=sorted(sent)[len(sent) // 2],
         losses=tuple(
             one.change if isinstance(one, RankingMetrics) else one.loss
             for one in counted
             if not isinstance(one, EvaluationMetrics)
         ),
-        accuracy=tuple((one.time - begin_s, one.accuracy) for one in scored),
+        accuracy=tuple((one.time - start_s, one.accuracy) for one in evaluations),
         time_to_target_s=min(reached, default=None),
     )

@@ -4,17 +4,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from greedw_cli.console import explain
+from greedw_cli.console import print_stderr
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.early_results import BUSY_STATES
-from greedw_daemon.jobs.resumption import ResumeOrder, choose_checkpoint
+from greedw_daemon.jobs.provisional_results import BUSY_STATES
+from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.jobs.kinds import training_kinds
-from greedw_p2p.jobs.legend import Legend
+from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.spec import JobState
 
-_ASK_S: Final = 2.0
+_CALL_TIMEOUT_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,10 +28,10 @@ class LoadedCheckpoint:
     stored: StoredCheckpoint
     job: JobState
     state: bytearray
-    legend: Legend | None
+    legend: ModelLabels | None
 
 
-def chosen_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
+def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     """Load the newest intact checkpoint of ``job``, or of any job if that is None.
 
     Raises:
@@ -39,14 +39,14 @@ def chosen_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
         CheckpointError: the checkpoint cannot be read.
     """
     damaged: dict[str, str] = {}
-    loaded = _load_newest(CheckpointStore(directory), ResumeOrder(job=job or ""), damaged)
+    loaded = _load_newest(CheckpointStore(directory), ResumeRequest(job=job or ""), damaged)
     for reason in damaged.values():
-        explain(f"warning: skipped a damaged checkpoint: {reason}")
+        print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
     state = loaded.job
     # A job can be finished on its solo trainer before this machine has any checkpoint of it.
     for running in [] if job else _running_jobs(directory):
         if running != state.spec.id:
-            explain(
+            print_stderr(
                 f"warning: using the older job {state.spec.id}: {running} is still running and "
                 f"has no checkpoint here yet; to wait for it: greedw jobs {running}"
             )
@@ -54,15 +54,15 @@ def chosen_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
 
 
 def _load_newest(
-    store: CheckpointStore, order: ResumeOrder, damaged: dict[str, str]
+    store: CheckpointStore, request: ResumeRequest, damaged: dict[str, str]
 ) -> LoadedCheckpoint:
     """Select and read a checkpoint; retry if a newer one replaces it in between."""
     for _ in range(READ_ATTEMPTS):
-        stored = choose_checkpoint(store, order, damaged)
+        stored = choose_checkpoint(store, request, damaged)
         job = stored.checkpoint.entry.job
         assert job is not None, "a selected checkpoint has a job"
         try:
-            legend = store.legend_of(stored) if job.spec.kind in training_kinds() else None
+            legend = store.read_labels(stored) if job.spec.kind in training_kinds() else None
             return LoadedCheckpoint(stored, job, store.load(stored), legend)
         except CheckpointError:
             if not stored.is_removed:
@@ -76,7 +76,7 @@ def _load_newest(
 def _running_jobs(directory: Path) -> list[str]:
     """Return the ids of the active jobs; empty without a daemon, which is optional here."""
     try:
-        jobs = ControlClient(directory, _ASK_S, starting_s=0).call("jobs")["jobs"]
+        jobs = ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).call("jobs")["jobs"]
     except DaemonError:
         return []
     return [job["id"] for job in jobs if job["state"] in BUSY_STATES]

@@ -5,20 +5,20 @@ from typing import Annotated, Final
 
 import typer
 
-from greedw_cli import figures
-from greedw_cli.console import explain, print_json, print_line
+from greedw_cli import formatting
+from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
-from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, chosen_checkpoint
+from greedw_cli.models.checkpoint_choice import LoadedCheckpoint, load_checkpoint
 from greedw_cli.models.export_program import export_program
 from greedw_daemon.checkpoints.export import Format
 from greedw_daemon.checkpoints.export import export as write_export
-from greedw_p2p.data.graphs.edge_form import form_of_file
+from greedw_p2p.data.graphs.edge_format import detect_file_format
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, WEIGHTED_PAGERANK, ranks_nodes, training_kinds
-from greedw_p2p.jobs.legend import Legend
+from greedw_p2p.jobs.kinds import PROGRAM, TEXT_CNN, WEIGHTED_PAGERANK, is_pagerank, training_kinds
+from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.spec import JobSpec
 
 SCHEMA: Final = 1
@@ -70,24 +70,24 @@ def export(
     """
     check_output(output)
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
-    loaded = chosen_checkpoint(directory, job)
+    loaded = load_checkpoint(directory, job)
     state = loaded.job
     named = names_of(state.spec, names)
     if state.spec.kind == PROGRAM:
-        arrays = export_program(directory, loaded, output, whole=whole)
+        arrays = export_program(directory, loaded, output, with_optimizer_state=whole)
     else:
         notes: Notes = []
         arrays = write_export(
             loaded.stored,
             loaded.state,
             output,
-            whole=whole,
+            full_state=whole,
             names=named,
             legend=_legend_of(loaded),
             notes=notes,
         )
         for note in notes:
-            explain(f"warning: {note}")
+            print_stderr(f"warning: {note}")
     if as_json:
         print_json(
             {
@@ -100,27 +100,27 @@ def export(
             }
         )
         return
-    what = "ranks" if ranks_nodes(state.spec.kind) else figures.plural(len(arrays), "array")
+    contents = "ranks" if is_pagerank(state.spec.kind) else formatting.plural(len(arrays), "array")
     print_line(
-        f"{path_text(output)}: {what} of {state.spec.id} "
+        f"{path_text(output)}: {contents} of {state.spec.id} "
         f"after round {state.next_round:,} of {state.spec.rounds:,}."
     )
 
 
-def _legend_of(loaded: LoadedCheckpoint) -> Legend | None:
+def _legend_of(loaded: LoadedCheckpoint) -> ModelLabels | None:
     """Return a built-in model's labels and vocabulary; None if they are unavailable."""
     legend, spec = loaded.legend, loaded.job.spec
     if legend is not None or spec.kind not in training_kinds():
         return legend
     # Imported lazily: it loads numba, which would slow down other exports.
-    from greedw_p2p.jobs.built_in.trained import DIGITS, legend_of_texts  # noqa: PLC0415
+    from greedw_p2p.jobs.built_in.trained import DIGIT_LABELS, read_job_labels  # noqa: PLC0415
 
     if spec.kind != TEXT_CNN:
-        return DIGITS
+        return DIGIT_LABELS
     try:
-        return legend_of_texts(spec)
+        return read_job_labels(spec)
     except DataSetError as error:
-        explain(f"warning: exporting without labels and vocabulary: {error}")
+        print_stderr(f"warning: exporting without labels and vocabulary: {error}")
         return None
 
 
@@ -143,11 +143,11 @@ def names_of(spec: JobSpec, given: Path | None) -> tuple[str, ...]:
     Raises:
         DataSetError: the file of names cannot be read.
     """
-    if given is not None and not ranks_nodes(spec.kind):
+    if given is not None and not is_pagerank(spec.kind):
         raise typer.BadParameter(f"{spec.id} is not a PageRank job", param_hint="--names")
     if given is not None:
         return read_names(str(given))
-    return names_in_data(spec) if ranks_nodes(spec.kind) else ()
+    return names_in_data(spec) if is_pagerank(spec.kind) else ()
 
 
 def names_in_data(spec: JobSpec) -> tuple[str, ...]:
@@ -159,7 +159,7 @@ def names_in_data(spec: JobSpec) -> tuple[str, ...]:
     if not spec.data_dir:
         return read_names("")
     try:
-        if not form_of_file(path_of(spec.data_dir)).has_names:
+        if not detect_file_format(path_of(spec.data_dir)).has_names:
             return ()
         # Imported lazily: it compiles kernels, which graphs with numeric nodes do not need.
         from greedw_p2p.data.graphs.graph import load_graph  # noqa: PLC0415

@@ -4,23 +4,23 @@ from pathlib import Path
 
 import msgspec
 
-from greedw_cli.apart import serve
+from greedw_cli.isolation import serve
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_cli.models.trained_program import (
-    ProgramAnswer,
-    ProgramOrder,
-    answering,
-    ask,
-    order_for,
+    ProgramRequest,
+    ProgramResponse,
+    catch_errors,
+    request_fields,
+    run_request,
     trained_program_of,
 )
 from greedw_daemon.checkpoints.arrays import save_safetensors
-from greedw_daemon.checkpoints.export import Format, encoded, replacing
+from greedw_daemon.checkpoints.export import Format, atomic_write, encode_arrays
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.programs.faults import listing
+from greedw_p2p.programs.errors import format_names
 
 
-class _Export(ProgramOrder, frozen=True, kw_only=True):
+class _ExportRequest(ProgramRequest, frozen=True, kw_only=True):
     """An export request.
 
     ``descriptor`` is the open output file: the program's user may lack access to its directory.
@@ -31,14 +31,14 @@ class _Export(ProgramOrder, frozen=True, kw_only=True):
     whole: bool
 
 
-class _Exported(ProgramAnswer, frozen=True, kw_only=True):
+class _ExportResponse(ProgramResponse, frozen=True, kw_only=True):
     """The names of the exported arrays."""
 
     arrays: tuple[str, ...] = ()
 
 
 def export_program(
-    state_dir: Path, loaded: LoadedCheckpoint, output: Path, *, whole: bool
+    state_dir: Path, loaded: LoadedCheckpoint, output: Path, *, with_optimizer_state: bool
 ) -> tuple[str, ...]:
     """Write a trained model in a form that its framework loads; return the arrays' names.
 
@@ -49,45 +49,51 @@ def export_program(
     form = Format(output.suffix)
     if form.is_table:
         raise CheckpointError(f"only ranks can be exported as a table ({output})")
-    with order_for(state_dir, loaded) as common, replacing(output) as file:
+    with request_fields(state_dir, loaded) as common, atomic_write(output) as file:
         descriptor = file.fileno()
-        order = _Export(**common, descriptor=descriptor, form=form, whole=whole)
-        return ask("greedw_cli.models.export_program", order, _Exported, (descriptor,)).arrays
+        request = _ExportRequest(
+            **common, descriptor=descriptor, form=form, whole=with_optimizer_state
+        )
+        return run_request(
+            "greedw_cli.models.export_program", request, _ExportResponse, (descriptor,)
+        ).arrays
 
 
-def main(told: bytes) -> _Exported:
+def main(encoded_request: bytes) -> _ExportResponse:
     """Handle an export request: write the model under its framework's parameter names."""
-    order = msgspec.json.decode(told, type=_Export)
-    return answering(lambda: _Exported(arrays=_written(order)), _Exported)
+    request = msgspec.json.decode(encoded_request, type=_ExportRequest)
+    return catch_errors(lambda: _ExportResponse(arrays=_write_model(request)), _ExportResponse)
 
 
-def _written(order: _Export) -> tuple[str, ...]:
+def _write_model(request: _ExportRequest) -> tuple[str, ...]:
     # Imported lazily: they load numba, which the parent command does not need.
-    from greedw_daemon.checkpoints.exported import ABOUT, SCHEMA, About  # noqa: PLC0415
-    from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
+    from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, SCHEMA, ModelDescription  # noqa: PLC0415
+    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
 
-    trained = trained_program_of(order)
-    spec, named, outside = trained.spec, trained.state_dict(), trained.outside_model()
-    if order.whole:
+    trained = trained_program_of(request)
+    spec, named, outside = trained.spec, trained.state_dict(), trained.external_parameters()
+    if request.whole:
         named |= outside | dict(trained.file.optimizer_state(trained.rows, spec.optimizer.slots))
     elif outside:
-        HERE.warn(
-            f"{listing(list(outside))}: trained, but not part of the model;"
+        PROGRAM_HOST.warn(
+            f"{format_names(list(outside))}: trained, but not part of the model;"
             " --optimizer-state adds such parameters to the file"
         )
     if trained.file.is_torch:
         from greedw_p2p.programs.pytorch import file_formats  # noqa: PLC0415
 
-        if order.form is Format.PT:
-            with open(order.descriptor, "wb") as file:
+        if request.form is Format.PT:
+            with open(request.descriptor, "wb") as file:
                 file_formats.save(named, file)
             return tuple(named)
-        is_numpy = order.form is Format.NPZ
+        is_numpy = request.form is Format.NPZ
         kept = file_formats.arrays_of(named) if is_numpy else file_formats.tensors_of(named)
         if lost := [name for name in named if name not in kept]:
-            HERE.warn(f"a {order.form} file cannot hold {listing(lost)}; a {Format.PT} file can")
+            PROGRAM_HOST.warn(
+                f"a {request.form} file cannot hold {format_names(lost)}; a {Format.PT} file can"
+            )
         named, save = kept, None if is_numpy else file_formats.safetensors_of
-    elif order.form is Format.PT:
+    elif request.form is Format.PT:
         raise CheckpointError(f"only the model of a PyTorch program can be exported as {Format.PT}")
     else:
         save = None
@@ -97,9 +103,13 @@ def _written(order: _Export) -> tuple[str, ...]:
     # Record the array order, because safetensors sorts arrays by name. A .npz file keeps the order
     # and gets no extra entry, because other tools load all its entries.
     layers = tuple((name,) for name in named)
-    about[ABOUT] = About(SCHEMA, spec.kind, spec.id, trained.rounds, layers).as_text()
-    content = save_safetensors(named, about, save) if save else encoded(named, about, order.form)
-    with open(order.descriptor, "wb") as file:
+    about[DESCRIPTION_KEY] = ModelDescription(
+        SCHEMA, spec.kind, spec.id, trained.rounds, layers
+    ).to_json()
+    content = (
+        save_safetensors(named, about, save) if save else encode_arrays(named, about, request.form)
+    )
+    with open(request.descriptor, "wb") as file:
         file.write(content)
     return tuple(named)
 

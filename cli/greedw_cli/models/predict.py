@@ -6,16 +6,22 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from greedw_cli.console import explain, print_json, print_line
+from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir
-from greedw_cli.models.answers import Question, about, answer, exported_subject, stored_subject
-from greedw_cli.models.checkpoint_choice import chosen_checkpoint
-from greedw_cli.models.predict_program import ARRAY, Predictions, predict_by_program
+from greedw_cli.models.checkpoint_choice import load_checkpoint
+from greedw_cli.models.predict_built_in import (
+    PredictionInputs,
+    answer,
+    checkpoint_source,
+    export_source,
+    json_header,
+)
+from greedw_cli.models.predict_program import ARRAY_SUFFIX, Predictions, predict_with_program
 from greedw_daemon.system.terminal_text import escape_json_controls
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import JobState
-from greedw_p2p.programs.given import is_mapping, is_row
+from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 
 def predict(
@@ -107,51 +113,60 @@ def predict(
     accuracy if the true classes are given. For your own program, prints the output of its
     predict(model, batch), or else of its model. Works without a running daemon.
     """
-    question = Question(tuple(files or ()), tuple(text or ()), labels, data or "")
-    own = (program, "--program"), (output, "--output")
+    inputs = PredictionInputs(tuple(files or ()), tuple(text or ()), labels, data or "")
+    program_options = (program, "--program"), (output, "--output")
     if model is not None:
-        _refuse(
-            (job, "--job"), *own, reason="cannot be used with --model, which takes a built-in model"
+        _reject_options(
+            (job, "--job"),
+            *program_options,
+            reason="cannot be used with --model, which takes a built-in model",
         )
-        answer(exported_subject(model, question), question, as_json=as_json)
+        answer(export_source(model, inputs), inputs, as_json=as_json)
         return
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
-    loaded = chosen_checkpoint(directory, job)
+    loaded = load_checkpoint(directory, job)
     state = loaded.job
     if state.spec.kind == PROGRAM:
-        others = (labels, "--labels"), (text, "--text"), (data, "--data")
-        _refuse(*others, reason="does not apply to your own program")
+        built_in_options = (labels, "--labels"), (text, "--text"), (data, "--data")
+        _reject_options(*built_in_options, reason="does not apply to your own program")
         _check_output(output)
-        told = predict_by_program(directory, loaded, files or (), program=program, output=output)
-        _tell(state, told, output, as_json=as_json)
+        predictions = predict_with_program(
+            directory, loaded, files or (), program=program, output=output
+        )
+        _print_predictions(state, predictions, output, as_json=as_json)
         return
-    _refuse(*own, reason=f"does not apply to {state.spec.id}, which trained a built-in model")
-    subject = stored_subject(loaded, question, is_newest=job is None)
-    answer(subject, question, as_json=as_json)
+    _reject_options(
+        *program_options,
+        reason=f"does not apply to {state.spec.id}, which trained a built-in model",
+    )
+    source = checkpoint_source(loaded, inputs, is_newest=job is None)
+    answer(source, inputs, as_json=as_json)
 
 
-def _refuse(*given: tuple[object, str], reason: str) -> None:
+def _reject_options(*given: tuple[object, str], reason: str) -> None:
     """Raise a usage error if any of these inapplicable options is given."""
     for value, option in given:
         if value is not None:
             raise typer.BadParameter(reason, param_hint=option)
 
 
-def _tell(state: JobState, told: Predictions, output: Path | None, *, as_json: bool) -> None:
+def _print_predictions(
+    state: JobState, predictions: Predictions, output: Path | None, *, as_json: bool
+) -> None:
     """Print a program's predictions, or the file that they were written to."""
     if as_json:
-        found: dict[str, Any] = {"accuracy": None, "predictions": told.entries}
+        found: dict[str, Any] = {"accuracy": None, "predictions": predictions.entries}
         if output is not None:
-            found = {"output": str(output), "shape": told.shape}
-        print_json(about(state.spec.id, state.next_round) | found)
+            found = {"output": str(output), "shape": predictions.shape}
+        print_json(json_header(state.spec.id, state.next_round) | found)
     elif output is not None:
-        shape = " x ".join(map(str, told.shape))
+        shape = " x ".join(map(str, predictions.shape))
         print_line(
             f"{path_text(output)}: {shape}, by {state.spec.id} after round {state.next_round:,}."
         )
     else:
-        explain(f"Predictions of {state.spec.id} after round {state.next_round:,}:")
-        for entry in told.entries:
+        print_stderr(f"Predictions of {state.spec.id} after round {state.next_round:,}:")
+        for entry in predictions.entries:
             print_line(_line(entry))
 
 
@@ -163,7 +178,9 @@ def _line(entry: Any) -> str:  # noqa: ANN401 - any JSON value
         return "nan"  # JSON encodes NaN as null
     if isinstance(entry, str) and entry.isprintable():
         return entry
-    if is_row(entry) and not any(is_row(part) or is_mapping(part) for part in entry):
+    if is_list_or_tuple(entry) and not any(
+        is_list_or_tuple(part) or is_mapping(part) for part in entry
+    ):
         return "\t".join(map(_line, entry))
     return escape_json_controls(msgspec.json.encode(entry).decode())
 
@@ -172,9 +189,9 @@ def _check_output(output: Path | None) -> None:
     """Reject an invalid output path before the program runs."""
     if output is None:
         return
-    if output.suffix != ARRAY:
+    if output.suffix != ARRAY_SUFFIX:
         raise typer.BadParameter(
-            f"{path_text(output)} does not end with {ARRAY}", param_hint="--output"
+            f"{path_text(output)} does not end with {ARRAY_SUFFIX}", param_hint="--output"
         )
     if not path_of(absolute_text(str(output))).parent.is_dir():
         raise typer.BadParameter(

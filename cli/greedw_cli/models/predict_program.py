@@ -7,27 +7,27 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_cli.apart import serve
+from greedw_cli.isolation import serve
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
 from greedw_cli.models.trained_program import (
-    ProgramAnswer,
-    ProgramOrder,
-    answering,
-    ask,
-    order_for,
+    ProgramRequest,
+    ProgramResponse,
+    catch_errors,
+    request_fields,
+    run_request,
     trained_program_of,
 )
-from greedw_daemon.checkpoints.export import replacing
+from greedw_daemon.checkpoints.export import atomic_write
 from greedw_p2p.data.paths import absolute_text, path_of
 from greedw_p2p.errors import DataSetError
 
-ARRAY: Final = ".npy"
+ARRAY_SUFFIX: Final = ".npy"
 """File name suffix of a predictions file."""
 
 STANDARD_INPUT: Final = "-"
 
 
-class _Question(ProgramOrder, frozen=True, kw_only=True):
+class _PredictRequest(ProgramRequest, frozen=True, kw_only=True):
     """A prediction request.
 
     ``files`` is the descriptor of a file that lists the input paths, which may be too many for a
@@ -39,14 +39,14 @@ class _Question(ProgramOrder, frozen=True, kw_only=True):
     output: int | None = None
 
 
-class Predictions(ProgramAnswer, frozen=True, kw_only=True):
+class Predictions(ProgramResponse, frozen=True, kw_only=True):
     """One entry per sample, or only the shape of the array that was written to a file."""
 
     entries: tuple[Any, ...] = ()
     shape: tuple[int, ...] = ()
 
 
-def predict_by_program(
+def predict_with_program(
     state_dir: Path,
     loaded: LoadedCheckpoint,
     files: Sequence[str],
@@ -67,66 +67,68 @@ def predict_by_program(
         DataSetError: the program is not permitted to run on this machine, or fails.
         CheckpointError: the output cannot be written.
     """
-    with order_for(state_dir, loaded) as common:
-        order = _Question(
+    with request_fields(state_dir, loaded) as common:
+        request = _PredictRequest(
             **common,
             program="" if program is None else absolute_text(str(program)),
             files=os.memfd_create("files"),
         )
-        return _ask_about(order, files, output)
+        return _run_on_files(request, files, output)
 
 
-def _ask_about(order: _Question, files: Sequence[str], output: Path | None) -> Predictions:
-    """Pass the files and the output to the program's process; close ``order.files``."""
-    given = [order.files]
+def _run_on_files(
+    request: _PredictRequest, files: Sequence[str], output: Path | None
+) -> Predictions:
+    """Pass the files and the output to the program's process; close ``request.files``."""
+    pass_fds = [request.files]
     try:
         paths: list[str] = []
         for file in files:
             if file == STANDARD_INPUT:  # the subprocess has a different stdin
-                given.append(os.dup(0))
-                paths.append(f"/dev/fd/{given[-1]}")
+                pass_fds.append(os.dup(0))
+                paths.append(f"/dev/fd/{pass_fds[-1]}")
             else:
                 paths.append(absolute_text(file))
-        with open(order.files, "wb", closefd=False) as listed:
+        with open(request.files, "wb", closefd=False) as listed:
             listed.write(msgspec.json.encode(paths))
         if output is None:
-            return _ask(order, given)
-        with replacing(output) as written:
-            order = msgspec.structs.replace(order, output=written.fileno())
-            return _ask(order, [*given, written.fileno()])
+            return _run(request, pass_fds)
+        with atomic_write(output) as written:
+            request = msgspec.structs.replace(request, output=written.fileno())
+            return _run(request, [*pass_fds, written.fileno()])
     finally:
-        for descriptor in given:
+        for descriptor in pass_fds:
             os.close(descriptor)
 
 
-def _ask(order: _Question, given: Sequence[int]) -> Predictions:
-    return ask("greedw_cli.models.predict_program", order, Predictions, given)
+def _run(request: _PredictRequest, pass_fds: Sequence[int]) -> Predictions:
+    return run_request("greedw_cli.models.predict_program", request, Predictions, pass_fds)
 
 
-def main(told: bytes) -> Predictions:
+def main(encoded_request: bytes) -> Predictions:
     """Handle a prediction request: load the program and its parameters, and run it."""
-    order = msgspec.json.decode(told, type=_Question)
-    return answering(lambda: _predictions(order), Predictions)
+    request = msgspec.json.decode(encoded_request, type=_PredictRequest)
+    return catch_errors(lambda: _predictions(request), Predictions)
 
 
-def _predictions(order: _Question) -> Predictions:
+def _predictions(request: _PredictRequest) -> Predictions:
     # Imported lazily: they load numba, which the parent command does not need.
     from greedw_p2p.jobs.programs.program_prediction import predict  # noqa: PLC0415
-    from greedw_p2p.programs.outputs import plain  # noqa: PLC0415
+    from greedw_p2p.programs.outputs import to_json_value  # noqa: PLC0415
 
-    os.lseek(order.files, 0, os.SEEK_SET)
-    with open(order.files, "rb") as listed:
-        told = msgspec.json.decode(listed.read(), type=tuple[str, ...])
-    files = [str(path_of(text)) for text in told]
+    os.lseek(request.files, 0, os.SEEK_SET)
+    with open(request.files, "rb") as listed:
+        paths = msgspec.json.decode(listed.read(), type=tuple[str, ...])
+    files = [str(path_of(text)) for text in paths]
     found = predict(
-        trained_program_of(order), files, str(path_of(order.program)) if order.program else ""
+        trained_program_of(request), files, str(path_of(request.program)) if request.program else ""
     )
-    if order.output is None:
-        return Predictions(entries=tuple(plain(entry) for part in found for entry in part))
-    return Predictions(shape=_written(list(found), order.output))
+    if request.output is None:
+        return Predictions(entries=tuple(to_json_value(entry) for part in found for entry in part))
+    return Predictions(shape=_write_array(list(found), request.output))
 
 
-def _written(parts: list[Sequence[Any]], output: int) -> tuple[int, ...]:
+def _write_array(parts: list[Sequence[Any]], output: int) -> tuple[int, ...]:
     """Write all entries as one array, and return its shape.
 
     Raises:

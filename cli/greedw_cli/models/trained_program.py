@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from greedw_cli.apart import answer_of, daemon_environment
+from greedw_cli.isolation import daemon_environment, run_isolated
 from greedw_cli.models.checkpoint_choice import LoadedCheckpoint
-from greedw_daemon.configuration.consent import SETTING, WhosePrograms
-from greedw_daemon.configuration.settings import told_settings
+from greedw_daemon.configuration.program_permission import SETTING, ProgramPolicy
+from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.program_files import ProgramFiles
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
@@ -23,10 +23,10 @@ from greedw_p2p.jobs.spec import JobState
 if TYPE_CHECKING:
     from greedw_p2p.jobs.programs.trained import TrainedProgram
 
-_ASK_S: Final = 2.0
+_CALL_TIMEOUT_S: Final = 2.0
 
 
-class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
+class ProgramRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to run a program; ``program`` is a modified file, or empty for the job's.
 
     ``checkpoint`` is the descriptor of a memory file: ``state_bytes`` of state, then the job as
@@ -40,28 +40,28 @@ class ProgramOrder(msgspec.Struct, frozen=True, kw_only=True):
     program: str = ""
 
 
-class ProgramAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ProgramResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The subprocess's response; if ``error`` is set, it carries no result."""
 
     error: str = ""
     hint: str = ""
 
 
-AnswerT = TypeVar("AnswerT", bound=ProgramAnswer)
+AnswerT = TypeVar("AnswerT", bound=ProgramResponse)
 
 
 @contextlib.contextmanager
-def order_for(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, Any]]:
+def request_fields(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, Any]]:
     """Yield the fields common to all requests; the checkpoint descriptor is open meanwhile.
 
     Raises:
         CheckpointError: there is not enough memory for a copy of the state.
     """
-    said = told_settings({"state-dir": str(state_dir)})[SETTING]
-    allowed = said is not None and said.text == WhosePrograms.MEMBERS
+    setting = collect_raw_settings({"state-dir": str(state_dir)})[SETTING]
+    allowed = setting is not None and setting.text == ProgramPolicy.MEMBERS
     with contextlib.suppress(DaemonError):  # no file shows the daemon's command-line options
-        answer = ControlClient(state_dir, _ASK_S, starting_s=0).call("consent")
-        allowed = answer["programs"] == WhosePrograms.MEMBERS
+        answer = ControlClient(state_dir, _CALL_TIMEOUT_S, starting_s=0).call("consent")
+        allowed = answer["programs"] == ProgramPolicy.MEMBERS
     with contextlib.ExitStack() as stack:
         try:
             file = stack.enter_context(open(memfd_create("checkpoint", MFD_CLOEXEC), "wb", 0))
@@ -78,7 +78,9 @@ def order_for(state_dir: Path, loaded: LoadedCheckpoint) -> Generator[dict[str, 
         }
 
 
-def ask(module: str, order: ProgramOrder, kind: type[AnswerT], given: Sequence[int]) -> AnswerT:
+def run_request(
+    module: str, request: ProgramRequest, kind: type[AnswerT], pass_fds: Sequence[int]
+) -> AnswerT:
     """Run a module on a request, passing it file descriptors, and return its response.
 
     If the command runs as root, a stored program runs as the owner of the state directory. A
@@ -87,20 +89,25 @@ def ask(module: str, order: ProgramOrder, kind: type[AnswerT], given: Sequence[i
     Raises:
         DataSetError: the program is not permitted to run on this machine, or fails.
     """
-    state_dir = Path(order.state_dir)
-    owner = None if order.program else state_dir
-    given = (order.checkpoint, *given)
+    state_dir = Path(request.state_dir)
+    owner = None if request.program else state_dir
+    pass_fds = (request.checkpoint, *pass_fds)
     environment = daemon_environment(state_dir, as_owner=owner is not None) or os.environ
-    answer = answer_of(
-        module, order, given=given, owner=owner, state_dir=state_dir, environment=environment
+    encoded = run_isolated(
+        module,
+        request,
+        pass_fds=pass_fds,
+        owner=owner,
+        state_dir=state_dir,
+        environment=environment,
     )
-    found = msgspec.json.decode(answer, type=kind)
-    if found.error:
-        raise DataSetError(found.error, hint=found.hint)
-    return found
+    response = msgspec.json.decode(encoded, type=kind)
+    if response.error:
+        raise DataSetError(response.error, hint=response.hint)
+    return response
 
 
-def answering(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
+def catch_errors(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
     """Return the result of ``work``, or a response that describes its error."""
     try:
         return work()
@@ -110,7 +117,7 @@ def answering(work: Callable[[], AnswerT], kind: type[AnswerT]) -> AnswerT:
         return kind(error=f"the result cannot be written: {error.strerror}")
 
 
-def trained_program_of(order: ProgramOrder) -> "TrainedProgram":
+def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
     """Memory-map the checkpoint that the parent command has loaded.
 
     Raises:
@@ -121,21 +128,23 @@ def trained_program_of(order: ProgramOrder) -> "TrainedProgram":
 
     from greedw_p2p.jobs.programs.trained import TrainedProgram  # noqa: PLC0415
 
-    content = mmap.mmap(order.checkpoint, 0, access=mmap.ACCESS_COPY)
-    job = msgspec.msgpack.decode(content[order.state_bytes :], type=JobState)
-    files = ProgramFiles(Path(order.state_dir), "this machine", lambda: order.allowed)
-    settings, path = job.spec.program, str(path_of(order.program))
+    content = mmap.mmap(request.checkpoint, 0, access=mmap.ACCESS_COPY)
+    job = msgspec.msgpack.decode(content[request.state_bytes :], type=JobState)
+    files = ProgramFiles(Path(request.state_dir), "this machine", lambda: request.allowed)
+    settings, path = job.spec.program, str(path_of(request.program))
 
     def prepare() -> None:
         try:
-            files.lay_out(files.check(job.spec))
+            files.extract(files.check(job.spec))
         except DataSetError:
-            if not order.program:
+            if not request.program:
                 raise
 
-    if settings is not None and (not order.program or files.kept(settings.digest) is not None):
-        path = files.main_of(settings.digest)
-    state = np.frombuffer(content, np.uint8, order.state_bytes)
+    if settings is not None and (
+        not request.program or files.read_packed(settings.digest) is not None
+    ):
+        path = files.main_path(settings.digest)
+    state = np.frombuffer(content, np.uint8, request.state_bytes)
     return TrainedProgram(
         msgspec.structs.replace(job.spec, data_dir=path), state, job.next_round, prepare
     )

@@ -10,12 +10,14 @@ import msgspec
 
 Field = str | int | float | None
 
-_ONE: Final = re.compile(r"(?<![\d,])1 (member|round)s\b")
+_PLURAL_OF_ONE: Final = re.compile(r"(?<![\d,])1 (member|round)s\b")
 
-_WORKER: Final = re.compile(r"\b(?:the )?worker of job [\w-]+ (failed: )?")
-_PLACE: Final = re.compile(r"\b(round [\d,]+: samples? [\d, ]+(?:and [\d,]+ more)?): (.+)")
+_WORKER_PREFIX: Final = re.compile(r"\b(?:the )?worker of job [\w-]+ (failed: )?")
+_LOCATION_PREFIX: Final = re.compile(
+    r"\b(round [\d,]+: samples? [\d, ]+(?:and [\d,]+ more)?): (.+)"
+)
 
-_SENTENCES: Final = {
+_FORMATS: Final = {
     "address changed": "the address of this machine changed from {before} to {now}",
     "attempt broken": "attempt at entry {entry} aborted, {link}: {reason} ({phase})",
     "attempt repeated": "{by} is retrying entry {entry} {who}",
@@ -113,7 +115,7 @@ _SENTENCES: Final = {
 }
 """Format string for each known event. The placeholders are the event's fields."""
 
-_PLAIN: Final = {
+_BRIEF_FORMATS: Final = {
     "attempt broken": "a round was aborted, {link}: {reason}",
     "attempt repeated": "retrying a round {who}",
     "caught up": "this machine caught up",
@@ -133,7 +135,7 @@ _PLAIN: Final = {
 }
 """Brief variants without protocol details: entries, attempts, incarnations and phases."""
 
-DETAILS: Final = frozenset(
+DETAIL_EVENTS: Final = frozenset(
     {
         "attempt broken",
         "attempt repeated",
@@ -164,12 +166,12 @@ class Event(msgspec.Struct, frozen=True):
     fields: dict[str, Field]
 
 
-def sentence(event: str, fields: Mapping[str, Field]) -> str:
+def full_text(event: str, fields: Mapping[str, Field]) -> str:
     """Return an event's full text, or its name and fields if it has no format string."""
-    form = _SENTENCES.get(event)
-    if form is not None:
+    template = _FORMATS.get(event)
+    if template is not None:
         try:
-            return _in_singular(form.format_map(_with_cause_first(fields)))
+            return _fix_plurals(template.format_map(_with_cause_first(fields)))
         except (KeyError, ValueError):  # another greedw version sends different fields
             pass
     listed = ", ".join(f"{n} {value}" for n, value in fields.items() if value not in ("", None))
@@ -187,30 +189,32 @@ def _with_cause_first(fields: Mapping[str, Field]) -> Mapping[str, Field]:
         return fields
     if "peer" in fields:
         reason = reason.removeprefix(f"{fields['peer']}: ")
-    reason = _WORKER.sub(lambda found: "" if found[1] else "the process ", reason)
-    return {**fields, "reason": _PLACE.sub(r"\2 (\1)", reason)}
+    reason = _WORKER_PREFIX.sub(lambda found: "" if found[1] else "the process ", reason)
+    return {**fields, "reason": _LOCATION_PREFIX.sub(r"\2 (\1)", reason)}
 
 
-def _in_singular(text: str) -> str:
+def _fix_plurals(text: str) -> str:
     """Replace "1 members" and "1 rounds" with the singular."""
-    return _ONE.sub(r"1 \1", text)
+    return _PLURAL_OF_ONE.sub(r"1 \1", text)
 
 
-def plainly(event: str, fields: Mapping[str, Field]) -> str:
+def brief_text(event: str, fields: Mapping[str, Field]) -> str:
     """Return an event's text without protocol details."""
-    form = _PLAIN.get(event)
-    if form is not None:
+    template = _BRIEF_FORMATS.get(event)
+    if template is not None:
         with contextlib.suppress(
             KeyError, ValueError
         ):  # another greedw version sends different fields
-            return _in_singular(form.format_map(fields))
-    return sentence(event, fields)
+            return _fix_plurals(template.format_map(fields))
+    return full_text(event, fields)
 
 
-def line(event: Event, tell: Callable[[str, Mapping[str, Field]], str] = sentence) -> str:
+def format_line(
+    event: Event, to_text: Callable[[str, Mapping[str, Field]], str] = full_text
+) -> str:
     """Format an event with its local time and number, indenting continuation lines."""
     when = datetime.fromisoformat(event.time).astimezone()
     mark = "" if event.severity == "info" else f"{event.severity}: "
     head = f"{when:%Y-%m-%d %H:%M:%S}  {event.sequence:>6}  "
-    text = tell(event.event, event.fields).replace("\n", "\n" + " " * len(head))
+    text = to_text(event.event, event.fields).replace("\n", "\n" + " " * len(head))
     return f"{head}{mark}{text}"

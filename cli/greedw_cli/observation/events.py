@@ -6,9 +6,9 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from greedw_cli import figures
-from greedw_cli.console import explain, print_json, print_line, stop_writing
-from greedw_cli.daemon import QUICK_S, StateDir, connect, convert
+from greedw_cli import formatting
+from greedw_cli.console import discard_stdout, print_json, print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, connect, convert
 from greedw_cli.observation import event_text
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.errors import DaemonError, Exit
@@ -18,11 +18,11 @@ WAIT_S: Final = 20
 """Maximum time that one long-poll call waits for an event."""
 
 SHOWN_BEFORE_FOLLOWING: Final = 10
-AGAIN_S: Final = 0.3
+RETRY_S: Final = 0.3
 """Interval between reconnection attempts while the daemon is down."""
 
 
-class _Page(msgspec.Struct, frozen=True):
+class _EventBatch(msgspec.Struct, frozen=True):
     """The daemon's reply to the ``events`` call."""
 
     feed: str
@@ -74,22 +74,22 @@ def events(
         raise typer.BadParameter(
             "cannot be used with --json, which prints all events", param_hint="--brief"
         )
-    client = connect(context, state_dir, QUICK_S + WAIT_S)
+    client = connect(context, state_dir, CALL_TIMEOUT_S + WAIT_S)
     is_brief = not follow_it if everything is None else not everything
     printer = _JsonPrinter() if as_json else _BriefPrinter() if is_brief else _TextPrinter()
-    follower = _Follower(client, printer)
+    reader = _FeedReader(client, printer)
     try:
-        follower.begin(since, last=SHOWN_BEFORE_FOLLOWING if follow_it else None)
+        reader.start(since, last=SHOWN_BEFORE_FOLLOWING if follow_it else None)
         while follow_it:
-            follower.wait()
-        while follower.go_on():
+            reader.wait()
+        while reader.print_next_batch():
             pass
         if isinstance(printer, _BriefPrinter):
             printer.end()
     except KeyboardInterrupt:
         raise typer.Exit(Exit.INTERRUPTED) from None
     except BrokenPipeError:
-        stop_writing()  # the reader closed the pipe
+        discard_stdout()  # the reader closed the pipe
 
 
 class _TextPrinter:
@@ -97,35 +97,35 @@ class _TextPrinter:
 
     def event(self, event: event_text.Event) -> None:
         """Print an event."""
-        print_line(event_text.line(event))
+        print_line(event_text.format_line(event))
 
     def gap(self, count: int) -> None:
         """Report how many events the daemon has discarded."""
-        explain(f"({count:,} older events were discarded)")
+        print_stderr(f"({count:,} older events were discarded)")
 
     def interruption(self, reason: str) -> None:
         """Report a daemon stop or restart: events may be missing, and numbering restarts."""
-        explain(f"-- {reason} --")
+        print_stderr(f"-- {reason} --")
 
 
 class _BriefPrinter(_TextPrinter):
     """Prints events without protocol details and omits low-level events."""
 
     def __init__(self) -> None:
-        self._left_out = 0
+        self._omitted = 0
 
     def event(self, event: event_text.Event) -> None:
         """Print an event unless it is low-level."""
-        if event.event in event_text.DETAILS:
-            self._left_out += 1
+        if event.event in event_text.DETAIL_EVENTS:
+            self._omitted += 1
         else:
-            print_line(event_text.line(event, event_text.plainly))
+            print_line(event_text.format_line(event, event_text.brief_text))
 
     def end(self) -> None:
         """Report how many events were omitted."""
-        if self._left_out:
-            details = figures.plural(self._left_out, "low-level event")
-            explain(f"({details} omitted, such as share changes; see greedw events --all)")
+        if self._omitted:
+            details = formatting.plural(self._omitted, "low-level event")
+            print_stderr(f"({details} omitted, such as share changes; see greedw events --all)")
 
 
 class _JsonPrinter:
@@ -148,7 +148,7 @@ class _JsonPrinter:
         print_json({"schema": SCHEMA} | fields)
 
 
-class _Follower:
+class _FeedReader:
     """Reads the daemon's event feed from a sequence number onward."""
 
     def __init__(self, client: ControlClient, printer: _TextPrinter | _JsonPrinter) -> None:
@@ -156,9 +156,9 @@ class _Follower:
         self._printer = printer
         self._feed = ""
         self._since = 0
-        self._is_away = False
+        self._is_daemon_down = False
 
-    def begin(self, since: int | None, *, last: int | None) -> None:
+    def start(self, since: int | None, *, last: int | None) -> None:
         """Print the first batch of retained events.
 
         Raises:
@@ -167,33 +167,33 @@ class _Follower:
         arguments: dict[str, int] = {} if since is None else {"since": since}
         if since is None and last is not None:
             arguments["last"] = last
-        self._feed = self._ask(arguments).feed
+        self._feed = self._fetch_and_print(arguments).feed
 
-    def go_on(self) -> bool:
+    def print_next_batch(self) -> bool:
         """Print the next batch of retained events, and return whether there were any."""
-        return bool(self._ask({"since": self._since}).events)
+        return bool(self._fetch_and_print({"since": self._since}).events)
 
     def wait(self) -> None:
         """Wait for new events and print them. Report a daemon stop once and keep retrying."""
         try:
-            self._ask({"since": self._since, "wait_s": WAIT_S})
+            self._fetch_and_print({"since": self._since, "wait_s": WAIT_S})
         except DaemonError as error:
             if error.exit_code != Exit.NOT_RUNNING:
                 raise
-            if not self._is_away:
-                self._is_away = True
+            if not self._is_daemon_down:
+                self._is_daemon_down = True
                 self._printer.interruption("the daemon stopped; waiting for it to restart")
-            time.sleep(AGAIN_S)
+            time.sleep(RETRY_S)
 
-    def _ask(self, arguments: dict[str, int]) -> _Page:
-        page = convert(self._client.call("events", feed=self._feed, **arguments), _Page)
-        if page.restarted:
-            self._feed = page.feed
+    def _fetch_and_print(self, arguments: dict[str, int]) -> _EventBatch:
+        batch = convert(self._client.call("events", feed=self._feed, **arguments), _EventBatch)
+        if batch.restarted:
+            self._feed = batch.feed
             self._printer.interruption("the daemon restarted; event numbers restart at 1")
-        self._is_away = False
-        if page.dropped:
-            self._printer.gap(page.dropped)
-        for event in page.events:
+        self._is_daemon_down = False
+        if batch.dropped:
+            self._printer.gap(batch.dropped)
+        for event in batch.events:
             self._printer.event(event)
-        self._since = page.events[-1].sequence if page.events else page.newest
-        return page
+        self._since = batch.events[-1].sequence if batch.events else batch.newest
+        return batch

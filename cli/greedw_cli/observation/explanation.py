@@ -5,14 +5,14 @@ from typing import Final
 
 from rich.table import Table
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import make_console, print_line
 from greedw_cli.observation.plan_text import (
-    bound_in_words,
+    bottleneck_cell,
+    bottleneck_text,
     draw_plan,
-    limit_in_words,
-    times_bound,
-    what_limits,
+    lower_bound_text,
+    ratio_to_bound,
 )
 from greedw_p2p.explain.responses import (
     AlternativeStatus,
@@ -23,10 +23,10 @@ from greedw_p2p.explain.responses import (
     RateStatus,
 )
 from greedw_p2p.jobs.spec import PlanStyle
-from greedw_p2p.plan.choice import GAIN_PERCENT
-from greedw_p2p.plan.trees.shape import in_words
+from greedw_p2p.plan.stripe_selection import GAIN_PERCENT
+from greedw_p2p.plan.trees.shape import describe_shape
 
-_PLACES_SHOWN: Final = 5
+_POSITIONS_MAX: Final = 5
 
 _SOURCES: Final = {
     "probe": "measured with dedicated probes",
@@ -50,33 +50,37 @@ def print_explanation(answer: ExplanationStatus) -> None:
     stripes = len(answer.plan.stripes)
     tables = [hop_table(answer.hops, stripes), load_table(answer.loads)]
     if answer.places:
-        tables.append(_alternative_table(f"{answer.node} moved", _shown(answer), answer.plan))
+        tables.append(
+            _alternative_table(f"{answer.node} moved", _best_positions(answer), answer.plan)
+        )
     tables.append(_alternative_table("plan", answer.alternatives, answer.plan))
     for table in tables:
         if table.row_count:
             print_line("")
             make_console().print(table)
     print_line("")
-    for line in notes(answer):
+    for line in legend(answer):
         print_line(line)
 
 
 def summary(answer: ExplanationStatus) -> list[str]:
     """Return the opening lines: the plan, its predicted time, bottleneck and lower bound."""
     plan = answer.plan
-    size = figures.size(answer.nbytes)
-    what = f"{size} (default size, no job is running)" if answer.is_idle else f"{size} per round"
-    kind = in_words(plan.form, len(plan.stripes))
+    size = formatting.size(answer.nbytes)
+    payload = f"{size} (default size, no job is running)" if answer.is_idle else f"{size} per round"
+    kind = describe_shape(plan.form, len(plan.stripes))
     rooted = f", rooted at {plan.stripes[0].root}" if len(plan.stripes) == 1 else ""
-    time = f"{figures.millis(plan.predicted_ms)} for {what}"
-    ratio = times_bound(plan.predicted_ms, plan)
+    time = f"{formatting.millis(plan.predicted_ms)} for {payload}"
+    ratio = ratio_to_bound(plan.predicted_ms, plan)
     lines = [f"Plan: {kind}{rooted}. Predicted all-reduce time: {time}, {ratio} the lower bound."]
     if answer.node is not None:
-        lines.insert(0, _role(answer.node, plan) + _standing(answer.loads[0], answer.members))
-    return [*lines, what_limits(plan.limit), bound_in_words(plan, answer.members)]
+        lines.insert(
+            0, _tree_position(answer.node, plan) + _bandwidth_rank(answer.loads[0], answer.members)
+        )
+    return [*lines, bottleneck_text(plan.limit), lower_bound_text(plan, answer.members)]
 
 
-def _role(node: str, plan: PlanStatus) -> str:
+def _tree_position(node: str, plan: PlanStatus) -> str:
     """Describe a node's position in the trees."""
     first = plan.stripes[0]
     if len(plan.stripes) > 1:
@@ -85,22 +89,25 @@ def _role(node: str, plan: PlanStatus) -> str:
             node not in {*stripe.up.values(), *stripe.down.values()} for stripe in plan.stripes
         )
         inner = len(plan.stripes) - roots - leaves
-        places = [f"the root of {roots}"] * (roots > 0) + [f"an inner node of {inner}"] * (
-            inner > 0
-        )
-        places += [f"a leaf of {leaves}"] * (leaves > 0)
-        return f"{node} is {figures.listing(places)} of {len(plan.stripes)} stripes."
-    below = [child for child, parent in first.up.items() if parent == node]
+        roles = [f"the root of {roots}"] * (roots > 0) + [f"an inner node of {inner}"] * (inner > 0)
+        roles += [f"a leaf of {leaves}"] * (leaves > 0)
+        return f"{node} is {formatting.listing(roles)} of {len(plan.stripes)} stripes."
+    children = [child for child, parent in first.up.items() if parent == node]
     if node == first.root:
-        return f"{node} is the root and the parent of {figures.listing(below) or 'no other node'}."
-    if not below:
+        return (
+            f"{node} is the root and the parent of "
+            f"{formatting.listing(children) or 'no other node'}."
+        )
+    if not children:
         return f"{node} is a leaf under {first.up[node]}."
-    return f"{node} is a child of {first.up[node]} and the parent of {figures.listing(below)}."
+    return (
+        f"{node} is a child of {first.up[node]} and the parent of {formatting.listing(children)}."
+    )
 
 
-def _standing(load: LoadStatus, members: int) -> str:
+def _bandwidth_rank(load: LoadStatus, members: int) -> str:
     """Describe a node's bandwidth and its rank among the members."""
-    up, down = figures.rate(load.up.mbit), figures.rate(load.down.mbit)
+    up, down = formatting.bandwidth(load.up.mbit), formatting.bandwidth(load.down.mbit)
     rates = f" Bandwidth: {up} up, {down} down"
     if load.place == 1 and members > 1:
         return f"{rates}, the lowest in the cluster."
@@ -113,7 +120,12 @@ def hop_table(hops: Sequence[HopStatus], stripes: int) -> Table:
     if stripes > 1:
         table.add_column("stripes", justify="right")
     for hop in sorted(hops, key=lambda hop: (-round(hop.percent), hop.sender, hop.receiver)):
-        row = [hop.sender, hop.receiver, *_rate(hop.rate), figures.millis(hop.latency_ms)]
+        row = [
+            hop.sender,
+            hop.receiver,
+            *_bandwidth_cells(hop.rate),
+            formatting.millis(hop.latency_ms),
+        ]
         row += [f"{hop.carries:.2f} x", f"{hop.percent:.0f} %"]
         table.add_row(*row, *([_ranges(hop.stripes, stripes)] if stripes > 1 else []))
     return table
@@ -126,17 +138,17 @@ def load_table(loads: Sequence[LoadStatus]) -> Table:
     for load in loads:
         table.add_row(
             load.node,
-            *_rate(load.up),
+            *_bandwidth_cells(load.up),
             f"{load.sends:.2f} x",
             f"{load.up_percent:.0f} %",
-            *_rate(load.down),
+            *_bandwidth_cells(load.down),
             f"{load.receives:.2f} x",
             f"{load.down_percent:.0f} %",
         )
     return table
 
 
-def notes(answer: ExplanationStatus) -> list[str]:
+def legend(answer: ExplanationStatus) -> list[str]:
     """Return the legend for the terms that occur in the tables."""
     rates = [hop.rate for hop in answer.hops]
     rates += [rate for load in answer.loads for rate in (load.up, load.down)]
@@ -146,23 +158,23 @@ def notes(answer: ExplanationStatus) -> list[str]:
         lines.append("age: time since this node measured the value or received it from a peer")
     lines.append("volume, sends, receives: data transferred, as a multiple of the payload")
     lines.append("busy: transfer time, relative to the bottleneck's")
-    return [*lines, *_why_not_faster(answer)]
+    return [*lines, *_faster_plan_note(answer)]
 
 
-def _why_not_faster(answer: ExplanationStatus) -> list[str]:
+def _faster_plan_note(answer: ExplanationStatus) -> list[str]:
     """Explain why a plan that is predicted to be faster is not in use, if there is one."""
-    fastest, now_ms = answer.alternatives[0], answer.plan.predicted_ms
+    fastest, current_ms = answer.alternatives[0], answer.plan.predicted_ms
     if fastest.is_in_force:
         return []
     if answer.style is not PlanStyle.AUTO:
         return [f"The job requests the {answer.style} plan; the others are shown for comparison."]
-    if now_ms - fastest.predicted_ms < now_ms * GAIN_PERCENT / 100:
+    if current_ms - fastest.predicted_ms < current_ms * GAIN_PERCENT / 100:
         return [f"The plan changes only if another is at least {GAIN_PERCENT} % faster."]
     return []
 
 
-def _shown(answer: ExplanationStatus) -> tuple[AlternativeStatus, ...]:
-    return answer.places[:_PLACES_SHOWN]
+def _best_positions(answer: ExplanationStatus) -> tuple[AlternativeStatus, ...]:
+    return answer.places[:_POSITIONS_MAX]
 
 
 def _alternative_table(
@@ -174,9 +186,9 @@ def _alternative_table(
         table.add_row(
             f"{other.plan} (current)" if other.is_in_force else other.plan,
             str(other.stripes),
-            figures.millis(other.predicted_ms),
-            times_bound(other.predicted_ms, plan),
-            limit_in_words(other.limit),
+            formatting.millis(other.predicted_ms),
+            ratio_to_bound(other.predicted_ms, plan),
+            bottleneck_cell(other.limit),
         )
     return table
 
@@ -190,11 +202,11 @@ def _table(left: Sequence[str], right: Sequence[str]) -> Table:
     return table
 
 
-def _rate(rate: RateStatus) -> tuple[str, str, str]:
+def _bandwidth_cells(rate: RateStatus) -> tuple[str, str, str]:
     return (
-        figures.rate(rate.mbit),
+        formatting.bandwidth(rate.mbit),
         rate.source,
-        "-" if rate.age_ms is None else figures.age(rate.age_ms),
+        "-" if rate.age_ms is None else formatting.age(rate.age_ms),
     )
 
 

@@ -6,17 +6,17 @@ from typing import Annotated, Final
 import typer
 from rich.table import Table
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson, StateDir, connect, convert
-from greedw_cli.observation.plan_text import draw_plan, limit_in_words
-from greedw_cli.observation.topology import PLANS_S
+from greedw_cli.observation.plan_text import bottleneck_cell, draw_plan
+from greedw_cli.observation.topology import PLANNING_TIMEOUT_S
 from greedw_p2p.explain.responses import ForecastStatus
-from greedw_p2p.plan.choice import GAIN_PERCENT
-from greedw_p2p.plan.trees.shape import in_words
+from greedw_p2p.plan.stripe_selection import GAIN_PERCENT
+from greedw_p2p.plan.trees.shape import describe_shape
 
 _PAIRS_SHOWN: Final = 16
-_ALONE_SHOWN: Final = 4
+_SOLO_MEMBERS_SHOWN: Final = 4
 
 
 def plan(
@@ -52,9 +52,9 @@ def plan(
 
     The cluster is not changed. Each option can be repeated.
     """
-    told = (("drop", without), ("add", add), ("rate", rate))
-    changes = [f"{what}={value}" for what, values in told for value in values or ()]
-    answer = connect(context, state_dir, PLANS_S).call("foresee", changes=changes)
+    options = (("drop", without), ("add", add), ("rate", rate))
+    changes = [f"{what}={value}" for what, values in options for value in values or ()]
+    answer = connect(context, state_dir, PLANNING_TIMEOUT_S).call("foresee", changes=changes)
     if as_json:
         print_json(answer)
     else:
@@ -68,21 +68,21 @@ def print_forecast(answer: ForecastStatus) -> None:
     for line in draw_plan(answer.after):
         print_line(line)
     print_line("")
-    make_console().print(figures_table(answer))
+    make_console().print(timing_table(answer))
     print_line("")
-    print_line(round_in_words(answer))
+    print_line(round_time_text(answer))
     if len(answer.alone_ms) > 1:
-        print_line(alone_in_words(answer.alone_ms))
-    for line in edges_in_words(answer):
+        print_line(solo_times_text(answer.alone_ms))
+    for line in edge_change_lines(answer):
         print_line(line)
     if answer.dialling_only:
-        print_line(newcomers_in_words(answer.dialling_only))
+        print_line(outbound_only_note(answer.dialling_only))
 
 
 def headline(answer: ForecastStatus) -> str:
     """Return one sentence with the hypothetical changes and the resulting plan."""
-    what = " and ".join(_in_words(change) for change in answer.changes)
-    kind = in_words(answer.after.form, len(answer.after.stripes))
+    what = " and ".join(_change_text(change) for change in answer.changes)
+    kind = describe_shape(answer.after.form, len(answer.after.stripes))
     if not answer.changes:
         return f"The plan is {kind}:"
     if answer.is_kept:
@@ -91,7 +91,7 @@ def headline(answer: ForecastStatus) -> str:
     return f"If {what}, the plan would be {kind}:"
 
 
-def figures_table(answer: ForecastStatus) -> Table:
+def timing_table(answer: ForecastStatus) -> Table:
     """Return a table of the predicted times before and after the changes."""
     before, after = answer.before, answer.after
     table = Table(box=None, pad_edge=False, header_style="bold")
@@ -99,62 +99,62 @@ def figures_table(answer: ForecastStatus) -> Table:
     for name in ("compute", "all-reduce", "lower bound"):
         table.add_column(name, justify="right")
     table.add_column("bottleneck")
-    rows = [("now", before, before.predicted_ms, limit_in_words(before.limit))]
+    rows = [("now", before, before.predicted_ms, bottleneck_cell(before.limit))]
     if answer.kept_ms is not None and not answer.is_kept:
         rows.append(("after, same plan", after, answer.kept_ms, ""))
     if answer.changes:
-        rows.append(("after", after, after.predicted_ms, limit_in_words(after.limit)))
-    for name, about, summing_ms, limit in rows:
-        computing = figures.millis(about.compute_ms) if about.compute_ms else "-"
-        bound = figures.millis(about.bound_ms)
-        table.add_row(name, computing, figures.millis(summing_ms), bound, limit)
+        rows.append(("after", after, after.predicted_ms, bottleneck_cell(after.limit)))
+    for name, predicted, all_reduce_ms, limit in rows:
+        computing = formatting.millis(predicted.compute_ms) if predicted.compute_ms else "-"
+        bound = formatting.millis(predicted.bound_ms)
+        table.add_row(name, computing, formatting.millis(all_reduce_ms), bound, limit)
     return table
 
 
-def round_in_words(answer: ForecastStatus) -> str:
+def round_time_text(answer: ForecastStatus) -> str:
     """Describe the predicted round time, if the compute time is known."""
     if not answer.before.compute_ms:
         return "Compute time is known only while a job is running."
-    now, then = (figures.millis(plan.round_ms) for plan in (answer.before, answer.after))
+    now, then = (formatting.millis(plan.round_ms) for plan in (answer.before, answer.after))
     if not answer.changes:
         return f"Round time: at most {now}, less if compute and all-reduce overlap."
     return f"Round time: at most {then} (now {now}), less if compute and all-reduce overlap."
 
 
-def alone_in_words(alone_ms: Mapping[str, float]) -> str:
+def solo_times_text(alone_ms: Mapping[str, float]) -> str:
     """List the round times of the fastest members in single-node mode."""
-    fastest = sorted(alone_ms, key=lambda name: (alone_ms[name], name))[:_ALONE_SHOWN]
-    told = (f"{figures.millis(alone_ms[name])} on {name}" for name in fastest)
-    return f"Round time in single-node mode: {figures.listing(list(told))}."
+    fastest = sorted(alone_ms, key=lambda name: (alone_ms[name], name))[:_SOLO_MEMBERS_SHOWN]
+    times = (f"{formatting.millis(alone_ms[name])} on {name}" for name in fastest)
+    return f"Round time in single-node mode: {formatting.listing(list(times))}."
 
 
-def edges_in_words(answer: ForecastStatus) -> list[str]:
+def edge_change_lines(answer: ForecastStatus) -> list[str]:
     """List the edges that would be added and removed, and the payload size assumed."""
     lines = [
-        f"{title:<8} {_listed(pairs)}"
+        f"{title:<8} {_format_pairs(pairs)}"
         for title, pairs in (("added", answer.added), ("removed", answer.removed))
         if pairs
     ]
-    size = figures.size(answer.nbytes)
-    rounds = (
+    size = formatting.size(answer.nbytes)
+    payload = (
         f"for the default payload of {size}"
         if answer.is_idle
         else f"for a payload of {size} per round"
     )
     if not answer.changes:
-        return [f"All times are {rounds}."]
-    return [*(lines or ["No edge would change."]), f"All times are {rounds}. Nothing was changed."]
+        return [f"All times are {payload}."]
+    return [*(lines or ["No edge would change."]), f"All times are {payload}. Nothing was changed."]
 
 
-def newcomers_in_words(dialling_only: Sequence[str]) -> str:
+def outbound_only_note(outbound_only: Sequence[str]) -> str:
     """Explain why added machines have no link to some members."""
-    named = figures.listing(dialling_only[:_PAIRS_SHOWN])
-    more = len(dialling_only) - _PAIRS_SHOWN
+    named = formatting.listing(outbound_only[:_PAIRS_SHOWN])
+    more = len(outbound_only) - _PAIRS_SHOWN
     others = f" and {more} more" if more > 0 else ""
     return f"Added machines are assumed to accept no inbound connections, like {named}{others}."
 
 
-def _in_words(change: str) -> str:
+def _change_text(change: str) -> str:
     what, _, rest = change.partition("=")
     if what == "drop":
         return f"{rest} left"
@@ -165,7 +165,7 @@ def _in_words(change: str) -> str:
     return f"{node} had {mbit} Mbit/s in each direction"
 
 
-def _listed(pairs: Sequence[tuple[str, str]]) -> str:
+def _format_pairs(pairs: Sequence[tuple[str, str]]) -> str:
     named = [f"{one} - {other}" for one, other in pairs[:_PAIRS_SHOWN]]
     if len(pairs) > _PAIRS_SHOWN:
         named.append(f"and {len(pairs) - _PAIRS_SHOWN} more")

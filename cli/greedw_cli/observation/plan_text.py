@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from typing import Final
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.observation.tree_text import children_of, draw
 from greedw_p2p.explain.link_load import BoundBy, NetworkPart
 from greedw_p2p.explain.responses import LimitStatus, PlanStatus
-from greedw_p2p.plan.trees.shape import Form
+from greedw_p2p.plan.trees.shape import TreeShape
 
 _NAMED_MAX: Final = 4
 """Maximum number of a site's nodes that a sentence names."""
@@ -23,45 +23,49 @@ def draw_trees(
     return [*_titled("up", lines), *_titled("down", draw(root, children_of(down)))]
 
 
-def beside_the_first(form: Form, stripes: int) -> str:
+def other_stripes_text(form: TreeShape, stripes: int) -> str:
     """Describe the stripes after the first; empty if there is only one stripe."""
     if stripes < 2:
         return ""
-    kind = "different trees" if form is Form.MIXED else form.value
-    return f"and {figures.plural(stripes - 1, 'more stripe')}: {kind}"
+    kind = "different trees" if form is TreeShape.MIXED else form.value
+    return f"and {formatting.plural(stripes - 1, 'more stripe')}: {kind}"
 
 
 def draw_plan(plan: PlanStatus) -> list[str]:
     """Draw a plan's first stripe, followed by the number of other stripes."""
     first = plan.stripes[0]
-    more = beside_the_first(plan.form, len(plan.stripes))
+    more = other_stripes_text(plan.form, len(plan.stripes))
     up: dict[str, str | None] = {first.root: None} | first.up
     down: dict[str, str | None] = {first.root: None} | first.down
     return [*draw_trees(first.root, up, down), *([more] if more else [])]
 
 
-def limit_in_words(limit: LimitStatus | None) -> str:
+def bottleneck_cell(limit: LimitStatus | None) -> str:
     """Describe a plan's bottleneck and its bandwidth briefly, for a table cell."""
     if limit is None:
         return "nothing"
-    return f"{_part(limit, named_max=1)}, {figures.rate(limit.mbit)}, {limit.carries:.2g} x"
+    return (
+        f"{_network_part_text(limit, named_max=1)}, {formatting.bandwidth(limit.mbit)}, "
+        f"{limit.carries:.2g} x"
+    )
 
 
-def what_limits(limit: LimitStatus | None) -> str:
+def bottleneck_text(limit: LimitStatus | None) -> str:
     """Describe a plan's bottleneck in a sentence."""
     if limit is None:
         return "Bottleneck: none, the cluster has one node."
     alike = f" (and {limit.alike} more with equal load)" if limit.alike else ""
-    taken = (
-        f"{_part(limit, named_max=_NAMED_MAX)}{alike}, which carries {limit.carries:.2g} x the "
-        f"payload at {figures.rate(limit.mbit)} in {figures.millis(limit.busy_ms)}"
+    load = (
+        f"{_network_part_text(limit, named_max=_NAMED_MAX)}{alike}, which carries "
+        f"{limit.carries:.2g} x the "
+        f"payload at {formatting.bandwidth(limit.mbit)} in {formatting.millis(limit.busy_ms)}"
     )
     if limit.is_deep:
-        return f"Tree depth accounts for most of the time. Highest load: {taken}."
-    return f"Bottleneck: {taken}."
+        return f"Tree depth accounts for most of the time. Highest load: {load}."
+    return f"Bottleneck: {load}."
 
 
-def bound_in_words(plan: PlanStatus, members: int) -> str:
+def lower_bound_text(plan: PlanStatus, members: int) -> str:
     """Describe the lower bound on the all-reduce time and its cause."""
     reason = {
         BoundBy.NODE: "the slowest node must send and receive the payload once",
@@ -71,19 +75,19 @@ def bound_in_words(plan: PlanStatus, members: int) -> str:
         ),
         BoundBy.TOGETHER: f"the nodes must transfer the payload {2 * (members - 1)} times in total",
     }[plan.bound_by]
-    return f"Lower bound: {figures.millis(plan.bound_ms)}, because {reason}."
+    return f"Lower bound: {formatting.millis(plan.bound_ms)}, because {reason}."
 
 
-def times_bound(predicted_ms: float, plan: PlanStatus) -> str:
+def ratio_to_bound(predicted_ms: float, plan: PlanStatus) -> str:
     """Format a time as a multiple of the lower bound."""
     return f"{predicted_ms / plan.bound_ms:.2f} x" if plan.bound_ms else "-"
 
 
-def _part(limit: LimitStatus, named_max: int) -> str:
+def _network_part_text(limit: LimitStatus, named_max: int) -> str:
     first, between = ("between", "and") if limit.both_ways else ("from", "to")
     match limit.part:
         case NetworkPart.CUT:
-            one, other = (_site(names, named_max) for names in (limit.nodes, limit.beyond))
+            one, other = (_site_text(names, named_max) for names in (limit.nodes, limit.beyond))
             return f"the cut {first} {one} {between} {other}"
         case NetworkPart.PAIR:
             return f"the link {first} {limit.nodes[0]} {between} {limit.nodes[1]}"
@@ -92,7 +96,7 @@ def _part(limit: LimitStatus, named_max: int) -> str:
             return f"the {links} of {limit.nodes[0]}"
 
 
-def _site(names: tuple[str, ...], named_max: int) -> str:
+def _site_text(names: tuple[str, ...], named_max: int) -> str:
     more = f" + {len(names) - named_max}" if len(names) > named_max else ""
     listed = ", ".join(names[:named_max])
     return f"({listed}{more})" if len(names) > 1 else listed

@@ -9,25 +9,31 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
-from greedw_cli.daemon import AsJson, StateDir, ask_status, chosen_state_dir, connect, convert
+from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect, convert, fetch_status
+from greedw_cli.dashboard_address import display_url
 from greedw_cli.jobs.job_history import seconds_left
-from greedw_cli.jobs.job_words import loss_text, score_text, warnings_of, words_of, work_text
+from greedw_cli.jobs.job_text import loss_text, score_text, terms_of, warnings_of, work_text
 from greedw_cli.observation import event_text
 from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status_advice import NAMED_MAX, advice, remedies
-from greedw_cli.observation.topology import expectation, is_idle, marked, more_stripes
+from greedw_cli.observation.topology import is_idle, mark_unreachable, more_stripes, prediction_text
 from greedw_cli.observation.tree_text import children_of, one_line
-from greedw_cli.page_place import whole_or_hidden
-from greedw_cli.seen import TAKES_PART, JobSeen, NodeSeen, newest_job, unwell
-from greedw_daemon.network.reach import LISTEN_HINT, ONLY_HERE
+from greedw_cli.status_details import (
+    PARTICIPATING_STATES,
+    JobDetails,
+    NodeDetails,
+    newest_job,
+    unavailable_members,
+)
+from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY
 from greedw_p2p.errors import Exit
-from greedw_p2p.explain.responses import BurdenStatus
+from greedw_p2p.explain.responses import BottleneckStatus
 from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.node.status import (
-    Concern,
+    HealthWarning,
     MemberStatus,
     NewcomerStatus,
     NodeState,
@@ -36,7 +42,7 @@ from greedw_p2p.node.status import (
 )
 
 HEALTHY: Final = "healthy"
-ENDED_BADLY: Final = frozenset({"failed", "paused"})
+NEEDS_ATTENTION: Final = frozenset({"failed", "paused"})
 """Job states that need the user's attention even if the cluster is healthy."""
 
 _TREE_NODES_MAX: Final = 16
@@ -44,7 +50,7 @@ _TEXT_COLUMNS: Final = 88
 """Wrap width for text from other components, which may be long."""
 
 _EVENT_LINES_MAX: Final = 8
-_SUMMED: Final = {
+_REDUCTION_SUFFIX: Final = {
     Reduction.FLOAT32: "",
     Reduction.EXACT: ", exact all-reduce",
     Reduction.INT8: ", int8 all-reduce",
@@ -58,7 +64,7 @@ this node uses plain TCP (--insecure): anyone who can reach its port can read an
 and impersonate a member. Without --insecure, all connections between machines are encrypted."""
 
 _CUT_OFF: Final = f"""\
-other members cannot connect to this node: {ONLY_HERE}.
+other members cannot connect to this node: {LOOPBACK_ONLY}.
 It will be cut off from the cluster if the peers that it connected to go away.
 {LISTEN_HINT}"""
 
@@ -78,11 +84,11 @@ def status(
 ) -> None:
     """Show the state of the cluster as this machine sees it."""
     client = connect(context, state_dir)
-    answer = ask_status(client)
+    answer = fetch_status(client)
     if answer.get("prepared", True):
         answer["burden"] = client.call("burden")["burden"]
-    where = chosen_state_dir(context, state_dir)
-    verdict = _print_answer(where, answer, as_json=as_json, verbose=verbose)
+    directory = chosen_state_dir(context, state_dir)
+    verdict = _print_answer(directory, answer, as_json=as_json, verbose=verbose)
     if check and verdict != HEALTHY:
         raise typer.Exit(Exit.DEGRADED)
 
@@ -101,40 +107,42 @@ def _print_answer(state_dir: Path, answer: dict[str, Any], *, as_json: bool, ver
                     "unprepared", "the daemon is running, but this node is not in a cluster yet"
                 )
             )
-            concerns = concerns_of(answer)
-            for word, text in _concerns(concerns):
-                print_line(labelled(word, text))
+            concerns = health_warnings_of(answer)
+            for label, text in _warning_lines(concerns):
+                print_line(labelled(label, text))
             todo = [
                 *remedies(concerns),
                 "greedw init creates a cluster, greedw join TOKEN joins one",
             ]
             print_line(labelled("next", "\n".join(todo)))
         return "unprepared"
-    node = convert(answer, NodeSeen)
-    burden = msgspec.convert(answer["burden"], BurdenStatus | None)
+    node = convert(answer, NodeDetails)
+    bottleneck = msgspec.convert(answer["burden"], BottleneckStatus | None)
     verdict = verdict_of(node)
     if as_json:
         print_json(answer)
     else:
-        for word, text in describe(node, seconds_left(state_dir, newest_job(node)), burden):
-            print_line(labelled(word, text))
-        if page := whole_or_hidden(state_dir, is_private=sys.stdout.isatty()):
-            print_line(labelled("dashboard", page))
+        for label, text in status_lines(
+            node, seconds_left(state_dir, newest_job(node)), bottleneck
+        ):
+            print_line(labelled(label, text))
+        if dashboard_url := display_url(state_dir, is_private=sys.stdout.isatty()):
+            print_line(labelled("dashboard", dashboard_url))
         if verbose and node.members:
             print_line("")
             make_console().print(node_table(node.members))
     return verdict
 
 
-def labelled(word: str, text: str) -> str:
+def labelled(label: str, text: str) -> str:
     """Prefix a text with a label column, and indent its continuation lines to match."""
     first, *rest = text.splitlines() or [""]
-    return "\n".join([f"{word:<11} {first}", *(f"{'':<11} {line}" for line in rest)])
+    return "\n".join([f"{label:<11} {first}", *(f"{'':<11} {line}" for line in rest)])
 
 
-def concerns_of(answer: dict[str, Any]) -> tuple[Concern, ...]:
+def health_warnings_of(answer: dict[str, Any]) -> tuple[HealthWarning, ...]:
     """Return the health warnings in a status reply, with or without a cluster."""
-    return msgspec.convert(answer.get("concerns", ()), tuple[Concern, ...])
+    return msgspec.convert(answer.get("concerns", ()), tuple[HealthWarning, ...])
 
 
 def verdict_of(node: NodeStatus) -> str:
@@ -147,21 +155,21 @@ def verdict_of(node: NodeStatus) -> str:
     if node.pause or state == "waiting":
         return "waiting"
     failing = node.checkpoint is not None and bool(node.checkpoint.error)
-    is_whole = not (
-        unwell(node.members)
+    is_healthy = not (
+        unavailable_members(node.members)
         or node.apart
         or node.catching_up
         or node.identity_conflict
         or node.concerns
         or failing
     )
-    if not is_whole:
+    if not is_healthy:
         return "degraded"
-    return state if state in ENDED_BADLY else HEALTHY
+    return state if state in NEEDS_ATTENTION else HEALTHY
 
 
-def describe(
-    node: NodeSeen, left_s: float | None, burden: BurdenStatus | None = None
+def status_lines(
+    node: NodeDetails, left_s: float | None, bottleneck: BottleneckStatus | None = None
 ) -> list[Line]:
     """Return the labeled status lines: verdict, members, job, balance, tree and advice.
 
@@ -172,14 +180,14 @@ def describe(
     if node.identity_conflict:
         lines.append(("refused", node.identity_conflict))
     if node.apart:
-        lines.append(("diverged", _apart(node)))
-    lines += _concerns(node.concerns)
-    lines += _members(node.members)
-    lines += _dialling_only(node.members)
-    lines += _missing(_absent(node))
-    lines += _left_out(node)
-    lines += _behind(node)
-    lines += _newcomers(node.newcomers)
+        lines.append(("diverged", _diverged_text(node)))
+    lines += _warning_lines(node.concerns)
+    lines += _member_lines(node.members)
+    lines += _outbound_only_lines(node.members)
+    lines += _missing_lines(_missing_members(node))
+    lines += _excluded_lines(node)
+    lines += _lagging_lines(node)
+    lines += _newcomer_lines(node.newcomers)
     job = newest_job(node)
     if job is not None:
         lines.append(("job", _job_text(job)))
@@ -188,15 +196,17 @@ def describe(
             if job.ways is not None:
                 lines.append(("work", work_text(job.ways, node.members)))
             if job.ways is None or not job.ways.alone:
-                lines += _balance(node, job)
-                if not unwell(node.members):  # the prediction assumes that all members take part
-                    lines += _burden(burden)
-    lines += _tree(node.topology, node.jobs)
-    lines += _checkpoint(node)
+                lines += _balance_lines(node, job)
+                if not unavailable_members(
+                    node.members
+                ):  # the prediction assumes that all members take part
+                    lines += _bottleneck_lines(bottleneck)
+    lines += _tree_lines(node.topology, node.jobs)
+    lines += _checkpoint_lines(node)
     if node.last_event is not None:
         event = node.last_event
-        summary = event_text.plainly(event.event, event.fields).partition("\n")[0]
-        text = f"{figures.ago(event.age_ms)}: {summary}"
+        summary = event_text.brief_text(event.event, event.fields).partition("\n")[0]
+        text = f"{formatting.ago(event.age_ms)}: {summary}"
         lines.append(("last event", "\n".join(_wrapped(text)[:_EVENT_LINES_MAX])))
     if node.identity_conflict:
         lines.append(
@@ -209,11 +219,11 @@ def describe(
     return lines
 
 
-def _headline(node: NodeSeen, verdict: str, left_s: float | None) -> str:
+def _headline(node: NodeDetails, verdict: str, left_s: float | None) -> str:
     total = len(node.members)
     if verdict == "frozen":
-        return _frozen(node)
-    alive = total - len(unwell(node.members))
+        return _frozen_headline(node)
+    alive = total - len(unavailable_members(node.members))
     if verdict == "joining":
         return f'not yet a member of "{node.cluster}"\n{node.pause or "waiting to be admitted"}'
     if verdict in {"leaving", "left"}:
@@ -227,52 +237,58 @@ def _headline(node: NodeSeen, verdict: str, left_s: float | None) -> str:
     job = newest_job(node)
     if job is not None and job.state in {"running", "waiting"}:
         text += f", round {job.round:,} of {job.rounds:,}"
-        is_counted = not words_of(job.kind).ends_when_done
-        if is_counted:
-            text += f" ({figures.percent(job.round / job.rounds, 0)})"
-        if is_counted and left_s is not None and job.state == "running" and not job.saving:
-            text += f", {figures.duration(left_s)} left"
+        has_fixed_length = not terms_of(job.kind).ends_on_convergence
+        if has_fixed_length:
+            text += f" ({formatting.percent(job.round / job.rounds, 0)})"
+        if has_fixed_length and left_s is not None and job.state == "running" and not job.saving:
+            text += f", {formatting.duration(left_s)} left"
     reason = node.pause or (job.reason if job is not None and job.state == "waiting" else "")
     return f"{text}\n{reason}" if reason else text
 
 
-def _frozen(node: NodeSeen) -> str:
+def _frozen_headline(node: NodeDetails) -> str:
     total = len(node.members)
-    here = total - len(_absent(node))
-    text = f"{here} of {total} members reachable, {node.quorum} needed. No work is lost"
+    reachable = total - len(_missing_members(node))
+    text = f"{reachable} of {total} members reachable, {node.quorum} needed. No work is lost"
     if node.advice:  # the node's advice has a more precise condition for resuming
         return f"{text}."
-    return f"{text}; the cluster resumes {_what_is_enough(node.members, node.quorum - here)}."
+    return (
+        f"{text}; the cluster resumes {_quorum_condition(node.members, node.quorum - reachable)}."
+    )
 
 
-def _absent(node: NodeSeen) -> list[MemberStatus]:
+def _missing_members(node: NodeDetails) -> list[MemberStatus]:
     """Return the missing members.
 
     If this node's incarnation is not a member either, restarted members count as present, because
     they can take part in recovery.
     """
-    is_in = any(member.is_self for member in node.members)
-    return [m for m in unwell(node.members) if is_in or m.state != "restarted"]
+    is_member = any(member.is_self for member in node.members)
+    return [m for m in unavailable_members(node.members) if is_member or m.state != "restarted"]
 
 
-def _what_is_enough(members: Sequence[MemberStatus], lacking: int) -> str:
+def _quorum_condition(members: Sequence[MemberStatus], needed: int) -> str:
     """Describe which members must return to restore a quorum.
 
-    That is ``lacking`` members, or fewer if the oldest member is among them and breaks the tie.
+    That is ``needed`` members, or fewer if the oldest member is among them and breaks the tie.
     """
-    missing = unwell(members)
-    senior = members[0] if members else None
-    with_senior = (len(members) + 1) // 2 - (len(members) - len(missing))
-    if senior is None or senior not in missing or with_senior >= max(lacking, 1):
-        return "when enough members return" if lacking > 1 else "when one more member returns"
-    others = "" if with_senior <= 1 else f" and {figures.plural(with_senior - 1, 'other')}"
+    missing = unavailable_members(members)
+    oldest = members[0] if members else None
+    needed_with_oldest = (len(members) + 1) // 2 - (len(members) - len(missing))
+    if oldest is None or oldest not in missing or needed_with_oldest >= max(needed, 1):
+        return "when enough members return" if needed > 1 else "when one more member returns"
+    others = (
+        ""
+        if needed_with_oldest <= 1
+        else f" and {formatting.plural(needed_with_oldest - 1, 'other')}"
+    )
     if len(missing) == 1:
-        return f"when {senior.name} returns"
+        return f"when {oldest.name} returns"
     verb = "returns" if not others else "return"
-    return f"when {senior.name}{others} {verb}, or any {lacking}"
+    return f"when {oldest.name}{others} {verb}, or any {needed}"
 
 
-def _apart(node: NodeSeen) -> str:
+def _diverged_text(node: NodeDetails) -> str:
     named = list(node.apart[:NAMED_MAX])
     if len(node.apart) > NAMED_MAX:
         named.append(f"{len(node.apart) - NAMED_MAX} more")
@@ -280,7 +296,7 @@ def _apart(node: NodeSeen) -> str:
     return f"{', '.join(named)} {verb} a different history ({node.why_apart})"
 
 
-def _members(members: Sequence[MemberStatus]) -> list[Line]:
+def _member_lines(members: Sequence[MemberStatus]) -> list[Line]:
     """List the members, oldest first, and mark the leader."""
     if not members:
         return []
@@ -290,34 +306,36 @@ def _members(members: Sequence[MemberStatus]) -> list[Line]:
     return [("members", ", ".join(named))]
 
 
-def _dialling_only(members: Sequence[MemberStatus]) -> list[Line]:
+def _outbound_only_lines(members: Sequence[MemberStatus]) -> list[Line]:
     """List the members that accept no inbound connections and so cannot interconnect."""
-    behind = [member.name for member in members if member.dials_only]
-    if not behind:
+    names = [member.name for member in members if member.dials_only]
+    if not names:
         return []
-    named = figures.listing(behind[:NAMED_MAX])
-    if len(behind) > NAMED_MAX:
-        named += f" and {len(behind) - NAMED_MAX} more"
-    verb = "accepts" if len(behind) == 1 else "accept"
+    named = formatting.listing(names[:NAMED_MAX])
+    if len(names) > NAMED_MAX:
+        named += f" and {len(names) - NAMED_MAX} more"
+    verb = "accepts" if len(names) == 1 else "accept"
     return [("outbound", f"{named} {verb} no inbound connections (NAT or firewall)")]
 
 
-def _missing(absent: Sequence[MemberStatus]) -> list[Line]:
+def _missing_lines(absent: Sequence[MemberStatus]) -> list[Line]:
     if not absent:
         return []
     named = [
-        f"{member.name} at {member.address} ({condition(member)})" for member in absent[:NAMED_MAX]
+        f"{member.name} at {member.address} ({unavailable_text(member)})"
+        for member in absent[:NAMED_MAX]
     ]
     if len(absent) > NAMED_MAX:
         named.append(f"and {len(absent) - NAMED_MAX} more")
     return [("missing", "\n".join(named))]
 
 
-def condition(member: MemberStatus) -> str:
+def unavailable_text(member: MemberStatus) -> str:
     """Describe the state of an unavailable member."""
     if member.state == "indirect":
         return (
-            f"up and reachable through {figures.listing(member.through)}; the direct link is down"
+            f"up and reachable through {formatting.listing(member.through)}; the direct link is "
+            "down"
         )
     if member.state == "unknown":
         return "not seen since this machine woke up"
@@ -327,16 +345,16 @@ def condition(member: MemberStatus) -> str:
         return "up, but has a different history"
     if member.state == "restarted":
         return "restarted; rejoining"
-    return f"{member.state}, {_last_heard(member)}"
+    return f"{member.state}, {_last_seen_text(member)}"
 
 
-def _behind(node: NodeSeen) -> list[Line]:
+def _lagging_lines(node: NodeDetails) -> list[Line]:
     """List the members that must catch up before they participate, this machine first."""
     lines = [f"this machine: {node.catching_up}"] if node.catching_up else []
     lines += [
         f"{member.name} is not participating yet, "
         + (
-            f"{figures.plural(member.behind, 'entry')} behind"
+            f"{formatting.plural(member.behind, 'entry')} behind"
             if member.behind
             else "waiting for the job's state"
         )
@@ -348,25 +366,28 @@ def _behind(node: NodeSeen) -> list[Line]:
     return [("behind", "\n".join(lines))] if lines else []
 
 
-def _left_out(node: NodeSeen) -> list[Line]:
+def _excluded_lines(node: NodeDetails) -> list[Line]:
     """List the members that ``--without`` excludes from the job, this machine first."""
-    left_out = sorted((m for m in node.members if m.left_out), key=lambda m: not m.is_self)
-    if not left_out:
+    excluded = sorted((m for m in node.members if m.left_out), key=lambda m: not m.is_self)
+    if not excluded:
         return []
-    named = ["this machine" if member.is_self else member.name for member in left_out[:NAMED_MAX]]
-    if len(left_out) > NAMED_MAX:
-        named.append(f"{len(left_out) - NAMED_MAX} more")
-    verb, them = ("is", "it") if len(left_out) == 1 else ("are", "them")
+    named = ["this machine" if member.is_self else member.name for member in excluded[:NAMED_MAX]]
+    if len(excluded) > NAMED_MAX:
+        named.append(f"{len(excluded) - NAMED_MAX} more")
+    verb, them = ("is", "it") if len(excluded) == 1 else ("are", "them")
     why = f"the job was started without {them} (--without)"
-    return [("excluded", f"{figures.listing(named)} {verb} not participating: {why}")]
+    return [("excluded", f"{formatting.listing(named)} {verb} not participating: {why}")]
 
 
-def _newcomers(newcomers: Sequence[NewcomerStatus]) -> list[Line]:
+def _newcomer_lines(newcomers: Sequence[NewcomerStatus]) -> list[Line]:
     if not newcomers:
         return []
     named = [
-        f"{newcomer.name} at {newcomer.address}, {figures.plural(newcomer.behind, 'entry')} behind"
-        + (f", {figures.millis(newcomer.pace_ms)} per round" if newcomer.pace_ms else "")
+        (
+            f"{newcomer.name} at {newcomer.address}, "
+            f"{formatting.plural(newcomer.behind, 'entry')} behind"
+        )
+        + (f", {formatting.millis(newcomer.pace_ms)} per round" if newcomer.pace_ms else "")
         for newcomer in newcomers[:NAMED_MAX]
     ]
     if len(newcomers) > NAMED_MAX:
@@ -374,41 +395,45 @@ def _newcomers(newcomers: Sequence[NewcomerStatus]) -> list[Line]:
     return [("newcomers", "\n".join(named))]
 
 
-def _checkpoint(node: NodeSeen) -> list[Line]:
+def _checkpoint_lines(node: NodeDetails) -> list[Line]:
     checkpoint = node.checkpoint
     if checkpoint is None:
         return []
     text = ""
     if checkpoint.job is not None:
-        text = f"round {checkpoint.round:,} of {checkpoint.job}, {figures.ago(checkpoint.age_ms)}"
+        text = (
+            f"round {checkpoint.round:,} of {checkpoint.job}, {formatting.ago(checkpoint.age_ms)}"
+        )
     if checkpoint.error:
         text = f"{text}\nlatest write failed: {checkpoint.error}".strip()
     return [("checkpoint", text)] if text else []
 
 
-def _last_heard(member: MemberStatus) -> str:
-    return "never seen" if member.heard_ms is None else f"last seen {figures.ago(member.heard_ms)}"
+def _last_seen_text(member: MemberStatus) -> str:
+    return (
+        "never seen" if member.heard_ms is None else f"last seen {formatting.ago(member.heard_ms)}"
+    )
 
 
-def _job_text(job: JobSeen) -> str:
+def _job_text(job: JobDetails) -> str:
     # A program job's id is its file name plus a random suffix.
     name = job.id.rpartition("-")[0] if job.kind == PROGRAM else job.kind
-    text = f"{name} ({job.id}) {job.state}{_SUMMED[job.reduction]}, {loss_text(job)}"
+    text = f"{name} ({job.id}) {job.state}{_REDUCTION_SUFFIX[job.reduction]}, {loss_text(job)}"
     if job.accuracy is not None:
         text += f", {score_text(job)} (round {job.accuracy_round:,})"
     return f"{text}\n{job.reason}" if job.reason and job.state != "waiting" else text
 
 
-def _balance(node: NodeSeen, job: JobSeen) -> list[Line]:
+def _balance_lines(node: NodeDetails, job: JobDetails) -> list[Line]:
     """Show how the members spend their time, and which one has the longest compute time."""
-    present = [member for member in node.members if member.state in TAKES_PART]
+    present = [member for member in node.members if member.state in PARTICIPATING_STATES]
     measured = [member for member in present if member.compute_ms > 0]
     if len(measured) < 2:
         return []
     lines: list[str] = []
     if (work := node.totals.work) is not None:
         parts = ", ".join(
-            f"{figures.percent(part, 0)} {what}"
+            f"{formatting.percent(part, 0)} {what}"
             for part, what in (
                 (work.computing, "computing"),
                 (work.transferring, "communicating"),
@@ -418,31 +443,33 @@ def _balance(node: NodeSeen, job: JobSeen) -> list[Line]:
         lines.append(parts)
     slowest = max(measured, key=lambda member: (member.compute_ms, member.name))
     lines.append(
-        f"longest compute time: {slowest.name} ({figures.millis(slowest.compute_ms)}, share "
+        f"longest compute time: {slowest.name} ({formatting.millis(slowest.compute_ms)}, share "
         f"{slowest.share} of {job.batch})"
     )
     return [("balance", "\n".join(lines))]
 
 
-def _burden(burden: BurdenStatus | None) -> list[Line]:
-    if burden is None:
+def _bottleneck_lines(bottleneck: BottleneckStatus | None) -> list[Line]:
+    if bottleneck is None:
         return []
-    gain = figures.percent(1 - burden.without_ms / burden.round_ms, 0)
-    text = f"{burden.node} slows the cluster: rounds are predicted to be {gain} faster without it"
-    return [("bottleneck", f"{text}\n(greedw plan --without {burden.node})")]
+    gain = formatting.percent(1 - bottleneck.without_ms / bottleneck.round_ms, 0)
+    text = (
+        f"{bottleneck.node} slows the cluster: rounds are predicted to be {gain} faster without it"
+    )
+    return [("bottleneck", f"{text}\n(greedw plan --without {bottleneck.node})")]
 
 
-def _tree(in_force: TopologyStatus, jobs: Sequence[JobSeen]) -> list[Line]:
-    topology = marked(in_force)
+def _tree_lines(current: TopologyStatus, jobs: Sequence[JobDetails]) -> list[Line]:
+    topology = mark_unreachable(current)
     if topology.root is None:
         return []
     parents = {edge.node: edge.parent for edge in topology.edges}
     tree = one_line(topology.root, children_of(parents), _TREE_NODES_MAX)
     text = ", ".join(filter(None, (tree, more_stripes(topology))))
-    return [("tree", f"{text}\n{expectation(topology, is_idle=is_idle(jobs))}".strip())]
+    return [("tree", f"{text}\n{prediction_text(topology, is_idle=is_idle(jobs))}".strip())]
 
 
-def _concerns(concerns: Iterable[Concern]) -> list[Line]:
+def _warning_lines(concerns: Iterable[HealthWarning]) -> list[Line]:
     """Format health warnings. Their advice goes in the final ``next`` line."""
     return [(concern.subject, "\n".join(_wrapped(concern.text))) for concern in concerns]
 

@@ -3,61 +3,61 @@
 from collections.abc import Sequence
 from typing import Final
 
-from greedw_cli import figures
-from greedw_cli.seen import NodeSeen, newest_job, unwell
+from greedw_cli import formatting
+from greedw_cli.status_details import NodeDetails, newest_job, unavailable_members
 from greedw_p2p.limits import EVICT_AFTER_US
-from greedw_p2p.node.status import Concern, MemberStatus
+from greedw_p2p.node.status import HealthWarning, MemberStatus
 
 NAMED_MAX: Final = 8
 """Maximum number of members listed by name. The rest are counted."""
 
-_END_APART: Final = (
+_DIVERGED_ADVICE: Final = (
     "choose which history to keep, and run greedw invite on a machine that has it; on each "
     "machine with the other history, run greedw leave, then greedw join TOKEN"
 )
 
 
-def advice(node: NodeSeen, verdict: str) -> str:
+def advice(node: NodeDetails, verdict: str) -> str:
     """Return the advice for a node that is a member."""
     if verdict in {"frozen", "waiting", "degraded"}:
-        return _advice_on_trouble(node, verdict)
+        return _unhealthy_advice(node, verdict)
     job = newest_job(node)
     if job is not None and job.state in {"running", "preparing"}:
         return f"greedw jobs {job.id} or greedw web shows progress, greedw stop stops the job"
     if job is not None and job.state == "paused":
         return f"see above for how to resume {job.id}; greedw train starts another job"
     if job is not None and job.state in {"stopped", "failed", "interrupted"}:
-        another = "greedw train starts a new job"
+        start_new = "greedw train starts a new job"
         # A job that completed no round has nothing to resume from.
-        return f"greedw resume {job.id} continues the job, {another}" if job.round else another
+        return f"greedw resume {job.id} continues the job, {start_new}" if job.round else start_new
     if len(node.members) == 1:
         return "greedw invite adds a machine, greedw train mnist-2nn trains on this one"
     return "greedw train mnist-2nn"
 
 
-def remedies(concerns: Sequence[Concern]) -> list[str]:
+def remedies(concerns: Sequence[HealthWarning]) -> list[str]:
     """Return each health warning's advice, prefixed by its subject if there are several."""
     if len(concerns) == 1:
         return [concerns[0].advice]
     return [f"{concern.subject}: {concern.advice}" for concern in concerns]
 
 
-def _advice_on_trouble(node: NodeSeen, verdict: str) -> str:
-    missing = unwell(node.members)[:NAMED_MAX]
-    unreached = [member for member in missing if member.state == "indirect"]
+def _unhealthy_advice(node: NodeDetails, verdict: str) -> str:
+    missing = unavailable_members(node.members)[:NAMED_MAX]
+    indirect = [member for member in missing if member.state == "indirect"]
     # After a dropped connection or a suspend, a member returns as the same incarnation.
-    away = [member for member in missing if member.state in {"suspected", "failed", "left"}]
-    lines = [_END_APART] if node.apart else []
-    if away:
-        verb = "is up and can reach" if len(away) == 1 else "are up and can reach"
-        lines.append(f"check that {_named(away)} {verb} {node.address}")
-    if unreached:
-        lines.append(f"repair the network between this machine and {_named(unreached)}")
-    if away and verdict != "frozen":
-        lines.append(_removal(away, verdict))
+    offline = [member for member in missing if member.state in {"suspected", "failed", "left"}]
+    lines = [_DIVERGED_ADVICE] if node.apart else []
+    if offline:
+        verb = "is up and can reach" if len(offline) == 1 else "are up and can reach"
+        lines.append(f"check that {_name_list(offline)} {verb} {node.address}")
+    if indirect:
+        lines.append(f"repair the network between this machine and {_name_list(indirect)}")
+    if offline and verdict != "frozen":
+        lines.append(_eviction_advice(offline, verdict))
     restarted = [member for member in missing if member.state == "restarted"]
     if restarted and verdict != "frozen":
-        lines.append(f"{_named(restarted)} will rejoin automatically after catching up")
+        lines.append(f"{_name_list(restarted)} will rejoin automatically after catching up")
     if node.advice and node.advice not in lines:
         lines.append(node.advice)
     lines += remedies(node.concerns)
@@ -66,18 +66,18 @@ def _advice_on_trouble(node: NodeSeen, verdict: str) -> str:
     return "\n".join(dict.fromkeys(lines))
 
 
-def _removal(away: Sequence[MemberStatus], verdict: str) -> str:
+def _eviction_advice(offline: Sequence[MemberStatus], verdict: str) -> str:
     """Explain when unreachable members are evicted, and how to evict them immediately."""
-    evict = ", ".join(f"greedw evict {member.name}" for member in away)
+    evict = ", ".join(f"greedw evict {member.name}" for member in offline)
     if verdict == "waiting":
-        return f"If {'it' if len(away) == 1 else 'they'} cannot return: {evict}"
-    whom = "it" if len(away) == 1 else "them"
+        return f"If {'it' if len(offline) == 1 else 'they'} cannot return: {evict}"
+    pronoun = "it" if len(offline) == 1 else "them"
     minutes = EVICT_AFTER_US // 60_000_000
     return (
-        f"The cluster continues without {whom}. A member that is offline for {minutes} min is "
-        f"evicted,\nand rejoins when it returns (to evict {whom} now: {evict})"
+        f"The cluster continues without {pronoun}. A member that is offline for {minutes} min is "
+        f"evicted,\nand rejoins when it returns (to evict {pronoun} now: {evict})"
     )
 
 
-def _named(members: Sequence[MemberStatus]) -> str:
-    return figures.listing([member.name for member in members])
+def _name_list(members: Sequence[MemberStatus]) -> str:
+    return formatting.listing([member.name for member in members])

@@ -16,23 +16,25 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
-from greedw_cli import figures
+from greedw_cli import formatting
 from greedw_cli.console import make_console
 from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
-from greedw_cli.jobs.job_history import WholeHistory, seconds_left
-from greedw_cli.jobs.job_words import words_of
-from greedw_cli.observation.node_table import BY_KEY, COLUMNS, Column, node_table, ordered
-from greedw_cli.observation.status import describe, labelled
-from greedw_cli.scale import HIGH, Scale
-from greedw_cli.seen import JobSeen, NodeSeen, newest_job
+from greedw_cli.jobs.job_history import CurveHistory, seconds_left
+from greedw_cli.jobs.job_text import terms_of
+from greedw_cli.observation.node_table import BY_KEY, COLUMNS, Column, node_table, sort_members
+from greedw_cli.observation.status import labelled, status_lines
+from greedw_cli.scale import HEIGHT, Scale
+from greedw_cli.status_details import JobDetails, NodeDetails, newest_job
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.curves import Curve, JobCurves
+from greedw_daemon.history.curves import Curve, JobCurves
 from greedw_p2p.errors import DaemonError, Exit
 
-EVERY_S: Final = 1.0
+REFRESH_S: Final = 1.0
 QUIT: Final = "q"
 _HELP: Final = "Press an underlined letter to sort by that column, again to reverse; q quits."
-_SHOWN: Final = frozenset({"job", "missing", "work", "balance", "loss", "change", "accuracy"})
+_STATUS_LABELS: Final = frozenset(
+    {"job", "missing", "work", "balance", "loss", "change", "accuracy"}
+)
 _KEY_BYTES: Final = 16
 """Read size that holds a whole escape sequence, so that arrow keys are ignored as a unit."""
 
@@ -49,18 +51,18 @@ def top(context: typer.Context, *, state_dir: StateDir = None) -> None:
             exit_code=Exit.WRONG_USAGE,
         )
     screen = TopScreen(connect(context, state_dir), chosen_state_dir(context, state_dir))
-    screen.look()  # report a stopped daemon before the screen is cleared
+    screen.poll()  # report a stopped daemon before the screen is cleared
     try:
         console = make_console()
-        with _single_keys(), Live(console=console, screen=True, auto_refresh=False) as live:
+        with _cbreak_mode(), Live(console=console, screen=True, auto_refresh=False) as live:
             while True:
                 live.update(screen.render(console.width), refresh=True)
-                key = _pressed(EVERY_S)
+                key = _read_key(REFRESH_S)
                 if key == QUIT:
                     return
                 screen.press(key)
                 if not key:
-                    screen.look_again()
+                    screen.try_poll()
     except KeyboardInterrupt:
         raise typer.Exit(Exit.INTERRUPTED) from None
 
@@ -71,64 +73,64 @@ class TopScreen:
     def __init__(self, client: ControlClient, state_dir: Path) -> None:
         self._client = client
         self._state_dir = state_dir
-        self._node: NodeSeen | None = None
-        self._trouble = ""
-        self._history = WholeHistory(state_dir, "")
-        self._by: Column = COLUMNS[0]
+        self._node: NodeDetails | None = None
+        self._error = ""
+        self._history = CurveHistory(state_dir, "")
+        self._sort_column: Column = COLUMNS[0]
         self._is_reversed = False
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Fetch the status from the daemon.
 
         Raises:
             DaemonError: the daemon does not respond or has an incompatible version.
         """
-        self.show(member_status(self._client))
+        self.update(member_status(self._client))
 
-    def look_again(self) -> None:
+    def try_poll(self) -> None:
         """Fetch the status. On failure, keep the previous one and display the error."""
         try:
-            self.look()
+            self.poll()
         except DaemonError as error:
-            self._trouble = str(error)
+            self._error = str(error)
 
-    def show(self, node: NodeSeen) -> None:
+    def update(self, node: NodeDetails) -> None:
         """Replace the displayed status."""
-        self._node, self._trouble = node, ""
+        self._node, self._error = node, ""
         job = newest_job(node)
         if job is not None and job.id != self._history.job:
-            self._history = WholeHistory(self._state_dir, job.id)
+            self._history = CurveHistory(self._state_dir, job.id)
 
     def press(self, key: str) -> None:
         """Sort by a key's column, or reverse the order if already sorted by that column."""
         column = BY_KEY.get(key)
         if column is not None:
-            self._is_reversed = column is self._by and not self._is_reversed
-            self._by = column
+            self._is_reversed = column is self._sort_column and not self._is_reversed
+            self._sort_column = column
 
     def render(self, width: int) -> Group:
         """Render the screen for a terminal that is ``width`` columns wide."""
         node = self._node
         if node is None:
-            return Group(Text(self._trouble))
+            return Group(Text(self._error))
         job = newest_job(node)
-        first, *rest = describe(node, seconds_left(self._state_dir, job))
+        first, *rest = status_lines(node, seconds_left(self._state_dir, job))
         if job is not None:
-            rest += curve_lines(job, self._history.read_on(node.jobs), width)
-        shown = [labelled(word, text) for word, text in rest if word in _SHOWN]
+            rest += sparkline_rows(job, self._history.update(node.jobs), width)
+        shown = [labelled(label, text) for label, text in rest if label in _STATUS_LABELS]
         lines = "\n".join([labelled(*first), *shown]).splitlines()
-        members = ordered(node.members, self._by, is_reversed=self._is_reversed)
+        members = sort_members(node.members, self._sort_column, is_reversed=self._is_reversed)
         return Group(
             *(Text(line, no_wrap=True, overflow="ellipsis") for line in lines),
             Text(),
             node_table(members, shows_keys=True, width=width),
             Text(),
-            Text(self._trouble or _HELP, style="yellow" if self._trouble else "dim"),
+            Text(self._error or _HELP, style="yellow" if self._error else "dim"),
         )
 
 
 @contextmanager
-def _single_keys() -> Generator[None]:
+def _cbreak_mode() -> Generator[None]:
     """Read keys unbuffered and without echo. Ctrl-C still interrupts."""
     terminal = sys.stdin.fileno()
     before = termios.tcgetattr(terminal)
@@ -139,9 +141,9 @@ def _single_keys() -> Generator[None]:
         termios.tcsetattr(terminal, termios.TCSADRAIN, before)
 
 
-def _pressed(limit_s: float) -> str:
+def _read_key(timeout_s: float) -> str:
     """Return the next key press, or an empty string on timeout."""
-    ready, _, _ = select.select([sys.stdin], [], [], limit_s)
+    ready, _, _ = select.select([sys.stdin], [], [], timeout_s)
     if not ready:
         return ""
     pressed = os.read(sys.stdin.fileno(), _KEY_BYTES)
@@ -154,24 +156,28 @@ _LABEL_COLUMNS: Final = 32
 """Columns reserved for a sparkline's label and its first and last values."""
 
 
-def curve_lines(job: JobSeen, jobs: Sequence[JobCurves], width: int) -> list[tuple[str, str]]:
+def sparkline_rows(job: JobDetails, jobs: Sequence[JobCurves], width: int) -> list[tuple[str, str]]:
     """Return labeled sparklines of the loss and the accuracy, where there is data."""
     columns = min(COLUMNS_MAX, width - _LABEL_COLUMNS)
     lines = (
-        (words_of(job.kind).loss, [each.rounds for each in jobs], figures.loss),
-        ("accuracy", [each.accuracy for each in jobs], figures.percent),
+        (terms_of(job.kind).loss, [each.rounds for each in jobs], formatting.loss),
+        ("accuracy", [each.accuracy for each in jobs], formatting.percent),
     )
-    return [(word, text) for word, curves, tell in lines if (text := _line(curves, columns, tell))]
+    return [
+        (label, text)
+        for label, curves, format_value in lines
+        if (text := _sparkline(curves, columns, format_value))
+    ]
 
 
-def _line(curves: Sequence[Curve], columns: int, tell: Callable[[float], str]) -> str:
+def _sparkline(curves: Sequence[Curve], columns: int, format_value: Callable[[float], str]) -> str:
     """Return a sparkline between its first and last values; empty with too few points."""
     points = [p for curve in curves for p in curve.points if math.isfinite(p.mean)]
     if len(points) < 2 or columns < 2 or not any(point.total for point in points):
         return ""
-    chosen = [points[n * (len(points) - 1) // (columns - 1)].mean for n in range(columns)]
-    chosen = chosen if len(points) > columns else [point.mean for point in points]
-    scale = Scale.of(chosen)
-    heights = (1 - scale.place(value) / HIGH for value in chosen)
+    values = [points[n * (len(points) - 1) // (columns - 1)].mean for n in range(columns)]
+    values = values if len(points) > columns else [point.mean for point in points]
+    scale = Scale.of(values)
+    heights = (1 - scale.position(value) / HEIGHT for value in values)
     curve = "".join(LEVELS[min(len(LEVELS) - 1, int(h * len(LEVELS)))] for h in heights)
-    return f"{tell(chosen[0])} {curve} {tell(chosen[-1])}"
+    return f"{format_value(values[0])} {curve} {format_value(values[-1])}"

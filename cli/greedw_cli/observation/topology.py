@@ -7,16 +7,16 @@ import msgspec
 import typer
 from rich.table import Table
 
-from greedw_cli import figures
-from greedw_cli.console import explain, make_console, print_json, print_line
-from greedw_cli.daemon import QUICK_S, AsJson, StateDir, connect, convert
+from greedw_cli import formatting
+from greedw_cli.console import make_console, print_json, print_line, print_stderr
+from greedw_cli.daemon import CALL_TIMEOUT_S, AsJson, StateDir, connect, convert
 from greedw_cli.observation.explanation import print_explanation
-from greedw_cli.observation.plan_text import beside_the_first, draw_trees
+from greedw_cli.observation.plan_text import draw_trees, other_stripes_text
 from greedw_p2p.explain.responses import ExplanationStatus
 from greedw_p2p.node.status import EdgeStatus, JobStatus, NodeStatus, TopologyStatus
-from greedw_p2p.plan.choice import IDLE_BYTES
+from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 
-PLANS_S: Final = 60.0
+PLANNING_TIMEOUT_S: Final = 60.0
 """Timeout for calls in which the daemon computes many plans."""
 
 _RUNNING: Final = "running", "waiting"
@@ -45,7 +45,7 @@ def topology(
     """Draw or explain the all-reduce trees."""
     if node is not None and not explain:
         raise typer.BadParameter("requires --explain", param_hint="NODE")
-    client = connect(context, state_dir, PLANS_S if explain else QUICK_S)
+    client = connect(context, state_dir, PLANNING_TIMEOUT_S if explain else CALL_TIMEOUT_S)
     if explain:
         answer = client.call("explain", node=node)
         if as_json:
@@ -56,29 +56,33 @@ def topology(
         print_json(client.call("topology"))
     else:
         status = convert(client.call("status"), NodeStatus)
-        _print_topology(marked(status.topology), is_idle=is_idle(status.jobs))
+        _print_topology(mark_unreachable(status.topology), is_idle=is_idle(status.jobs))
 
 
 def _print_topology(tree: TopologyStatus, *, is_idle: bool) -> None:
     if tree.root is None:
         print_line("There is no tree yet: this node has not been admitted to a cluster.")
-        explain("Next: greedw status")
+        print_stderr("Next: greedw status")
         return
-    for line in drawing(tree):
+    for line in draw_topology(tree):
         print_line(line)
     print_line("")
-    print_line("; ".join(filter(None, (expectation(tree, is_idle=is_idle), _measured(tree)))))
+    print_line(
+        "; ".join(
+            filter(None, (prediction_text(tree, is_idle=is_idle), _links_measured_text(tree)))
+        )
+    )
     if len(tree.edges) > 1:
         for line, edges in _edge_lists(tree):
             print_line(line)
             make_console().print(_edge_table(tree, edges))
 
 
-def marked(tree: TopologyStatus) -> TopologyStatus:
+def mark_unreachable(tree: TopologyStatus) -> TopologyStatus:
     """Return the topology with unreachable members marked in their names, for display."""
     names = {name: f"{name} (unreachable)" for name in tree.unreachable}
 
-    def named(edges: tuple[EdgeStatus, ...]) -> tuple[EdgeStatus, ...]:
+    def relabel(edges: tuple[EdgeStatus, ...]) -> tuple[EdgeStatus, ...]:
         return tuple(
             msgspec.structs.replace(
                 edge,
@@ -89,11 +93,11 @@ def marked(tree: TopologyStatus) -> TopologyStatus:
         )
 
     root = tree.root if tree.root is None else names.get(tree.root, tree.root)
-    edges, down = named(tree.edges), named(tree.down_edges)
+    edges, down = relabel(tree.edges), relabel(tree.down_edges)
     return msgspec.structs.replace(tree, root=root, edges=edges, down_edges=down)
 
 
-def drawing(tree: TopologyStatus) -> list[str]:
+def draw_topology(tree: TopologyStatus) -> list[str]:
     """Draw the first stripe's trees, followed by the number of other stripes."""
     if tree.root is None:
         return []
@@ -105,7 +109,7 @@ def drawing(tree: TopologyStatus) -> list[str]:
 
 def more_stripes(tree: TopologyStatus) -> str:
     """Describe the stripes after the first; empty if there is only one stripe."""
-    return beside_the_first(tree.form, tree.stripes)
+    return other_stripes_text(tree.form, tree.stripes)
 
 
 def parents_of(tree: TopologyStatus) -> dict[str, str | None]:
@@ -122,7 +126,7 @@ def is_idle(jobs: Iterable[JobStatus]) -> bool:
     return not any(job.state in _RUNNING for job in jobs)
 
 
-def expectation(tree: TopologyStatus, *, is_idle: bool = False) -> str:
+def prediction_text(tree: TopologyStatus, *, is_idle: bool = False) -> str:
     """Describe the predicted all-reduce time and its lower bound.
 
     The result is empty while links are unmeasured and in a cluster of one node. A measured round
@@ -131,13 +135,15 @@ def expectation(tree: TopologyStatus, *, is_idle: bool = False) -> str:
     """
     if not tree.predicted_ms:
         return ""
-    what = f"for {figures.size(IDLE_BYTES)}" if is_idle else "per round"
-    text = f"predicted all-reduce time: {figures.millis(tree.predicted_ms)} {what}"
-    return text if tree.bound_ms is None else f"{text}, lower bound {figures.millis(tree.bound_ms)}"
+    payload = f"for {formatting.size(IDLE_BYTES)}" if is_idle else "per round"
+    text = f"predicted all-reduce time: {formatting.millis(tree.predicted_ms)} {payload}"
+    return (
+        text if tree.bound_ms is None else f"{text}, lower bound {formatting.millis(tree.bound_ms)}"
+    )
 
 
-def _measured(tree: TopologyStatus) -> str:
-    return f"{tree.links_known} of {figures.plural(tree.links_wanted, 'link')} measured"
+def _links_measured_text(tree: TopologyStatus) -> str:
+    return f"{tree.links_known} of {formatting.plural(tree.links_wanted, 'link')} measured"
 
 
 def _edge_lists(tree: TopologyStatus) -> list[tuple[str, tuple[EdgeStatus, ...]]]:
@@ -158,9 +164,9 @@ def _edge_table(tree: TopologyStatus, edges: tuple[EdgeStatus, ...]) -> Table:
         table.add_row(
             edge.node,
             edge.parent,
-            figures.rate(edge.up_mbit),
-            figures.rate(edge.down_mbit),
-            figures.millis(edge.latency_ms),
+            formatting.bandwidth(edge.up_mbit),
+            formatting.bandwidth(edge.down_mbit),
+            formatting.millis(edge.latency_ms),
             "-" if share is None else str(share),
         )
     return table

@@ -22,18 +22,18 @@ def children_of(parents: Mapping[str, str | None]) -> dict[str, list[str]]:
 
 def draw(root: str, children: Children) -> list[str]:
     """Draw a tree from left to right, deepest branches first."""
-    depths = _depths(root, children)
-    if depths[root] > _DRAWN_DEPTH_MAX:
+    heights = _heights(root, children)
+    if heights[root] > _DRAWN_DEPTH_MAX:
         return [root, *(f"{child} under {node}" for node in children for child in children[node])]
-    return _draw(root, children, depths)
+    return _draw(root, children, heights)
 
 
 def one_line(root: str, children: Children, nodes_max: int) -> str:
     """Format paths as ``a > b > c, d; a > e``, or only the shape above ``nodes_max`` nodes."""
-    depths = _depths(root, children)
-    if len(depths) > nodes_max:
-        below = len(children.get(root, ()))
-        return f"root {root} with fan-out {below}, {len(depths)} nodes, depth {depths[root]}"
+    heights = _heights(root, children)
+    if len(heights) > nodes_max:
+        fan_out = len(children.get(root, ()))
+        return f"root {root} with fan-out {fan_out}, {len(heights)} nodes, depth {heights[root]}"
     return "; ".join(_paths((root,), children))
 
 
@@ -47,19 +47,19 @@ def _paths(path: tuple[str, ...], children: Children) -> list[str]:
     return lines
 
 
-def _depths(root: str, children: Children) -> dict[str, int]:
+def _heights(root: str, children: Children) -> dict[str, int]:
     """Return the height of each node's subtree. Iterative, because chains can be long."""
     order = [root]
     for node in order:
         order.extend(children.get(node, ()))
-    depths: dict[str, int] = {}
+    heights: dict[str, int] = {}
     for node in reversed(order):
-        depths[node] = max((depths[child] + 1 for child in children.get(node, ())), default=0)
-    return depths
+        heights[node] = max((heights[child] + 1 for child in children.get(node, ())), default=0)
+    return heights
 
 
-def _draw(node: str, children: Children, depths: Mapping[str, int]) -> list[str]:
-    below = sorted(children.get(node, ()), key=lambda child: (-depths[child], child))
+def _draw(node: str, children: Children, heights: Mapping[str, int]) -> list[str]:
+    below = sorted(children.get(node, ()), key=lambda child: (-heights[child], child))
     if not below:
         return [node]
     margin = " " * len(node)
@@ -71,7 +71,7 @@ def _draw(node: str, children: Children, depths: Mapping[str, int]) -> list[str]
         else:
             first = f"{margin}  {'└' if last else '├'}─ "
         rest = f"{margin}  {' ' if last else '│'}  "
-        block = _draw(child, children, depths)
+        block = _draw(child, children, heights)
         lines.append(first + block[0])
         lines.extend(rest + line for line in block[1:])
     return lines

@@ -8,7 +8,7 @@ from itertools import accumulate
 from typing import Final
 
 TICKS_MAX: Final = 4
-STEPS_S: Final = (
+TICK_INTERVALS_S: Final = (
     1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200, 86_400,
     172_800, 345_600, 604_800, 1_209_600, 2_419_200,
 )  # fmt: skip
@@ -25,20 +25,20 @@ MARK_PERCENT: Final = 1.2
 
 
 @dataclass(frozen=True, slots=True)
-class Happened:
+class TimelineEvent:
     """An event that may affect the curves. ``is_loss`` is true if a machine was lost."""
 
     at_s: float
-    told: str
+    text: str
     is_loss: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """An event marker. ``place`` is in percent from the left, and ``told`` is the tooltip."""
+    """An event marker. ``place`` is in percent from the left, and ``tooltip`` is the tooltip."""
 
     place: float
-    told: str
+    tooltip: str
     is_loss: bool
 
 
@@ -57,7 +57,7 @@ class Axis:
     def _starts(self) -> Sequence[float]:
         return [0.0, *accumulate(end - begin for begin, end in self.pieces)]
 
-    def place(self, at_s: float) -> float:
+    def position(self, at_s: float) -> float:
         """Return the position of a time, in percent from the left."""
         for (begin, end), start in zip(self.pieces, self._starts, strict=False):
             if at_s <= end:
@@ -70,8 +70,8 @@ class Axis:
 
     @cached_property
     def _step_s(self) -> int:
-        steps = (step for step in STEPS_S if self.length_s / step <= TICKS_MAX)
-        return next(steps, STEPS_S[-1])
+        steps = (step for step in TICK_INTERVALS_S if self.length_s / step <= TICKS_MAX)
+        return next(steps, TICK_INTERVALS_S[-1])
 
     @property
     def grain(self) -> str:
@@ -83,26 +83,28 @@ class Axis:
         step = self._step_s
         found: list[tuple[float, int]] = []
         for begin, end in self.pieces:
-            ahead = time.localtime(begin).tm_gmtoff
-            first = int((begin + ahead) // step + 1) * step - ahead
+            utc_offset_s = time.localtime(begin).tm_gmtoff
+            first = int((begin + utc_offset_s) // step + 1) * step - utc_offset_s
             for at in range(first, int(end) + 1, step):
-                place = self.place(at)
+                position = self.position(at)
                 before = found[-1][0] if found else 0.0
-                if before + EDGE_PERCENT < place < 100 - EDGE_PERCENT:
-                    found.append((place, at))
+                if before + EDGE_PERCENT < position < 100 - EDGE_PERCENT:
+                    found.append((position, at))
         return found
 
-    def marks(self, happened: Iterable[Happened]) -> list[Mark]:
+    def marks(self, events: Iterable[TimelineEvent]) -> list[Mark]:
         """Return markers for the events within the axis, merging those that are close."""
         found: list[Mark] = []
-        for each in happened:
+        for each in events:
             if not any(begin <= each.at_s <= end for begin, end in self.pieces):
                 continue
-            place = self.place(each.at_s)
-            if found and place - found[-1].place < MARK_PERCENT:
+            position = self.position(each.at_s)
+            if found and position - found[-1].place < MARK_PERCENT:
                 before = found.pop()
-                told = each.told if each.told == before.told else f"{before.told}; {each.told}"
-                found.append(Mark(before.place, told, before.is_loss or each.is_loss))
+                text = (
+                    each.text if each.text == before.tooltip else f"{before.tooltip}; {each.text}"
+                )
+                found.append(Mark(before.place, text, before.is_loss or each.is_loss))
             else:
-                found.append(Mark(place, each.told, each.is_loss))
+                found.append(Mark(position, each.text, each.is_loss))
         return found

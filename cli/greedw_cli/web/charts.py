@@ -7,33 +7,33 @@ from typing import Final
 
 import numpy as np
 
-from greedw_cli import figures
-from greedw_cli.scale import HIGH, Scale
+from greedw_cli import formatting
+from greedw_cli.scale import HEIGHT, Scale
 from greedw_cli.web.axis import Axis
-from greedw_daemon.jobs.curves import Curve, JobCurves, Point
+from greedw_daemon.history.curves import Curve, JobCurves, Point
 
-WIDE: Final = 1000
+WIDTH: Final = 1000
 
 BINS: Final = 120
-TRAINED_PART: Final = 0.3
+TRAINING_FRACTION_MIN: Final = 0.3
 """Minimum fraction of a bin spent training for the bin to give a throughput estimate."""
 
-UNDISTURBED_PART: Final = 0.05
+EVALUATION_FRACTION_MAX: Final = 0.05
 """Maximum fraction of a bin spent evaluating for its throughput to count as accurate."""
 
-Words = Callable[[float], str]
+ValueFormatter = Callable[[float], str]
 
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A time series. ``ticks`` are (offset from the top, label); ``told`` is the alt text."""
+    """A time series. ``ticks`` are (offset from the top, label); ``alt_text`` is the alt text."""
 
     title: str
     path: str
     scale: Scale
     ticks: Sequence[tuple[float, str]]
     newest: str
-    told: str
+    alt_text: str
     unit: str = ""
     is_area: bool = False
 
@@ -42,7 +42,7 @@ def line_chart(
     title: str,
     curves: Sequence[Curve],
     axis: Axis,
-    words: Words,
+    format_value: ValueFormatter,
     *,
     newest: float | None = None,
     is_fraction: bool = False,
@@ -53,7 +53,7 @@ def line_chart(
     drawn as a dash, because the first epoch may take hours. If ``is_fraction``, the scale is
     clamped to [0, 1] unless the values exceed that range.
     """
-    lines = [line for curve in curves if (line := _finite(curve))]
+    lines = [line for curve in curves if (line := _plotted_points(curve))]
     values = [point.mean for line in lines for point in line]
     if not values:
         return None
@@ -63,20 +63,29 @@ def line_chart(
     path = "".join(
         "M"
         + "L".join(
-            f"{10 * axis.place((p.begin_s + p.end_s) / 2) + aside:.1f} {scale.place(p.mean):.1f}"
-            for p, aside in (
+            (
+                f"{10 * axis.position((p.begin_s + p.end_s) / 2) + offset:.1f} "
+                f"{scale.position(p.mean):.1f}"
+            )
+            for p, offset in (
                 [(p, 0) for p in line] if len(line) > 1 else [(line[0], -6), (line[0], 6)]
             )
         )
         for line in lines
     )
-    ticks = [(scale.place(value), _short(words(value))) for value in scale.ticks()]
-    last = words(values[-1] if newest is None else newest)
-    told = f"{title}: from {words(values[0])} to {last}" if len(values) > 1 else f"{title}: {last}"
-    return Chart(title, path, scale, ticks, last, told, "%" if "%" in last else "")
+    ticks = [(scale.position(value), _strip_zeros(format_value(value))) for value in scale.ticks()]
+    last = format_value(values[-1] if newest is None else newest)
+    alt_text = (
+        f"{title}: from {format_value(values[0])} to {last}"
+        if len(values) > 1
+        else f"{title}: {last}"
+    )
+    return Chart(title, path, scale, ticks, last, alt_text, "%" if "%" in last else "")
 
 
-def speed_chart(title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float) -> Chart | None:
+def throughput_chart(
+    title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float
+) -> Chart | None:
     """Plot throughput, counting ``unit`` per round. Idle periods show as 0.
 
     Throughput is derived from round numbers, because the log has no lines for rounds that this node
@@ -92,44 +101,46 @@ def speed_chart(title: str, jobs: Sequence[JobCurves], axis: Axis, unit: float) 
         if len(points) < 2 or end <= begin:
             continue
         edges = np.linspace(begin, end, bins + 1)
-        rounds, measuring = (np.diff(np.interp(edges, times, of)) for of in (done, measured))
-        trained = np.diff(edges) - measuring
-        is_short = trained < TRAINED_PART * np.diff(edges)
-        found = rounds * unit / np.where(is_short, 1, trained)
+        rounds, evaluating = (np.diff(np.interp(edges, times, of)) for of in (done, measured))
+        trained = np.diff(edges) - evaluating
+        is_short = trained < TRAINING_FRACTION_MIN * np.diff(edges)
+        throughput = rounds * unit / np.where(is_short, 1, trained)
         for number in np.flatnonzero(is_short):  # repeat the previous bin's value
-            found[number] = found[number - 1] if number else 0.0
-        undisturbed = found[measuring < UNDISTURBED_PART * np.diff(edges)]
+            throughput[number] = throughput[number - 1] if number else 0.0
+        undisturbed = throughput[evaluating < EVALUATION_FRACTION_MAX * np.diff(edges)]
         if undisturbed.size:  # estimates from a few rounds next to an evaluation are noisy
-            found = np.minimum(found, undisturbed.max())
-        places += [10 * axis.place(float(at)) for at in edges[1:]]
-        rates += [max(0.0, float(rate)) for rate in found]
+            throughput = np.minimum(throughput, undisturbed.max())
+        places += [10 * axis.position(float(at)) for at in edges[1:]]
+        rates += [max(0.0, float(rate)) for rate in throughput]
     if len(rates) < 3 or not any(rates):
         return None
     scale = Scale(0, 1.15 * max(rates))
     steps = zip(places[1:], places, rates[1:], strict=False)
-    tops = (f"L{left:.1f} {(y := round(scale.place(r), 1))}L{at:.1f} {y}" for at, left, r in steps)
-    ticks = [(scale.place(value), amount(value)) for value in _few(scale.ticks())]
-    newest = amount(float(np.mean(rates[-4:])))
-    path = f"M0 {HIGH}{''.join(tops)}V{HIGH}Z"
+    tops = (
+        f"L{left:.1f} {(y := round(scale.position(r), 1))}L{at:.1f} {y}" for at, left, r in steps
+    )
+    ticks = [(scale.position(value), format_number(value)) for value in _outer_ticks(scale.ticks())]
+    newest = format_number(float(np.mean(rates[-4:])))
+    path = f"M0 {HEIGHT}{''.join(tops)}V{HEIGHT}Z"
     return Chart(title, path, scale, ticks, newest, f"{title}: {newest} now", is_area=True)
 
 
-def amount(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a number as an integer from 100 up, and otherwise with two significant digits."""
     return f"{value:,.0f}" if value >= 100 or value == 0 else f"{value:.2g}"
 
 
-def accuracy(value: float) -> str:
+def format_accuracy(value: float) -> str:
     """Format an accuracy as a percentage."""
-    return figures.percent(value)
+    return formatting.percent(value)
 
 
-def _few(ticks: Sequence[float]) -> Sequence[float]:
+def _outer_ticks(ticks: Sequence[float]) -> Sequence[float]:
     """Return the lowest and highest ticks. A short chart has room for only two."""
     return [ticks[0], ticks[-1]] if len(ticks) > 2 else ticks
 
 
-def _short(label: str) -> str:
+def _strip_zeros(label: str) -> str:
     """Strip redundant zeros from a tick label: 90 %, 0.5, 1e-8."""
     number, space, unit = label.partition(" ")
     digits, power, exponent = number.partition("e")
@@ -137,7 +148,7 @@ def _short(label: str) -> str:
     return f"{digits}{power}{int(exponent) if power else ''}{space}{unit}"
 
 
-def _finite(curve: Curve) -> list[Point]:
+def _plotted_points(curve: Curve) -> list[Point]:
     """Return a curve's finite points, without a last one that is too short to be stable."""
     points = [point for point in curve.points if math.isfinite(point.mean)]
     if len(points) > 3 and points[-1].end_s - points[-1].begin_s < curve.span_s / 2:

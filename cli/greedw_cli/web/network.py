@@ -10,9 +10,9 @@ from greedw_p2p.explain.responses import ExplanationStatus
 LABELS_MAX: Final = 10
 """Maximum number of links for which bandwidth labels are drawn. More would be unreadable."""
 
-WIDE: Final = 440
-HIGH: Final = 290
-ROOM_FOR: Final = 12
+WIDTH: Final = 440
+HEIGHT: Final = 290
+MACHINES_AT_DEFAULT_SIZE: Final = 12
 """Number of machines that fit at the default size. The diagram grows with more."""
 
 NAME_CHARS: Final = 13
@@ -24,11 +24,11 @@ class Machine:
 
     name: str
     share: float
-    is_here: bool
+    is_available: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Used:
+class LinkUsage:
     """A link's bandwidth in its slower direction (None if unknown) and utilization, 0 to 1."""
 
     mbit: float | None
@@ -36,11 +36,11 @@ class Used:
 
 
 @dataclass(frozen=True, slots=True)
-class Spot:
+class MachineMarker:
     """A machine's circle and its label, which is placed away from the diagram's center."""
 
     name: str
-    is_here: bool
+    is_available: bool
     x: int
     y: int
     radius: int
@@ -53,8 +53,8 @@ class Spot:
 class Link:
     """A line between two machines. ``label`` is its bandwidth, or empty."""
 
-    a: Spot
-    b: Spot
+    a: MachineMarker
+    b: MachineMarker
     width: float
     label: str
     x: int
@@ -62,45 +62,45 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True)
-class NetworkPicture:
+class NetworkDiagram:
     """The laid-out diagram."""
 
     width: int
     height: int
-    spots: Sequence[Spot]
+    spots: Sequence[MachineMarker]
     links: Sequence[Link]
 
 
-def links_of_plan(plan: ExplanationStatus | None) -> dict[frozenset[str], Used]:
+def plan_links(plan: ExplanationStatus | None) -> dict[frozenset[str], LinkUsage]:
     """Return the links that the all-reduce plan uses."""
-    found: dict[frozenset[str], Used] = {}
+    found: dict[frozenset[str], LinkUsage] = {}
     for hop in () if plan is None else plan.hops:
         ends = frozenset((hop.sender, hop.receiver))
         mbit, busy = hop.rate.mbit, hop.percent / 100
         if (before := found.get(ends)) is not None and before.mbit is not None:
             mbit, busy = min(mbit, before.mbit), max(busy, before.busy)
-        found[ends] = Used(mbit, busy)
+        found[ends] = LinkUsage(mbit, busy)
     return found
 
 
-def links_of_one(
-    plan: ExplanationStatus | None, alone: str, others: Iterable[str]
-) -> dict[frozenset[str], Used]:
+def solo_links(
+    plan: ExplanationStatus | None, solo_trainer: str, others: Iterable[str]
+) -> dict[frozenset[str], LinkUsage]:
     """Return the links over which the other members replicate the solo trainer's state."""
     loads = {load.node: load for load in plan.loads} if plan is not None else {}
-    found: dict[frozenset[str], Used] = {}
+    found: dict[frozenset[str], LinkUsage] = {}
     for name in others:
-        is_known = alone in loads and name in loads
-        mbit = min(loads[alone].up.mbit, loads[name].down.mbit) if is_known else None
-        found[frozenset((alone, name))] = Used(mbit, 0.2)
+        is_known = solo_trainer in loads and name in loads
+        mbit = min(loads[solo_trainer].up.mbit, loads[name].down.mbit) if is_known else None
+        found[frozenset((solo_trainer, name))] = LinkUsage(mbit, 0.2)
     return found
 
 
-def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], Used]) -> NetworkPicture:
+def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], LinkUsage]) -> NetworkDiagram:
     """Place the machines on an ellipse, the first at the top."""
-    growth = max(1.0, len(machines) / ROOM_FOR)
-    width, height = round(WIDE * growth), round(HIGH * growth)
-    spots: dict[str, Spot] = {}
+    growth = max(1.0, len(machines) / MACHINES_AT_DEFAULT_SIZE)
+    width, height = round(WIDTH * growth), round(HEIGHT * growth)
+    spots: dict[str, MachineMarker] = {}
     for number, machine in enumerate(machines):
         angle = 2 * math.pi * number / len(machines)
         right, down = math.sin(angle), -math.cos(angle)
@@ -108,16 +108,16 @@ def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], Used]) -> Ne
         x = width / 2 + (width / 2 - 96) * right
         y = height / 2 + (height / 2 - 44) * down
         anchor = "middle" if abs(right) < 0.2 else "start" if right > 0 else "end"
-        away = radius + 6
+        label_distance = radius + 6
         name = machine.name
-        spots[name] = Spot(
+        spots[name] = MachineMarker(
             name if len(name) <= NAME_CHARS else f"{name[: NAME_CHARS - 1]}…",
-            machine.is_here,
+            machine.is_available,
             x=round(x),
             y=round(y),
             radius=round(radius),
-            name_x=round(x + away * right),
-            name_y=round(y + (away + 5) * down + 4),
+            name_x=round(x + label_distance * right),
+            name_y=round(y + (label_distance + 5) * down + 4),
             anchor=anchor,
         )
     has_labels = len(used) <= LABELS_MAX
@@ -126,12 +126,12 @@ def draw(machines: Sequence[Machine], used: Mapping[frozenset[str], Used]) -> Ne
         if ends <= spots.keys():
             a, b = (spots[name] for name in sorted(ends))
             links.append(_link(a, b, link, has_label=has_labels))
-    return NetworkPicture(width, height, tuple(spots.values()), links)
+    return NetworkDiagram(width, height, tuple(spots.values()), links)
 
 
-def _link(a: Spot, b: Spot, link: Used, *, has_label: bool) -> Link:
+def _link(a: MachineMarker, b: MachineMarker, link: LinkUsage, *, has_label: bool) -> Link:
     label = ""
-    if has_label and a.is_here and b.is_here and link.mbit is not None:
+    if has_label and a.is_available and b.is_available and link.mbit is not None:
         label = f"{link.mbit:.2g}" if link.mbit < 10 else f"{link.mbit:,.0f}"
     # Keep the label off the midpoint, where lines cross.
     x, y = (3 * a.x + 2 * b.x) / 5, (3 * a.y + 2 * b.y) / 5 + 4

@@ -13,7 +13,7 @@ from pathlib import Path
 from socketserver import TCPServer
 from typing import Final
 
-from greedw_cli.page_place import Place
+from greedw_cli.dashboard_address import ListenAddress
 
 CONNECTIONS_MAX: Final = 32
 IDLE_S: Final = 30.0
@@ -30,7 +30,7 @@ HEADERS: Final = {
 }
 
 
-class PageServer(ThreadingHTTPServer):
+class DashboardServer(ThreadingHTTPServer):
     """Serves plain HTTP on loopback, and HTTPS on addresses that other machines can reach."""
 
     daemon_threads = True
@@ -38,17 +38,17 @@ class PageServer(ThreadingHTTPServer):
 
     def __init__(
         self,
-        place: Place,
+        bind_address: ListenAddress,
         secret: str,
         page: Callable[[], bytes],
         files: Mapping[str, tuple[str, bytes]],
     ) -> None:
         """Bind and listen. ``files`` maps file names to (content type, content)."""
-        self.address_family, address = place
+        self.address_family, address = bind_address
         self.secret = secret.encode()
         self.page = page
         self.files = files
-        self._room = threading.BoundedSemaphore(CONNECTIONS_MAX)
+        self._connection_slots = threading.BoundedSemaphore(CONNECTIONS_MAX)
         super().__init__(address, _Handler)
 
     def server_bind(self) -> None:
@@ -69,7 +69,7 @@ class PageServer(ThreadingHTTPServer):
         self, request: socket.socket | tuple[bytes, socket.socket], client_address: object
     ) -> None:
         """Handle a connection in a thread, or close it if ``CONNECTIONS_MAX`` are open."""
-        if self._room.acquire(blocking=False):
+        if self._connection_slots.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
@@ -81,7 +81,7 @@ class PageServer(ThreadingHTTPServer):
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._room.release()
+            self._connection_slots.release()
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Report errors, except for client disconnects and failed TLS handshakes."""
@@ -98,7 +98,9 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Check the secret in the path, and serve the page or a static file."""
         server = self.server
-        assert isinstance(server, PageServer), "only the dashboard's server creates this handler"
+        assert isinstance(server, DashboardServer), (
+            "only the dashboard's server creates this handler"
+        )
         secret, slash, name = self.path[1:].partition("/")
         if not secrets.compare_digest(secret.encode(errors="replace"), server.secret):
             text = b"Open the full URL that greedw web printed."
@@ -112,13 +114,15 @@ class _Handler(BaseHTTPRequestHandler):
         else:
             self._send(HTTPStatus.NOT_FOUND, "text/plain", b"Not found.")
 
-    def _send(self, status: HTTPStatus, kind: str, body: bytes, **more: str) -> None:
+    def _send(
+        self, status: HTTPStatus, content_type: str, body: bytes, **extra_headers: str
+    ) -> None:
         self.send_response(status)
         if "gzip" in self.headers.get("Accept-Encoding", ""):
             body = gzip.compress(body, 5)
             self.send_header("Content-Encoding", "gzip")
-        own = {"Content-Type": kind, "Content-Length": str(len(body))}
-        for name, value in (HEADERS | own | more).items():
+        own = {"Content-Type": content_type, "Content-Length": str(len(body))}
+        for name, value in (HEADERS | own | extra_headers).items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)

@@ -11,25 +11,25 @@ from typing import Any, Final
 
 import msgspec
 
-from greedw_cli import figures
-from greedw_cli.daemon import ask_status, convert
-from greedw_cli.jobs.job_history import WholeHistory, seconds_left
-from greedw_cli.jobs.job_words import words_of
+from greedw_cli import formatting
+from greedw_cli.daemon import convert, fetch_status
+from greedw_cli.jobs.job_history import CurveHistory, seconds_left
+from greedw_cli.jobs.job_text import terms_of
 from greedw_cli.observation import event_text
-from greedw_cli.observation.status import condition
-from greedw_cli.seen import TAKES_PART, JobSeen, NodeSeen, newest_job
-from greedw_cli.web import charts, network, sentences
-from greedw_cli.web.axis import Axis, Happened
-from greedw_cli.web.sentences import NextStep, headline
+from greedw_cli.observation.status import unavailable_text
+from greedw_cli.status_details import PARTICIPATING_STATES, JobDetails, NodeDetails, newest_job
+from greedw_cli.web import charts, network, status_text
+from greedw_cli.web.axis import Axis, TimelineEvent
+from greedw_cli.web.status_text import NextStep, headline
 from greedw_daemon.checkpoints.store import DIRECTORY
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.curves import JobCurves
+from greedw_daemon.history.curves import JobCurves
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
-from greedw_p2p.explain.responses import BurdenStatus, ExplanationStatus
+from greedw_p2p.explain.responses import BottleneckStatus, ExplanationStatus
 from greedw_p2p.log.audit_report import AuditReport
 
-_LOSSES: Final = frozenset({"frozen", "job waits", "member removed", "peer left", "peer lost"})
-_GAINS: Final = frozenset(
+_LOSS_EVENTS: Final = frozenset({"frozen", "job waits", "member removed", "peer left", "peer lost"})
+_RECOVERY_EVENTS: Final = frozenset(
     {"job goes on", "member admitted", "member replaced", "peer heard again", "quorum back"}
 )
 """Events that affect the curves and are marked on the charts."""
@@ -42,7 +42,7 @@ EVENTS_SHOWN: Final = 15
 EVENT_CHARS_MAX: Final = 200
 """Maximum length of an event's text. The latest job's full error appears higher on the page."""
 
-SLOW_S: Final = 30.0
+EXPENSIVE_REFRESH_S: Final = 30.0
 """Refresh interval for the expensive calls: plan, audit and bottleneck member."""
 
 SLOW_ROUND_S: Final = 20.0
@@ -51,33 +51,37 @@ SLOW_ROUND_S: Final = 20.0
 Call = Callable[..., dict[str, Any]]
 
 
-class PageView:
+class DashboardView:
     """Queries the daemon for the dashboard, and caches events and expensive results."""
 
     def __init__(self, state_dir: Path, client: ControlClient) -> None:
         """Start with empty caches, without contacting the daemon."""
         self._state_dir, self._client = state_dir, client
-        self._history = WholeHistory(state_dir, "")
+        self._history = CurveHistory(state_dir, "")
         self._events: list[event_text.Event] = []
         self._feed: dict[str, Any] = {"last": EVENTS_KEPT}
         self._plan: ExplanationStatus | None = None
         self._audit: AuditReport | None = None
-        self._burden: BurdenStatus | None = None
-        self._slow_at_s = float("-inf")
-        self._last: dict[str, Any] = {}
+        self._bottleneck: BottleneckStatus | None = None
+        self._refreshed_at_s = float("-inf")
+        self._last_context: dict[str, Any] = {}
 
-    def look(self) -> dict[str, Any]:
+    def template_context(self) -> dict[str, Any]:
         """Return the template context, or the previous one with an error headline on failure."""
         try:
-            self._last = self._seen() | {"seen_s": time.time()}
+            self._last_context = self._build_context() | {"seen_s": time.time()}
         except GreedwError as error:
-            return self._last | {"headline": self._failure(error), "left_s": None, "trouble": ()}
-        return self._last
+            return self._last_context | {
+                "headline": self._error_headline(error),
+                "left_s": None,
+                "trouble": (),
+            }
+        return self._last_context
 
-    def _failure(self, error: GreedwError) -> sentences.Headline:
+    def _error_headline(self, error: GreedwError) -> status_text.Headline:
         """Return the headline for a failed call. The error's own text would reveal local paths."""
-        if doing := self._client.starting():
-            return headline("starting", f"{doing}.")
+        if stage := self._client.startup_progress():
+            return headline("starting", f"{stage}.")
         if isinstance(error, DaemonError) and error.exit_code == Exit.NOT_RUNNING:
             return headline(
                 "no daemon",
@@ -92,85 +96,91 @@ class PageView:
             "no answer", "greedwd is not responding. The daemon or this machine may be busy."
         )
 
-    def _seen(self) -> dict[str, Any]:
-        answer = ask_status(self._client)
+    def _build_context(self) -> dict[str, Any]:
+        answer = fetch_status(self._client)
         if not answer.get("prepared", True):
             steps = [
                 NextStep("Create a cluster", "greedw init"),
                 NextStep("Or join one, with a token from greedw invite", "greedw join TOKEN"),
             ]
-            told = headline("new", "This node is not in a cluster yet.")
-            return {"headline": told, "steps": steps, "version": answer["version"]}
-        node = convert(answer, NodeSeen)
+            no_cluster = headline("new", "This node is not in a cluster yet.")
+            return {"headline": no_cluster, "steps": steps, "version": answer["version"]}
+        node = convert(answer, NodeDetails)
         job = newest_job(node)
         self._read_events()
-        if time.monotonic() - self._slow_at_s >= SLOW_S:
-            self._ask_slowly(job)
-        shown = [event for event in self._events if event.event not in event_text.DETAILS]
+        if time.monotonic() - self._refreshed_at_s >= EXPENSIVE_REFRESH_S:
+            self._refresh_expensive(job)
+        shown = [event for event in self._events if event.event not in event_text.DETAIL_EVENTS]
         return {
-            "headline": sentences.headline_of(node),
-            "trouble": sentences.trouble_of(node, self._burden),
-            "steps": sentences.steps_of(node, has_checkpoint=self._has_checkpoint(job)),
+            "headline": status_text.headline_of(node),
+            "trouble": status_text.problems_of(node, self._bottleneck),
+            "steps": status_text.next_steps(node, has_checkpoint=self._has_checkpoint(job)),
             "node": node,
             "alone": "" if job is None or job.ways is None else job.ways.alone,
             "members": self._members(node, job),
             "network": self._network(node, job),
-            "events": [_told(event, node.name) for event in shown[: -EVENTS_SHOWN - 1 : -1]],
+            "events": [_event_row(event, node.name) for event in shown[: -EVENTS_SHOWN - 1 : -1]],
             "version": answer["version"],
         } | ({} if job is None else self._progress(node, job))
 
-    def _has_checkpoint(self, job: JobSeen | None) -> bool:
+    def _has_checkpoint(self, job: JobDetails | None) -> bool:
         return job is not None and (self._state_dir / DIRECTORY / job.id).exists()
 
-    def _progress(self, node: NodeSeen, job: JobSeen) -> dict[str, Any]:
+    def _progress(self, node: NodeDetails, job: JobDetails) -> dict[str, Any]:
         """Return the template context for the job's progress and charts."""
         if self._history.job != job.id:
-            self._history = WholeHistory(self._state_dir, job.id)
-        jobs, left_s = self._history.read_on(node.jobs), seconds_left(self._state_dir, job)
-        is_counted = not words_of(job.kind).ends_when_done
-        told = {
+            self._history = CurveHistory(self._state_dir, job.id)
+        jobs, left_s = self._history.update(node.jobs), seconds_left(self._state_dir, job)
+        has_fixed_length = not terms_of(job.kind).ends_on_convergence
+        context = {
             "job": job,
-            "detail": sentences.detail_of(job),
-            "done": job.round / job.rounds if is_counted else None,
+            "detail": status_text.progress_details(job),
+            "done": job.round / job.rounds if has_fixed_length else None,
             "left_s": left_s,
             "ends_s": None if left_s is None else time.time() + left_s,
         }
         if not jobs:
-            return told
-        waits = job.state == "waiting" or not node.hears_quorum
+            return context
+        is_stalled = job.state == "waiting" or not node.hears_quorum
         pieces = [(each.rounds.points[0].begin_s, each.end_s) for each in jobs]
         last_s = pieces[-1][1]
-        if waits:
+        if is_stalled:
             pieces[-1] = pieces[-1][0], max(last_s, time.time())
         axis = Axis(pieces)
-        happened = [
-            Happened(_time_of(event), _plainly(event, node.name), event.event in _LOSSES)
+        timeline = [
+            TimelineEvent(
+                _time_of(event), _event_text(event, node.name), event.event in _LOSS_EVENTS
+            )
             for event in self._events
-            if event.event in _LOSSES | _GAINS
+            if event.event in _LOSS_EVENTS | _RECOVERY_EVENTS
         ]
-        return told | {
+        return context | {
             "axis": axis,
             "charts": _charts(job, jobs, axis),
-            "marks": axis.marks(happened),
+            "marks": axis.marks(timeline),
             "took_s": axis.length_s,
             "last_s": last_s,
             "round_s": _slow_round_s(jobs[-1]),
         }
 
-    def _members(self, node: NodeSeen, job: JobSeen | None) -> list[dict[str, Any]]:
+    def _members(self, node: NodeDetails, job: JobDetails | None) -> list[dict[str, Any]]:
         """Return each member's share of the work and the breakdown of its round time."""
         counted = {each.node: each.samples for each in self._audit.nodes} if self._audit else {}
-        whole = sum(counted.values())
+        total = sum(counted.values())
         shares = _shares(node, job)
-        times = [m.compute_ms + m.transfer_ms for m in node.members if m.state in TAKES_PART]
+        times = [
+            m.compute_ms + m.transfer_ms for m in node.members if m.state in PARTICIPATING_STATES
+        ]
         longest = max(times, default=0) or 1
         return [
             {
                 "is": member,
-                "here": member.state in TAKES_PART,
-                "condition": "" if member.state in TAKES_PART else condition(member),
+                "here": member.state in PARTICIPATING_STATES,
+                "condition": ""
+                if member.state in PARTICIPATING_STATES
+                else unavailable_text(member),
                 "share": shares[member.name],
-                "of_job": counted.get(member.id, 0) / whole if whole else None,
+                "of_job": counted.get(member.id, 0) / total if total else None,
                 "times": (
                     ("compute", member.compute_ms / longest),
                     # The reported transfer time includes the wait time.
@@ -181,24 +191,25 @@ class PageView:
             for member in node.members
         ]
 
-    def _network(self, node: NodeSeen, job: JobSeen | None) -> network.NetworkPicture | None:
+    def _network(self, node: NodeDetails, job: JobDetails | None) -> network.NetworkDiagram | None:
         """Return the network diagram, or None with fewer than two members."""
         if len(node.members) < 2:
             return None
         shares = _shares(node, job)
         machines = [
-            network.Machine(m.name, shares[m.name], m.state in TAKES_PART) for m in node.members
+            network.Machine(m.name, shares[m.name], m.state in PARTICIPATING_STATES)
+            for m in node.members
         ]
-        alone = "" if job is None or job.ways is None else job.ways.alone
-        if alone:
-            others = [member.name for member in node.members if member.name != alone]
-            return network.draw(machines, network.links_of_one(self._plan, alone, others))
-        return network.draw(machines, network.links_of_plan(self._plan))
+        solo_trainer = "" if job is None or job.ways is None else job.ways.alone
+        if solo_trainer:
+            others = [member.name for member in node.members if member.name != solo_trainer]
+            return network.draw(machines, network.solo_links(self._plan, solo_trainer, others))
+        return network.draw(machines, network.plan_links(self._plan))
 
-    def _ask_slowly(self, job: JobSeen | None) -> None:
-        self._slow_at_s = time.monotonic()
-        burden = self._client.call("burden")["burden"]
-        self._burden = msgspec.convert(burden, BurdenStatus | None)
+    def _refresh_expensive(self, job: JobDetails | None) -> None:
+        self._refreshed_at_s = time.monotonic()
+        bottleneck = self._client.call("burden")["burden"]
+        self._bottleneck = msgspec.convert(bottleneck, BottleneckStatus | None)
         self._plan = self._audit = None
         with contextlib.suppress(DaemonError):  # a node that is not a member has no plan
             self._plan = convert(self._client.call("explain"), ExplanationStatus)
@@ -224,27 +235,27 @@ class PageView:
                 return
 
 
-def _shares(node: NodeSeen, job: JobSeen | None) -> Mapping[str, float]:
+def _shares(node: NodeDetails, job: JobDetails | None) -> Mapping[str, float]:
     """Return each member's current share of a round, from 0 to 1; all 0 without a job."""
-    if job is None or job.state in sentences.ENDED:
+    if job is None or job.state in status_text.ENDED:
         return {member.name: 0.0 for member in node.members}
     if job.ways is not None and job.ways.alone:
         return {member.name: float(member.name == job.ways.alone) for member in node.members}
-    whole = sum(member.share for member in node.members) or 1
-    return {member.name: member.share / whole for member in node.members}
+    total = sum(member.share for member in node.members) or 1
+    return {member.name: member.share / total for member in node.members}
 
 
-def _charts(job: JobSeen, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.Chart]:
-    words, losses = words_of(job.kind), [each.rounds for each in jobs]
+def _charts(job: JobDetails, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.Chart]:
+    words, losses = terms_of(job.kind), [each.rounds for each in jobs]
     mean = job.smoothed.mean if job.smoothed is not None else None
     held_out = [each.held_out for each in jobs]
     has_accuracy = any(point.total for each in jobs for point in each.accuracy.points)
     rounds = jobs[-1].rounds.points
     batch = sum(point.samples for point in rounds) / sum(point.count for point in rounds)
-    if words.ends_when_done:
+    if words.ends_on_convergence:
         drawn = [
-            charts.line_chart("Rank change", losses, axis, figures.loss, newest=job.loss),
-            charts.speed_chart("Rounds per second", jobs, axis, 1.0),
+            charts.line_chart("Rank change", losses, axis, formatting.loss, newest=job.loss),
+            charts.throughput_chart("Rounds per second", jobs, axis, 1.0),
         ]
     else:
         score = (
@@ -252,17 +263,17 @@ def _charts(job: JobSeen, jobs: Sequence[JobCurves], axis: Axis) -> list[charts.
                 "Accuracy",
                 [each.accuracy for each in jobs],
                 axis,
-                charts.accuracy,
+                charts.format_accuracy,
                 newest=job.accuracy,
                 is_fraction=True,
             )
             if has_accuracy
-            else charts.line_chart("Held-out loss", held_out, axis, figures.loss)
+            else charts.line_chart("Held-out loss", held_out, axis, formatting.loss)
         )
         drawn = [
             score,
-            charts.line_chart("Loss", losses, axis, figures.loss, newest=mean),
-            charts.speed_chart("Samples per second", jobs, axis, batch),
+            charts.line_chart("Loss", losses, axis, formatting.loss, newest=mean),
+            charts.throughput_chart("Samples per second", jobs, axis, batch),
         ]
     return [chart for chart in drawn if chart is not None]
 
@@ -275,17 +286,17 @@ def _slow_round_s(curves: JobCurves) -> float | None:
     return took_s / rounds if rounds and took_s / rounds > SLOW_ROUND_S else None
 
 
-def _told(event: event_text.Event, machine: str) -> tuple[float, str, str]:
-    return _time_of(event), event.severity, _plainly(event, machine)
+def _event_row(event: event_text.Event, machine: str) -> tuple[float, str, str]:
+    return _time_of(event), event.severity, _event_text(event, machine)
 
 
 def _time_of(event: event_text.Event) -> float:
     return datetime.fromisoformat(event.time).timestamp()
 
 
-def _plainly(event: event_text.Event, machine: str) -> str:
+def _event_text(event: event_text.Event, machine: str) -> str:
     """Return an event's text with "this machine" replaced by its name, for remote viewers."""
-    text = event_text.plainly(event.event, event.fields)
+    text = event_text.brief_text(event.event, event.fields)
     # Fields stay unchanged: a peer's reason may say "this machine" of that peer.
     quoted = [re.escape(f) for f in map(str, event.fields.values()) if _THIS_MACHINE.search(f)]
     pattern = "|".join([*quoted, f"(?P<own>{_THIS_MACHINE.pattern})"])

@@ -27,7 +27,7 @@ _open: Final = cast("Callable[[Path, str], Any]", safe_open)
 _LENGTH_BYTES: Final = 8
 """Size of the header length that starts a file. The header is padded to a multiple of it."""
 
-_ABOUT: Final = "__metadata__"
+_METADATA_KEY: Final = "__metadata__"
 _TEXT_BYTES_MAX: Final = 90_000_000
 """Size limit of a metadata string: the library writes headers over 100 MB but cannot read them."""
 
@@ -35,7 +35,7 @@ _TEXT_BYTES_MAX: Final = 90_000_000
 assert sys.byteorder == "little"
 
 
-class _Place(msgspec.Struct, frozen=True):
+class _HeaderEntry(msgspec.Struct, frozen=True):
     """Header entry of one array. Offsets are relative to the end of the header."""
 
     dtype: str
@@ -43,42 +43,42 @@ class _Place(msgspec.Struct, frozen=True):
     data_offsets: tuple[int, int]
 
 
-def _place_of(array: StateArray, start: int) -> _Place:
+def _header_entry(array: StateArray, start: int) -> _HeaderEntry:
     kind = np.dtype(array.type)
     name = f"{kind.kind.upper()}{8 * kind.itemsize}"
-    return _Place(name, array.shape, (start, start + array.nbytes))
+    return _HeaderEntry(name, array.shape, (start, start + array.nbytes))
 
 
 def to_safetensors(
-    state: memoryview, arrays: tuple[StateArray, ...], about: dict[str, str]
+    state: memoryview, arrays: tuple[StateArray, ...], metadata: dict[str, str]
 ) -> list[memoryview]:
-    """Return the file's content as buffers, with ``about`` as metadata (see ``texts_in``).
+    """Return the file's content as buffers, with ``metadata`` as metadata (see ``read_metadata``).
 
     Raises:
         CheckpointError: the arrays overlap, exceed the state, or leave nonzero bytes uncovered.
     """
-    whole = np.frombuffer(state, dtype=np.uint8)
+    raw = np.frombuffer(state, dtype=np.uint8)
     end = 0
     for array in arrays:
         stop = array.offset + array.nbytes
-        if array.offset < end or stop > len(whole) or whole[end : array.offset].any():
+        if array.offset < end or stop > len(raw) or raw[end : array.offset].any():
             raise CheckpointError(f"the job's arrays do not describe its state: {array.name}")
         end = stop
-    if whole[end:].any():
+    if raw[end:].any():
         raise CheckpointError("the job's state holds more than its arrays")
-    told: dict[str, object] = {_ABOUT: about}
+    entries: dict[str, object] = {_METADATA_KEY: metadata}
     pieces: list[memoryview] = []
     start = 0
     # Largest element size first, so that every array is aligned when the file is memory-mapped.
     for array in sorted(arrays, key=lambda array: (-np.dtype(array.type).itemsize, array.name)):
-        told[array.name] = _place_of(array, start)
-        pieces.append(whole[array.offset : array.offset + array.nbytes].data)
+        entries[array.name] = _header_entry(array, start)
+        pieces.append(raw[array.offset : array.offset + array.nbytes].data)
         start += array.nbytes
-    return [memoryview(_header_of(told)), *pieces]
+    return [memoryview(_encode_header(entries)), *pieces]
 
 
 def save_safetensors(
-    named: dict[str, Any], about: dict[str, str], save: Callable[[dict[str, Any]], bytes] = _save
+    named: dict[str, Any], metadata: dict[str, str], save: Callable[[dict[str, Any]], bytes] = _save
 ) -> bytes:
     """Serialize arrays deterministically, so that users can compare checksums.
 
@@ -87,22 +87,22 @@ def save_safetensors(
     """
     content = memoryview(save(named))
     start = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
-    places = msgspec.json.decode(content[_LENGTH_BYTES:start], type=dict[str, object])
-    told = {_ABOUT: dict(sorted(about.items())), **places}
-    return b"".join((_header_of(told), content[start:]))
+    array_entries = msgspec.json.decode(content[_LENGTH_BYTES:start], type=dict[str, object])
+    entries = {_METADATA_KEY: dict(sorted(metadata.items())), **array_entries}
+    return b"".join((_encode_header(entries), content[start:]))
 
 
-def _header_of(told: dict[str, object]) -> bytes:
-    header = msgspec.json.encode(told)
+def _encode_header(entries: dict[str, object]) -> bytes:
+    header = msgspec.json.encode(entries)
     header += b" " * (-len(header) % _LENGTH_BYTES)
     return len(header).to_bytes(_LENGTH_BYTES, "little") + header
 
 
 def named_arrays(state: memoryview, arrays: tuple[StateArray, ...]) -> dict[str, Any]:
     """Return zero-copy views of a state's arrays, by name."""
-    whole = np.frombuffer(state, dtype=np.uint8)
+    raw = np.frombuffer(state, dtype=np.uint8)
     return {
-        array.name: whole[array.offset : array.offset + array.nbytes]
+        array.name: raw[array.offset : array.offset + array.nbytes]
         .view(array.type)
         .reshape(array.shape)
         for array in arrays
@@ -119,7 +119,7 @@ def open_safetensors(path: Path) -> Any:  # noqa: ANN401 - the library has no ty
     return _open(path, "numpy")
 
 
-def texts_in(path: Path) -> dict[str, str]:
+def read_metadata(path: Path) -> dict[str, str]:
     """Return the header metadata of a file without loading its arrays.
 
     Raises:
@@ -138,14 +138,14 @@ def from_safetensors(data: bytes, arrays: tuple[StateArray, ...], state_bytes: i
     Raises:
         CheckpointError: the file is damaged, or its arrays do not match the job's.
     """
-    places, body = _parsed(memoryview(data))
-    if sorted(places) != sorted(array.name for array in arrays):
+    array_entries, body = _parse_header(memoryview(data))
+    if sorted(array_entries) != sorted(array.name for array in arrays):
         raise CheckpointError("the arrays in the state file do not match the job's arrays")
     state = bytearray()
     for array in arrays:
-        found = places[array.name]
+        found = array_entries[array.name]
         start, stop = found.data_offsets
-        if found != _place_of(array, start) or array.offset + array.nbytes > state_bytes:
+        if found != _header_entry(array, start) or array.offset + array.nbytes > state_bytes:
             raise CheckpointError(
                 f"the type or shape of the array {array.name} does not match the job"
             )
@@ -160,12 +160,12 @@ def from_safetensors(data: bytes, arrays: tuple[StateArray, ...], state_bytes: i
     return state
 
 
-def _parsed(data: memoryview) -> tuple[dict[str, _Place], memoryview]:
+def _parse_header(data: memoryview) -> tuple[dict[str, _HeaderEntry], memoryview]:
     """Return a file's header entries by array name, and the data after the header."""
     end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "little")
     try:
-        told = msgspec.json.decode(data[_LENGTH_BYTES:end], type=dict[str, object])
-        told.pop(_ABOUT, None)
-        return msgspec.convert(told, dict[str, _Place]), data[end:]
+        entries = msgspec.json.decode(data[_LENGTH_BYTES:end], type=dict[str, object])
+        entries.pop(_METADATA_KEY, None)
+        return msgspec.convert(entries, dict[str, _HeaderEntry]), data[end:]
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         raise CheckpointError(f"the state file cannot be read: {error}") from error

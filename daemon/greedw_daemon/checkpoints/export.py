@@ -10,13 +10,13 @@ from typing import Any, BinaryIO, Final, cast
 import numpy as np
 
 from greedw_daemon.checkpoints.arrays import fits_header, named_arrays, save_safetensors
-from greedw_daemon.checkpoints.exported import ABOUT, About
+from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, ModelDescription
 from greedw_daemon.checkpoints.ranks import ranking_of
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.kinds import ranks_nodes
-from greedw_p2p.jobs.legend import Legend
+from greedw_p2p.jobs.kinds import is_pagerank
+from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.registry import parameter_arrays, state_arrays
 
 # numpy's stub does not accept arbitrary keyword names for the arrays.
@@ -45,9 +45,9 @@ def export(
     state: bytearray,
     output: Path,
     *,
-    whole: bool,
+    full_state: bool,
     names: Sequence[str] = (),
-    legend: Legend | None = None,
+    legend: ModelLabels | None = None,
     notes: Notes | None = None,
 ) -> tuple[str, ...]:
     """Write the parameters, the ranks or the full state to a file; return the array names.
@@ -58,7 +58,7 @@ def export(
         stored: the checkpoint.
         state: its state, as returned by ``CheckpointStore.load``.
         output: the output file; its extension selects the format.
-        whole: whether to include the optimizer state.
+        full_state: whether to include the optimizer state.
         names: names of the graph's nodes for a table of ranks; empty if the nodes are unnamed.
         legend: the model's labels and vocabulary; None if unknown.
         notes: receives warnings about the file.
@@ -70,27 +70,29 @@ def export(
     job = stored.checkpoint.entry.job
     if job is None:
         raise CheckpointError(f"{stored.path} contains no job")
-    form, described = Format(output.suffix), ""
-    if form is Format.PT:
+    file_format, description = Format(output.suffix), ""
+    if file_format is Format.PT:
         raise CheckpointError(
-            f"only a PyTorch program's model can be exported as a {form} file ({output})"
+            f"only a PyTorch program's model can be exported as a {file_format} file ({output})"
         )
-    if ranks_nodes(job.spec.kind):
+    if is_pagerank(job.spec.kind):
         ranking = ranking_of(job.spec, state)
         named: dict[str, Any] = {"nodes": ranking.nodes, "ranks": ranking.ranks}
     else:
         ranking = None
-        arrays = state_arrays(job.spec) if whole else parameter_arrays(job.spec)
+        arrays = state_arrays(job.spec) if full_state else parameter_arrays(job.spec)
         named = named_arrays(memoryview(state), arrays)
-        described = About.of(job, legend).as_text()
-    if not form.is_table:
+        description = ModelDescription.of(job, legend).to_json()
+    if not file_format.is_table:
         about = {"format": "greedw", "job": job.spec.id, "kind": job.spec.kind}
-        content = encoded(named, about | {"round": str(job.next_round)}, form, described)
+        content = encode_arrays(
+            named, about | {"round": str(job.next_round)}, file_format, description
+        )
     elif ranking is None:
         raise CheckpointError(
             f"{job.spec.id} trains a model, and only ranks can be exported as a table ({output})"
         )
-    elif form is Format.CSV:
+    elif file_format is Format.CSV:
         content = ranking.csv(names)
     else:
         content = ranking.table(names)
@@ -99,42 +101,44 @@ def export(
                 f"a spreadsheet would run {len(formulas):,} of the names in {output} as a formula, "
                 f"such as {formulas[0][:_SHOWN_CHARS]!r}; for spreadsheets, write a .csv file"
             )
-    with replacing(output) as file:
+    with atomic_write(output) as file:
         file.write(content)
     return tuple(named)
 
 
 @contextmanager
-def replacing(output: Path) -> Generator[BinaryIO]:
+def atomic_write(output: Path) -> Generator[BinaryIO]:
     """Open a temporary file that atomically replaces ``output`` if the block succeeds.
 
     Raises:
         CheckpointError: the file cannot be written.
     """
-    beside = output.with_name(f".{output.name}.new")
+    temporary = output.with_name(f".{output.name}.new")
     try:
-        with beside.open("wb") as file:
+        with temporary.open("wb") as file:
             yield file
-        beside.replace(output)
+        temporary.replace(output)
     except OSError as error:
         raise CheckpointError(f"{output} cannot be written: {error.strerror}") from error
     finally:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
-def encoded(
-    named: dict[str, Any], texts: dict[str, str], form: Format, described: str = ""
+def encode_arrays(
+    named: dict[str, Any], metadata: dict[str, str], file_format: Format, description: str = ""
 ) -> bytes:
-    """Serialize named arrays in an export format; ``described`` is an ``About`` as JSON."""
-    if form is Format.SAFETENSORS:
-        if not fits_header(described):
+    """Serialize named arrays for export; ``description`` is a ``ModelDescription`` as JSON."""
+    if file_format is Format.SAFETENSORS:
+        if not fits_header(description):
             raise CheckpointError(
-                f"the model's vocabulary is too large for a {form} file",
+                f"the model's vocabulary is too large for a {file_format} file",
                 hint=f"export to a {Format.NPZ} file instead",
             )
-        return save_safetensors(named, texts | ({ABOUT: described} if described else {}))
-    if described:
-        named = named | {ABOUT: np.frombuffer(described.encode(), np.uint8)}
+        return save_safetensors(
+            named, metadata | ({DESCRIPTION_KEY: description} if description else {})
+        )
+    if description:
+        named = named | {DESCRIPTION_KEY: np.frombuffer(description.encode(), np.uint8)}
     content = io.BytesIO()
     _savez(content, **named)
     return content.getvalue()

@@ -21,18 +21,18 @@ from greedw_p2p.data.language.tokens import FIRST_WORD
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
-from greedw_p2p.jobs.legend import PADDING_WORD, UNKNOWN_WORD, Legend
+from greedw_p2p.jobs.model_labels import PADDING_WORD, UNKNOWN_WORD, ModelLabels
 from greedw_p2p.jobs.registry import parameter_arrays
 from greedw_p2p.jobs.spec import JobState
 
-ABOUT: Final = "about"
+DESCRIPTION_KEY: Final = "about"
 SCHEMA: Final = 1
 
 PIXEL_SCALE: Final = 255
 """Divisor that normalizes pixel values."""
 
 
-class About(msgspec.Struct, frozen=True, omit_defaults=True):
+class ModelDescription(msgspec.Struct, frozen=True, omit_defaults=True):
     """Description of an exported model.
 
     ``layers`` lists each layer's array names (weights, bias) in forward order. ``labels`` lists the
@@ -52,58 +52,58 @@ class About(msgspec.Struct, frozen=True, omit_defaults=True):
     pattern: str = ""
 
     @classmethod
-    def of(cls, job: JobState, legend: Legend | None) -> Self:
+    def of(cls, job: JobState, legend: ModelLabels | None) -> Self:
         """Describe a job's model; ``legend`` is None if labels and vocabulary are unknown."""
         names = [array.name for array in parameter_arrays(job.spec)]
         # The arrays are stored in backward-pass order: each layer's weights, then its bias.
         layers = [tuple(names[first : first + 2]) for first in range(0, len(names), 2)][::-1]
         if job.spec.kind == TEXT_CNN:  # parallel filters are concatenated in storage order
             layers[1:-1] = layers[-2:0:-1]
-        described = cls(SCHEMA, job.spec.kind, job.spec.id, job.next_round, tuple(layers))
+        description = cls(SCHEMA, job.spec.kind, job.spec.id, job.next_round, tuple(layers))
         if job.spec.kind != TEXT_CNN:
             labels = () if legend is None else legend.labels
-            return msgspec.structs.replace(described, labels=labels, scale=PIXEL_SCALE)
+            return msgspec.structs.replace(description, labels=labels, scale=PIXEL_SCALE)
         if legend is None:
-            return described
+            return description
         return msgspec.structs.replace(
-            described,
+            description,
             labels=legend.labels,
             words=(PADDING_WORD, UNKNOWN_WORD, *legend.words),
             pattern=TOKEN.pattern,
         )
 
     @property
-    def legend(self) -> Legend | None:
+    def legend(self) -> ModelLabels | None:
         """The labels and vocabulary, or None if the description has no labels."""
-        return Legend(self.labels, self.words[FIRST_WORD:]) if self.labels else None
+        return ModelLabels(self.labels, self.words[FIRST_WORD:]) if self.labels else None
 
-    def as_text(self) -> str:
+    def to_json(self) -> str:
         """Return the description as JSON, as stored in exported files."""
         return msgspec.json.encode(self).decode()
 
 
 @dataclass(frozen=True, slots=True)
-class Exported:
+class ExportedModel:
     """Content of an exported file. Older files may lack ``job`` and ``round``."""
 
     arrays: dict[str, NDArray[Any]]
     kind: str
     job: str | None
     round: int | None
-    legend: Legend | None
+    legend: ModelLabels | None
 
 
-def read_export(path: Path) -> Exported:
+def read_export(path: Path) -> ExportedModel:
     """Read an exported model.
 
     Raises:
         DataSetError: the file cannot be read or is not an exported model.
     """
     try:
-        arrays, texts = _content(path)
-        if ABOUT in texts:
-            about = msgspec.json.decode(texts[ABOUT], type=About)
-            return Exported(arrays, about.kind, about.job, about.round, about.legend)
+        arrays, metadata = _read_file(path)
+        if DESCRIPTION_KEY in metadata:
+            about = msgspec.json.decode(metadata[DESCRIPTION_KEY], type=ModelDescription)
+            return ExportedModel(arrays, about.kind, about.job, about.round, about.legend)
     except OSError as error:
         raise DataSetError(
             f"{path_text(path)} cannot be read: {error.strerror or error}",
@@ -114,23 +114,23 @@ def read_export(path: Path) -> Exported:
             f"{path_text(path)} is not an exported model: {error}",
             hint="specify a file written by greedw export",
         ) from error
-    rounds = int(texts["round"]) if texts.get("round", "").isdecimal() else None
-    kind = texts.get("kind") or _kind_by_names(arrays)
-    return Exported(arrays, kind, texts.get("job"), rounds, None)
+    rounds = int(metadata["round"]) if metadata.get("round", "").isdecimal() else None
+    kind = metadata.get("kind") or _infer_kind(arrays)
+    return ExportedModel(arrays, kind, metadata.get("job"), rounds, None)
 
 
-def _content(path: Path) -> tuple[dict[str, NDArray[Any]], dict[str, str]]:
+def _read_file(path: Path) -> tuple[dict[str, NDArray[Any]], dict[str, str]]:
     """Return the arrays and metadata of a file."""
     if zipfile.is_zipfile(path):
         with np.load(path) as file:
             arrays = dict(file)
-        about = arrays.pop(ABOUT, None)
-        return arrays, {} if about is None else {ABOUT: about.tobytes().decode()}
+        about = arrays.pop(DESCRIPTION_KEY, None)
+        return arrays, {} if about is None else {DESCRIPTION_KEY: about.tobytes().decode()}
     with open_safetensors(path) as file:
         return {name: file.get_tensor(name) for name in file.keys()}, file.metadata() or {}  # noqa: SIM118
 
 
-def _kind_by_names(arrays: dict[str, NDArray[Any]]) -> str:
+def _infer_kind(arrays: dict[str, NDArray[Any]]) -> str:
     if "embedding" in arrays:
         return TEXT_CNN
     return MNIST_CNN if "w4" in arrays else MNIST_2NN

@@ -71,16 +71,16 @@ def publish_directory(
     sync_directory(target.parent, on_step, DiskStep.SYNC_PARENT)
 
 
-def remove_directory(path: Path, *, aside: Path, on_step: OnStep = no_hook) -> None:
+def remove_directory(path: Path, *, temporary: Path, on_step: OnStep = no_hook) -> None:
     """Remove a directory, renaming it first so that a crash leaves nothing partial at ``path``.
 
     Raises:
         OSError: the directory cannot be removed.
     """
     on_step(DiskStep.REMOVE, path)
-    path.rename(aside)
-    on_step(DiskStep.REMOVE, aside)
-    shutil.rmtree(aside)
+    path.rename(temporary)
+    on_step(DiskStep.REMOVE, temporary)
+    shutil.rmtree(temporary)
 
 
 def sync_directory(

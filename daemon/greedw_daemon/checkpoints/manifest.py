@@ -11,14 +11,14 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.errors import CheckpointError, MalformedMessageError
-from greedw_p2p.jobs.kinds import ranks_nodes
+from greedw_p2p.jobs.kinds import is_pagerank
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.record import pack, unpack
 
 SCHEMA: Final = 1
 
-ACROSS_JOBS: Final = 1 << 32
+GLOBAL_NUMBER_MIN: Final = 1 << 32
 """Lowest sequence number that orders checkpoints across all jobs of a node.
 
 Lower numbers were written by greedw 0.1.0. They order checkpoints only within one job, and the
@@ -96,7 +96,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def describe(checkpoint: Checkpoint, state: FileHashes, *, number: int, written_s: int) -> Manifest:
     """Return the manifest of a checkpoint."""
     entry = checkpoint.entry
-    described = Manifest(
+    manifest = Manifest(
         schema=SCHEMA,
         number=number,
         written_s=written_s,
@@ -111,7 +111,7 @@ def describe(checkpoint: Checkpoint, state: FileHashes, *, number: int, written_
         state=state,
         record=pack(checkpoint).hex(),
     )
-    return _sealed(described)
+    return _with_checksum(manifest)
 
 
 def parse(data: bytes) -> tuple[Manifest, Checkpoint]:
@@ -129,22 +129,22 @@ def parse(data: bytes) -> tuple[Manifest, Checkpoint]:
         checkpoint = unpack(record, Checkpoint)
     except (msgspec.DecodeError, MalformedMessageError, ValueError) as error:
         raise CheckpointError(f"the manifest cannot be read: {error}") from error
-    same = describe(
+    expected = describe(
         checkpoint, manifest.state, number=manifest.number, written_s=manifest.written_s
     )
     if pack(checkpoint) != record:
         # Written by an older version: its records have fewer fields and thus a different encoding,
         # from which the entry id is derived. The defaults of the missing fields match that
         # version's behavior.
-        same = _sealed(
-            msgspec.structs.replace(same, entry_id=manifest.entry_id, record=manifest.record)
+        expected = _with_checksum(
+            msgspec.structs.replace(expected, entry_id=manifest.entry_id, record=manifest.record)
         )
-    if same != manifest or manifest.state.state_xxh3_128 != checkpoint.state.hex():
+    if expected != manifest or manifest.state.state_xxh3_128 != checkpoint.state.hex():
         raise CheckpointError("the manifest is inconsistent")
     return manifest, checkpoint
 
 
-def number_in(file: Path) -> int:
+def read_sequence_number(file: Path) -> int:
     """Return a manifest's sequence number without validating the rest; 0 if unreadable."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=_Numbered).number
@@ -165,10 +165,10 @@ class _Numbered(msgspec.Struct, frozen=True):
     number: Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 
 
-def _sealed(manifest: Manifest) -> Manifest:
+def _with_checksum(manifest: Manifest) -> Manifest:
     """Return the manifest with its ``sha256`` field filled in."""
-    unsealed = msgspec.structs.replace(manifest, sha256="")
-    check = hashlib.sha256(msgspec.json.encode(unsealed)).hexdigest()
+    without_checksum = msgspec.structs.replace(manifest, sha256="")
+    check = hashlib.sha256(msgspec.json.encode(without_checksum)).hexdigest()
     return msgspec.structs.replace(manifest, sha256=check)
 
 
@@ -216,10 +216,14 @@ def _options(spec: JobSpec) -> dict[str, dict[str, str | int | float]] | None:
             "target_accuracy": spec.target_accuracy,
         }
     if spec.reduction is not Reduction.FLOAT32:
-        chosen["reduction"] = {"kind": spec.reduction, "micro_batch": spec.grain}
+        chosen["reduction"] = {"kind": spec.reduction, "micro_batch": spec.micro_batch_size}
     if spec.local is not None:
         own = spec.local.optimizer.kind, spec.local.momentum
-        chosen["local_steps"] = {"batch": spec.grain, "optimizer": own[0], "momentum": own[1]}
-    if ranks_nodes(spec.kind):
+        chosen["local_steps"] = {
+            "batch": spec.micro_batch_size,
+            "optimizer": own[0],
+            "momentum": own[1],
+        }
+    if is_pagerank(spec.kind):
         chosen["pagerank"] = {"damping": spec.damping, "tolerance": spec.target_loss}
     return chosen or None

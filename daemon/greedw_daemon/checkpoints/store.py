@@ -10,9 +10,9 @@ renamed to its final name, and the parent is synced. Only then are older checkpo
 a failure or crash at any point, training can therefore resume from the newest checkpoint that
 verifies. Checkpoints that fail verification are logged and skipped.
 
-A provisional result (``greedw_daemon.jobs.early_results``) belongs to no lineage, so no cluster
-resumes from it. It is kept in addition to the other checkpoints, and counts as the newest of its
-job until the job's final state is stored.
+A provisional result (``greedw_daemon.jobs.provisional_results``) belongs to no lineage, so no
+cluster resumes from it. It is kept in addition to the other checkpoints, and counts as the newest
+of its job until the job's final state is stored.
 
 Readers take no lock, so a writer may remove a checkpoint that a reader has listed. Such a
 checkpoint is not damaged: the reader lists the directory again and finds its successor.
@@ -37,7 +37,7 @@ import msgspec
 from greedw_daemon.checkpoints.arrays import (
     fits_header,
     from_safetensors,
-    texts_in,
+    read_metadata,
     to_safetensors,
 )
 from greedw_daemon.checkpoints.files import (
@@ -49,19 +49,24 @@ from greedw_daemon.checkpoints.files import (
     remove_directory,
 )
 from greedw_daemon.checkpoints.manifest import (
-    ACROSS_JOBS,
+    GLOBAL_NUMBER_MIN,
     FileHashes,
     Manifest,
     as_json,
     describe,
-    number_in,
     parse,
+    read_sequence_number,
 )
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import CheckpointError, JobError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
 from greedw_p2p.jobs.job import StateArray
-from greedw_p2p.jobs.legend import Guess, Legend, guess_in, legend_in
+from greedw_p2p.jobs.model_labels import (
+    MajorityBaseline,
+    ModelLabels,
+    baseline_from_json,
+    decode_labels,
+)
 from greedw_p2p.jobs.registry import state_arrays
 from greedw_p2p.jobs.spec import JobPhase, JobSpec
 from greedw_p2p.limits import CHECKPOINTS_KEPT, MIB
@@ -80,13 +85,13 @@ NO_LINEAGE: Final = LineageId("0" * 32)
 READ_ATTEMPTS: Final = 20
 """Maximum number of read attempts while a writer keeps removing the checkpoint being read."""
 
-_LEGEND: Final = "legend"
+_LABELS_KEY: Final = "legend"
 """Key of the job's labels and vocabulary in the state file's header."""
 
 _TEMPORARY: Final = ".new-"
 _REMOVED: Final = ".old-"
 _MANIFEST_BYTES_MAX: Final = 32 * MIB
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 OnDamaged = Callable[[Path, CheckpointError], None]
 """Callback that receives the path of a skipped checkpoint and the error."""
@@ -103,7 +108,7 @@ class StoredCheckpoint:
     manifest: Manifest
 
     @property
-    def is_early(self) -> bool:
+    def is_provisional(self) -> bool:
         """Whether this is a provisional result, which the members had not yet agreed on."""
         return self.checkpoint.lineage == NO_LINEAGE
 
@@ -129,22 +134,22 @@ class CheckpointStore:
         self._arrays_of = arrays_of
         self._on_step = on_step
         self._write_bytes = write_bytes
-        self._turn = threading.Lock()
+        self._write_lock = threading.Lock()
 
     # -- writing --------------------------------------------------------------------------------
 
     def clean(self) -> tuple[Path, ...]:
         """Remove the leftovers of interrupted writes and removals, and return their paths."""
-        left = [
+        leftovers = [
             path
             for directory in self._directories()
             for path in _children(directory)
             if path.name.startswith((_TEMPORARY, _REMOVED))
         ]
-        for path in left:
+        for path in leftovers:
             log.info("unfinished checkpoint removed", path=str(path))
             shutil.rmtree(path, ignore_errors=True)
-        return tuple(left)
+        return tuple(leftovers)
 
     def write(
         self,
@@ -156,20 +161,22 @@ class CheckpointStore:
         """Write a checkpoint durably, then remove all but the job's newest ``keep``.
 
         An intact existing copy is not rewritten. ``legend`` is the job's serialized labels and
-        vocabulary (``greedw_p2p.jobs.legend``); if empty, it is copied from the job's previous
-        checkpoint.
+        vocabulary (``greedw_p2p.jobs.model_labels``); if empty, it is copied from the job's
+        previous checkpoint.
 
         Raises:
             CheckpointError: the write failed; earlier checkpoints are unaffected.
         """
         directory = self.root / _job_of(checkpoint)
-        with self._turn:
+        with self._write_lock:
             target = self._add(directory, checkpoint, memoryview(state), legend)
-            with self._removing():
+            with self._wrap_removal_errors():
                 self._prune(directory, max(keep, 1), target, checkpoint)
         return target
 
-    def write_early(self, checkpoint: Checkpoint, state: memoryview, legend: str = "") -> None:
+    def write_provisional(
+        self, checkpoint: Checkpoint, state: memoryview, legend: str = ""
+    ) -> None:
         """Write a provisional result without pruning, unless the job's final state is stored.
 
         Raises:
@@ -177,19 +184,19 @@ class CheckpointStore:
         """
         assert checkpoint.lineage == NO_LINEAGE, "a cluster could resume from a provisional result"
         directory = self.root / _job_of(checkpoint)
-        with self._turn:
-            if not any(_is_last(stored.checkpoint) for stored in _readable(directory)):
+        with self._write_lock:
+            if not any(_is_final(stored.checkpoint) for stored in _readable(directory)):
                 self._add(directory, checkpoint, state, legend)
 
-    def drop_early(self, job: JobId) -> None:
+    def drop_provisional(self, job: JobId) -> None:
         """Remove the provisional result of a job.
 
         Raises:
             CheckpointError: the removal failed.
         """
-        with self._turn, self._removing():
+        with self._write_lock, self._wrap_removal_errors():
             for stored in _readable(self.root / job):
-                if stored.is_early:
+                if stored.is_provisional:
                     self._remove(stored.path)
 
     # -- reading --------------------------------------------------------------------------------
@@ -208,7 +215,7 @@ class CheckpointStore:
         default.
         """
         for _ in range(READ_ATTEMPTS):
-            found = list(self.listed(job, on_damaged))
+            found = list(self.list_checkpoints(job, on_damaged))
             if lineage is not None:
                 found = [stored for stored in found if stored.checkpoint.lineage == lineage]
                 found.sort(key=lambda stored: stored.checkpoint.index, reverse=True)
@@ -223,18 +230,20 @@ class CheckpointStore:
 
     def find(self, state: StateDigest) -> StoredCheckpoint | None:
         """Return a verified checkpoint whose state has this digest, or None."""
-        of_state = (stored for stored in self.listed() if stored.checkpoint.state == state)
+        of_state = (
+            stored for stored in self.list_checkpoints() if stored.checkpoint.state == state
+        )
         return next((stored for stored in of_state if self._verifies(stored)), None)
 
     def state_of(self, state: StateDigest) -> bytearray | None:
         """Return the bytes of the state with this digest, or None if no checkpoint has it."""
-        for stored in self.listed():
+        for stored in self.list_checkpoints():
             if stored.checkpoint.state == state:
                 try:
                     return self.load(stored)
                 except CheckpointError as error:
                     if not stored.is_removed:
-                        _skip(stored.path, error)
+                        _log_skipped(stored.path, error)
         return None
 
     def load(self, stored: StoredCheckpoint) -> bytearray:
@@ -262,25 +271,25 @@ class CheckpointStore:
             )
         return state
 
-    def legend_of(self, stored: StoredCheckpoint) -> Legend | None:
+    def read_labels(self, stored: StoredCheckpoint) -> ModelLabels | None:
         """Return the labels and vocabulary of a checkpoint that has been loaded.
 
         Return None if an older version wrote the checkpoint or the job's data set has none.
         """
-        text = texts_in(stored.path / STATE).get(_LEGEND)
-        return None if text is None else legend_in(text)
+        text = read_metadata(stored.path / STATE).get(_LABELS_KEY)
+        return None if text is None else decode_labels(text)
 
-    def guesses(self) -> dict[JobId, Guess]:
+    def baselines(self) -> dict[JobId, MajorityBaseline]:
         """Return the known guessing baselines of the jobs that have checkpoints on this node."""
-        found: dict[JobId, Guess] = {}
+        found: dict[JobId, MajorityBaseline] = {}
         for job in self.jobs():
-            text = self._legend_before(self.root / job)
+            text = self._previous_labels(self.root / job)
             with contextlib.suppress(msgspec.DecodeError):
-                if text and (guess := guess_in(text)) is not None:
-                    found[job] = guess
+                if text and (baseline := baseline_from_json(text)) is not None:
+                    found[job] = baseline
         return found
 
-    def listed(
+    def list_checkpoints(
         self, job: JobId | None = None, on_damaged: OnDamaged | None = None
     ) -> Iterator[StoredCheckpoint]:
         """Yield the checkpoints with a valid manifest, newest first, and report damaged ones.
@@ -291,7 +300,7 @@ class CheckpointStore:
         directories = [d for d in self._directories() if job is None or d.name == job]
         readable = (_readable(directory, on_damaged) for directory in directories)
         groups = [group for group in readable if group]
-        groups.sort(key=lambda group: _rank(group[0].manifest), reverse=True)
+        groups.sort(key=lambda group: _job_sort_key(group[0].manifest), reverse=True)
         for group in groups:
             yield from group
 
@@ -312,31 +321,31 @@ class CheckpointStore:
 
     # -- internals ------------------------------------------------------------------------------
 
-    def _legend_before(self, directory: Path) -> str:
+    def _previous_labels(self, directory: Path) -> str:
         """Return the serialized labels and vocabulary of a job's newest checkpoint, or "".
 
         A machine that fetches a job's final state may not have the job's data set anymore.
         """
         for stored in _readable(directory)[:1]:
             with contextlib.suppress(CheckpointError):  # damaged; write the next one without it
-                return texts_in(stored.path / STATE).get(_LEGEND, "")
+                return read_metadata(stored.path / STATE).get(_LABELS_KEY, "")
         return ""
 
     def _add(self, directory: Path, checkpoint: Checkpoint, state: memoryview, legend: str) -> Path:
         target = directory / _name_of(checkpoint)
         try:
-            if not self._is_whole(target):
+            if not self._is_intact(target):
                 make_parents(directory)
-                legend = legend or self._legend_before(directory)
+                legend = legend or self._previous_labels(directory)
                 self._write(directory, target, checkpoint, state, legend)
         except OSError as error:
-            raise _not_written(target, error) from error
+            raise _write_error(target, error) from error
         except JobError as error:
             raise CheckpointError(f"the checkpoint {target} cannot be written: {error}") from error
         return target
 
     @contextlib.contextmanager
-    def _removing(self) -> Generator[None]:
+    def _wrap_removal_errors(self) -> Generator[None]:
         try:
             yield
         except OSError as error:
@@ -355,10 +364,10 @@ class CheckpointStore:
             raise CheckpointError("the state to be written does not match the checkpoint's digest")
         job = checkpoint.entry.job
         arrays = () if job is None or not state else self._arrays_of(job.spec)
-        about = {"job": job.spec.id, "round": str(job.next_round)} if job is not None else {}
+        metadata = {"job": job.spec.id, "round": str(job.next_round)} if job is not None else {}
         # Two million words fit in the header, unless the text contains embedded files.
-        about |= {_LEGEND: legend} if legend and fits_header(legend) else {}
-        pieces = to_safetensors(state, arrays, {"format": "greedw"} | about)
+        metadata |= {_LABELS_KEY: legend} if legend and fits_header(legend) else {}
+        pieces = to_safetensors(state, arrays, {"format": "greedw"} | metadata)
         sha256 = hashlib.sha256()
         for piece in pieces:
             sha256.update(piece)
@@ -384,29 +393,31 @@ class CheckpointStore:
     def _next_number(self) -> int:
         """Return a sequence number above all stored ones, including copies from other nodes."""
         manifests = (p / MANIFEST for job in self._directories() for p in _children(job))
-        return max(ACROSS_JOBS, 1 + max(map(number_in, manifests), default=0))
+        return max(GLOBAL_NUMBER_MIN, 1 + max(map(read_sequence_number, manifests), default=0))
 
     def _prune(self, directory: Path, keep: int, written: Path, checkpoint: Checkpoint) -> None:
         """Remove old and damaged checkpoints. Call only after a new one is durable."""
         found = _readable(directory)
-        agreed = [stored.path for stored in found if not stored.is_early]
-        early = [stored.path for stored in found if stored.is_early and not _is_last(checkpoint)]
-        kept = {written, *agreed[:keep], *early}
+        agreed = [stored.path for stored in found if not stored.is_provisional]
+        provisional = [
+            stored.path for stored in found if stored.is_provisional and not _is_final(checkpoint)
+        ]
+        kept = {written, *agreed[:keep], *provisional}
         for path in _children(directory):
             if path not in kept and not path.name.startswith((_TEMPORARY, _REMOVED)):
                 self._remove(path)
 
     def _remove(self, path: Path) -> None:
-        aside = path.with_name(f"{_REMOVED}{path.name}")
-        remove_directory(path, aside=aside, on_step=self._on_step)
+        temporary = path.with_name(f"{_REMOVED}{path.name}")
+        remove_directory(path, temporary=temporary, on_step=self._on_step)
 
-    def _is_whole(self, path: Path) -> bool:
+    def _is_intact(self, path: Path) -> bool:
         if not path.is_dir():
             return False
         try:
             self.read(path)
         except CheckpointError as error:
-            _skip(path, error)
+            _log_skipped(path, error)
             return False
         return True
 
@@ -415,7 +426,7 @@ class CheckpointStore:
             self.load(stored)
         except CheckpointError as error:
             if not stored.is_removed:
-                (on_damaged or _skip)(stored.path, error)
+                (on_damaged or _log_skipped)(stored.path, error)
             return False
         return True
 
@@ -423,9 +434,9 @@ class CheckpointStore:
         return [path for path in _children(self.root) if path.is_dir()]
 
 
-def _rank(newest: Manifest) -> tuple[int, int]:
+def _job_sort_key(newest: Manifest) -> tuple[int, int]:
     """Return the sort key that orders jobs by their newest checkpoints."""
-    if newest.number >= ACROSS_JOBS:
+    if newest.number >= GLOBAL_NUMBER_MIN:
         return newest.number, 0
     return 0, newest.written_s
 
@@ -447,8 +458,10 @@ def _readable(directory: Path, on_damaged: OnDamaged | None = None) -> list[Stor
             break
     for path, reason in failed.items():
         if os.path.lexists(path):
-            (on_damaged or _skip)(path, reason)
-    return sorted(found, key=lambda stored: (stored.is_early, stored.manifest.number), reverse=True)
+            (on_damaged or _log_skipped)(path, reason)
+    return sorted(
+        found, key=lambda stored: (stored.is_provisional, stored.manifest.number), reverse=True
+    )
 
 
 def _read(path: Path) -> StoredCheckpoint:
@@ -474,7 +487,7 @@ def _read(path: Path) -> StoredCheckpoint:
     return StoredCheckpoint(path, checkpoint, manifest)
 
 
-def _skip(path: Path, error: CheckpointError) -> None:
+def _log_skipped(path: Path, error: CheckpointError) -> None:
     log.warning("damaged checkpoint skipped", path=str(path), reason=str(error))
 
 
@@ -493,7 +506,7 @@ def _job_of(checkpoint: Checkpoint) -> str:
     return NO_JOB if job is None else job.spec.id
 
 
-def _is_last(checkpoint: Checkpoint) -> bool:
+def _is_final(checkpoint: Checkpoint) -> bool:
     job = checkpoint.entry.job
     return job is not None and job.phase is JobPhase.FINISHED
 
@@ -504,7 +517,7 @@ def _name_of(checkpoint: Checkpoint) -> str:
     return f"{checkpoint.index:010}-{state}-{checkpoint.entry.id().hex()[:8]}"
 
 
-def _not_written(target: Path, error: OSError) -> CheckpointError:
+def _write_error(target: Path, error: OSError) -> CheckpointError:
     # The message omits the checkpoint's name, so that repeated failures are reported only once.
     directory = target.parent.parent
     reason = os.strerror(error.errno) if error.errno else str(error)
@@ -513,7 +526,7 @@ def _not_written(target: Path, error: OSError) -> CheckpointError:
 
 
 def _hint(directory: Path, error: OSError) -> str:
-    if error.errno in _FULL:
+    if error.errno in _DISK_FULL_ERRNOS:
         return f"free up space on the file system of {directory}"
     if error.errno == errno.EROFS:
         return f"the file system of {directory} is read-only: check the kernel log and remount it"

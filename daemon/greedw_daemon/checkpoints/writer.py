@@ -19,14 +19,14 @@ from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.node.events import CheckpointEnded
 
-AGAIN_S: Final = 10.0
+RETRY_S: Final = 10.0
 """Delay before retrying a job's final checkpoint; disk space may have been freed by then."""
 
 log = get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class _Order:
+class _WriteRequest:
     """A queued write. ``replaces`` lists the superseded checkpoints, which share its outcome."""
 
     checkpoint: Checkpoint
@@ -36,7 +36,7 @@ class _Order:
     replaces: tuple[EntryIndex, ...]
 
     @property
-    def is_last(self) -> bool:
+    def is_final(self) -> bool:
         """Whether this is the final checkpoint of its job."""
         job = self.checkpoint.entry.job
         return job is not None and job.phase is not JobPhase.RUNNING
@@ -45,15 +45,15 @@ class _Order:
 class CheckpointWriter:
     """Writes checkpoints from copies of states and reports the outcome of each."""
 
-    def __init__(self, store: CheckpointStore, tell: Callable[[CheckpointEnded], None]) -> None:
+    def __init__(self, store: CheckpointStore, notify: Callable[[CheckpointEnded], None]) -> None:
         self._store = store
-        self._tell = tell
+        self._notify = notify
         self._copying: deque[tuple[asyncio.Future[memoryview], Checkpoint, int, str]] = deque()
-        self._waiting: deque[_Order] = deque()
-        self._failed: _Order | None = None
+        self._waiting: deque[_WriteRequest] = deque()
+        self._failed: _WriteRequest | None = None
         """The most recent final checkpoint whose write failed."""
 
-        self._again: asyncio.TimerHandle | None = None
+        self._retry_timer: asyncio.TimerHandle | None = None
         self._is_writing = False
         self._idle = asyncio.Event()
         self._idle.set()
@@ -66,10 +66,10 @@ class CheckpointWriter:
         It supersedes a waiting checkpoint, unless that is the final one of its job.
         """
         replaces: tuple[EntryIndex, ...] = ()
-        if self._waiting and not self._waiting[-1].is_last:
+        if self._waiting and not self._waiting[-1].is_final:
             replaced = self._waiting.pop()
             replaces = (*replaced.replaces, replaced.checkpoint.index)
-        self._waiting.append(_Order(checkpoint, state, keep, legend, replaces))
+        self._waiting.append(_WriteRequest(checkpoint, state, keep, legend, replaces))
         self._idle.clear()
         if not self._is_writing:
             self._write_next()
@@ -83,8 +83,8 @@ class CheckpointWriter:
     ) -> None:
         """Write a checkpoint as soon as its state has been copied.
 
-        ``legend`` is the job's serialized labels and vocabulary (``greedw_p2p.jobs.legend``), if
-        this node has the job's data.
+        ``legend`` is the job's serialized labels and vocabulary (``greedw_p2p.jobs.model_labels``),
+        if this node has the job's data.
         """
         self._copying.append((copying, checkpoint, keep, legend))
         copying.add_done_callback(lambda _: self._write_copied())
@@ -94,14 +94,14 @@ class CheckpointWriter:
         if self._copying:
             await asyncio.wait([copy for copy, *_ in self._copying])
         await self._idle.wait()
-        self._try_again()
+        self._retry()
         await self._idle.wait()
 
     async def close(self) -> None:
         """Finish the pending writes and stop retrying."""
         await self.finish()
-        if self._again is not None:
-            self._again.cancel()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
 
     def _write_copied(self) -> None:
         """Queue finished copies in request order: the checkpoint written last counts as newest."""
@@ -111,39 +111,39 @@ class CheckpointWriter:
                 self.write(checkpoint, copy.result(), keep, legend)
 
     def _write_next(self) -> None:
-        order = self._waiting.popleft() if self._waiting else None
-        self._is_writing = order is not None
-        if order is None:
+        request = self._waiting.popleft() if self._waiting else None
+        self._is_writing = request is not None
+        if request is None:
             self._idle.set()
             return
         writing = asyncio.get_running_loop().run_in_executor(
-            None, self._store.write, order.checkpoint, order.state, order.keep, order.legend
+            None, self._store.write, request.checkpoint, request.state, request.keep, request.legend
         )
-        writing.add_done_callback(lambda done: self._written(order, done.exception()))
+        writing.add_done_callback(lambda done: self._on_written(request, done.exception()))
 
-    def _written(self, order: _Order, error: BaseException | None) -> None:
+    def _on_written(self, request: _WriteRequest, error: BaseException | None) -> None:
         reason = ""
         if isinstance(error, CheckpointError):
             reason = f"{error}. Training continues. To restore checkpointing: {error.hint}"
         elif error is not None:
             log.error("checkpoint could not be written", exc_info=error)
             reason = f"internal error: {error!r}"
-        for index in (*order.replaces, order.checkpoint.index):
-            self._tell(CheckpointEnded(index, reason))
-        if isinstance(error, CheckpointError) and order.is_last:
-            self._failed = order
-            if self._again is not None:
-                self._again.cancel()
-            self._again = asyncio.get_running_loop().call_later(AGAIN_S, self._try_again)
+        for index in (*request.replaces, request.checkpoint.index):
+            self._notify(CheckpointEnded(index, reason))
+        if isinstance(error, CheckpointError) and request.is_final:
+            self._failed = request
+            if self._retry_timer is not None:
+                self._retry_timer.cancel()
+            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
         self._write_next()
 
-    def _try_again(self) -> None:
+    def _retry(self) -> None:
         """Retry the failed final checkpoint, or postpone the retry if a write is in progress."""
-        order, self._failed = self._failed, None
-        if order is None:
+        request, self._failed = self._failed, None
+        if request is None:
             return
         if self._is_writing:
-            self._failed = order
-            self._again = asyncio.get_running_loop().call_later(AGAIN_S, self._try_again)
+            self._failed = request
+            self._retry_timer = asyncio.get_running_loop().call_later(RETRY_S, self._retry)
             return
-        self.write(order.checkpoint, order.state, order.keep, order.legend)
+        self.write(request.checkpoint, request.state, request.keep, request.legend)

@@ -18,7 +18,7 @@ def newest_checkpoint(directory: StateDir) -> Checkpoint | None:
     Raises:
         StateDirError: the directory is unreadable or damaged.
     """
-    durable = directory.agreement()
+    durable = directory.consensus_state()
     if durable is None:
         return None
     store = CheckpointStore(directory.path)
@@ -43,11 +43,11 @@ def read_boot(
         StateDirError: the directory is unreadable or damaged.
     """
     config = Config((me,)) if record.founder else None
-    durable = directory.agreement() or Durable(record.lineage, EntryIndex(0), config)
+    durable = directory.consensus_state() or Durable(record.lineage, EntryIndex(0), config)
     known = () if durable.config is None else durable.config.members
     if durable.accepted is not None:
         known += durable.accepted.config.members
-    contacts = {m.node: m for m in (*record.contacts, *durable.left_out, *known)}
+    contacts = {m.node: m for m in (*record.contacts, *durable.excluded, *known)}
     contacts.pop(me.node, None)
     peers = tuple(contacts.values())
     return Boot(record.cluster, record.name, durable, peers, checkpoint, follows_upgrade)

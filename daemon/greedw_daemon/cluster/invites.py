@@ -37,14 +37,14 @@ UNKNOWN_MAX: Final = 20
 UNKNOWN_WINDOW_S: Final = 60
 """Rate limit window: after ``UNKNOWN_MAX`` requests with unknown ids, all requests are refused."""
 
-REPEAT_S: Final = 60.0
+RETRY_WINDOW_S: Final = 60.0
 """Time after a redemption in which a node may retry, even if no invitation has uses left."""
 
 SHOWN_DIGITS: Final = 8
 """Number of digits of an invitation id that are shown to the user."""
 
 USES_MAX: Final = 1000
-_FOR_ANOTHER: Final = "create a new one on that node: greedw invite"
+_NEW_INVITE_HINT: Final = "create a new one on that node: greedw invite"
 
 
 def wall_clock() -> float:
@@ -62,7 +62,7 @@ def steady_clock() -> Callable[[], float]:
     return lambda: start_s + boot_time_s()
 
 
-class InviteBook:
+class InviteStore:
     """The invitations of one node. Every change is written to disk before it takes effect."""
 
     def __init__(
@@ -81,15 +81,15 @@ class InviteBook:
         self._random_bytes = random_bytes
         self.now_s = clock
         now_s = self.now_s()
-        self._invites = {i.token_id: _not_longer(i, now_s) for i in directory.invites()}
+        self._invites = {i.token_id: _cap_expiry(i, now_s) for i in directory.invites()}
         self._unknown_s: deque[float] = deque(maxlen=UNKNOWN_MAX)
         self._redeemed_s = -math.inf
 
-    def answer(
+    def issue(
         self, cluster: ClusterId, address: Address, *, ttl_s: int, uses: int
     ) -> dict[str, Any]:
         """Create an invitation to connect to ``address`` and return the response for the CLI."""
-        token_id, secret = self.make(ttl_s=ttl_s, uses=uses, now_s=self.now_s())
+        token_id, secret = self.create(ttl_s=ttl_s, uses=uses, now_s=self.now_s())
         invitation = Invitation(cluster, token_id, secret, (address,))
         return {
             "token": format_token(invitation),
@@ -97,7 +97,7 @@ class InviteBook:
             "uses": uses,
         }
 
-    def make(self, *, ttl_s: int, uses: int, now_s: float) -> tuple[bytes, bytes]:
+    def create(self, *, ttl_s: int, uses: int, now_s: float) -> tuple[bytes, bytes]:
         """Create an invitation and return its token id and its secret, which is not stored.
 
         Raises:
@@ -117,7 +117,7 @@ class InviteBook:
             )
         token_id = self._random_bytes(TOKEN_ID_BYTES)
         secret = self._random_bytes(SECRET_BYTES)
-        self._keep(
+        self._save(
             Invite(
                 token_id=token_id.hex(),
                 secret_hash=hash_of_secret(secret).hex(),
@@ -131,33 +131,33 @@ class InviteBook:
         return token_id, secret
 
     def redeem(
-        self, token_id: bytes, node: NodeId, now_s: float, *, is_proof: Callable[[bytes], bool]
+        self, token_id: bytes, node: NodeId, now_s: float, *, verify_proof: Callable[[bytes], bool]
     ) -> Refused | None:
         """Consume one use of an invitation and return None, or return the refusal.
 
-        Redemption is idempotent per node, because the response may have been lost. ``is_proof``
+        Redemption is idempotent per node, because the response may have been lost. ``verify_proof``
         checks that the joining node knows the secret with the given hash.
         """
-        if self._is_swamped(now_s):
+        if self._is_rate_limited(now_s):
             return Refused(RefusalCode.BUSY, "too many invalid invitations; try again in a minute")
         invite = self._invites.get(token_id.hex())
         if invite is None:
             self._unknown_s.append(now_s)
-            what = (
+            reason = (
                 "has expired, was revoked, had too many wrong guesses, or was issued by another "
                 "machine"
             )
-            return _refused(f"the invitation {what}; {_FOR_ANOTHER}")
-        if not is_proof(bytes.fromhex(invite.secret_hash)):
+            return _refused(f"the invitation {reason}; {_NEW_INVITE_HINT}")
+        if not verify_proof(bytes.fromhex(invite.secret_hash)):
             return self._count_wrong_guess(invite)
         if invite.expires_s <= now_s:
-            return _refused(f"the invitation has expired; {_FOR_ANOTHER}")
+            return _refused(f"the invitation has expired; {_NEW_INVITE_HINT}")
         is_repeated = node in invite.redeemed_by
         if invite.uses_left < 1 and not is_repeated:
-            return _refused(f"the invitation is used up; {_FOR_ANOTHER}")
+            return _refused(f"the invitation is used up; {_NEW_INVITE_HINT}")
         self._redeemed_s = now_s
         if not is_repeated:
-            self._keep(
+            self._save(
                 msgspec.structs.replace(
                     invite,
                     uses_left=invite.uses_left - 1,
@@ -170,21 +170,22 @@ class InviteBook:
         """Return whether any invitation can be redeemed, including by a recent node's retry."""
         now_s = self.now_s()
         return any(
-            invite.expires_s > now_s and (invite.uses_left or now_s < self._redeemed_s + REPEAT_S)
+            invite.expires_s > now_s
+            and (invite.uses_left or now_s < self._redeemed_s + RETRY_WINDOW_S)
             for invite in self._invites.values()
         )
 
-    def listed(self) -> list[dict[str, Any]]:
+    def list_valid(self) -> list[dict[str, Any]]:
         """Return the unexpired invitations as a response for the CLI.
 
         ``expires`` is converted to the current wall clock.
         """
         now_s = self.now_s()
-        is_set_by_s = time.time() - now_s
+        clock_offset_s = time.time() - now_s
         return [
             {
                 "id": invite.token_id[:SHOWN_DIGITS],
-                "expires": round(invite.expires_s + is_set_by_s),
+                "expires": round(invite.expires_s + clock_offset_s),
                 "uses_left": invite.uses_left,
                 "redeemed_by": invite.redeemed_by,
             }
@@ -192,16 +193,18 @@ class InviteBook:
             if invite.expires_s > now_s
         ]
 
-    def revoke(self, shown: str) -> tuple[NodeId, ...]:
+    def revoke(self, id_prefix: str) -> tuple[NodeId, ...]:
         """Revoke the invitation with this id prefix, and return the nodes that redeemed it.
 
         Raises:
             DaemonError: the prefix matches no invitation, or more than one.
         """
-        found = [token_id for token_id in self._invites if shown and token_id.startswith(shown)]
+        found = [
+            token_id for token_id in self._invites if id_prefix and token_id.startswith(id_prefix)
+        ]
         if len(found) != 1:
             raise DaemonError(
-                f"{len(found) or 'no'} invitations of this node begin with {shown!r}",
+                f"{len(found) or 'no'} invitations of this node begin with {id_prefix!r}",
                 hint="greedw invites lists the valid invitations",
             )
         revoked = self._invites.pop(found[0])
@@ -211,13 +214,13 @@ class InviteBook:
     def _count_wrong_guess(self, invite: Invite) -> Refused:
         guesses = invite.wrong_guesses + 1
         if guesses < WRONG_GUESSES_MAX:
-            self._keep(msgspec.structs.replace(invite, wrong_guesses=guesses))
+            self._save(msgspec.structs.replace(invite, wrong_guesses=guesses))
         else:
             del self._invites[invite.token_id]
             self._write()
-        return _refused(f"the invitation's secret is wrong; {_FOR_ANOTHER}")
+        return _refused(f"the invitation's secret is wrong; {_NEW_INVITE_HINT}")
 
-    def _is_swamped(self, now_s: float) -> bool:
+    def _is_rate_limited(self, now_s: float) -> bool:
         oldest = self._unknown_s[0] if len(self._unknown_s) == UNKNOWN_MAX else None
         return oldest is not None and now_s - oldest < UNKNOWN_WINDOW_S
 
@@ -225,7 +228,7 @@ class InviteBook:
         kept = {i.token_id: i for i in self._invites.values() if i.expires_s > now_s}
         self._invites = kept
 
-    def _keep(self, invite: Invite) -> None:
+    def _save(self, invite: Invite) -> None:
         self._invites[invite.token_id] = invite
         self._write()
 
@@ -233,7 +236,7 @@ class InviteBook:
         self._directory.write_invites(tuple(self._invites.values()))
 
 
-def _not_longer(invite: Invite, now_s: float) -> Invite:
+def _cap_expiry(invite: Invite, now_s: float) -> Invite:
     """Cap an invitation's remaining validity at its TTL, in case the clock was set back."""
     latest_s = int(now_s) + invite.ttl_s
     return msgspec.structs.replace(invite, expires_s=min(invite.expires_s, latest_s))

@@ -5,14 +5,19 @@ import contextlib
 import os
 from typing import Final, TypeVar
 
-from greedw_daemon.cluster.redeeming import NONCE_BYTES
+from greedw_daemon.cluster.registrar import NONCE_BYTES
 from greedw_daemon.network.addresses import is_loopback
-from greedw_daemon.network.guard import Guard
-from greedw_daemon.network.handshake import HANDSHAKE_S, HandshakeStream, RefusedError, ShutOutError
-from greedw_daemon.network.speaking import SpeakerKind, find_speaker
+from greedw_daemon.network.authenticator import TlsAuthenticator
+from greedw_daemon.network.handshake import (
+    HANDSHAKE_TIMEOUT_S,
+    HandshakeStream,
+    RefusedError,
+    TlsRejectedError,
+)
+from greedw_daemon.network.service_detection import ServiceKind, detect_service
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError, Exit, PeerError, TokenError, TokenVersionError
-from greedw_p2p.invitation import Invitation, hash_of_secret, parse_token, prove
+from greedw_p2p.invitation import Invitation, compute_proof, hash_of_secret, parse_token
 from greedw_p2p.wire.codec import JOIN_ANSWER_LIMITS, decode
 from greedw_p2p.wire.messages import (
     PROTOCOL_VERSION,
@@ -25,10 +30,10 @@ from greedw_p2p.wire.messages import (
     Refused,
 )
 
-AnswerT = TypeVar("AnswerT", JoinChallenge, JoinAccepted)
+ResponseT = TypeVar("ResponseT", JoinChallenge, JoinAccepted)
 
 
-_THIS_MACHINE: Final = (
+_LOOPBACK_HINT: Final = (
     "that address refers to this machine. If the token comes from another machine, start that "
     "machine's daemon with greedwd --listen ADDRESS:PORT, using an address that this machine can "
     "reach, and run greedw invite again"
@@ -57,7 +62,7 @@ def read_token(text: str) -> Invitation:
 
 
 async def redeem(
-    invitation: Invitation, me: Member, public_key: bytes, guard: Guard
+    invitation: Invitation, me: Member, public_key: bytes, authenticator: TlsAuthenticator
 ) -> JoinAccepted:
     """Try the invitation's addresses in order until one responds.
 
@@ -65,7 +70,7 @@ async def redeem(
         invitation: the parsed token.
         me: the joining node, whose id is derived from ``public_key``.
         public_key: the key to be certified.
-        guard: opens the connections and verifies that the peer is a member of the cluster.
+        authenticator: opens the connections and verifies that the peer is a member of the cluster.
 
     Raises:
         DaemonError: no address responds (exit code 4, listing each address and its error), the
@@ -78,68 +83,72 @@ async def redeem(
         for address in invitation.addresses:
             stream: HandshakeStream | None = None
             try:
-                async with asyncio.timeout(HANDSHAKE_S):
-                    stream = await guard.connect_to(address, invitation.cluster)
-                    return await _ask(stream, invitation, me, public_key, guard)
+                async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                    stream = await authenticator.connect_to(address, invitation.cluster)
+                    return await _request_join(stream, invitation, me, public_key, authenticator)
             except RefusedError as error:
                 if error.code is not RefusalCode.BUSY:
                     raise _refused(address, error) from error
                 failures[str(address)] = str(error)
             except TimeoutError:
-                failures[str(address)] = f"no answer within {HANDSHAKE_S:g} s"
+                failures[str(address)] = f"no answer within {HANDSHAKE_TIMEOUT_S:g} s"
             except PeerError as error:
                 # A failure without a stream must be a TLS failure: plain TCP would have connected.
                 is_secured = stream is None or stream.is_secured
-                await _explain(address, error, is_secured=is_secured)
+                await _diagnose(address, error, is_secured=is_secured)
                 failures[str(address)] = str(error)
-    is_here = all(is_loopback(address.host) for address in invitation.addresses)
-    raise _unreachable(failures, is_here=is_here)
+    is_local = all(is_loopback(address.host) for address in invitation.addresses)
+    raise _unreachable(failures, is_local=is_local)
 
 
-async def _explain(address: Address, error: PeerError, *, is_secured: bool) -> None:
+async def _diagnose(address: Address, error: PeerError, *, is_secured: bool) -> None:
     """Probe a peer that closed the connection, because neither TLS nor TCP gives a reason.
 
     Raises:
         DaemonError: the failure is permanent, so retrying is pointless.
     """
     try:
-        speaker = await find_speaker(address)
+        peer_kind = await detect_service(address)
     except PeerError:
         return
-    if speaker is SpeakerKind.PLAIN and is_secured:
-        why = "it does not use TLS; was it started with --insecure?"
-        raise _speaks_otherwise(address, why) from error
-    if speaker is SpeakerKind.SECURED and not is_secured:
-        why = "it uses TLS and this node does not: see --insecure"
-        raise _speaks_otherwise(address, why) from error
-    if not isinstance(error, ShutOutError):
+    if peer_kind is ServiceKind.PLAIN and is_secured:
+        reason = "it does not use TLS; was it started with --insecure?"
+        raise _tls_mismatch_error(address, reason) from error
+    if peer_kind is ServiceKind.SECURED and not is_secured:
+        reason = "it uses TLS and this node does not: see --insecure"
+        raise _tls_mismatch_error(address, reason) from error
+    if not isinstance(error, TlsRejectedError):
         return
-    if speaker is SpeakerKind.SECURED:
+    if peer_kind is ServiceKind.SECURED:
         # A daemon accepts join connections only while one of its invitations is valid.
-        why = (
+        reason = (
             "no invitation is open there: yours has expired, was revoked, or had too many wrong "
             "guesses"
         )
-        raise _refused(address, RefusedError(RefusalCode.TOKEN, why)) from error
-    if speaker is SpeakerKind.HANGS_UP:
-        why = "it closes the connection immediately, like a daemon that is not in a cluster"
-        raise _refused(address, RefusedError(RefusalCode.CLUSTER, why)) from error
+        raise _refused(address, RefusedError(RefusalCode.TOKEN, reason)) from error
+    if peer_kind is ServiceKind.HANGS_UP:
+        reason = "it closes the connection immediately, like a daemon that is not in a cluster"
+        raise _refused(address, RefusedError(RefusalCode.CLUSTER, reason)) from error
 
 
-async def _ask(
-    stream: HandshakeStream, invitation: Invitation, me: Member, public_key: bytes, guard: Guard
+async def _request_join(
+    stream: HandshakeStream,
+    invitation: Invitation,
+    me: Member,
+    public_key: bytes,
+    authenticator: TlsAuthenticator,
 ) -> JoinAccepted:
     nonce = os.urandom(NONCE_BYTES)
     try:
         stream.write(
             Hello(PROTOCOL_VERSION, Channel.JOIN, invitation.cluster, me, 0, os.urandom(8))
         )
-        challenge = await _answer(stream, JoinChallenge)
+        challenge = await _read_response(stream, JoinChallenge)
         # Check after the first reply: until then the kernel may not know which user owns the peer's
         # socket.
-        if (refused := guard.refuse(stream)) is not None:
+        if (refused := authenticator.refuse(stream)) is not None:
             raise RefusedError(refused.code, refused.reason)
-        proof = prove(
+        proof = compute_proof(
             hash_of_secret(invitation.secret),
             cluster=invitation.cluster,
             inviter=stream.node,
@@ -148,7 +157,7 @@ async def _ask(
             public_key=public_key,
         )
         stream.write(JoinRequest(invitation.token_id, public_key, nonce, proof))
-        accepted = await _answer(stream, JoinAccepted)
+        accepted = await _read_response(stream, JoinAccepted)
     finally:
         with contextlib.suppress(RuntimeError):  # the loop is closing
             stream.close()
@@ -157,12 +166,12 @@ async def _ask(
     return accepted
 
 
-async def _answer(stream: HandshakeStream, wanted: type[AnswerT]) -> AnswerT:
+async def _read_response(stream: HandshakeStream, expected_type: type[ResponseT]) -> ResponseT:
     frame = await stream.read(JOIN_ANSWER_LIMITS)
-    answer = decode(frame.kind, frame.header, (wanted, Refused))
+    answer = decode(frame.kind, frame.header, (expected_type, Refused))
     if isinstance(answer, Refused):
         raise RefusedError(answer.code, answer.reason)
-    assert isinstance(answer, wanted)
+    assert isinstance(answer, expected_type)
     return answer
 
 
@@ -177,30 +186,30 @@ def _refused(address: Address, error: RefusedError) -> DaemonError:
         return DaemonError(f"{address} refused: {error}", exit_code=Exit.INCOMPATIBLE)
     hint = "create a new token on any current member: greedw invite"
     if error.code is RefusalCode.CLUSTER and is_loopback(address.host):
-        hint = _THIS_MACHINE
+        hint = _LOOPBACK_HINT
     return DaemonError(f"{address} refused the token: {error}", hint=hint, exit_code=Exit.REFUSED)
 
 
-def _speaks_otherwise(address: Address, why: str) -> DaemonError:
+def _tls_mismatch_error(address: Address, reason: str) -> DaemonError:
     return DaemonError(
-        f"cannot communicate with {address}: {why}",
+        f"cannot communicate with {address}: {reason}",
         hint="start all daemons of a cluster with --insecure, or none",
         exit_code=Exit.INCOMPATIBLE,
     )
 
 
-def _unreachable(failures: dict[str, str], *, is_here: bool) -> DaemonError:
-    listed = "; ".join(f"{address}: {why}" for address, why in failures.items())
+def _unreachable(failures: dict[str, str], *, is_local: bool) -> DaemonError:
+    listed = "; ".join(f"{address}: {reason}" for address, reason in failures.items())
     first = next(iter(failures))
     port = first.rpartition(":")[2]
-    what = "the token's address" if len(failures) == 1 else "none of the token's addresses"
+    subject = "the token's address" if len(failures) == 1 else "none of the token's addresses"
     verb = "does not answer" if len(failures) == 1 else "answers"
     hint = (
         f"check that greedwd is running there and that the firewall allows TCP port {port}. If "
         "that machine is gone, create a new token with greedw invite on any other member"
     )
     return DaemonError(
-        f"{what} {verb} ({listed}; {TRIES} tries)",
-        hint=f"{hint}\n{_THIS_MACHINE}" if is_here else hint,
+        f"{subject} {verb} ({listed}; {TRIES} tries)",
+        hint=f"{hint}\n{_LOOPBACK_HINT}" if is_local else hint,
         exit_code=Exit.UNREACHABLE,
     )

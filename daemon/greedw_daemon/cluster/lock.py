@@ -20,36 +20,36 @@ import time
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from greedw_daemon.cluster.state_files import give_to_owner
+from greedw_daemon.cluster.state_files import chown_to_directory_owner
 from greedw_p2p.errors import StateDirError, StateDirInUseError
 
 LOCK: Final = "lock"
 HOST: Final = "lock.host"
 
 _BYTES_MAX: Final = 1024
-_SURE_S: Final = 1.0
+_REMOTE_CONFIRM_S: Final = 1.0
 """Time for which the lock must stay held before it is attributed to another machine.
 
 A local command takes the lock briefly to test whether it is free, while the file still names the
 previous holder.
 """
 
-_LOOK_S: Final = 0.02
+_POLL_S: Final = 0.02
 _NOT_SUPPORTED: Final = frozenset({errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL})
-_OWN: Final = "--state-dir DIR or GREEDW_STATE_DIR"
+_STATE_DIR_OPTIONS: Final = "--state-dir DIR or GREEDW_STATE_DIR"
 
 
-class Holder(NamedTuple):
+class LockHolder(NamedTuple):
     """The process that last acquired a lock."""
 
     process: str
     host: str
-    place: str
+    namespace: str
 
     @classmethod
-    def here(cls) -> Self:
+    def current(cls) -> Self:
         """Return the holder record of this process."""
-        return cls(str(os.getpid()), socket.gethostname(), _place())
+        return cls(str(os.getpid()), socket.gethostname(), _namespace_id())
 
     @classmethod
     def read(cls, descriptor: int, directory: Path) -> Self:
@@ -68,19 +68,19 @@ class Holder(NamedTuple):
         with contextlib.suppress(OSError):  # the disk may be full; the file is diagnostic only
             opened = os.open(directory / HOST, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             with os.fdopen(opened, "wb") as file:
-                give_to_owner(opened, directory)
+                chown_to_directory_owner(opened, directory)
                 file.truncate(0)
                 file.write(os.fsencode("\n".join((*self, ""))))
 
     @property
-    def is_elsewhere(self) -> bool:
+    def is_remote(self) -> bool:
         """Whether the holder runs on another machine or in another PID namespace."""
-        return bool(self.place) and self.place != _place()
+        return bool(self.namespace) and self.namespace != _namespace_id()
 
-    def refusal(self, directory: Path) -> StateDirError:
+    def in_use_error(self, directory: Path) -> StateDirError:
         """Return the error for a process that finds the directory locked by this holder."""
         in_use = f"the state directory {directory} is in use by process {self.process}"
-        if not self.is_elsewhere:
+        if not self.is_remote:
             return StateDirInUseError(
                 in_use,
                 hint=(
@@ -92,7 +92,7 @@ class Holder(NamedTuple):
             f"{in_use} on another machine or in another container, {also}{self.host}",
             hint=(
                 "both use the same directory, as with home directories on NFS, but each node "
-                f"needs its own: {_OWN}, preferably on a local disk"
+                f"needs its own: {_STATE_DIR_OPTIONS}, preferably on a local disk"
             ),
         )
 
@@ -111,18 +111,21 @@ def take_lock(directory: Path) -> int:
     except OSError as error:
         raise StateDirError(
             f"the state directory {directory} is not writable: {error.strerror}",
-            hint=f"choose one that you can write to: {_OWN}",
+            hint=f"choose one that you can write to: {_STATE_DIR_OPTIONS}",
         ) from error
     try:
-        give_to_owner(descriptor, directory)
-        _wait_for(descriptor, directory)
-        Holder.here().write(descriptor, directory)
+        chown_to_directory_owner(descriptor, directory)
+        _acquire(descriptor, directory)
+        LockHolder.current().write(descriptor, directory)
     except OSError as error:
         os.close(descriptor)
         hint = (
-            f"its file system does not support locks; choose a directory on a local disk: {_OWN}"
+            (
+                "its file system does not support locks; choose a directory on a local disk: "
+                f"{_STATE_DIR_OPTIONS}"
+            )
             if error.errno in _NOT_SUPPORTED
-            else f"check the file system, or choose another directory: {_OWN}"
+            else f"check the file system, or choose another directory: {_STATE_DIR_OPTIONS}"
         )
         raise StateDirError(f"cannot lock {path}: {error.strerror}", hint=hint) from error
     except StateDirError:
@@ -131,7 +134,7 @@ def take_lock(directory: Path) -> int:
     return descriptor
 
 
-def holder_elsewhere(directory: Path) -> StateDirError | None:
+def remote_holder_error(directory: Path) -> StateDirError | None:
     """Return an error if a process on another machine holds the lock, else None.
 
     Confirming a remote holder takes one second.
@@ -141,8 +144,8 @@ def holder_elsewhere(directory: Path) -> StateDirError | None:
     except OSError:
         return None
     try:
-        if Holder.read(descriptor, directory).is_elsewhere:
-            _wait_for(descriptor, directory, fcntl.LOCK_SH)
+        if LockHolder.read(descriptor, directory).is_remote:
+            _acquire(descriptor, directory, fcntl.LOCK_SH)
     except StateDirInUseError:
         return None
     except StateDirError as error:
@@ -154,22 +157,22 @@ def holder_elsewhere(directory: Path) -> StateDirError | None:
     return None
 
 
-def _wait_for(descriptor: int, directory: Path, kind: int = fcntl.LOCK_EX) -> None:
+def _acquire(descriptor: int, directory: Path, kind: int = fcntl.LOCK_EX) -> None:
     """Acquire the lock or raise an error that names the holder; retry if it seems remote."""
-    deadline_s = time.monotonic() + _SURE_S
+    deadline_s = time.monotonic() + _REMOTE_CONFIRM_S
     while True:
         try:
             fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
         except BlockingIOError:
-            holder = Holder.read(descriptor, directory)
-            if not holder.is_elsewhere or time.monotonic() >= deadline_s:
-                raise holder.refusal(directory) from None
+            holder = LockHolder.read(descriptor, directory)
+            if not holder.is_remote or time.monotonic() >= deadline_s:
+                raise holder.in_use_error(directory) from None
         else:
             return
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
 
-def _place() -> str:
+def _namespace_id() -> str:
     """Return an id of this PID namespace that is unique across machines and containers."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()

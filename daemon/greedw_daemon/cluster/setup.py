@@ -5,8 +5,8 @@ from typing import Any
 
 from greedw_daemon.cluster.join import read_token, redeem
 from greedw_daemon.cluster.state_dir import SCHEMA, ClusterRecord, StateDir, clean_name
-from greedw_daemon.network.guard import Guard
-from greedw_daemon.network.reach import check_way_back
+from greedw_daemon.network.authenticator import TlsAuthenticator
+from greedw_daemon.network.reachability import check_dialable
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import ClusterId, LineageId, MemberId
@@ -20,7 +20,7 @@ def found_cluster(directory: StateDir, cluster_name: str) -> dict[str, Any]:
         DaemonError: the name is invalid, or the node is already in a cluster.
     """
     name = _checked_name(cluster_name)
-    _check_free(directory, "init")
+    _check_not_in_cluster(directory, "init")
     from greedw_daemon.security import certificates  # noqa: PLC0415 - slow import
 
     authority_key = certificates.make_key()
@@ -39,14 +39,14 @@ def found_cluster(directory: StateDir, cluster_name: str) -> dict[str, Any]:
         contacts=(),
     )
     directory.write_cluster(record, credentials)
-    return _answer(directory, record)
+    return _response(directory, record)
 
 
 async def join_cluster(
     directory: StateDir,
     token: str,
     address: Address,
-    guard: Guard,
+    authenticator: TlsAuthenticator,
     *,
     planned_host: str | None = None,
 ) -> dict[str, Any]:
@@ -56,11 +56,11 @@ async def join_cluster(
         directory: the state directory of a node that is not in a cluster.
         token: the token printed by the inviter.
         address: the listen address of this node's daemon.
-        guard: see ``redeem``.
+        authenticator: see ``redeem``.
         planned_host: the host that the daemon will listen on, if it is not running yet.
 
     Raises:
-        DaemonError: the node is already in a cluster; see also ``read_token``, ``check_way_back``
+        DaemonError: the node is already in a cluster; see also ``read_token``, ``check_dialable``
             and ``redeem``.
     """
     invitation = read_token(token)
@@ -71,8 +71,8 @@ async def join_cluster(
             hint="nothing to do; see greedw status",
             exit_code=Exit.INCOMPATIBLE,
         )
-    _check_free(directory, "join")
-    check_way_back(planned_host or address.host, invitation, is_running=planned_host is None)
+    _check_not_in_cluster(directory, "join")
+    check_dialable(planned_host or address.host, invitation, is_running=planned_host is None)
     # The join sends messages, so it needs its own incarnation: an incarnation number is never
     # reused.
     me = Member(
@@ -80,11 +80,11 @@ async def join_cluster(
     )
     from greedw_daemon.security.certificates import public_key_of  # noqa: PLC0415 - slow import
 
-    accepted = await redeem(invitation, me, public_key_of(directory.node_key()), guard)
+    accepted = await redeem(invitation, me, public_key_of(directory.node_key()), authenticator)
     record = _record_of(accepted, me.id)
-    _check_free(directory, "join")
+    _check_not_in_cluster(directory, "join")
     directory.write_cluster(record, accepted.credentials)
-    return _answer(directory, record)
+    return _response(directory, record)
 
 
 def _checked_name(name: str) -> str:
@@ -111,7 +111,7 @@ def _record_of(accepted: JoinAccepted, me: MemberId) -> ClusterRecord:
     )
 
 
-def _check_free(directory: StateDir, command: str) -> None:
+def _check_not_in_cluster(directory: StateDir, command: str) -> None:
     record = directory.cluster()
     if record is not None:
         raise DaemonError(
@@ -122,7 +122,7 @@ def _check_free(directory: StateDir, command: str) -> None:
         )
 
 
-def _answer(directory: StateDir, record: ClusterRecord) -> dict[str, Any]:
+def _response(directory: StateDir, record: ClusterRecord) -> dict[str, Any]:
     return {
         "schema": SCHEMA,
         "node": directory.identity.node,

@@ -42,7 +42,7 @@ from greedw_daemon.cluster.lock import HOST, take_lock
 from greedw_daemon.cluster.lock import LOCK as LOCK
 from greedw_daemon.cluster.state_files import (
     Reserve,
-    damaged,
+    damaged_file_error,
     read_file,
     sync_directory,
     write_file,
@@ -69,22 +69,22 @@ SCHEMA: Final = 1
 IDENTITY: Final = "identity.json"
 INCARNATION: Final = "incarnation"
 CLUSTER: Final = "cluster.json"
-AGREEMENT: Final = "agreement"
+CONSENSUS_STATE: Final = "agreement"
 HISTORY: Final = "history"
 INVITES: Final = "invites.json"
 EVICTED: Final = "evicted.json"
-CONSENT: Final = "consent.json"
+PROGRAM_PERMISSION: Final = "consent.json"
 CONTROL_SOCKET: Final = "control.sock"
 AUTHORITY_KEY: Final = "ca.key"
 
-_IN_A_NEW_ONE: Final = frozenset(
+_ALLOWED_BEFORE_IDENTITY: Final = frozenset(
     {LOCK, HOST, NODE_KEY, f".{NODE_KEY}.new", f".{IDENTITY}.new", "lost+found"}
 )
 """Names allowed in a directory without an identity: leftovers of a killed start, and lost+found."""
 
 _KEY_END: Final = b"-----END PRIVATE KEY-----"
 _NO_KEY: Final = "it contains no private key"
-_AGREEMENT_MAGIC: Final = b"gWagree2"
+_CONSENSUS_MAGIC: Final = b"gWagree2"
 _HISTORY_MAGIC: Final = b"gWhistor"
 
 
@@ -168,7 +168,7 @@ class StateDir:
         _prepare_directory(path)
         lock_fd = take_lock(path)
         try:
-            return cls(path, lock_fd, _identity(path, name))
+            return cls(path, lock_fd, _load_identity(path, name))
         except BaseException:
             os.close(lock_fd)
             raise
@@ -195,7 +195,7 @@ class StateDir:
         if data is not None:
             text = data.decode("ascii", errors="replace").strip()
             if not re.fullmatch(r"[0-9]{1,18}", text):
-                raise damaged(self.path / INCARNATION, "not a number")
+                raise damaged_file_error(self.path / INCARNATION, "not a number")
             last = int(text)
         self._reserve.write_file(self.path / INCARNATION, f"{last + 1}\n".encode())
         self._reserve.fill()
@@ -207,7 +207,7 @@ class StateDir:
 
     def write_cluster(self, record: ClusterRecord, credentials: Credentials | None) -> None:
         """Store the cluster record and credentials, replacing those of any previous cluster."""
-        self._remove(AGREEMENT)
+        self._remove(CONSENSUS_STATE)
         written = {
             CERTIFICATE: credentials and credentials.certificate,
             AUTHORITY: credentials and credentials.authority,
@@ -220,12 +220,13 @@ class StateDir:
                 self._remove(name)
         self._write_json(CLUSTER, record)
 
-    def forget_cluster(self) -> None:
+    def clear_cluster(self) -> None:
         """Delete the cluster's state. The node keeps its identity and incarnation number."""
         # Remove the cluster record last. A crash in between then leaves a node that knows its
         # cluster and asks to rejoin, never one that has votes but no cluster record.
         for name in (
-            CONSENT, INVITES, EVICTED, AGREEMENT, AUTHORITY_KEY, AUTHORITY, CERTIFICATE, CLUSTER,
+            PROGRAM_PERMISSION, INVITES, EVICTED, CONSENSUS_STATE, AUTHORITY_KEY, AUTHORITY,
+            CERTIFICATE, CLUSTER,
         ):  # fmt: skip
             self._remove(name)
 
@@ -233,7 +234,7 @@ class StateDir:
         """Return the node's private key, as PEM."""
         key = self._read_key(NODE_KEY)
         if key is None:
-            raise damaged(self.path / NODE_KEY, "it is missing")
+            raise damaged_file_error(self.path / NODE_KEY, "it is missing")
         return key
 
     def authority(self) -> tuple[bytes, bytes] | None:
@@ -253,16 +254,16 @@ class StateDir:
         for name in (NODE_KEY, AUTHORITY_KEY):
             key = self._read(name)
             if key is not None and not key.rstrip().endswith(_KEY_END):
-                raise damaged(self.path / name, _NO_KEY)
+                raise damaged_file_error(self.path / name, _NO_KEY)
 
-    def agreement(self) -> Durable | None:
+    def consensus_state(self) -> Durable | None:
         """Return the durable consensus state, or None if none was persisted."""
-        return self._read_record(AGREEMENT, _AGREEMENT_MAGIC, Durable)
+        return self._read_record(CONSENSUS_STATE, _CONSENSUS_MAGIC, Durable)
 
-    def write_agreement(self, agreement: Durable) -> None:
+    def write_consensus_state(self, durable: Durable) -> None:
         """Durably write the consensus state, using the reserve if the disk is full."""
-        data = _record(_AGREEMENT_MAGIC, agreement)
-        self._reserve.write_file(self.path / AGREEMENT, data)
+        data = _encode_record(_CONSENSUS_MAGIC, durable)
+        self._reserve.write_file(self.path / CONSENSUS_STATE, data)
 
     def history(self) -> JobHistory | None:
         """Return the job history, or None if none was written."""
@@ -270,7 +271,7 @@ class StateDir:
 
     def write_history(self, history: JobHistory) -> None:
         """Durably replace the job history."""
-        self._write(HISTORY, _record(_HISTORY_MAGIC, history))
+        self._write(HISTORY, _encode_record(_HISTORY_MAGIC, history))
 
     def invites(self) -> tuple[Invite, ...]:
         """Return the issued invitations."""
@@ -296,11 +297,11 @@ class StateDir:
             return None
         head, body = len(magic), len(magic) + DIGEST_BYTES
         if data[:head] != magic or data[head:body] != _checksum(data[body:]):
-            raise damaged(self.path / name, "its checksum does not match")
+            raise damaged_file_error(self.path / name, "its checksum does not match")
         try:
             return unpack(data[body:], kind)
         except MalformedMessageError as error:
-            raise damaged(self.path / name, str(error)) from error
+            raise damaged_file_error(self.path / name, str(error)) from error
 
     def _read_json(self, name: str, kind: type[StructT]) -> StructT | None:
         data = self._read(name)
@@ -320,7 +321,7 @@ class StateDir:
             if key is not None:
                 public_key_of(key)
         except (TypeError, ValueError) as error:
-            raise damaged(self.path / name, _NO_KEY) from error
+            raise damaged_file_error(self.path / name, _NO_KEY) from error
         return key
 
     def _write(self, name: str, data: bytes) -> None:
@@ -376,7 +377,7 @@ def _prepare_directory(path: Path) -> None:
             f"the state directory {path} is not writable", hint=f"chmod u+rwx {path}"
         )
     names = set(os.listdir(path))
-    if IDENTITY not in names and names - _IN_A_NEW_ONE:
+    if IDENTITY not in names and names - _ALLOWED_BEFORE_IDENTITY:
         # Mode 0700 would lock out the other users of a directory such as /srv or a home directory.
         raise StateDirError(
             f"{path} is not empty and is not a node's state directory",
@@ -391,13 +392,13 @@ def _prepare_directory(path: Path) -> None:
             ) from error
 
 
-def _identity(path: Path, name: str | None) -> Identity:
+def _load_identity(path: Path, name: str | None) -> Identity:
     """Read or create the node's identity, and rename the node if ``name`` is given."""
     file = path / IDENTITY
     data = read_file(file)
     identity = None if data is None else _parse_json(file, data, Identity)
     if identity is None:
-        identity = Identity(SCHEMA, _make_node(path), name or default_name())
+        identity = Identity(SCHEMA, _create_node_key(path), name or default_name())
     elif name is None or name == identity.name:
         return identity
     else:
@@ -406,7 +407,7 @@ def _identity(path: Path, name: str | None) -> Identity:
     return identity
 
 
-def _make_node(path: Path) -> NodeId:
+def _create_node_key(path: Path) -> NodeId:
     """Generate and store the node's key, and return the node id derived from it."""
     # Imported lazily: the import takes 0.3 s, and many commands need no key.
     from greedw_daemon.security.certificates import id_of_key, make_key, public_key_of  # noqa: PLC0415
@@ -420,14 +421,14 @@ def _parse_json(path: Path, data: bytes, kind: type[StructT]) -> StructT:
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise damaged(path, str(error)) from error
+        raise damaged_file_error(path, str(error)) from error
 
 
 def _format_json(value: msgspec.Struct) -> bytes:
     return msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n"
 
 
-def _record(magic: bytes, record: Record) -> bytes:
+def _encode_record(magic: bytes, record: Record) -> bytes:
     """Serialize a record in the file format: magic, checksum, packed body."""
     body = pack(record)
     return magic + _checksum(body) + body

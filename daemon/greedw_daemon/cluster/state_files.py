@@ -37,7 +37,7 @@ class Reserve:
         with contextlib.suppress(OSError):
             descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
             with os.fdopen(descriptor, "wb", buffering=0) as file:
-                give_to_owner(descriptor, self._path.parent)
+                chown_to_directory_owner(descriptor, self._path.parent)
                 missing = RESERVE_BYTES - file.seek(0, os.SEEK_END)
                 while missing > 0:
                     # Random bytes, because some file systems allocate no space for zeros.
@@ -53,7 +53,7 @@ class Reserve:
         try:
             write_file(path, data)
         except StateDirError as error:
-            if not _is_full(error) or not self._path.exists():
+            if not _is_disk_full(error) or not self._path.exists():
                 raise
             with contextlib.suppress(OSError):
                 self._path.unlink()
@@ -62,7 +62,7 @@ class Reserve:
             self.fill()  # claim the replaced file's space before another process does
 
 
-def _is_full(error: StateDirError) -> bool:
+def _is_disk_full(error: StateDirError) -> bool:
     cause = error.__cause__
     return isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT)
 
@@ -81,32 +81,32 @@ def read_file(path: Path) -> bytes | None:
     except OSError as error:
         raise StateDirError(f"cannot read {path}: {error.strerror}") from error
     if len(data) > _FILE_BYTES_MAX:
-        raise damaged(path, "far too large")
+        raise damaged_file_error(path, "far too large")
     return data
 
 
 def write_file(path: Path, data: bytes) -> None:
     """Replace a file atomically, so that a crash leaves either the old or the new content."""
-    beside = path.with_name(f".{path.name}.new")
+    temporary = path.with_name(f".{path.name}.new")
     try:
-        descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
-            give_to_owner(descriptor, path.parent)
+            chown_to_directory_owner(descriptor, path.parent)
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        beside.replace(path)
+        temporary.replace(path)
         sync_directory(path.parent)
     except OSError as error:
         with contextlib.suppress(OSError):
-            beside.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
         raise StateDirError(
             f"cannot write {path}: {error.strerror}",
             hint="check the free space and the permissions of the state directory",
         ) from error
 
 
-def give_to_owner(descriptor: int, directory: Path) -> None:
+def chown_to_directory_owner(descriptor: int, directory: Path) -> None:
     """As root, give a file to the directory's owner, whose daemon must be able to read it."""
     if os.geteuid() == 0:
         owner = directory.stat()
@@ -122,6 +122,6 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
-def damaged(path: Path, reason: str) -> StateDirError:
+def damaged_file_error(path: Path, reason: str) -> StateDirError:
     """Return the error for a corrupt file."""
     return StateDirError(f"{path} is damaged: {reason}", hint=_DAMAGED_HINT)

@@ -13,7 +13,7 @@ import msgspec
 
 from greedw_daemon.cluster.state_dir import IDENTITY, SCHEMA, Identity, clean_name
 from greedw_daemon.cluster.state_files import read_file, write_file
-from greedw_daemon.configuration.sources import CONFIG_VARIABLE, DEFAULT, Told
+from greedw_daemon.configuration.sources import CONFIG_VARIABLE, DEFAULT, RawSetting
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import ConfigError, StateDirError
 
@@ -30,12 +30,12 @@ class LastAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     advertise: str | None
 
 
-_NOTHING: Final = LastAddress(SCHEMA, None, None)
+_EMPTY: Final = LastAddress(SCHEMA, None, None)
 
 
-def recalled(
-    directory: Path, told: Mapping[str, Told], environment: Mapping[str, str]
-) -> dict[str, Told]:
+def read_last_start(
+    directory: Path, raw_settings: Mapping[str, RawSetting], environment: Mapping[str, str]
+) -> dict[str, RawSetting]:
     """Return the stored name and addresses for the settings that are not given.
 
     A user who cannot read the directory gets no values, since the node is not theirs.
@@ -43,46 +43,48 @@ def recalled(
     Raises:
         ConfigError: the address file is needed and is damaged.
     """
-    found = _name(directory) if "name" not in told else {}
-    listen = told.get("listen")
-    if listen is not None and not _stays(listen, environment):
+    found = _stored_name(directory) if "name" not in raw_settings else {}
+    listen = raw_settings.get("listen")
+    if listen is not None and not _is_from_standard_file(listen, environment):
         return found  # the stored advertised address belongs to the old listen address
     last = _last_address(directory)
     for name, text in (("listen", last.listen), ("advertise", last.advertise)):
-        if text is not None and name not in told:
+        if text is not None and name not in raw_settings:
             origin = str(directory / ADDRESS)
-            found[name] = Told(text, origin, f"{origin}: {name}")
+            found[name] = RawSetting(text, origin, f"{origin}: {name}")
     return found
 
 
-def remember(
-    directory: Path, told: Mapping[str, Told | None], environment: Mapping[str, str]
+def save_last_start(
+    directory: Path, raw_settings: Mapping[str, RawSetting | None], environment: Mapping[str, str]
 ) -> None:
     """Store the addresses that the next start would not get from a file. Failure is logged."""
     texts = (
-        None if said is None or said.origin == DEFAULT or _stays(said, environment) else said.text
-        for said in (told["listen"], told["advertise"])
+        None
+        if raw is None or raw.origin == DEFAULT or _is_from_standard_file(raw, environment)
+        else raw.text
+        for raw in (raw_settings["listen"], raw_settings["advertise"])
     )
     address = LastAddress(SCHEMA, *texts)
     path, data = directory / ADDRESS, msgspec.json.encode(address) + b"\n"
     try:
         before = read_file(path)
-        if before != data and (before is not None or address != _NOTHING):
+        if before != data and (before is not None or address != _EMPTY):
             write_file(path, data)
     except StateDirError as error:  # not a reason to keep a member out of its cluster
         log.warning("address not remembered for the next start", reason=str(error), hint=error.hint)
 
 
-def _stays(said: Told, environment: Mapping[str, str]) -> bool:
+def _is_from_standard_file(raw: RawSetting, environment: Mapping[str, str]) -> bool:
     """Return whether the value comes from a settings file that every start reads."""
-    return said.written is not None and not environment.get(CONFIG_VARIABLE)
+    return raw.toml_value is not None and not environment.get(CONFIG_VARIABLE)
 
 
 def _last_address(directory: Path) -> LastAddress:
     path = directory / ADDRESS
     try:
         data = _read(path)
-        return _NOTHING if data is None else msgspec.json.decode(data, type=LastAddress)
+        return _EMPTY if data is None else msgspec.json.decode(data, type=LastAddress)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigError(
             f"{path} is damaged: {error}",
@@ -90,7 +92,7 @@ def _last_address(directory: Path) -> LastAddress:
         ) from error
 
 
-def _name(directory: Path) -> dict[str, Told]:
+def _stored_name(directory: Path) -> dict[str, RawSetting]:
     """Return the stored node name. Errors in the file are left for ``StateDir`` to report."""
     path = directory / IDENTITY
     try:
@@ -98,8 +100,8 @@ def _name(directory: Path) -> dict[str, Told]:
         name = "" if data is None else msgspec.json.decode(data, type=Identity).name
     except (msgspec.DecodeError, UnicodeDecodeError, StateDirError):
         return {}
-    is_one = bool(name) and clean_name(name) == name
-    return {"name": Told(name, str(path), f"{path}: name")} if is_one else {}
+    is_valid = bool(name) and clean_name(name) == name
+    return {"name": RawSetting(name, str(path), f"{path}: name")} if is_valid else {}
 
 
 def _read(path: Path) -> bytes | None:

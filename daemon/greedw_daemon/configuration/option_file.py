@@ -13,7 +13,7 @@ from greedw_p2p.errors import ConfigError
 FILE_BYTES_MAX: Final = 64 * 1024
 """Size limit, far above any list of options, so that a data set given by mistake is not read."""
 
-_FORM_HINT: Final = (
+_SYNTAX_HINT: Final = (
     'write one option per line, as in: kind = "text-cnn"; use straight quotes for strings and a '
     "decimal point for numbers"
 )
@@ -33,16 +33,16 @@ class OptionFile:
         try:
             self.values: dict[str, Any] = tomllib.loads(self._text)
         except tomllib.TOMLDecodeError as error:
-            raise ConfigError(f"{path} is not valid TOML: {error}", hint=_FORM_HINT) from error
-        strange = [
-            f"{self.place_of(name)}: unknown key {name!r}; {_advice(name, value, known)}"
+            raise ConfigError(f"{path} is not valid TOML: {error}", hint=_SYNTAX_HINT) from error
+        unknown = [
+            f"{self.location_of(name)}: unknown key {name!r}; {_advice(name, value, known)}"
             for name, value in self.values.items()
             if name not in known
         ]
-        if strange:
-            raise ConfigError("\n".join(strange))
+        if unknown:
+            raise ConfigError("\n".join(unknown))
 
-    def place_of(self, name: str) -> str:
+    def location_of(self, name: str) -> str:
         """Return the location of the key ``name`` as ``file:line``."""
         key = re.compile(rf"""\s*\[*["']?{re.escape(name)}["']?\s*[].=]""")
         lines = enumerate(self._text.split("\n"), 1)

@@ -10,10 +10,10 @@ from greedw_daemon.configuration.settings import (
     Setting,
     Settings,
     all_settings,
+    collect_raw_settings,
     read_settings,
-    told_settings,
 )
-from greedw_daemon.configuration.sources import SYSTEM_FILE, Told, user_file, variable_of
+from greedw_daemon.configuration.sources import SYSTEM_FILE, RawSetting, user_file, variable_of
 
 _EPILOG: Final = """\
 Each option can also be set by an environment variable ({variables}), or in a file, as in
@@ -41,12 +41,12 @@ def parse_settings(
     Raises:
         ConfigError: a value or a file is invalid.
     """
-    return read_settings(told_to_daemon(arguments, environment))
+    return read_settings(parse_raw_settings(arguments, environment))
 
 
-def told_to_daemon(
+def parse_raw_settings(
     arguments: Sequence[str] | None = None, environment: Mapping[str, str] = os.environ
-) -> dict[str, Told | None]:
+) -> dict[str, RawSetting | None]:
     """Collect the raw settings from options, environment variables and files.
 
     Raises:
@@ -54,7 +54,7 @@ def told_to_daemon(
     """
     options = vars(_parser().parse_args(arguments))
     given = {name: text for name, text in options.items() if text is not None}
-    return told_settings(given, environment)
+    return collect_raw_settings(given, environment)
 
 
 def _parser() -> argparse.ArgumentParser:

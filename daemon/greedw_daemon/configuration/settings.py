@@ -16,31 +16,31 @@ from typing import Annotated, Any, Final, get_type_hints
 import platformdirs
 
 from greedw_daemon.cluster.state_dir import clean_name
-from greedw_daemon.configuration.consent import WhosePrograms, recalled_consent
 from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.configuration.last_start import recalled
-from greedw_daemon.configuration.sources import DEFAULT, Told, gather, user_folder
+from greedw_daemon.configuration.last_start import read_last_start
+from greedw_daemon.configuration.program_permission import ProgramPolicy, read_program_permission
+from greedw_daemon.configuration.sources import DEFAULT, RawSetting, gather, user_directory
 from greedw_daemon.network.addresses import (
     DEFAULT_PORT,
     is_loopback,
     parse_advertised,
     parse_listen,
 )
-from greedw_daemon.politeness import Hours, parse_hours, parse_percent
 from greedw_daemon.system.log_setup import FORMATS, LEVELS
-from greedw_daemon.worker.equipment import AUTO, Equipment
-from greedw_daemon.worker.group_limits import processors
+from greedw_daemon.system.throttle import Hours, parse_hours, parse_percent
+from greedw_daemon.worker.cgroup_limits import processors
+from greedw_daemon.worker.resources import AUTO, WorkerResources
 from greedw_p2p.errors import ConfigError
 from greedw_p2p.limits import CHECKPOINTS_KEPT
 from greedw_p2p.sizes import parse_size
 
-KEPT_MAX: Final = 1000
+KEEP_CHECKPOINTS_MAX: Final = 1000
 THREADS_MAX: Final = 256
 LOADERS_MAX: Final = 64
 DAYS_MAX: Final = 36_500
 DAY_S: Final = 86_400
 
-_SWITCH: Final = {
+_BOOLEANS: Final = {
     "1": True, "true": True, "yes": True, "on": True,
     "0": False, "false": False, "no": False, "off": False,
 }  # fmt: skip
@@ -50,7 +50,7 @@ _SWITCH: Final = {
 class Setting:
     """Parser, help text and default of one setting."""
 
-    read: Callable[[Told], Any]
+    read: Callable[[RawSetting], Any]
     """Parser that converts the raw value, or raises ``ConfigError``."""
 
     help: str
@@ -64,7 +64,7 @@ class Setting:
     """Whether a running daemon applies a new value on SIGHUP."""
 
 
-def directory_named(text: str, subject: str) -> Path:
+def parse_directory(text: str, subject: str) -> Path:
     """Parse a directory path given by the user, expanding a leading ``~``.
 
     Raises:
@@ -82,103 +82,105 @@ def directory_named(text: str, subject: str) -> Path:
         ) from None
 
 
-def _directory(told: Told) -> Path:
-    return told.folder / directory_named(told.text, told.subject)
+def _directory(raw: RawSetting) -> Path:
+    return raw.base_dir / parse_directory(raw.text, raw.subject)
 
 
-def _listen(told: Told) -> tuple[str, int]:
-    return parse_listen(told.text, told.subject)
+def _listen(raw: RawSetting) -> tuple[str, int]:
+    return parse_listen(raw.text, raw.subject)
 
 
-def _advertised(told: Told) -> str:
-    parse_advertised(told.text, told.subject)
-    return told.text
+def _advertised(raw: RawSetting) -> str:
+    parse_advertised(raw.text, raw.subject)
+    return raw.text
 
 
-def _switch(told: Told) -> bool:
-    if told.written is not None and not isinstance(told.written, bool):
-        raise ConfigError(f"{told.subject} takes true or false, not {told.written!r}")
-    wanted = _SWITCH.get(told.text.strip().lower())
-    if wanted is None:
-        raise ConfigError(f"{told.subject} {told.text!r} is neither yes nor no", hint="use 1 or 0")
-    return wanted
+def _boolean(raw: RawSetting) -> bool:
+    if raw.toml_value is not None and not isinstance(raw.toml_value, bool):
+        raise ConfigError(f"{raw.subject} takes true or false, not {raw.toml_value!r}")
+    enabled = _BOOLEANS.get(raw.text.strip().lower())
+    if enabled is None:
+        raise ConfigError(f"{raw.subject} {raw.text!r} is neither yes nor no", hint="use 1 or 0")
+    return enabled
 
 
-def _name(told: Told) -> str:
-    if not told.text or clean_name(told.text) != told.text:
+def _name(raw: RawSetting) -> str:
+    if not raw.text or clean_name(raw.text) != raw.text:
         raise ConfigError(
-            f"{told.subject} {told.text!r} is not a valid node name",
+            f"{raw.subject} {raw.text!r} is not a valid node name",
             hint="use 1 to 64 letters, digits, and . _ + -",
         )
-    return told.text
+    return raw.text
 
 
-def _one_of(allowed: Sequence[str]) -> Callable[[Told], str]:
-    def read(told: Told) -> str:
-        if told.text.lower() not in allowed:
+def _one_of(allowed: Sequence[str]) -> Callable[[RawSetting], str]:
+    def read(raw: RawSetting) -> str:
+        if raw.text.lower() not in allowed:
             hint = f"one of: {', '.join(allowed)}"
-            raise ConfigError(f"{told.subject} {told.text!r} is not known", hint=hint)
-        return told.text.lower()
+            raise ConfigError(f"{raw.subject} {raw.text!r} is not known", hint=hint)
+        return raw.text.lower()
 
     return read
 
 
-def _whole(least: int, most: int, beside: str = "") -> Callable[[Told], int]:
-    def read(told: Told) -> int:
-        text = told.text
-        if not text.isascii() or not text.isdigit() or not least <= int(text) <= most:
-            words = f"not an integer from {least} to {most}{beside}"
-            raise ConfigError(f"{told.subject} {text!r} is {words}")
+def _integer(minimum: int, maximum: int, suffix: str = "") -> Callable[[RawSetting], int]:
+    def read(raw: RawSetting) -> int:
+        text = raw.text
+        if not text.isascii() or not text.isdigit() or not minimum <= int(text) <= maximum:
+            problem = f"not an integer from {minimum} to {maximum}{suffix}"
+            raise ConfigError(f"{raw.subject} {text!r} is {problem}")
         return int(text)
 
     return read
 
 
-def _whole_or_auto(least: int, most: int, auto: Callable[[], int]) -> Callable[[Told], int]:
-    whole = _whole(least, most, f" or {AUTO}")
+def _integer_or_auto(
+    minimum: int, maximum: int, auto: Callable[[], int]
+) -> Callable[[RawSetting], int]:
+    parse_integer = _integer(minimum, maximum, f" or {AUTO}")
 
-    def read(told: Told) -> int:
-        return auto() if told.text.lower() == AUTO else whole(told)
+    def read(raw: RawSetting) -> int:
+        return auto() if raw.text.lower() == AUTO else parse_integer(raw)
 
     return read
 
 
-def _size(told: Told) -> int:
+def _size(raw: RawSetting) -> int:
     try:
-        return parse_size(told.text)
+        return parse_size(raw.text)
     except ValueError as error:
-        raise ConfigError(f"{told.subject}: {error}") from None
+        raise ConfigError(f"{raw.subject}: {error}") from None
 
 
-def _device(told: Told) -> str:
-    if not re.fullmatch(rf"{AUTO}|cpu|cuda(:\d{{1,3}})?", told.text):
+def _device(raw: RawSetting) -> str:
+    if not re.fullmatch(rf"{AUTO}|cpu|cuda(:\d{{1,3}})?", raw.text):
         raise ConfigError(
-            f"{told.subject} {told.text!r} is not a valid device",
+            f"{raw.subject} {raw.text!r} is not a valid device",
             hint="use auto, cpu, or a GPU index, as in cuda:0",
         )
-    return told.text
+    return raw.text
 
 
-def _python(told: Told) -> str:
+def _python(raw: RawSetting) -> str:
     # Do not resolve symlinks: the location of the link selects the virtual environment.
-    return str(Path.cwd() / told.folder / directory_named(told.text, told.subject))
+    return str(Path.cwd() / raw.base_dir / parse_directory(raw.text, raw.subject))
 
 
-def _share(told: Told) -> int:
+def _share(raw: RawSetting) -> int:
     try:
-        return parse_percent(told.text)
+        return parse_percent(raw.text)
     except ValueError:
         raise ConfigError(
-            f"{told.subject} {told.text!r} is not a number from 0 to 1", hint="0.5 is half"
+            f"{raw.subject} {raw.text!r} is not a number from 0 to 1", hint="0.5 is half"
         ) from None
 
 
-def _hours(told: Told) -> tuple[Hours, ...]:
+def _hours(raw: RawSetting) -> tuple[Hours, ...]:
     try:
-        return parse_hours(told.text)
+        return parse_hours(raw.text)
     except ValueError:
         raise ConfigError(
-            f"{told.subject} {told.text!r} is not a list of time ranges, each with a share from 0 "
+            f"{raw.subject} {raw.text!r} is not a list of time ranges, each with a share from 0 "
             "to 1",
             hint="for example '08:00-18:00 = 0.25, 18:00-22:00 = 0.5'",
         ) from None
@@ -194,7 +196,7 @@ class Settings:
             _directory,
             "state directory: identity, checkpoints, control socket",
             "DIR",
-            str(user_folder(platformdirs.user_data_dir)),
+            str(user_directory(platformdirs.user_data_dir)),
         ),
     ]
     listen: Annotated[
@@ -218,7 +220,7 @@ class Settings:
     insecure: Annotated[
         bool,
         Setting(
-            _switch,
+            _boolean,
             "use plain TCP between machines: no encryption, and anyone can join",
             default="false",
         ),
@@ -249,7 +251,7 @@ class Settings:
     keep_checkpoints: Annotated[
         int,
         Setting(
-            _whole(1, KEPT_MAX),
+            _integer(1, KEEP_CHECKPOINTS_MAX),
             "number of checkpoints per job to keep on this machine",
             "N",
             str(CHECKPOINTS_KEPT),
@@ -279,7 +281,7 @@ class Settings:
     keep_data: Annotated[
         int,
         Setting(
-            _whole(0, DAYS_MAX),
+            _integer(0, DAYS_MAX),
             "number of days to keep fetched data that no job uses",
             "DAYS",
             "30",
@@ -289,7 +291,7 @@ class Settings:
     threads: Annotated[
         int,
         Setting(
-            _whole_or_auto(1, THREADS_MAX, lambda: 0),
+            _integer_or_auto(1, THREADS_MAX, lambda: 0),
             "number of compute threads per job; auto: one per core available to greedwd, minus "
             "one with four or more cores, at most 16",
             "N",
@@ -301,7 +303,7 @@ class Settings:
     loaders: Annotated[
         int,
         Setting(
-            _whole_or_auto(0, LOADERS_MAX, lambda: max(processors() // 2, 2)),
+            _integer_or_auto(0, LOADERS_MAX, lambda: max(processors() // 2, 2)),
             "maximum number of processes that prefetch a program's samples when loading is slow; "
             "auto: half the number of processors, at least 2",
             "N",
@@ -329,11 +331,11 @@ class Settings:
     programs: Annotated[
         str,
         Setting(
-            _one_of([choice.value for choice in WhosePrograms]),
+            _one_of([choice.value for choice in ProgramPolicy]),
             "which programs may run on this machine; own: only those started on it; members: also "
             "those started by other members",
-            "|".join(WhosePrograms),
-            WhosePrograms.OWN.value,
+            "|".join(ProgramPolicy),
+            ProgramPolicy.OWN.value,
             reloads=True,
         ),
     ]
@@ -381,9 +383,9 @@ class Settings:
         return DataLimits(self.accept_data, self.free_disk, DAY_S * self.keep_data)
 
     @property
-    def equipment(self) -> Equipment:
+    def worker_resources(self) -> WorkerResources:
         """Worker resources that programs may use on this machine."""
-        return Equipment(self.loaders, self.device, self.python)
+        return WorkerResources(self.loaders, self.device, self.python)
 
 
 @cache
@@ -393,78 +395,83 @@ def all_settings() -> Mapping[str, Setting]:
     return {field.replace("_", "-"): hint.__metadata__[0] for field, hint in hints.items()}
 
 
-def told_settings(
+def collect_raw_settings(
     options: Mapping[str, str], environment: Mapping[str, str] = os.environ
-) -> dict[str, Told | None]:
+) -> dict[str, RawSetting | None]:
     """Return each setting's effective raw value and origin; None if unset without a default.
 
     Raises:
         ConfigError: a file is invalid.
     """
-    told = gather(list(all_settings()), options, environment)
-    told |= _recalled(told, environment)
+    raw_settings = gather(list(all_settings()), options, environment)
+    raw_settings |= _stored_settings(raw_settings, environment)
     return {
-        name: told.get(name) or (None if setting.default is None else _default(name))
+        name: raw_settings.get(name) or (None if setting.default is None else _default(name))
         for name, setting in all_settings().items()
     }
 
 
-def _recalled(told: Mapping[str, Told], environment: Mapping[str, str]) -> dict[str, Told]:
+def _stored_settings(
+    raw_settings: Mapping[str, RawSetting], environment: Mapping[str, str]
+) -> dict[str, RawSetting]:
     try:
-        directory = _directory(told.get("state-dir") or _default("state-dir"))
+        directory = _directory(raw_settings.get("state-dir") or _default("state-dir"))
     except ConfigError:  # ``read_settings`` reports this error together with the others
         return {}
-    return recalled(directory, told, environment) | recalled_consent(directory, told)
+    return read_last_start(directory, raw_settings, environment) | read_program_permission(
+        directory, raw_settings
+    )
 
 
-def _default(name: str) -> Told:
+def _default(name: str) -> RawSetting:
     text = all_settings()[name].default
     assert text is not None
-    return Told(text, DEFAULT, name)
+    return RawSetting(text, DEFAULT, name)
 
 
-def read_settings(told: Mapping[str, Told | None]) -> Settings:
+def read_settings(raw_settings: Mapping[str, RawSetting | None]) -> Settings:
     """Validate the raw settings and convert them to typed values.
 
     Raises:
         ConfigError: some values are invalid; the message lists all of them.
     """
     values: dict[str, Any] = {}
-    wrong: list[ConfigError] = []
+    errors: list[ConfigError] = []
     for name, setting in all_settings().items():
-        said = told[name]
+        raw_value = raw_settings[name]
         try:
-            values[name.replace("-", "_")] = None if said is None else setting.read(said)
+            values[name.replace("-", "_")] = None if raw_value is None else setting.read(raw_value)
         except ConfigError as error:
-            wrong.append(error)
-    if wrong:
-        raise _together(wrong)
+            errors.append(error)
+    if errors:
+        raise _combine_errors(errors)
     settings = Settings(**values)
-    host, told_host = settings.listen[0], host_for_peers(settings)
-    if is_loopback(told_host) and not is_loopback(host) and not settings.insecure:
+    host, advertised_host = settings.listen[0], host_to_advertise(settings)
+    if is_loopback(advertised_host) and not is_loopback(host) and not settings.insecure:
         # Peers use plain TCP for a loopback address, and plain TCP must not be accepted from other
         # machines.
         raise ConfigError(
-            f"listening on {host} but advertising {told_host}, which is reachable only from this "
+            f"listening on {host} but advertising {advertised_host}, which is reachable only from "
+            "this "
             "machine",
             hint="omit --advertise, or also listen on 127.0.0.1",
         )
     return settings
 
 
-def host_for_peers(settings: Settings) -> str:
+def host_to_advertise(settings: Settings) -> str:
     """Return the host to advertise; an unspecified address means any non-loopback one."""
     if settings.advertise is None:
         return settings.listen[0]
     return parse_listen(settings.advertise, "--advertise")[0]
 
 
-def _together(errors: Sequence[ConfigError]) -> ConfigError:
+def _combine_errors(errors: Sequence[ConfigError]) -> ConfigError:
     """Combine several errors into one."""
     if len(errors) == 1:
         return errors[0]
-    told = [f"{error} ({error.hint})" if error.hint else str(error) for error in errors]
-    return ConfigError("\n".join((f"{len(errors)} settings are invalid", *told)))
+    messages = [f"{error} ({error.hint})" if error.hint else str(error) for error in errors]
+    return ConfigError("\n".join((f"{len(errors)} settings are invalid", *messages)))
 
 
 def default_state_dir(environment: Mapping[str, str] = os.environ) -> Path:
@@ -473,5 +480,5 @@ def default_state_dir(environment: Mapping[str, str] = os.environ) -> Path:
     Raises:
         ConfigError: a settings file is invalid.
     """
-    told = gather(list(all_settings()), {}, environment).get("state-dir")
-    return _directory(told or _default("state-dir"))
+    raw = gather(list(all_settings()), {}, environment).get("state-dir")
+    return _directory(raw or _default("state-dir"))

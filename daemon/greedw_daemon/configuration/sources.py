@@ -19,7 +19,7 @@ from greedw_p2p.errors import ConfigError
 
 CONFIG_VARIABLE: Final = "GREEDW_CONFIG"
 _PREFIX: Final = "GREEDW_"
-_NO_SETTINGS: Final = frozenset({
+_OTHER_VARIABLES: Final = frozenset({
     CONFIG_VARIABLE, "GREEDW_DIE_WITH_PARENT", "GREEDW_FUZZ", "GREEDW_HARNESS", "GREEDW_LAB",
     "GREEDW_LAB_DIR", "GREEDW_TEST_WORKER_FAULT",
 })  # fmt: skip
@@ -32,7 +32,7 @@ DEFAULT: Final = "default"
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class RawSetting:
     """The unvalidated value of a setting, with its origin."""
 
     text: str
@@ -42,32 +42,34 @@ class Told:
     subject: str
     """Prefix of error messages about the value."""
 
-    folder: Path = Path()
+    base_dir: Path = Path()
     """Base directory for relative paths."""
 
-    written: str | float | None = None
+    toml_value: str | float | None = None
     """Typed TOML value, which distinguishes true from "true"; None for text-only sources."""
 
 
-def described(told: Mapping[str, Told | None]) -> dict[str, dict[str, str | None]]:
+def describe_settings(
+    raw_settings: Mapping[str, RawSetting | None],
+) -> dict[str, dict[str, str | None]]:
     """Return each setting's value and origin as JSON-compatible data."""
     return {
         name: {"value": None, "origin": DEFAULT}
-        if said is None
-        else {"value": said.text, "origin": said.origin}
-        for name, said in told.items()
+        if raw is None
+        else {"value": raw.text, "origin": raw.origin}
+        for name, raw in raw_settings.items()
     }
 
 
-async def answer_settings(
-    told: Mapping[str, Told | None], arguments: dict[str, Any]
+async def handle_settings(
+    raw_settings: Mapping[str, RawSetting | None], arguments: dict[str, Any]
 ) -> dict[str, Any]:
     """Handle the ``settings`` call: return the daemon's raw settings and their origins."""
     del arguments
-    return {"settings": described(told)}
+    return {"settings": describe_settings(raw_settings)}
 
 
-def user_folder(find: Callable[..., str]) -> Path:
+def user_directory(find: Callable[..., str]) -> Path:
     """Return a per-user greedw directory; ``find`` is a platformdirs function.
 
     In a container, a process may run as a user with no passwd entry and no home directory. HOME is
@@ -83,10 +85,10 @@ def user_folder(find: Callable[..., str]) -> Path:
 
 def user_file() -> Path:
     """Return the path of the user's settings file, which may not exist."""
-    return user_folder(platformdirs.user_config_dir) / "greedw.toml"
+    return user_directory(platformdirs.user_config_dir) / "greedw.toml"
 
 
-def files_read(environment: Mapping[str, str]) -> list[Path]:
+def settings_files(environment: Mapping[str, str]) -> list[Path]:
     """Return the settings files, highest precedence first. GREEDW_CONFIG's file must exist."""
     if chosen := environment.get(CONFIG_VARIABLE, ""):
         return [Path(chosen)]
@@ -98,51 +100,51 @@ def variable_of(name: str) -> str:
     return _PREFIX + name.upper().replace("-", "_")
 
 
-def strange_variables(names: Sequence[str], environment: Mapping[str, str]) -> Iterator[str]:
+def unknown_variables(names: Sequence[str], environment: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each GREEDW_ variable that greedw does not read.
 
     These are not errors, because other software also defines variables: Kubernetes derives them
     from service names.
     """
-    known = _NO_SETTINGS.union(map(variable_of, names))
+    known = _OTHER_VARIABLES.union(map(variable_of, names))
     for variable, text in environment.items():
         if text and variable.startswith(_PREFIX) and variable not in known:
             nearest = difflib.get_close_matches(variable, sorted(known), n=1)
-            meant = f"; did you mean {nearest[0]}?" if nearest else ""
-            yield f"there is no setting for the variable {variable}{meant}"
+            suggestion = f"; did you mean {nearest[0]}?" if nearest else ""
+            yield f"there is no setting for the variable {variable}{suggestion}"
 
 
 def gather(
     names: Sequence[str], options: Mapping[str, str], environment: Mapping[str, str]
-) -> dict[str, Told]:
+) -> dict[str, RawSetting]:
     """Return the raw values of all configured settings. Empty variables are ignored.
 
     Raises:
         ConfigError: a file is invalid.
     """
-    told: dict[str, Told] = {}
-    for path in reversed(files_read(environment)):
-        told |= _file(path, names)
+    raw_settings: dict[str, RawSetting] = {}
+    for path in reversed(settings_files(environment)):
+        raw_settings |= _read_settings_file(path, names)
     for name in names:
         variable = variable_of(name)
         if text := environment.get(variable, ""):
-            told[name] = Told(text, variable, variable)
+            raw_settings[name] = RawSetting(text, variable, variable)
     for name, text in options.items():
-        told[name] = Told(text, f"--{name}", f"--{name}")
-    return told
+        raw_settings[name] = RawSetting(text, f"--{name}", f"--{name}")
+    return raw_settings
 
 
-def _file(path: Path, names: Sequence[str]) -> dict[str, Told]:
+def _read_settings_file(path: Path, names: Sequence[str]) -> dict[str, RawSetting]:
     file = OptionFile(path, names)
-    told: dict[str, Told] = {}
+    raw_settings: dict[str, RawSetting] = {}
     for name, value in file.values.items():
-        origin = file.place_of(name)
+        origin = file.location_of(name)
         subject = f"{origin}: {name}"
         if not isinstance(value, str | int | float):  # bool is a subclass of int
             raise ConfigError(f"{subject} takes a string, a number, true or false")
         text = str(value).lower() if isinstance(value, bool) else str(value)
-        told[name] = Told(text, origin, subject, path.absolute().parent, value)
-    return told
+        raw_settings[name] = RawSetting(text, origin, subject, path.absolute().parent, value)
+    return raw_settings
 
 
 def _exists(path: Path) -> bool:

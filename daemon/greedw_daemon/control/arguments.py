@@ -5,7 +5,7 @@ from typing import Any, cast
 from greedw_p2p.errors import DaemonError, Exit
 
 
-def whole_number(arguments: dict[str, Any], name: str, default: int) -> int:
+def integer_argument(arguments: dict[str, Any], name: str, default: int) -> int:
     """Return an integer argument of a call, or the default if it is absent.
 
     Raises:
@@ -17,7 +17,7 @@ def whole_number(arguments: dict[str, Any], name: str, default: int) -> int:
     return value
 
 
-def texts(arguments: dict[str, Any], name: str) -> tuple[str, ...]:
+def string_list_argument(arguments: dict[str, Any], name: str) -> tuple[str, ...]:
     """Return a list argument of a call as strings; empty if it is absent.
 
     Raises:

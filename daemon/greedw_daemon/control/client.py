@@ -11,30 +11,34 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from greedw_daemon.cluster.join import UNKNOWN_ADDRESS
-from greedw_daemon.cluster.lock import holder_elsewhere
+from greedw_daemon.cluster.lock import remote_holder_error
 from greedw_daemon.cluster.setup import found_cluster, join_cluster
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET, StateDir
-from greedw_daemon.configuration.consent import write_consent
-from greedw_daemon.configuration.settings import host_for_peers, read_settings, told_settings
+from greedw_daemon.configuration.program_permission import write_program_permission
+from greedw_daemon.configuration.settings import (
+    collect_raw_settings,
+    host_to_advertise,
+    read_settings,
+)
 from greedw_daemon.control.starting import is_starting
-from greedw_daemon.network.guard import Guard
+from greedw_daemon.network.authenticator import TlsAuthenticator
 from greedw_p2p.errors import DaemonError, Exit, StateDirError, StateDirInUseError
 
-ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 STARTING_S: Final = 20.0
 """Maximum wait for a daemon that has been started but is not listening yet."""
 
-PREPARED_S: Final = 60.0
+DELEGATE_TIMEOUT_S: Final = 60.0
 """Response timeout when a daemon locked the directory that a command was about to prepare."""
 
-_BEGINNINGS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
+_SUBMISSION_CALLS: Final = frozenset({"train", "pagerank", "resume", "allreduce"})
 """Job submissions. They return once the job is in the log; until then only this daemon has it."""
 
 STARTING: Final = "starting"
 """The call that reports startup progress; it is served before the daemon is ready."""
 
-_ASK_S: Final = 1.0
-_LOOK_S: Final = 0.05
+_PROGRESS_TIMEOUT_S: Final = 1.0
+_POLL_S: Final = 0.05
 
 
 class ControlClient:
@@ -68,28 +72,32 @@ class ControlClient:
         with self._connect() as connection:
             try:
                 connection.sendall(request)
-                answer = _read_line(connection, name)
+                response = _read_line(connection, name)
             except TimeoutError:
-                raise self._unanswered(name) from None
+                raise self._timeout_error(name) from None
             except OSError as error:
-                raise _hung_up(name) from error
-        return _result_of(answer)
+                raise _disconnect_error(name) from error
+        return _result_of(response)
 
-    def starting(self) -> str:
+    def startup_progress(self) -> str:
         """Return the daemon's startup progress; empty if it is ready or does not respond."""
         try:
-            return str(ControlClient(self._state_dir, _ASK_S, starting_s=0).call(STARTING)["text"])
+            return str(
+                ControlClient(self._state_dir, _PROGRESS_TIMEOUT_S, starting_s=0).call(STARTING)[
+                    "text"
+                ]
+            )
         except DaemonError:
             return ""
 
-    def _unanswered(self, name: str) -> DaemonError:
-        doing = "" if name == STARTING else self.starting()
+    def _timeout_error(self, name: str) -> DaemonError:
+        progress = "" if name == STARTING else self.startup_progress()
         text = f"the daemon did not answer {name!r} within {self._timeout_s:g} s"
-        if doing:
+        if progress:
             return DaemonError(
-                f"{text}: {doing}", hint="try again later", exit_code=Exit.UNREACHABLE
+                f"{text}: {progress}", hint="try again later", exit_code=Exit.UNREACHABLE
             )
-        return DaemonError(text, hint=_hint_on_silence(name), exit_code=Exit.UNREACHABLE)
+        return DaemonError(text, hint=_timeout_hint(name), exit_code=Exit.UNREACHABLE)
 
     @contextlib.contextmanager
     def _connect(self) -> Generator[socket.socket]:
@@ -99,30 +107,34 @@ class ControlClient:
             DaemonError: no daemon is running (exit code 3), or the connection failed.
         """
         deadline_s = time.monotonic() + self._starting_s
-        may_come = None if self._starting_s > 0 else False
+        may_be_starting = None if self._starting_s > 0 else False
         while True:
             with contextlib.ExitStack() as stack:
                 try:
-                    connection = stack.enter_context(self._connect_now())
+                    connection = stack.enter_context(self._connect_once())
                 except DaemonError as error:
-                    is_over = time.monotonic() >= deadline_s
-                    if error.exit_code != Exit.NOT_RUNNING or may_come is False or is_over:
+                    is_timed_out = time.monotonic() >= deadline_s
+                    if (
+                        error.exit_code != Exit.NOT_RUNNING
+                        or may_be_starting is False
+                        or is_timed_out
+                    ):
                         raise
-                    if may_come and (elsewhere := holder_elsewhere(self._state_dir)):
+                    if may_be_starting and (remote_error := remote_holder_error(self._state_dir)):
                         raise DaemonError(
-                            str(elsewhere), hint=elsewhere.hint, exit_code=Exit.NOT_RUNNING
+                            str(remote_error), hint=remote_error.hint, exit_code=Exit.NOT_RUNNING
                         ) from error
                 else:
                     yield connection
                     return
             # Check only after a failed attempt, because this scans all processes. One more attempt
             # always follows, so a daemon that starts listening in between is still found.
-            may_come = is_starting(self._state_dir)
-            if may_come:
-                time.sleep(_LOOK_S)
+            may_be_starting = is_starting(self._state_dir)
+            if may_be_starting:
+                time.sleep(_POLL_S)
 
     @contextlib.contextmanager
-    def _connect_now(self) -> Generator[socket.socket]:
+    def _connect_once(self) -> Generator[socket.socket]:
         """Connect to the control socket once, regardless of the length of its path."""
         with contextlib.ExitStack() as stack:
             try:
@@ -166,12 +178,12 @@ def prepare_init(
         DaemonError: the directory is unusable or already belongs to a cluster.
     """
     try:
-        with _opened(state_dir, name) as directory:
-            answer = found_cluster(directory, cluster_name)
-            _keep_consent(directory, programs)
-            return answer
+        with _open_state_dir(state_dir, name) as directory:
+            response = found_cluster(directory, cluster_name)
+            _store_program_permission(directory, programs)
+            return response
     except StateDirInUseError as error:
-        return _leave_to_daemon(state_dir, error, "init", name=cluster_name, programs=programs)
+        return _delegate_to_daemon(state_dir, error, "init", name=cluster_name, programs=programs)
 
 
 def prepare_join(
@@ -187,44 +199,48 @@ def prepare_join(
             these settings.
     """
     try:
-        with _opened(state_dir, name) as directory:
-            settings = read_settings(told_settings({"state-dir": str(state_dir)}))
+        with _open_state_dir(state_dir, name) as directory:
+            settings = read_settings(collect_raw_settings({"state-dir": str(state_dir)}))
             # Use the same transport security as the daemon would.
-            guard = Guard(insecure=settings.insecure)
-            host = host_for_peers(settings)
-            joining = join_cluster(directory, token, UNKNOWN_ADDRESS, guard, planned_host=host)
-            answer = asyncio.run(joining)
-            _keep_consent(directory, programs)
-            return answer
+            authenticator = TlsAuthenticator(insecure=settings.insecure)
+            host = host_to_advertise(settings)
+            joining = join_cluster(
+                directory, token, UNKNOWN_ADDRESS, authenticator, planned_host=host
+            )
+            response = asyncio.run(joining)
+            _store_program_permission(directory, programs)
+            return response
     except StateDirInUseError as error:
-        return _leave_to_daemon(state_dir, error, "join", token=token, programs=programs)
+        return _delegate_to_daemon(state_dir, error, "join", token=token, programs=programs)
 
 
-def prepare_consent(state_dir: Path, *, programs: bool) -> dict[str, Any]:
+def prepare_program_permission(state_dir: Path, *, programs: bool) -> dict[str, Any]:
     """Store the permission for other members' programs while no daemon is running.
 
     Raises:
         DaemonError: the directory is unusable.
     """
     try:
-        with _opened(state_dir, None) as directory:
-            _keep_consent(directory, programs)
-        return {"programs": read_settings(told_settings({"state-dir": str(state_dir)})).programs}
+        with _open_state_dir(state_dir, None) as directory:
+            _store_program_permission(directory, programs)
+        return {
+            "programs": read_settings(collect_raw_settings({"state-dir": str(state_dir)})).programs
+        }
     except StateDirInUseError as error:
-        return _leave_to_daemon(state_dir, error, "consent", programs=programs)
+        return _delegate_to_daemon(state_dir, error, "consent", programs=programs)
 
 
-def _keep_consent(directory: StateDir, programs: bool | None) -> None:  # noqa: FBT001 - an option
+def _store_program_permission(directory: StateDir, programs: bool | None) -> None:  # noqa: FBT001 - an option
     if programs is not None:
-        write_consent(directory.path, allowed=programs)
+        write_program_permission(directory.path, allowed=programs)
 
 
-def _leave_to_daemon(
+def _delegate_to_daemon(
     state_dir: Path, error: StateDirInUseError, call: str, /, **arguments: object
 ) -> dict[str, Any]:
     """Forward the call to the daemon that holds the lock; fail if the holder is no daemon."""
     try:
-        client = ControlClient(state_dir, PREPARED_S, starting_s=STARTING_S)
+        client = ControlClient(state_dir, DELEGATE_TIMEOUT_S, starting_s=STARTING_S)
         return client.call(call, **arguments)
     except DaemonError as failure:
         if failure.exit_code != Exit.NOT_RUNNING:
@@ -233,7 +249,7 @@ def _leave_to_daemon(
 
 
 @contextlib.contextmanager
-def _opened(state_dir: Path, name: str | None) -> Generator[StateDir]:
+def _open_state_dir(state_dir: Path, name: str | None) -> Generator[StateDir]:
     try:
         with StateDir.open(state_dir, name=name) as directory:
             yield directory
@@ -248,22 +264,22 @@ def _read_line(connection: socket.socket, call: str) -> bytes:
     while not data.endswith(b"\n"):
         piece = connection.recv(65_536)
         if not piece:
-            raise _hung_up(call)
+            raise _disconnect_error(call)
         data += piece
-        if len(data) > ANSWER_BYTES_MAX:
+        if len(data) > RESPONSE_BYTES_MAX:
             raise DaemonError("the daemon's response is far too long")
     return bytes(data)
 
 
-def _hint_on_silence(call: str) -> str:
+def _timeout_hint(call: str) -> str:
     """Return the hint for a timed-out call, without suggesting the command that just failed."""
     if call in {"status", "topology", "events"}:
         return "the daemon or this machine is overloaded or stopped: check the log (greedw logs)"
     return "check the daemon's log; greedw status shows what it is waiting for"
 
 
-def _hung_up(call: str) -> DaemonError:
-    if call in _BEGINNINGS:
+def _disconnect_error(call: str) -> DaemonError:
+    if call in _SUBMISSION_CALLS:
         return DaemonError(
             "the local daemon exited before it could confirm that the job had started",
             hint=(
@@ -281,10 +297,10 @@ def _hung_up(call: str) -> DaemonError:
 
 def _result_of(line: bytes) -> dict[str, Any]:
     try:
-        answer: Any = json.loads(line)
-        if answer["ok"]:
-            return cast("dict[str, Any]", answer["result"])
-        error = answer["error"]
+        response: Any = json.loads(line)
+        if response["ok"]:
+            return cast("dict[str, Any]", response["result"])
+        error = response["error"]
         failure = DaemonError(
             str(error["message"]), hint=str(error["hint"]), exit_code=int(error["exit_code"])
         )

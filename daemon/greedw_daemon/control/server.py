@@ -26,7 +26,7 @@ IDLE_S: Final = 60.0
 """Idle time after which a connection is closed."""
 
 WRITE_S: Final = 10.0
-ALIVE_S: Final = 100.0
+KEEPALIVE_S: Final = 100.0
 """Keepalive interval of calls that may take hours, such as waiting for a job's data.
 
 The server sends a space before the response at this interval. A command's read timeout must be
@@ -62,14 +62,14 @@ class ControlServer:
         """
         try:
             listening = _bind(self._path)
-            self._file = _identity_of(self._path)
+            self._file = _file_id(self._path)
         except OSError as error:
             raise StateDirError(
                 f"cannot create the control socket {self._path}: {error.strerror}",
-                hint=_advice(),
+                hint=_proc_hint(),
             ) from error
         self._server = await asyncio.start_unix_server(
-            self._accepted, sock=listening, limit=LINE_BYTES_MAX
+            self._on_connection, sock=listening, limit=LINE_BYTES_MAX
         )
 
     async def close(self) -> None:
@@ -83,9 +83,9 @@ class ControlServer:
 
     def is_in_place(self) -> bool:
         """Return whether the socket file in the directory is still the one being served."""
-        return self._file is not None and _identity_of(self._path) == self._file
+        return self._file is not None and _file_id(self._path) == self._file
 
-    def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         uid = _uid_of(writer)
         if uid not in {os.geteuid(), ROOT}:
             log.warning("control connection refused", uid=uid)
@@ -98,41 +98,41 @@ class ControlServer:
         self._tasks.start(self._serve(reader, writer), "control connection")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        upcoming = asyncio.ensure_future(reader.readline())
+        next_line = asyncio.ensure_future(reader.readline())
         try:
-            while line := await _within(IDLE_S, upcoming):
+            while line := await _with_timeout(IDLE_S, next_line):
                 # Keep reading during the call to detect a closed connection.
-                upcoming = asyncio.ensure_future(reader.readline())
-                writer.write(await self._answer(line, upcoming, writer))
+                next_line = asyncio.ensure_future(reader.readline())
+                writer.write(await self._respond(line, next_line, writer))
                 async with asyncio.timeout(WRITE_S):
                     await writer.drain()
         except TimeoutError:
             pass  # the client is idle or is not reading its response
         except ValueError:
             writer.write(
-                _failure(DaemonError("the request is too long", exit_code=Exit.WRONG_USAGE))
+                _error_response(DaemonError("the request is too long", exit_code=Exit.WRONG_USAGE))
             )
         except OSError:
             pass  # the command was interrupted
         finally:
-            upcoming.cancel()
+            next_line.cancel()
             with contextlib.suppress(OSError):
                 writer.close()
 
-    async def _answer(
-        self, line: bytes, upcoming: "asyncio.Future[bytes]", writer: asyncio.StreamWriter
+    async def _respond(
+        self, line: bytes, next_line: "asyncio.Future[bytes]", writer: asyncio.StreamWriter
     ) -> bytes:
         try:
             name, arguments = _parse(line)
-            result = await self._carry_out(name, arguments, upcoming, writer)
+            result = await self._execute(name, arguments, next_line, writer)
         except GreedwError as error:
-            return _failure(error)
+            return _error_response(error)
         except ConnectionAbortedError:
             raise
         except Exception as error:
             # An internal error: log the traceback, and still send the client a response.
             log.exception("call failed")
-            return _failure(
+            return _error_response(
                 DaemonError(
                     f"internal error of the daemon: {error!r}",
                     hint="the daemon's log has the details; please report this bug",
@@ -140,21 +140,21 @@ class ControlServer:
             )
         return json.dumps({"ok": True, "result": result}).encode() + b"\n"
 
-    async def _carry_out(
+    async def _execute(
         self,
         name: str,
         arguments: dict[str, Any],
-        upcoming: "asyncio.Future[bytes]",
+        next_line: "asyncio.Future[bytes]",
         writer: asyncio.StreamWriter,
     ) -> dict[str, Any]:
         """Run the call, and cancel it if it is abandonable and the connection closes."""
         call = asyncio.ensure_future(self._handler(name, arguments))
         try:
             if name in self._abandonable:
-                either, first = (call, upcoming), asyncio.FIRST_COMPLETED
-                while not (await asyncio.wait(either, timeout=ALIVE_S, return_when=first))[0]:
+                either, first = (call, next_line), asyncio.FIRST_COMPLETED
+                while not (await asyncio.wait(either, timeout=KEEPALIVE_S, return_when=first))[0]:
                     writer.write(b" ")
-                if not call.done() and _has_ended(upcoming):
+                if not call.done() and _is_closed(next_line):
                     log.info("call abandoned", call=name)
                     raise ConnectionAbortedError
             return await call
@@ -163,12 +163,12 @@ class ControlServer:
             await asyncio.wait((call,))
 
 
-async def _within(limit_s: float, reading: "asyncio.Future[bytes]") -> bytes:
+async def _with_timeout(limit_s: float, reading: "asyncio.Future[bytes]") -> bytes:
     async with asyncio.timeout(limit_s):
         return await reading
 
 
-def _has_ended(reading: "asyncio.Future[bytes]") -> bool:
+def _is_closed(reading: "asyncio.Future[bytes]") -> bool:
     """Return whether the pending read shows that the connection was closed."""
     if not reading.done():
         return False
@@ -186,7 +186,7 @@ def _parse(line: bytes) -> tuple[str, dict[str, Any]]:
     return name, cast("dict[str, Any]", arguments)
 
 
-def _failure(error: GreedwError) -> bytes:
+def _error_response(error: GreedwError) -> bytes:
     hint = error.hint if isinstance(error, DaemonError | ConfigError) else ""
     exit_code = error.exit_code if isinstance(error, DaemonError) else 1
     described = {"message": str(error), "hint": hint, "exit_code": exit_code}
@@ -200,7 +200,7 @@ def _uid_of(writer: asyncio.StreamWriter) -> int:
     return int(_PEER_CREDENTIALS.unpack(data)[1])
 
 
-def _identity_of(path: Path) -> tuple[int, int] | None:
+def _file_id(path: Path) -> tuple[int, int] | None:
     try:
         found = path.stat()
     except OSError:
@@ -208,7 +208,7 @@ def _identity_of(path: Path) -> tuple[int, int] | None:
     return found.st_dev, found.st_ino
 
 
-def _advice() -> str:
+def _proc_hint() -> str:
     return "" if Path("/proc/self/fd").exists() else "mount /proc, which greedw needs"
 
 

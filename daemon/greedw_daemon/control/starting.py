@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.cluster.state_dir import LOCK
-from greedw_daemon.configuration.settings import default_state_dir, directory_named
+from greedw_daemon.configuration.settings import default_state_dir, parse_directory
 from greedw_p2p.errors import ConfigError
 
 _OPTION: Final = "--state-dir"
@@ -47,21 +47,21 @@ def _is_daemon_of(process: Path, directory: Path) -> bool:
         arguments = process.joinpath("cmdline").read_bytes().decode(errors="replace").split("\0")
         if not any(os.path.basename(a) in _PROGRAMS for a in arguments):
             return False
-        chosen = _option(arguments)
-        wanted = (
-            directory_named(chosen, _OPTION) if chosen else default_state_dir(_environment(process))
+        chosen = _state_dir_option(arguments)
+        state_dir = (
+            parse_directory(chosen, _OPTION) if chosen else default_state_dir(_environment(process))
         )
-        here = process.joinpath("cwd").readlink()
-        return (here / wanted).resolve() == directory.resolve()
+        cwd = process.joinpath("cwd").readlink()
+        return (cwd / state_dir).resolve() == directory.resolve()
     return False
 
 
-def _option(arguments: list[str]) -> str:
-    for this, after in zip(arguments, [*arguments[1:], ""], strict=True):
-        if this == _OPTION:
-            return after
-        if this.startswith(f"{_OPTION}="):
-            return this.partition("=")[2]
+def _state_dir_option(arguments: list[str]) -> str:
+    for argument, next_argument in zip(arguments, [*arguments[1:], ""], strict=True):
+        if argument == _OPTION:
+            return next_argument
+        if argument.startswith(f"{_OPTION}="):
+            return argument.partition("=")[2]
     return ""
 
 

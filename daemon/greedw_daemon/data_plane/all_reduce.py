@@ -10,18 +10,18 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from greedw_daemon.data_plane.links import BulkLink, LinkKey
-from greedw_daemon.data_plane.order import (
+from greedw_daemon.data_plane.attempt_spec import (
+    AttemptChunks,
     AttemptMemory,
-    AttemptOrder,
-    Pieces,
-    Slots,
+    AttemptSpec,
+    ReceiveSlots,
     bytes_of,
-    whole_vector,
+    checked_vector,
 )
-from greedw_daemon.data_plane.stripe import Arrivals, StripeMemory, StripeReduce
+from greedw_daemon.data_plane.links import BulkLink, LinkKey
+from greedw_daemon.data_plane.stripe import BucketTracker, StripeMemory, StripeReduce
 from greedw_daemon.data_plane.traced import TracedStripe
-from greedw_daemon.spans import SpanRecorder
+from greedw_daemon.events.spans import SpanRecorder
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.errors import MalformedMessageError, PeerError
 from greedw_p2p.ids import NodeId
@@ -38,10 +38,10 @@ class AllReduce:
 
     def __init__(
         self,
-        order: AttemptOrder,
+        spec: AttemptSpec,
         regions: AttemptMemory,
-        pieces: Pieces,
-        slots: Slots,
+        pieces: AttemptChunks,
+        slots: ReceiveSlots,
         *,
         recorder: SpanRecorder,
         name_of: Callable[[NodeId], str],
@@ -50,11 +50,11 @@ class AllReduce:
         on_fault: Callable[["AllReduce", StripeReduce, BulkLink | None, PeerError], None],
         on_bucket: Callable[[int], None] | None = None,
     ) -> None:
-        elements = order.layout.elements
-        own = whole_vector(regions.own, elements)
-        result = whole_vector(regions.result, elements)
-        self.key: Final = order.key
-        self.is_over = False
+        elements = spec.layout.elements
+        own = checked_vector(regions.own, elements)
+        result = checked_vector(regions.result, elements)
+        self.key: Final = spec.key
+        self.has_ended = False
         """Whether the attempt has ended, after which no work may be done for it."""
 
         self.name_of: Final = name_of
@@ -63,18 +63,18 @@ class AllReduce:
         self._on_fault = on_fault
         own_bytes, result_bytes = bytes_of(own), bytes_of(result)
         self._hash = ContentHash(result_bytes, pieces.parts)
-        arrivals = None if on_bucket is None else Arrivals(order.layout, on_bucket)
+        arrivals = None if on_bucket is None else BucketTracker(spec.layout, on_bucket)
         memories = [
             StripeMemory(own, own_bytes, result, result_bytes, waiting, digest, arrivals)
-            for waiting, digest in zip(slots.of(order, pieces), self._hash.stripes, strict=True)
+            for waiting, digest in zip(slots.of(spec, pieces), self._hash.stripes, strict=True)
         ]
         # A separate class avoids a per-chunk check while tracing is off.
-        make = partial(TracedStripe, recorder=recorder) if recorder.is_on else StripeReduce
+        make = partial(TracedStripe, recorder=recorder) if recorder.is_recording else StripeReduce
         self._stripes: list[StripeReduce] = [
-            make(order, stripe, cut, memory, self)
-            for stripe, cut, memory in zip(order.stripes, pieces.stripes, memories, strict=True)
+            make(spec, stripe, cut, memory, self)
+            for stripe, cut, memory in zip(spec.stripes, pieces.stripes, memories, strict=True)
         ]
-        self._by_number = {stripe.order.number: stripe for stripe in self._stripes}
+        self._by_number = {stripe.spec.number: stripe for stripe in self._stripes}
         self._running = len(self._stripes)
         self._own_finished_us: int | None = None
         self._finished_us: int | None = None
@@ -93,9 +93,9 @@ class AllReduce:
         known = [first_us for first_us in firsts if first_us is not None]
         return _elapsed(self._own_finished_us, min(known, default=self._finished_us))
 
-    def missing(self) -> list[LinkKey]:
+    def missing_links(self) -> list[LinkKey]:
         """Return the keys of the links that this node still needs for the streams it opens."""
-        return [(p, stripe.order.number) for stripe in self._stripes for p in stripe.missing()]
+        return [(p, stripe.spec.number) for stripe in self._stripes for p in stripe.missing_peers()]
 
     def is_using(self, link: BulkLink) -> bool:
         """Return whether the attempt depends on this link."""
@@ -111,14 +111,14 @@ class AllReduce:
         """Describe what the first unfinished stripe is waiting for (diagnostic only)."""
         stripe = next((s for s in self._stripes if not s.is_done), self._stripes[0])
         phase = stripe.phase()
-        return phase if len(self._stripes) == 1 else f"{phase} (stripe {stripe.order.number})"
+        return phase if len(self._stripes) == 1 else f"{phase} (stripe {stripe.spec.number})"
 
     # -- local contribution ---------------------------------------------------------------------
 
     def own_bucket_ready(self, bucket: int) -> None:
         """Release the chunks of ``bucket`` and of all earlier buckets for sending."""
         for stripe in self._stripes:
-            if not self.is_over:
+            if not self.has_ended:
                 stripe.own_bucket_ready(bucket)
 
     def own_finished(
@@ -131,10 +131,10 @@ class AllReduce:
         """Add the local metrics and at least one contribution, after all buckets are ready."""
         assert contributions, "a participant without units contributes an empty run"
         self._own_finished_us = monotonic_us()
-        self._stripes[0].frames.carry((report,), links)
+        self._stripes[0].frames.add_reports((report,), links)
         part = Part(contributions, outcome)
         for stripe in self._stripes:
-            if not self.is_over:
+            if not self.has_ended:
                 stripe.own_finished(part)
 
     # -- links ----------------------------------------------------------------------------------
@@ -185,9 +185,9 @@ class AllReduce:
         self._finished_us = monotonic_us()
         first = self._stripes[0]
         assert first.finished is not None
-        figures, part = first.finished
+        metrics, part = first.finished
         index, ballot = self.key
-        finished = AttemptFinished(index, ballot, self._hash.digest(), figures)
+        finished = AttemptFinished(index, ballot, self._hash.digest(), metrics)
         if part is not None:
             summary = first.frames.part_summary(part)
             finished = AttemptFinished(

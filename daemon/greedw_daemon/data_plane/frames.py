@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Final
 
-from greedw_daemon.data_plane.order import AttemptOrder, ChunkHeads, StripeOrder
+from greedw_daemon.data_plane.attempt_spec import AttemptSpec, ChunkHeads, StripeSpec
 from greedw_p2p.errors import ViewMismatchError
 from greedw_p2p.ids import ContentDigest, NodeId, short
 from greedw_p2p.links.cell import LinkCell
@@ -28,11 +28,11 @@ class StripeFrames:
     ``heads`` holds the reusable parts of the stripe's chunk heads.
     """
 
-    def __init__(self, order: AttemptOrder, stripe: StripeOrder, heads: ChunkHeads) -> None:
-        self._order = order
+    def __init__(self, spec: AttemptSpec, stripe: StripeSpec, heads: ChunkHeads) -> None:
+        self._spec = spec
         self._stripe: Final = stripe.number
         # Only the last two fields differ between chunks. Zeros take a byte each in msgpack.
-        first = PartChunk(order.lineage, order.index, order.ballot, stripe.number, 0, 0)
+        first = PartChunk(spec.lineage, spec.index, spec.ballot, stripe.number, 0, 0)
         header = pack(first)[:-2]
         self.sums: Final = heads.of(_SUM, header)
         """The head (frame prefix and header) of each partial-sum chunk, sent up the tree."""
@@ -45,9 +45,9 @@ class StripeFrames:
 
     @cached_property
     def _participants(self) -> frozenset[NodeId]:
-        return frozenset(member.node for member in self._order.participants)
+        return frozenset(member.node for member in self._spec.participants)
 
-    def carry(self, reports: Sequence[RoundReport], links: Sequence[LinkCell]) -> None:
+    def add_reports(self, reports: Sequence[RoundReport], links: Sequence[LinkCell]) -> None:
         """Add reports and link measurements to the summary for the parent.
 
         Items from non-participants are dropped, so the summary cannot outgrow its frame.
@@ -59,43 +59,43 @@ class StripeFrames:
 
     def opening(self) -> bytes:
         """Return the StreamOpen frame, which lists everything that both ends must agree on."""
-        order = self._order
+        spec = self._spec
         message = StreamOpen(
-            order.lineage,
-            order.index,
-            order.ballot,
+            spec.lineage,
+            spec.index,
+            spec.ballot,
             self._stripe,
-            order.view_digest,
-            order.plan_digest,
+            spec.view_digest,
+            spec.plan_digest,
         )
         return encode(message)
 
     def part_summary(self, part: Part) -> PartSummary:
         """Return the summary that ends the reduce phase."""
-        order = self._order
+        spec = self._spec
         return PartSummary(
-            order.lineage,
-            order.index,
-            order.ballot,
+            spec.lineage,
+            spec.index,
+            spec.ballot,
             self._stripe,
             part.contributions,
-            part.figures,
+            part.metrics,
             tuple(self._reports[node] for node in sorted(self._reports)),
             tuple(sorted(self._cells)[:LINK_CELLS_MAX]),
         )
 
-    def result_summary(self, figures: Tally, digest: ContentDigest) -> bytes:
+    def result_summary(self, metrics: Tally, digest: ContentDigest) -> bytes:
         """Return the summary frame that ends the broadcast phase."""
-        order = self._order
+        spec = self._spec
         message = ResultSummary(
-            order.lineage, order.index, order.ballot, self._stripe, digest, figures
+            spec.lineage, spec.index, spec.ballot, self._stripe, digest, metrics
         )
         return encode(message)
 
     def is_same_plan(self, message: StreamOpen) -> bool:
         """Return whether a neighbor has the same view and plan as this node."""
-        order = self._order
-        return (message.view, message.plan) == (order.view_digest, order.plan_digest)
+        spec = self._spec
+        return (message.view, message.plan) == (spec.view_digest, spec.plan_digest)
 
     def check_opening(self, message: StreamOpen, name: str) -> None:
         """Check that a neighbor has the same view and plan as this node.
@@ -103,14 +103,14 @@ class StripeFrames:
         Raises:
             ViewMismatchError: the view differs, or the plan derived from the same view differs.
         """
-        order = self._order
-        if message.view != order.view_digest:
+        spec = self._spec
+        if message.view != spec.view_digest:
             raise ViewMismatchError(
-                f"{name} planned entry {order.index} from view {short(message.view)}, this node"
-                f" from {short(order.view_digest)}"
+                f"{name} planned entry {spec.index} from view {short(message.view)}, this node"
+                f" from {short(spec.view_digest)}"
             )
-        if message.plan != order.plan_digest:
+        if message.plan != spec.plan_digest:
             raise ViewMismatchError(
-                f"{name} has plan {short(message.plan)} for entry {order.index}, this node has"
-                f" {short(order.plan_digest)}"
+                f"{name} has plan {short(message.plan)} for entry {spec.index}, this node has"
+                f" {short(spec.plan_digest)}"
             )

@@ -39,7 +39,7 @@ INBOX_BYTES: Final = 32 * KIB
 call for each head and body cost far more than copying this many bytes. The rest of a longer body is
 read directly into its destination."""
 
-STUCK_US: Final = 1_500_000
+STALL_TIMEOUT_US: Final = 1_500_000
 """Time without an acknowledgment after which a connection with pending bytes is unusable. After a
 network outage, TCP retransmits with exponential backoff and a new connection is much faster. A slow
 link still acknowledges some bytes within this time."""
@@ -76,10 +76,10 @@ class LinkOwner(Protocol):
         ...
 
 
-class ChunkTaker(Protocol):
+class ChunkReceiver(Protocol):
     """Handler for the expected chunks on a link. Raising PeerError drops the link."""
 
-    def chunk_began(self, link: "BulkLink", head: bytes) -> memoryview | FrameVerdict:
+    def chunk_started(self, link: "BulkLink", head: bytes) -> memoryview | FrameVerdict:
         """Return the destination buffer for the chunk with this head, or ``HOLD``."""
         ...
 
@@ -93,8 +93,8 @@ class BulkLink(asyncio.BufferedProtocol):
 
     The next frame is almost always known in advance by its complete head, prefix and header
     (``expect``). There are two candidates if the peer sends both partial sums and results. An
-    expected head is compared instead of parsed, and its frame goes directly to the ``ChunkTaker``
-    without consulting the owner.
+    expected head is compared instead of parsed, and its frame goes directly to the
+    ``ChunkReceiver`` without consulting the owner.
     """
 
     def __init__(self, peer: NodeId, stripe: int, owner: LinkOwner) -> None:
@@ -105,24 +105,24 @@ class BulkLink(asyncio.BufferedProtocol):
         self.is_superseded = False
         """Whether the peer has opened a newer connection and abandoned this one."""
 
-        self.has_spoken = False
+        self.has_received = False
         """Whether bytes have arrived since this flag was last cleared."""
 
         self._owner = owner
-        self._due: tuple[bytes, ...] = ()
-        self._taker: ChunkTaker | None = None
+        self._expected_heads: tuple[bytes, ...] = ()
+        self._receiver: ChunkReceiver | None = None
         self._transport: asyncio.Transport | None = None
         self._inbox = memoryview(bytearray(INBOX_BYTES))
         self._start = self._stop = 0
         """Range of the inbox that holds received but unprocessed bytes."""
 
-        self._missing = 0
+        self._body_remaining = 0
         """Bytes of the current body that remain to be processed; 0 between frames."""
 
         self._body: memoryview | None = None
         """Destination of the whole current body, or None if the body is skipped."""
 
-        self._on_whole: Callable[[BulkLink], None] = owner.frame_received
+        self._on_complete: Callable[[BulkLink], None] = owner.frame_received
         self._is_direct = False
         """Whether the transport reads directly into the body's destination, not the inbox."""
 
@@ -150,7 +150,7 @@ class BulkLink(asyncio.BufferedProtocol):
         """Return the kernel's TCP statistics for the connection, or None if unavailable."""
         return tcp_info_of(self._open_transport()) if self.is_open else None
 
-    def delivers(self, now_us: int) -> bool:
+    def is_delivering(self, now_us: int) -> bool:
         """Return whether sent bytes are being acknowledged. Must be polled to track progress."""
         if not self.is_open:
             return False
@@ -164,7 +164,7 @@ class BulkLink(asyncio.BufferedProtocol):
         delivered = self.sent_bytes - waiting
         if not waiting or self._delivered_us is None or delivered != self._delivered_bytes:
             self._delivered_bytes, self._delivered_us = delivered, now_us
-        return now_us - self._delivered_us < STUCK_US
+        return now_us - self._delivered_us < STALL_TIMEOUT_US
 
     @property
     def is_open(self) -> bool:
@@ -179,7 +179,7 @@ class BulkLink(asyncio.BufferedProtocol):
         sock = _socket_of(transport)
         if sock is None or transport.is_closing():
             # The loss was reported to the previous protocol and will not be reported again.
-            self._lose("the connection was closed right after the handshake")
+            self._mark_lost("the connection was closed right after the handshake")
             self._closed.set()
             return
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -230,17 +230,17 @@ class BulkLink(asyncio.BufferedProtocol):
         if not self._is_held:
             return
         self._is_held = False
-        self._take_all()
+        self._process_inbox()
         if not self._is_held and self.is_open:
             self._open_transport().resume_reading()
 
-    def expect(self, taker: ChunkTaker, due: tuple[bytes, ...]) -> None:
-        """Route frames with the heads in ``due`` directly to ``taker``."""
-        self._taker, self._due = taker, due
+    def expect(self, receiver: ChunkReceiver, heads: tuple[bytes, ...]) -> None:
+        """Route frames with the heads in ``heads`` directly to ``receiver``."""
+        self._receiver, self._expected_heads = receiver, heads
 
-    def forget(self) -> None:
+    def cancel_receive(self) -> None:
         """Clear the expected heads and skip the rest of the current body; its buffer is reused."""
-        self._due, self._body = (), None
+        self._expected_heads, self._body = (), None
 
     def drop(self, error: PeerError) -> None:
         """Abort the connection because of ``error`` and notify the owner."""
@@ -253,7 +253,7 @@ class BulkLink(asyncio.BufferedProtocol):
         if sock is not None:
             _shut_down(sock)
         transport.abort()
-        self._lose(f"{type(error).__name__}: {error}")
+        self._mark_lost(f"{type(error).__name__}: {error}")
 
     async def close(self, timeout_s: float) -> None:
         """Flush, close and wait until the socket is closed; abort after ``timeout_s``."""
@@ -275,10 +275,10 @@ class BulkLink(asyncio.BufferedProtocol):
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer for the next read: the rest of a long body, or the inbox."""
         del sizehint  # the frame determines the size
-        self._is_direct = self._missing >= INBOX_BYTES and self._body is not None
+        self._is_direct = self._body_remaining >= INBOX_BYTES and self._body is not None
         if self._is_direct:
             assert self._body is not None
-            return self._body[-self._missing :]
+            return self._body[-self._body_remaining :]
         if self._start == self._stop:
             self._start = self._stop = 0
             return self._inbox
@@ -289,14 +289,14 @@ class BulkLink(asyncio.BufferedProtocol):
         """Process newly received bytes."""
         if self._is_lost:
             return  # a closing transport may still deliver data
-        self.has_spoken = True
+        self.has_received = True
         self.received_bytes += nbytes
         if not self._is_direct:
             self._stop += nbytes
-            self._take_all()
+            self._process_inbox()
         else:
-            self._missing -= nbytes
-            if not self._missing:
+            self._body_remaining -= nbytes
+            if not self._body_remaining:
                 try:
                     self._end_body()
                 except PeerError as error:
@@ -321,41 +321,43 @@ class BulkLink(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the owner, unless the owner closed the link itself."""
         self._closed.set()
-        at = " in the middle of a frame" if self._missing or self._start < self._stop else ""
-        self._lose(f"connection lost{at}: {exc}" if exc else f"the peer closed the connection{at}")
+        at = " in the middle of a frame" if self._body_remaining or self._start < self._stop else ""
+        self._mark_lost(
+            f"connection lost{at}: {exc}" if exc else f"the peer closed the connection{at}"
+        )
 
     # -- reading ----------------------------------------------------------------------------
 
-    def _take_all(self) -> None:
+    def _process_inbox(self) -> None:
         """Process the inbox until it is empty, a head is incomplete, or a frame is held."""
         try:
             while self._start < self._stop and not self._is_held:
-                if self._missing:
-                    self._take_body()
-                elif not self._take_head():
+                if self._body_remaining:
+                    self._process_body()
+                elif not self._process_head():
                     return
         except PeerError as error:
             self.drop(error)
 
-    def _take_head(self) -> bool:
+    def _process_head(self) -> bool:
         """Dispatch the next frame in the inbox; return whether its head was complete."""
-        come = self._inbox[self._start : self._stop]
-        for head in self._due:
-            if come[: len(head)].tobytes() == head:
-                assert self._taker is not None
-                self._on_whole = self._taker.chunk_ended
-                self._begin_body(self._taker.chunk_began(self, head), len(head))
+        buffered = self._inbox[self._start : self._stop]
+        for head in self._expected_heads:
+            if buffered[: len(head)].tobytes() == head:
+                assert self._receiver is not None
+                self._on_complete = self._receiver.chunk_ended
+                self._begin_body(self._receiver.chunk_started(self, head), len(head))
                 return True
-        if len(come) < PREFIX_BYTES:
+        if len(buffered) < PREFIX_BYTES:
             return False
-        prefix = parse_prefix(come, BULK_LIMITS)  # checks limits before allocating
+        prefix = parse_prefix(buffered, BULK_LIMITS)  # checks limits before allocating
         head_bytes = PREFIX_BYTES + prefix.header_bytes
-        if len(come) < head_bytes:
+        if len(buffered) < head_bytes:
             if head_bytes > len(self._inbox):
                 self._move_to_front(memoryview(bytearray(head_bytes)))
             return False
-        header = come[PREFIX_BYTES:head_bytes].tobytes()
-        self._on_whole = self._owner.frame_received
+        header = buffered[PREFIX_BYTES:head_bytes].tobytes()
+        self._on_complete = self._owner.frame_received
         answer = self._owner.frame_announced(self, prefix.kind, header, prefix.body_bytes)
         self._begin_body(answer, head_bytes, prefix.body_bytes)
         return True
@@ -368,32 +370,32 @@ class BulkLink(asyncio.BufferedProtocol):
             return
         if isinstance(answer, memoryview):
             self._start += head_bytes
-            self._body, self._missing = answer, len(answer)
+            self._body, self._body_remaining = answer, len(answer)
             if not answer:
                 self._end_body()
         elif answer is FrameVerdict.SKIP:
             self._start += head_bytes
-            self._missing = body_bytes
+            self._body_remaining = body_bytes
         else:
             self._is_held = True
 
-    def _take_body(self) -> None:
+    def _process_body(self) -> None:
         """Copy the body bytes in the inbox to their destination."""
         start, body = self._start, self._body
-        count = min(self._stop - start, self._missing)
+        count = min(self._stop - start, self._body_remaining)
         if body is not None:
-            filled = len(body) - self._missing
+            filled = len(body) - self._body_remaining
             body[filled : filled + count] = self._inbox[start : start + count]
         self._start += count
-        self._missing -= count
-        if not self._missing:
+        self._body_remaining -= count
+        if not self._body_remaining:
             self._end_body()
 
     def _end_body(self) -> None:
         """Notify the handler that the body is complete, unless it was skipped."""
         if self._body is not None:
             self._body = None
-            self._on_whole(self)
+            self._on_complete(self)
 
     def _move_to_front(self, inbox: memoryview) -> None:
         """Move the unprocessed bytes to the start of ``inbox`` and make it the current inbox."""
@@ -403,7 +405,7 @@ class BulkLink(asyncio.BufferedProtocol):
 
     # -- shutdown ---------------------------------------------------------------------------
 
-    def _lose(self, reason: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         """Notify the owner, exactly once, that the link is lost."""
         if self._is_lost:
             return
@@ -414,7 +416,7 @@ class BulkLink(asyncio.BufferedProtocol):
         """Stop receiving, because the destination buffer may be reused soon."""
         self._is_lost = True
         self._unsent.clear()
-        self.forget()
+        self.cancel_receive()
         self._start = self._stop = 0
         self._is_held = False
 

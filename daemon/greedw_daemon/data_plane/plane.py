@@ -27,26 +27,32 @@ from functools import partial
 from typing import Final, cast
 
 from greedw_daemon.data_plane.all_reduce import AllReduce
+from greedw_daemon.data_plane.attempt_spec import (
+    AttemptChunks,
+    AttemptKey,
+    AttemptMemory,
+    AttemptSpec,
+    ReceiveSlots,
+)
+from greedw_daemon.data_plane.dialer import BulkDialer, Dial
 from greedw_daemon.data_plane.links import BulkLink, FrameVerdict, LinkKey
-from greedw_daemon.data_plane.order import AttemptKey, AttemptMemory, AttemptOrder, Pieces, Slots
-from greedw_daemon.data_plane.seeking import Dial, Seekers
 from greedw_daemon.data_plane.stripe import StripeReduce
-from greedw_daemon.spans import SpanRecorder
+from greedw_daemon.events.spans import SpanRecorder
 from greedw_daemon.system.clock import boot_time_s, monotonic_us
-from greedw_daemon.system.failures import carry_on
+from greedw_daemon.system.failures import run_isolated
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import ContributionError, PeerError, ViewMismatchError
 from greedw_p2p.ids import Ballot, EntryIndex, LineageId, MemberId, NodeId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.node.events import AttemptBroken, AttemptFinished
-from greedw_p2p.node.peers.vigilance import ASLEEP_US
+from greedw_p2p.node.peers.probing import STALL_THRESHOLD_US
 from greedw_p2p.reduction.parts import Contribution, Tally
 from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import BULK_TYPES, decode
 from greedw_p2p.wire.messages import BulkMessage, StreamOpen
 
-__all__ = ["AttemptMemory", "AttemptOrder", "DataPlane"]
+__all__ = ["AttemptMemory", "AttemptSpec", "DataPlane"]
 
 log = get_logger()
 
@@ -55,7 +61,7 @@ REDIALS_MAX: Final = 3
 
 CLOSE_TIMEOUT_S: Final = 1.0
 
-SLEPT_S: Final = (ASLEEP_US + 2 * TICK_US) / 1e6
+SUSPEND_THRESHOLD_S: Final = (STALL_THRESHOLD_US + 2 * TICK_US) / 1e6
 """Time without a tick that indicates a stopped process or a suspended machine. The node aborts the
 attempt at the next tick, and sends none of its partial sums until then."""
 
@@ -84,18 +90,18 @@ class DataPlane:
         self._on_finished = on_finished
         self._on_broken = on_broken
         self._links: dict[LinkKey, list[BulkLink]] = {}
-        self._every: tuple[BulkLink, ...] = ()
+        self._all_links: tuple[BulkLink, ...] = ()
         """All links, sorted by peer and stripe; replaced whenever the set changes."""
 
         self._running: AllReduce | None = None
         self._lineage: LineageId | None = None
         self._old_lineages: tuple[LineageId, ...] = ()
-        self._newest: AttemptKey | None = None
-        self._slots = Slots()
-        self._pieces: dict[bool, Pieces] = {}
+        self._latest_key: AttemptKey | None = None
+        self._slots = ReceiveSlots()
+        self._chunks: dict[bool, AttemptChunks] = {}
         """The latest chunking of attempts with buckets (True) and without buckets (False)."""
 
-        self._seekers = Seekers(dial)
+        self._dialer = BulkDialer(dial)
         self._redials: Counter[LinkKey] = Counter()
         self._is_closing = False
         self._sent_by_lost_links = 0
@@ -108,13 +114,13 @@ class DataPlane:
 
     # -- attempts -------------------------------------------------------------------------------
 
-    def make_way(self) -> None:
+    def abort_running(self) -> None:
         """Abort any running attempt, so that the next attempt's memory is no longer read."""
-        self._give_up()
+        self._abort()
 
     def begin(
         self,
-        order: AttemptOrder,
+        spec: AttemptSpec,
         regions: AttemptMemory,
         on_bucket: Callable[[int], None] | None = None,
     ) -> None:
@@ -124,18 +130,18 @@ class DataPlane:
         """
         if self._is_closing:
             return
-        assert order.me == self._me
-        self._move_to(order.lineage)
-        assert self._newest is None or order.key > self._newest, f"{order.key} is not newer"
-        self._give_up()
-        self._newest = order.key
+        assert spec.me == self._me
+        self._switch_lineage(spec.lineage)
+        assert self._latest_key is None or spec.key > self._latest_key, f"{spec.key} is not newer"
+        self._abort()
+        self._latest_key = spec.key
         self._redials.clear()
-        sums = bool(order.layout.buckets)
-        pieces = self._pieces[sums] = Pieces.of(order, self._pieces.get(sums))
+        has_buckets = bool(spec.layout.buckets)
+        chunks = self._chunks[has_buckets] = AttemptChunks.of(spec, self._chunks.get(has_buckets))
         self._running = AllReduce(
-            order,
+            spec,
             regions,
-            pieces,
+            chunks,
             self._slots,
             recorder=self.recorder,
             name_of=self._name_of,
@@ -149,8 +155,8 @@ class DataPlane:
 
     def own_bucket_ready(self, index: EntryIndex, ballot: Ballot, bucket: int) -> None:
         """Release a bucket of local gradients for sending, if that attempt is running."""
-        running = self._run_of(index, ballot)
-        if running is not None and not self._has_slept():
+        running = self._running_attempt(index, ballot)
+        if running is not None and not self._was_suspended():
             running.own_bucket_ready(bucket)
 
     def own_finished(
@@ -163,14 +169,14 @@ class DataPlane:
         links: Sequence[LinkCell],
     ) -> None:
         """Add the local metrics after the last bucket, if that attempt is running."""
-        running = self._run_of(index, ballot)
-        if running is not None and not self._has_slept():
+        running = self._running_attempt(index, ballot)
+        if running is not None and not self._was_suspended():
             running.own_finished(contributions, outcome, report, links)
 
     def cancel(self, index: EntryIndex, ballot: Ballot) -> None:
         """End the attempt if it is running, notifying no one; later frames are discarded."""
-        if self._run_of(index, ballot) is not None:
-            self._give_up()
+        if self._running_attempt(index, ballot) is not None:
+            self._abort()
             self._retry_all()
 
     def own_failed(
@@ -180,29 +186,29 @@ class DataPlane:
 
         ``peer`` is the node at fault; None means this node.
         """
-        running = self._run_of(index, ballot)
+        running = self._running_attempt(index, ballot)
         if running is not None:
             self._break(running, self._me.node if peer is None else peer, reason)
 
     def is_running(self, index: EntryIndex, ballot: Ballot) -> bool:
         """Return whether this attempt is running."""
-        return self._run_of(index, ballot) is not None
+        return self._running_attempt(index, ballot) is not None
 
     def tick(self, now_us: int) -> None:
         """Check for stalled connections and drop those that no attempt needs."""
         self._is_awake()
         self._ticked_s = boot_time_s()
-        for link in self._every:
-            carry_on("checking a connection", partial(self._look_after, link, now_us))
+        for link in self._all_links:
+            run_isolated("checking a connection", partial(self._drop_if_stalled, link, now_us))
 
     @property
     def progress(self) -> int:
         """Total number of bytes that this process has received or sent; never decreases."""
-        links = self._every
+        links = self._all_links
         received = self._received_by_lost_links + sum(link.received_bytes for link in links)
         return received + self._sent_bytes() - sum(link.queued_bytes for link in links)
 
-    def is_at_work(self) -> bool:
+    def is_busy(self) -> bool:
         """Return whether any attempt is running."""
         return self._running is not None
 
@@ -250,29 +256,29 @@ class DataPlane:
 
     def flows(self) -> list[BulkLink]:
         """Return the connections that can carry traffic, for sampling."""
-        return [link for link in self._every if link.is_open and not link.is_superseded]
+        return [link for link in self._all_links if link.is_open and not link.is_superseded]
 
-    def take_heard(self) -> tuple[NodeId, ...]:
+    def take_active_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that have sent bytes since the last call, sorted by node id."""
-        spoken = [link for link in self._every if link.has_spoken]
-        for link in spoken:
-            link.has_spoken = False
-        return tuple(dict.fromkeys(link.peer for link in spoken))
+        active = [link for link in self._all_links if link.has_received]
+        for link in active:
+            link.has_received = False
+        return tuple(dict.fromkeys(link.peer for link in active))
 
     def peer_lost(self, peer: NodeId, reason: str) -> None:
         """Drop all connections to a peer that is gone."""
-        for link in self._every:
+        for link in self._all_links:
             if link.peer == peer:
                 link.drop(PeerError(reason))
 
     async def close(self) -> None:
         """Abort the attempt, then flush and close every connection."""
         self._is_closing = True
-        self._give_up()
-        links = self._every
+        self._abort()
+        links = self._all_links
         self._set_links({})
         await asyncio.gather(*(link.close(CLOSE_TIMEOUT_S) for link in links))
-        await self._seekers.close()
+        await self._dialer.close()
 
     # -- LinkOwner ------------------------------------------------------------------------------
 
@@ -287,7 +293,11 @@ class DataPlane:
             return verdict
         assert running is not None
         is_answer = running.has_used(link)  # a reply proves that the link delivers
-        if isinstance(message, StreamOpen) and not is_answer and not link.delivers(monotonic_us()):
+        if (
+            isinstance(message, StreamOpen)
+            and not is_answer
+            and not link.is_delivering(monotonic_us())
+        ):
             # The result would have to use this stalled link. The peer redials and loses nothing.
             raise PeerError("data sent to it earlier is not being acknowledged")
         try:
@@ -324,18 +334,18 @@ class DataPlane:
 
     # -- internals ------------------------------------------------------------------------------
 
-    def _look_after(self, link: BulkLink, now_us: int) -> None:
+    def _drop_if_stalled(self, link: BulkLink, now_us: int) -> None:
         is_needed = self._running is not None and self._running.is_using(link)
-        if not link.delivers(now_us) and not is_needed:
+        if not link.is_delivering(now_us) and not is_needed:
             link.drop(PeerError("data sent to it is not being acknowledged"))
 
-    def _move_to(self, lineage: LineageId) -> None:
+    def _switch_lineage(self, lineage: LineageId) -> None:
         """Switch to the lineage of future attempts; those of older lineages have ended."""
         if lineage == self._lineage:
             return
         if self._lineage is not None:
             self._old_lineages += (self._lineage,)
-        self._lineage, self._newest = lineage, None
+        self._lineage, self._latest_key = lineage, None
 
     def _verdict_on(self, message: BulkMessage) -> FrameVerdict | None:
         """Return None for a frame of the running attempt, SKIP if older and HOLD if newer."""
@@ -345,10 +355,12 @@ class DataPlane:
         if self._running is not None and key == self._running.key:
             return None
         return (
-            FrameVerdict.HOLD if self._newest is None or key > self._newest else FrameVerdict.SKIP
+            FrameVerdict.HOLD
+            if self._latest_key is None or key > self._latest_key
+            else FrameVerdict.SKIP
         )
 
-    def _run_of(self, index: EntryIndex, ballot: Ballot) -> AllReduce | None:
+    def _running_attempt(self, index: EntryIndex, ballot: Ballot) -> AllReduce | None:
         """Return the running attempt if it has this index and ballot, else None."""
         running = self._running
         return running if running is not None and running.key == (index, ballot) else None
@@ -371,7 +383,7 @@ class DataPlane:
         if running is not self._running:
             return
         if isinstance(error, ContributionError):
-            children = stripe.order.up_children
+            children = stripe.spec.up_children
             blamed = self._me.node if error.child is None else children[error.child]
             self._break(running, blamed, str(error))
         else:
@@ -384,7 +396,7 @@ class DataPlane:
         """End the running attempt and report the peer at fault and the phase."""
         index, ballot = running.key
         phase = running.phase() if phase is None else phase
-        self._give_up()
+        self._abort()
         log.warning(
             "attempt broken",
             entry=index,
@@ -396,18 +408,18 @@ class DataPlane:
         self._on_broken(AttemptBroken(index, ballot, peer, phase, reason))
         self._retry_all()
 
-    def _has_slept(self) -> bool:
+    def _was_suspended(self) -> bool:
         """Return whether the tick is so late that the others have continued without this node."""
-        return self._ticked_s is not None and boot_time_s() - self._ticked_s > SLEPT_S
+        return self._ticked_s is not None and boot_time_s() - self._ticked_s > SUSPEND_THRESHOLD_S
 
     def _is_awake(self) -> bool:
         """Return whether the process ran continuously; if not, abort before anything is sent."""
-        slept = self._has_slept()
-        if slept:
-            self._forsake()
-        return not slept
+        was_suspended = self._was_suspended()
+        if was_suspended:
+            self._abort_after_suspend()
+        return not was_suspended
 
-    def _forsake(self) -> None:
+    def _abort_after_suspend(self) -> None:
         """Abort an attempt that continued without this node, and drop the links it used.
 
         Downstream neighbors are waiting for this node to forward the result. Nothing else notifies
@@ -417,16 +429,16 @@ class DataPlane:
         running = self._running
         self._end()
         if running is not None:
-            for link in self._every:
+            for link in self._all_links:
                 if running.has_used(link):
                     link.drop(PeerError("this node was stalled"))
 
-    def _give_up(self) -> None:
+    def _abort(self) -> None:
         """Abort the running attempt, if any, and drop links with queued frames (rule 5)."""
         running = self._running
         if running is not None:
             self._end()
-            for link in self._every:
+            for link in self._all_links:
                 if running.has_used(link) and link.queued_bytes:
                     link.drop(
                         PeerError("the attempt was aborted before the peer had read all data")
@@ -435,53 +447,55 @@ class DataPlane:
     def _end(self) -> None:
         """Stop the running attempt, if any, so that incoming data cannot reach its memory."""
         if self._running is not None:
-            self._running.is_over = True
+            self._running.has_ended = True
         self._running = None
-        self._seekers.stop_all()
-        for link in self._every:
-            link.forget()
+        self._dialer.stop_all()
+        for link in self._all_links:
+            link.cancel_receive()
             if link.is_superseded:
                 link.drop(PeerError(_SUPERSEDED))
 
     def _set_links(self, links: dict[LinkKey, list[BulkLink]]) -> None:
         self._links = {key: links[key] for key in sorted(links) if links[key]}
-        self._every = tuple(link for same in self._links.values() for link in same)
+        self._all_links = tuple(link for same in self._links.values() for link in same)
 
     def _sent_bytes(self) -> int:
         """Return the number of bytes sent since this incarnation started."""
-        return self._sent_by_lost_links + sum(link.sent_bytes for link in self._every)
+        return self._sent_by_lost_links + sum(link.sent_bytes for link in self._all_links)
 
     def _retry_all(self) -> None:
         """Retry every held frame, because its attempt may have started or ended."""
-        for link in self._every:
+        for link in self._all_links:
             link.retry()
 
     # -- links to parents -----------------------------------------------------------------------
 
     def _find_links(self, running: AllReduce) -> None:
         """Give the attempt its missing links, reusing open connections or dialing new ones."""
-        for key in running.missing():
+        for key in running.missing_links():
             link = self._usable_link(key)
             if running is not self._running:
                 return  # dropping a link broke the attempt
             if link is not None:
-                self._seekers.stop(key)
+                self._dialer.stop(key)
                 running.use_link(link)
             else:
-                found = partial(self._found, running, key)
-                self._seekers.start(key, found, partial(self._not_found, running, key))
+                found = partial(self._dial_succeeded, running, key)
+                self._dialer.start(key, found, partial(self._dial_failed, running, key))
 
-    def _found(self, running: AllReduce, key: LinkKey, transport: asyncio.Transport) -> None:
+    def _dial_succeeded(
+        self, running: AllReduce, key: LinkKey, transport: asyncio.Transport
+    ) -> None:
         self._add_link(key, transport)
         self._find_links(running)
 
-    def _not_found(self, running: AllReduce, key: LinkKey, reason: str) -> None:
+    def _dial_failed(self, running: AllReduce, key: LinkKey, reason: str) -> None:
         self._break(running, key[0], reason, f"connecting to {self._name_of(key[0])}")
 
     def _usable_link(self, key: LinkKey) -> BulkLink | None:
         """Return a connection that is delivering data, dropping any stalled ones found."""
         for link in tuple(self._links.get(key, ())):
-            if link.delivers(monotonic_us()):
+            if link.is_delivering(monotonic_us()):
                 return link
             if link.is_open:
                 link.drop(PeerError("data sent to it earlier is not being acknowledged"))

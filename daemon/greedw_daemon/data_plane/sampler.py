@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, Protocol
 
 from greedw_daemon.system.clock import monotonic_us
-from greedw_daemon.system.failures import carry_on
+from greedw_daemon.system.failures import run_isolated
 from greedw_daemon.system.tcp_info import TcpInfo
 from greedw_p2p.ids import NodeId
-from greedw_p2p.links.flows import FlowMeter, Reading, SeriesMeter
+from greedw_p2p.links.flows import ConnectionReading, FlowMeter, SeriesMeter
 from greedw_p2p.node.events import TrafficSeen
 
-SAMPLE_S: Final = 0.02
+SAMPLE_INTERVAL_S: Final = 0.02
 
-LAST_SAMPLES: Final = 100
+DRAIN_SAMPLES_MAX: Final = 100
 """Maximum number of samples (2 s) to wait for the queues to drain after an attempt."""
 
 
@@ -54,26 +54,26 @@ class Flow(Protocol):
         ...
 
 
-class _Seen(NamedTuple):
+class _LastSample(NamedTuple):
     """A flow's last sample: this process's sent and received byte counts, and the reading."""
 
     counts: tuple[int, int]
-    reading: Reading
-    is_at_rest: bool
+    reading: ConnectionReading
+    is_idle: bool
 
 
 class TrafficSampler:
     """Samples all flows periodically and reports the measured traffic."""
 
     def __init__(
-        self, flows: Callable[[], Iterable[Flow]], tell: Callable[[TrafficSeen], None]
+        self, flows: Callable[[], Iterable[Flow]], on_traffic: Callable[[TrafficSeen], None]
     ) -> None:
-        """Get the open connections from ``flows`` for each sample, and pass events to ``tell``."""
+        """Sample the connections that ``flows`` returns, and pass events to ``on_traffic``."""
         self._flows = flows
-        self._tell = tell
+        self._on_traffic = on_traffic
         self._meter = FlowMeter()
         self._series = SeriesMeter()
-        self._seen: dict[Flow, _Seen] = {}
+        self._last_samples: dict[Flow, _LastSample] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._samples_left: int | None = None
         self._was_short = False
@@ -88,28 +88,28 @@ class TrafficSampler:
         self.close()
         self._set_timer()
         if not self._was_short:
-            carry_on("sampling traffic", self._read_all)
+            run_isolated("sampling traffic", self._read_all)
         self._was_short = True
         if self._series.is_due(monotonic_us()):
-            carry_on("sampling traffic", self._read_series)
+            run_isolated("sampling traffic", self._read_series)
 
     def finish(self) -> None:
         """Stop sampling once the finished attempt's queued bytes have been sent."""
         if self._timer is not None and self._samples_left is None:
-            self._samples_left = LAST_SAMPLES
+            self._samples_left = DRAIN_SAMPLES_MAX
 
     def close(self) -> None:
         """Stop sampling immediately and report the measurements."""
         timer, self._timer, self._samples_left = self._timer, None, None
-        self._seen.clear()
+        self._last_samples.clear()
         if timer is not None:
             timer.cancel()
-            carry_on("reporting traffic", lambda: self._report(ended=True))
+            run_isolated("reporting traffic", lambda: self._report(ended=True))
 
     def _sample(self) -> None:
         """Take a sample, scheduling the next one first in case this one fails."""
         self._set_timer()
-        carry_on("sampling traffic", self._read_all)
+        run_isolated("sampling traffic", self._read_all)
         if self._samples_left is None:
             self._was_short = False
         else:
@@ -118,7 +118,7 @@ class TrafficSampler:
                 self.close()
 
     def _set_timer(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(SAMPLE_S, self._sample)
+        self._timer = asyncio.get_running_loop().call_later(SAMPLE_INTERVAL_S, self._sample)
 
     def _read_all(self) -> None:
         readings = [self._read(flow) for flow in self._flows()]
@@ -131,19 +131,19 @@ class TrafficSampler:
     def _read_series(self) -> None:
         windows = self._series.read(map(_reading, self._flows()), monotonic_us())
         if windows:
-            self._tell(TrafficSeen(windows, is_series=True))
+            self._on_traffic(TrafficSeen(windows, is_series=True))
 
-    def _read(self, flow: Flow) -> Reading:
+    def _read(self, flow: Flow) -> ConnectionReading:
         """Read a flow. Skip the system call if it is idle, as most are with many stripes."""
         counts = flow.sent_bytes, flow.received_bytes
-        seen = self._seen.get(flow)
-        if seen is not None and seen.is_at_rest and seen.counts == counts:
-            return seen.reading
+        last = self._last_samples.get(flow)
+        if last is not None and last.is_idle and last.counts == counts:
+            return last.reading
         reading = _reading(flow)
         # Sent bytes may still be in flight, so a flow is idle only after two equal readings with
         # nothing queued that could be sent without a new write.
-        is_at_rest = not reading.waiting_bytes and seen is not None and seen.reading == reading
-        self._seen[flow] = _Seen(counts, reading, is_at_rest)
+        is_idle = not reading.waiting_bytes and last is not None and last.reading == reading
+        self._last_samples[flow] = _LastSample(counts, reading, is_idle)
         return reading
 
     def _report(self, *, ended: bool) -> None:
@@ -151,17 +151,17 @@ class TrafficSampler:
         if windows:
             # Restart the series, so that bandwidth from before this attempt cannot override it.
             self._series = SeriesMeter()
-            self._tell(TrafficSeen(windows))
+            self._on_traffic(TrafficSeen(windows))
 
 
-def _reading(flow: Flow) -> Reading:
+def _reading(flow: Flow) -> ConnectionReading:
     queued = flow.queued_bytes
     info = flow.tcp_info()
     if info is None:
         # Byte counts are available without TCP_INFO, but the cause of any delay is not.
         sent = flow.sent_bytes - queued
-        return Reading(flow.peer, flow.stripe, sent, flow.received_bytes, 0, 0, queued)
-    return Reading(
+        return ConnectionReading(flow.peer, flow.stripe, sent, flow.received_bytes, 0, 0, queued)
+    return ConnectionReading(
         flow.peer,
         flow.stripe,
         info.acked_bytes,

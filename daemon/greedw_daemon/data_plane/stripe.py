@@ -5,7 +5,7 @@ are received into slots and summed into the result region. Result chunks are rec
 place. Everything sent is a view of a region, never a copy.
 
 Two neighbors share one connection for the stripe, regardless of their roles in its two trees. One
-of them opens the stream (``StripeOrder``), and the other replies on the same connection.
+of them opens the stream (``StripeSpec``), and the other replies on the same connection.
 """
 
 from collections import deque
@@ -16,16 +16,20 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_daemon.data_plane.frames import StripeFrames
-from greedw_daemon.data_plane.lanes import Lane, summary_out_of_place, wrong_chunk
-from greedw_daemon.data_plane.links import BulkLink, FrameVerdict
-from greedw_daemon.data_plane.order import (
-    AttemptOrder,
-    StripeOrder,
-    StripePieces,
+from greedw_daemon.data_plane.attempt_spec import (
+    AttemptSpec,
+    StripeChunks,
+    StripeSpec,
     Vector,
     bytes_of,
-    cut,
+    chunk_view,
+)
+from greedw_daemon.data_plane.frames import StripeFrames
+from greedw_daemon.data_plane.links import BulkLink, FrameVerdict
+from greedw_daemon.data_plane.neighbor_stream import (
+    NeighborStream,
+    check_summary,
+    unexpected_chunk_error,
 )
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.errors import (
@@ -35,10 +39,10 @@ from greedw_p2p.errors import (
     ViewMismatchError,
 )
 from greedw_p2p.ids import NodeId
-from greedw_p2p.kernels.lines import sum_line_slots
+from greedw_p2p.kernels.quantization import sum_quantized_slots
 from greedw_p2p.kernels.summation import sum_integer_slots, sum_slots
 from greedw_p2p.reduction import attempt
-from greedw_p2p.reduction.attempt import AttemptPhase, Shape, StripeAttempt
+from greedw_p2p.reduction.attempt import AttemptPhase, StripeAttempt, StripeShape
 from greedw_p2p.reduction.content import StripeHash
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ChunkSpan, ElementKind
 from greedw_p2p.reduction.parts import Part, Tally
@@ -53,22 +57,22 @@ from greedw_p2p.wire.messages import (
 )
 
 
-class Arrivals:
+class BucketTracker:
     """Counts the final elements of each result bucket and reports completed buckets.
 
     A reported bucket is not written again in this attempt. Its bytes are verified against the
     root's digest only when the attempt finishes.
     """
 
-    def __init__(self, layout: BucketLayout, tell: Callable[[int], None]) -> None:
+    def __init__(self, layout: BucketLayout, on_bucket: Callable[[int], None]) -> None:
         self._missing = list(layout.buckets)
-        self._tell: Final = tell
+        self._on_bucket: Final = on_bucket
 
-    def made_final(self, chunk: ChunkSpan) -> None:
+    def record_chunk(self, chunk: ChunkSpan) -> None:
         """Count a complete result chunk from any stripe."""
         self._missing[chunk.bucket] -= chunk.stop - chunk.start
         if not self._missing[chunk.bucket]:
-            self._tell(chunk.bucket)
+            self._on_bucket(chunk.bucket)
 
 
 _NO_BODY: Final = memoryview(b"")
@@ -79,7 +83,7 @@ class StripeOwner(Protocol):
     """The attempt that a stripe belongs to."""
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the attempt has ended for any reason, after which no work may be done."""
         ...
 
@@ -115,7 +119,7 @@ class StripeMemory(msgspec.Struct, frozen=True):
     result_bytes: memoryview
     slots: NDArray[np.float32]
     digest: StripeHash
-    arrivals: Arrivals | None
+    arrivals: BucketTracker | None
 
 
 class StripeReduce:
@@ -123,14 +127,14 @@ class StripeReduce:
 
     def __init__(
         self,
-        order: AttemptOrder,
-        stripe: StripeOrder,
-        pieces: StripePieces,
+        spec: AttemptSpec,
+        stripe: StripeSpec,
+        chunks: StripeChunks,
         memory: StripeMemory,
         owner: StripeOwner,
     ) -> None:
-        self.order: Final = stripe
-        self.frames: Final = StripeFrames(order, stripe, pieces.heads)
+        self.spec: Final = stripe
+        self.frames: Final = StripeFrames(spec, stripe, chunks.heads)
         self.finished: tuple[Tally, Part | None] | None = None
         """The round's metrics and, at the root, its contributions; set when the result is complete.
         """
@@ -139,32 +143,34 @@ class StripeReduce:
         """Time at which the first result chunk was available on this node."""
 
         self._owner: Final = owner
-        self._spans: Final = pieces.spans
+        self._spans: Final = chunks.spans
         self._is_root: Final = stripe.is_root
         # A leaf of the reduce tree sends its own chunks unchanged.
         self._is_sum: Final = stripe.is_root or bool(stripe.up_children)
-        self._is_integer: Final = order.layout.kind is ElementKind.INT64
-        self._sum: Final = sum_line_slots if order.layout.kind is ElementKind.LINES else sum_slots
-        self._divisor: Final = np.float32(order.divisor if stripe.is_root else 1)
-        self._send_buffer_bytes: Final = order.send_buffer_bytes
-        self._ready: Final = pieces.ready
+        self._is_integer: Final = spec.layout.kind is ElementKind.INT64
+        self._sum: Final = (
+            sum_quantized_slots if spec.layout.kind is ElementKind.INT8_BLOCKS else sum_slots
+        )
+        self._divisor: Final = np.float32(spec.divisor if stripe.is_root else 1)
+        self._send_buffer_bytes: Final = spec.send_buffer_bytes
+        self._ready: Final = chunks.ready
         self._own = memory.own
         self._result = memory.result
         self._slots = memory.slots
         self._digest = memory.digest
-        self._arrivals: Final = memory.arrivals
+        self._bucket_tracker: Final = memory.arrivals
         self._result_bytes = memory.result_bytes
         self._up_bytes = self._result_bytes if self._is_sum else memory.own_bytes
         self._slots_bytes = bytes_of(memory.slots.reshape(-1))
         self._machine = StripeAttempt(
-            Shape(
-                chunks=len(pieces.spans),
+            StripeShape(
+                chunks=len(chunks.spans),
                 children=len(stripe.up_children),
                 down_children=len(stripe.down_children),
                 is_root=stripe.is_root,
-                window_chunks=order.window_chunks,
-                participants=order.participants,
-                total_units=order.total_units,
+                window_chunks=spec.window_chunks,
+                participants=spec.participants,
+                total_units=spec.total_units,
                 receive_slots=memory.slots.shape[1],
             )
         )
@@ -173,7 +179,7 @@ class StripeReduce:
         self._is_draining = False
         self._resumed: list[BulkLink] = []
         self._is_resuming = False
-        self._lanes: dict[BulkLink, Lane] = {}
+        self._streams: dict[BulkLink, NeighborStream] = {}
         self._link_to: dict[NodeId, BulkLink] = {}
         self._up_link: BulkLink | None = None
         self._down_links: list[BulkLink] = []
@@ -187,39 +193,42 @@ class StripeReduce:
         """Whether the result is complete and has been sent to all broadcast children."""
         return self.finished is not None and self._is_down_linked
 
-    def missing(self) -> tuple[NodeId, ...]:
+    def missing_peers(self) -> tuple[NodeId, ...]:
         """Return the neighbors to which this node must open a stream but has no link yet."""
-        return tuple(peer for peer in self.order.opened_here if peer not in self._link_to)
+        return tuple(peer for peer in self.spec.opened_here if peer not in self._link_to)
 
     def is_using(self, link: BulkLink) -> bool:
         """Return whether the stripe depends on this link; false once the result is complete."""
-        return self.finished is None and link in self._lanes
+        return self.finished is None and link in self._streams
 
     def has_used(self, link: BulkLink) -> bool:
         """Return whether this link has carried any frame of the stripe."""
-        return link in self._lanes
+        return link in self._streams
 
     def phase(self) -> str:
         """Describe what the stripe is waiting for (diagnostic only)."""
-        waiting = self._machine.waiting()
-        missing = self.missing()
-        if missing and waiting.phase is not AttemptPhase.COMPUTE:
-            return f"{waiting.phase}: connecting to {self._names(missing)}"
-        due = "the summary" if waiting.chunk is None else f"chunk {waiting.chunk}"
+        waiting = self._machine.wait_state()
+        missing_peers = self.missing_peers()
+        if missing_peers and waiting.phase is not AttemptPhase.COMPUTE:
+            return f"{waiting.phase}: connecting to {self._names(missing_peers)}"
+        expected = "the summary" if waiting.chunk is None else f"chunk {waiting.chunk}"
         match waiting.phase:
             case AttemptPhase.FINISHED if not self.is_done:
-                absent = [c for c in self.order.down_children if c not in self._link_to]
+                absent = [c for c in self.spec.down_children if c not in self._link_to]
                 return f"broadcast: waiting for {self._names(absent)} to connect"
             case AttemptPhase.FINISHED:
                 return "finished"
             case AttemptPhase.COMPUTE:
-                return f"compute: waiting for {due} of this node"
+                return f"compute: waiting for {expected} of this node"
             case AttemptPhase.REDUCE:
-                behind = [self.order.up_children[place] for place in waiting.children]
-                return f"reduce: waiting for {due} of {self._names(behind)}"
+                behind = [self.spec.up_children[place] for place in waiting.children]
+                return f"reduce: waiting for {expected} of {self._names(behind)}"
             case AttemptPhase.BROADCAST:
-                parent = self.order.down_parent
-                return f"broadcast: waiting for {due} of {self._names([parent] if parent else [])}"
+                parent = self.spec.down_parent
+                return (
+                    f"broadcast: waiting for {expected} of "
+                    f"{self._names([parent] if parent else [])}"
+                )
 
     # -- local contribution ---------------------------------------------------------------------
 
@@ -235,11 +244,11 @@ class StripeReduce:
 
     def use_link(self, link: BulkLink) -> None:
         """Open the stream to a parent on this link and send all partial sums produced so far."""
-        self._open_lane(link, is_opened_here=True)
+        self._register_link(link, is_opened_here=True)
         self._open_stream(link)
-        if link.peer == self.order.up_parent:
+        if link.peer == self.spec.up_parent:
             for span in self._spans[: self._machine.sent_up]:
-                link.send(self.frames.sums[span.index], cut(self._up_bytes, span))
+                link.send(self.frames.sums[span.index], chunk_view(self._up_bytes, span))
             if self._up_summary:
                 link.send(self._up_summary)
 
@@ -250,73 +259,73 @@ class StripeReduce:
         stream on the link. In the second case the parent has used none of the sent data, which is
         still in place and can be resent on another link.
         """
-        lane = self._lanes.pop(link, None)
-        if lane is None or self.finished is not None:
+        stream = self._streams.pop(link, None)
+        if stream is None or self.finished is not None:
             return True
-        if not lane.is_opened_here or lane.is_open:
+        if not stream.is_opened_here or stream.is_open:
             return False
         del self._link_to[link.peer]
         if link is self._up_link:
             self._up_link = None
-        if lane.takes_results:
+        if stream.is_down_child:
             self._down_links.remove(link)
         return True
 
-    def _open_lane(self, link: BulkLink, *, is_opened_here: bool) -> Lane:
+    def _register_link(self, link: BulkLink, *, is_opened_here: bool) -> NeighborStream:
         """Assign a link to all of this stripe's traffic with the link's peer."""
-        order, peer = self.order, link.peer
-        lane = self._lanes[link] = Lane(
-            child=order.up_children.index(peer) if peer in order.up_children else None,
-            gives_results=peer == order.down_parent,
-            takes_results=peer in order.down_children,
+        spec, peer = self.spec, link.peer
+        stream = self._streams[link] = NeighborStream(
+            child=spec.up_children.index(peer) if peer in spec.up_children else None,
+            is_down_parent=peer == spec.down_parent,
+            is_down_child=peer in spec.down_children,
             is_opened_here=is_opened_here,
         )
         self._link_to[peer] = link
-        if peer == order.up_parent:
+        if peer == spec.up_parent:
             self._up_link = link
-        if lane.takes_results:
+        if stream.is_down_child:
             self._down_links.append(link)
-        return lane
+        return stream
 
     @property
     def _is_down_linked(self) -> bool:
-        return len(self._down_links) == len(self.order.down_children)
+        return len(self._down_links) == len(self.spec.down_children)
 
     # -- incoming frames ------------------------------------------------------------------------
 
-    def chunk_began(self, link: BulkLink, head: bytes) -> memoryview | FrameVerdict:
+    def chunk_started(self, link: BulkLink, head: bytes) -> memoryview | FrameVerdict:
         """Return the destination of an expected chunk, or ``HOLD`` if no slot is free."""
-        lane = self._lanes[link]
-        lane.is_result_coming = head == lane.result_head
-        if lane.is_result_coming:
-            span = self._spans[lane.results_in]
-            if lane.results_in >= self._machine.sent_up:
+        stream = self._streams[link]
+        stream.is_receiving_result = head == stream.result_head
+        if stream.is_receiving_result:
+            span = self._spans[stream.results_received]
+            if stream.results_received >= self._machine.sent_up:
                 raise PeerError(f"chunk {span.index} of the result came before it was summed here")
-            return cut(self._result_bytes, span)
-        assert lane.child is not None
-        if not self._machine.can_take(lane.child):
+            return chunk_view(self._result_bytes, span)
+        assert stream.child is not None
+        if not self._machine.has_free_slot(stream.child):
             return FrameVerdict.HOLD
         _, count, elements = self._slots.shape
-        slot = lane.child * count + lane.sums_in % count
+        slot = stream.child * count + stream.sums_received % count
         first = slot * elements * ELEMENT_BYTES
-        return self._slots_bytes[first : first + self._spans[lane.sums_in].nbytes]
+        return self._slots_bytes[first : first + self._spans[stream.sums_received].nbytes]
 
     def chunk_ended(self, link: BulkLink) -> None:
         """Process a completely received chunk."""
         if not self._owner.is_awake():
             return
-        lane = self._lanes[link]
-        if lane.is_result_coming:
-            span = self._spans[lane.results_in]
-            lane.results_in += 1
-            self._expect_chunks(link, lane)
-            self._made_final(span)
+        stream = self._streams[link]
+        if stream.is_receiving_result:
+            span = self._spans[stream.results_received]
+            stream.results_received += 1
+            self._expect_chunks(link, stream)
+            self._record_result_chunk(span)
             self._feed(_RESULT_ARRIVED, link)
         else:
-            assert lane.child is not None
-            lane.sums_in += 1
-            self._expect_chunks(link, lane)
-            self._feed(self._arrived[lane.child], link)
+            assert stream.child is not None
+            stream.sums_received += 1
+            self._expect_chunks(link, stream)
+            self._feed(self._arrived[stream.child], link)
 
     def announced(self, link: BulkLink, message: BulkMessage, body_bytes: int) -> memoryview:
         """Validate a frame other than an expected chunk; ``received`` then processes it.
@@ -324,56 +333,56 @@ class StripeReduce:
         Raises:
             PeerError: the plan does not allow this frame on this link.
         """
-        lane = self._lanes.get(link)
+        stream = self._streams.get(link)
         if isinstance(message, PartChunk | ResultChunk):
-            raise wrong_chunk(lane, message, body_bytes, self._spans)
+            raise unexpected_chunk_error(stream, message, body_bytes, self._spans)
         if body_bytes:
             raise MalformedFrameError(f"{type(message).__name__} with a body of {body_bytes} bytes")
         if isinstance(message, StreamOpen):
-            lane = self._check_opening(link, lane, message)
+            stream = self._check_opening(link, stream, message)
         else:
-            error = summary_out_of_place(lane, message, len(self._spans))
+            error = check_summary(stream, message, len(self._spans))
             if error is not None:
                 raise error
-        assert lane is not None
-        lane.arriving = message
+        assert stream is not None
+        stream.arriving = message
         return _NO_BODY
 
     def received(self, link: BulkLink) -> None:
         """Process the frame that was last announced on this link."""
-        lane = self._lanes[link]
-        message, lane.arriving = lane.arriving, None
+        stream = self._streams[link]
+        message, stream.arriving = stream.arriving, None
         match message:
             case None:
                 raise AssertionError("chunks are handled by ``chunk_ended``")
             case StreamOpen():
-                lane.is_open = True
-                self._expect_chunks(link, lane)
-                if not lane.is_opened_here:
-                    self._answer(link, lane)
+                stream.is_open = True
+                self._expect_chunks(link, stream)
+                if not stream.is_opened_here:
+                    self._reply(link, stream)
             case PartSummary():
-                assert lane.child is not None
-                lane.is_up_closed = True
-                self.frames.carry(message.reports, message.links)
+                assert stream.child is not None
+                stream.is_up_closed = True
+                self.frames.add_reports(message.reports, message.links)
                 part = Part(message.contributions, message.outcome)
-                self._feed(attempt.ChildFinished(lane.child, part), link)
+                self._feed(attempt.ChildFinished(stream.child, part), link)
             case ResultSummary():
-                lane.is_down_closed = True
-                self._take_result_summary(link, message)
+                stream.is_down_closed = True
+                self._handle_result_summary(link, message)
 
-    def _expect_chunks(self, link: BulkLink, lane: Lane) -> None:
+    def _expect_chunks(self, link: BulkLink, stream: NeighborStream) -> None:
         """Register the heads of the next expected chunks with the link."""
         chunks = len(self._spans)
-        due: tuple[bytes, ...] = ()
-        if lane.child is not None and lane.sums_in < chunks:
-            due = (self.frames.sums[lane.sums_in],)
-        lane.result_head = None
-        if lane.gives_results and lane.results_in < chunks:
-            lane.result_head = self.frames.results[lane.results_in]
-            due += (lane.result_head,)
-        link.expect(self, due)
+        expected: tuple[bytes, ...] = ()
+        if stream.child is not None and stream.sums_received < chunks:
+            expected = (self.frames.sums[stream.sums_received],)
+        stream.result_head = None
+        if stream.is_down_parent and stream.results_received < chunks:
+            stream.result_head = self.frames.results[stream.results_received]
+            expected += (stream.result_head,)
+        link.expect(self, expected)
 
-    def _take_result_summary(self, link: BulkLink, message: ResultSummary) -> None:
+    def _handle_result_summary(self, link: BulkLink, message: ResultSummary) -> None:
         """Finish the stripe if the received bytes match the root's digest, else fail it."""
         mine = self._digest.digest()
         if message.digest != mine:
@@ -385,25 +394,27 @@ class StripeReduce:
             return
         self._feed(attempt.ResultFinished(message.outcome), link)
 
-    def _check_opening(self, link: BulkLink, lane: Lane | None, message: StreamOpen) -> Lane:
+    def _check_opening(
+        self, link: BulkLink, stream: NeighborStream | None, message: StreamOpen
+    ) -> NeighborStream:
         """Check that the peer has this node's view and plan, and is a neighbor in that plan."""
         name = self._owner.name_of(link.peer)
-        is_expected = self.order.is_opened_by(link.peer)
-        if lane is not None and lane.is_open:
+        is_expected = self.spec.is_opened_by(link.peer)
+        if stream is not None and stream.is_open:
             raise MalformedMessageError("opened the same stream twice")
-        if lane is None and is_expected and not self.frames.is_same_plan(message):
+        if stream is None and is_expected and not self.frames.is_same_plan(message):
             # Reply so that the peer detects the mismatch too, instead of waiting for a result.
             self._open_stream(link)
         self.frames.check_opening(message, name)
-        if lane is not None:
-            return lane
+        if stream is not None:
+            return stream
         if not is_expected:
             raise ViewMismatchError(
                 f"{name} opened a stream, but is not a child in this node's plan"
             )
         if link.peer in self._link_to:
             raise MalformedMessageError("opened the same stream on two connections")
-        return self._open_lane(link, is_opened_here=False)
+        return self._register_link(link, is_opened_here=False)
 
     # -- state machine --------------------------------------------------------------------------
 
@@ -421,10 +432,10 @@ class StripeReduce:
             return
         self._is_draining = True
         try:
-            while events and not owner.is_over:
+            while events and not owner.has_ended:
                 event, source = events.popleft()
                 for action in self._machine.handle(event):
-                    if owner.is_over:
+                    if owner.has_ended:
                         return
                     self._perform(action)
         except PeerError as error:
@@ -438,7 +449,7 @@ class StripeReduce:
         """Resume the held children in a loop; recursion overflows the stack in a large star."""
         self._is_resuming = True
         try:
-            while self._resumed and not self._owner.is_over:
+            while self._resumed and not self._owner.has_ended:
                 self._resumed.pop().retry()
         finally:
             self._is_resuming = False
@@ -452,20 +463,20 @@ class StripeReduce:
             case attempt.SendDown(chunk):
                 self._send_result(self._spans[chunk])
             case attempt.ResumeChild(child):
-                link = self._link_to.get(self.order.up_children[child])
+                link = self._link_to.get(self.spec.up_children[child])
                 if link is not None:
                     self._resumed.append(link)
-            case attempt.CloseUp(part):
+            case attempt.SendPartSummary(part):
                 self._up_summary = encode(self.frames.part_summary(part))
                 if self._up_link is not None:
                     self._up_link.send(self._up_summary)
-            case attempt.CloseDown(figures):
-                self._down_summary = self.frames.result_summary(figures, self._digest.digest())
+            case attempt.SendResultSummary(metrics):
+                self._down_summary = self.frames.result_summary(metrics, self._digest.digest())
                 for link in self._down_links:
                     link.send(self._down_summary)
-            case attempt.Finish(figures, part):
-                self.finished = figures, part
-                self._tell_if_done()
+            case attempt.Finish(metrics, part):
+                self.finished = metrics, part
+                self._notify_if_done()
 
     def _reduce(self, span: ChunkSpan) -> None:
         """Sum one chunk into the result region if there is anything to add, and send it."""
@@ -477,23 +488,23 @@ class StripeReduce:
             else:
                 self._sum(self._result, self._own, self._slots, *place, self._divisor)
         if self._is_root:
-            self._made_final(span)
+            self._record_result_chunk(span)
             self._send_result(span)
         elif self._up_link is not None:
-            self._up_link.send(self.frames.sums[span.index], cut(self._up_bytes, span))
+            self._up_link.send(self.frames.sums[span.index], chunk_view(self._up_bytes, span))
 
-    def _made_final(self, span: ChunkSpan) -> None:
+    def _record_result_chunk(self, span: ChunkSpan) -> None:
         """Record a result chunk that is complete and in place."""
         if self.first_result_us is None:
             self.first_result_us = monotonic_us()
-        self._digest.made_final(span.nbytes)
-        if self._arrivals is not None:
-            self._arrivals.made_final(span)
+        self._digest.advance(span.nbytes)
+        if self._bucket_tracker is not None:
+            self._bucket_tracker.record_chunk(span)
 
-    def _tell_if_done(self) -> None:
+    def _notify_if_done(self) -> None:
         """Report completion once the result is complete and all broadcast children have it."""
         if self.is_done:
-            for link in self._lanes:
+            for link in self._streams:
                 link.expect(self, ())
             self._owner.stripe_finished(self)
 
@@ -504,25 +515,25 @@ class StripeReduce:
         link.set_send_buffer(self._send_buffer_bytes)
         link.send(self.frames.opening())
 
-    def _answer(self, link: BulkLink, lane: Lane) -> None:
+    def _reply(self, link: BulkLink, stream: NeighborStream) -> None:
         """Open the reply direction, and send a broadcast child the result chunks so far.
 
         If the two trees differ, such a child can connect late, because the reduction on this node
         does not wait for it.
         """
         self._open_stream(link)
-        if not lane.takes_results:
+        if not stream.is_down_child:
             return
         for span in self._spans[: self._machine.next_result]:
-            link.send(self.frames.results[span.index], cut(self._result_bytes, span))
+            link.send(self.frames.results[span.index], chunk_view(self._result_bytes, span))
         if self._down_summary:
             link.send(self._down_summary)
-        self._tell_if_done()
+        self._notify_if_done()
 
     def _send_result(self, span: ChunkSpan) -> None:
         """Send a result chunk to every connected child. Each link has its own queue."""
         for link in self._down_links:
-            link.send(self.frames.results[span.index], cut(self._result_bytes, span))
+            link.send(self.frames.results[span.index], chunk_view(self._result_bytes, span))
 
     def _names(self, nodes: Sequence[NodeId]) -> str:
         """Return the nodes' names as a human-readable list."""

@@ -44,8 +44,8 @@ PIECE_BYTES_MAX: Final = 64 * KIB
 BURST_PIECES: Final = 2
 """Burst size in pieces. It must cover a late timer, or a busy host misses the target bandwidth."""
 
-ALONE_WAIT_S: Final = 20.0
-ALONE_TRY_S: Final = 0.005
+MEASUREMENT_LOCK_TIMEOUT_S: Final = 20.0
+MEASUREMENT_LOCK_POLL_S: Final = 0.005
 """Timeout and poll interval for the measurement lock.
 
 A measurement takes less than a second, but the process that holds the lock may be stopped.
@@ -70,7 +70,7 @@ class _Field(IntEnum):
     ROUND_NS = 18
 
 
-def job_number(job: str) -> int:
+def job_hash(job: str) -> int:
     """Return the 64-bit hash of a job id, under which the job's cost is stored."""
     return xxhash.xxh3_64_intdigest(job.encode())
 
@@ -159,7 +159,7 @@ class Conditions:
         ]
         return JobCost(*map(min, zip(*found, strict=True)))
 
-    def round_ns(self, name: str, job: int, found_ns: int) -> int:
+    def round_ns(self, name: str, job: int, measured_ns: int) -> int:
         """Return a job's round time as measured by the first node that called this method.
 
         With per-node measurements, identical machines would appear to differ as the host's load
@@ -168,9 +168,9 @@ class Conditions:
         for other in self._numbers:
             if self._word(other, _Field.ROUND_JOB) == job:
                 return self._word(other, _Field.ROUND_NS)
-        self._set_word(name, _Field.ROUND_NS, found_ns)
+        self._set_word(name, _Field.ROUND_NS, measured_ns)
         self._set_word(name, _Field.ROUND_JOB, job)
-        return found_ns
+        return measured_ns
 
     def piece_bytes(self, source: str, target: str) -> int:
         """Return the piece size for sending from ``source`` to ``target``; 0 if unlimited."""
@@ -196,20 +196,20 @@ class Conditions:
             fcntl.flock(self._file, fcntl.LOCK_UN)
 
     @contextmanager
-    def alone(self) -> Generator[None]:
-        """Hold the lab-wide measurement lock, or proceed without it after ``ALONE_WAIT_S``.
+    def measurement_lock(self) -> Generator[None]:
+        """Hold the lab-wide measurement lock, or proceed without it after a timeout.
 
         This ``lockf`` lock is independent of the ``flock`` lock that guards the token buckets.
         """
-        until = time.monotonic() + ALONE_WAIT_S
-        while not self._lock() and time.monotonic() < until:
-            time.sleep(ALONE_TRY_S)
+        until = time.monotonic() + MEASUREMENT_LOCK_TIMEOUT_S
+        while not self._try_lock() and time.monotonic() < until:
+            time.sleep(MEASUREMENT_LOCK_POLL_S)
         try:
             yield
         finally:
             fcntl.lockf(self._file, fcntl.LOCK_UN)
 
-    def _lock(self) -> bool:
+    def _try_lock(self) -> bool:
         try:
             fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -234,7 +234,7 @@ class Conditions:
 
 
 @dataclass(frozen=True, slots=True)
-class LabPlace:
+class LabNodeContext:
     """The lab node that this process belongs to."""
 
     node: str
@@ -247,20 +247,20 @@ class LabPlace:
 
 
 @cache
-def place_of_process() -> LabPlace | None:
+def current_lab_node() -> LabNodeContext | None:
     """Return the lab node of this process, or None outside a lab.
 
     Raises:
         DaemonError: the lab's conditions file is missing.
     """
     node, _, path = os.environ.get(VARIABLE, "").partition(":")
-    return LabPlace(node, Conditions(Path(path))) if node else None
+    return LabNodeContext(node, Conditions(Path(path))) if node else None
 
 
-def slowdown_of_process() -> float:
+def current_slowdown() -> float:
     """Return this process's emulated compute slowdown factor; 1 outside a lab."""
-    place = place_of_process()
-    return 1.0 if place is None else place.slowdown
+    lab_node = current_lab_node()
+    return 1.0 if lab_node is None else lab_node.slowdown
 
 
 # Cached: both are called thousands of times per second, and the bandwidth rarely changes.

@@ -6,14 +6,14 @@ A lab's worker wraps its job when it opens the job, and needs no other knowledge
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from greedw_daemon.emulation.conditions import LabPlace
-from greedw_daemon.emulation.pace import EmulatedPace
+from greedw_daemon.emulation.conditions import LabNodeContext
+from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
 from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import EarlyJob, Gradient, Job, JobLayout, StateBytes, WalkingJob
+from greedw_p2p.jobs.job import Gradient, Job, JobLayout, SpeculativeJob, StateBytes, TrajectoryJob
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.parts import Tally
 
-SCORED_AT_ONCE: Final = 64
+EVALUATION_BATCH_SIZE: Final = 64
 """Number of held-out samples evaluated between two sleeps.
 
 Evaluating all in one call would occupy a core for a long time and distort the other nodes'
@@ -21,28 +21,30 @@ measurements. The time per sample is the same for a few dozen as for hundreds.
 """
 
 
-def slowed(job: Job, spec: JobSpec, place: LabPlace, cost: JobCost | None) -> Job:
+def with_slowdown(job: Job, spec: JobSpec, lab_node: LabNodeContext, cost: JobCost | None) -> Job:
     """Wrap a job so that it follows the lab node's slowdown, including later changes.
 
     ``cost`` is the job's cost as measured on this node, or None if it was not measured.
     """
-    pace = EmulatedPace(place)
-    pace.load(spec.id, cost)
-    if isinstance(job, EarlyJob):
-        return SlowEarlyJob(job, pace, spec.grain)
-    if isinstance(job, WalkingJob):
-        return SlowWalkingJob(job, pace, spec.grain)
-    return SlowJob(job, pace, spec.grain)
+    slowdown = CpuSlowdown(lab_node)
+    slowdown.load(spec.id, cost)
+    if isinstance(job, SpeculativeJob):
+        return SlowSpeculativeJob(job, slowdown, spec.micro_batch_size)
+    if isinstance(job, TrajectoryJob):
+        return SlowLocalSgdJob(job, slowdown, spec.micro_batch_size)
+    return SlowJob(job, slowdown, spec.micro_batch_size)
 
 
 class SlowJob:
     """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.Job`."""
 
-    def __init__(self, job: Job, pace: EmulatedPace, grain: int) -> None:
-        """Throttle ``job`` with ``pace``; evaluate samples in multiples of ``grain``."""
+    def __init__(self, job: Job, slowdown: CpuSlowdown, micro_batch_size: int) -> None:
+        """Throttle ``job`` with ``slowdown``; evaluate in multiples of ``micro_batch_size``."""
         self._job = job
-        self._pace = pace
-        self._scored = -(-SCORED_AT_ONCE // grain) * grain
+        self._slowdown = slowdown
+        self._evaluation_batch_size = (
+            -(-EVALUATION_BATCH_SIZE // micro_batch_size) * micro_batch_size
+        )
 
     @property
     def layout(self) -> JobLayout:
@@ -68,56 +70,56 @@ class SlowJob:
         ready: Callable[[int], None],
     ) -> Tally:
         """Compute a share; report each bucket as ready when the slower machine would."""
-        self._pace.begin_samples(count)
-        found = self._job.compute(
-            state, round_number, start, count, gradient=gradient, ready=self._in_time(ready)
+        self._slowdown.begin_samples(count)
+        tally = self._job.compute(
+            state, round_number, start, count, gradient=gradient, ready=self._delayed(ready)
         )
-        self._pace.computed()
-        return found
+        self._slowdown.end_samples()
+        return tally
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
     ) -> None:
         """Apply a round's result and write the new state."""
-        self._pace.begin()
+        self._slowdown.begin()
         self._job.apply(state, round_number, result, new_state)
-        self._pace.keep_applying(1.0)
+        self._slowdown.delay_apply(1.0)
 
     def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
         """Evaluate held-out samples in small batches."""
-        self._pace.begin()
-        found = Tally(0, 0.0, 0)
-        for first, size in self._scored_at_once(start, count):
-            found = found.plus(self._job.evaluate(state, first, size))
-            self._pace.keep()
-        return found
+        self._slowdown.begin()
+        tally = Tally(0, 0.0, 0)
+        for first, size in self._evaluation_batches(start, count):
+            tally = tally.plus(self._job.evaluate(state, first, size))
+            self._slowdown.delay()
+        return tally
 
-    def _scored_at_once(self, start: int, count: int) -> Iterator[tuple[int, int]]:
+    def _evaluation_batches(self, start: int, count: int) -> Iterator[tuple[int, int]]:
         stop = start + count
-        for first in range(start, stop, self._scored):
-            yield first, min(self._scored, stop - first)
+        for first in range(start, stop, self._evaluation_batch_size):
+            yield first, min(self._evaluation_batch_size, stop - first)
 
-    def _in_time(self, tell: Callable[[int], None]) -> Callable[[int], None]:
+    def _delayed(self, callback: Callable[[int], None]) -> Callable[[int], None]:
         """Wrap a bucket callback so that it first sleeps for the work done so far."""
 
-        def told(bucket: int) -> None:
-            self._pace.keep_computing()
-            tell(bucket)
+        def delayed_callback(bucket: int) -> None:
+            self._slowdown.delay_compute()
+            callback(bucket)
 
-        return told
+        return delayed_callback
 
 
-def _is_there(bucket: int) -> None:
+def _no_wait(bucket: int) -> None:
     """Do nothing: the default ``needs`` callback, for a state that is already complete."""
 
 
-class SlowEarlyJob(SlowJob):
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
+class SlowSpeculativeJob(SlowJob):
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
 
-    def __init__(self, job: EarlyJob, pace: EmulatedPace, grain: int) -> None:
-        """Throttle ``job`` with ``pace``."""
-        super().__init__(job, pace, grain)
-        self._early_job = job
+    def __init__(self, job: SpeculativeJob, slowdown: CpuSlowdown, micro_batch_size: int) -> None:
+        """Throttle ``job`` with ``slowdown``."""
+        super().__init__(job, slowdown, micro_batch_size)
+        self._speculative_job = job
 
     def apply_bucket(
         self,
@@ -128,10 +130,10 @@ class SlowEarlyJob(SlowJob):
         bucket: int,
     ) -> None:
         """Write one bucket of the new state; this may be called during ``compute``."""
-        self._pace.begin()
-        self._early_job.apply_bucket(state, round_number, result, new_state, bucket)
+        self._slowdown.begin()
+        self._speculative_job.apply_bucket(state, round_number, result, new_state, bucket)
         layout = self.layout.gradient
-        self._pace.keep_applying(layout.buckets[bucket] / layout.elements)
+        self._slowdown.delay_apply(layout.buckets[bucket] / layout.elements)
 
     def compute(
         self,
@@ -142,36 +144,36 @@ class SlowEarlyJob(SlowJob):
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = _is_there,
+        needs: Callable[[int], None] = _no_wait,
     ) -> Tally:
         """Compute a share; request each state bucket only when the slower machine would."""
-        self._pace.begin_samples(count)
-        found = self._early_job.compute(
+        self._slowdown.begin_samples(count)
+        tally = self._speculative_job.compute(
             state,
             round_number,
             start,
             count,
             gradient=gradient,
-            ready=self._in_time(ready),
-            needs=self._in_time(needs),
+            ready=self._delayed(ready),
+            needs=self._delayed(needs),
         )
-        self._pace.computed()
-        return found
+        self._slowdown.end_samples()
+        return tally
 
 
-class SlowWalkingJob(SlowJob):
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.WalkingJob`."""
+class SlowLocalSgdJob(SlowJob):
+    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.job.TrajectoryJob`."""
 
-    def __init__(self, job: WalkingJob, pace: EmulatedPace, grain: int) -> None:
-        """Throttle ``job`` with ``pace``."""
-        super().__init__(job, pace, grain)
-        self._walking_job = job
+    def __init__(self, job: TrajectoryJob, slowdown: CpuSlowdown, micro_batch_size: int) -> None:
+        """Throttle ``job`` with ``slowdown``."""
+        super().__init__(job, slowdown, micro_batch_size)
+        self._local_sgd_job = job
 
     def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
         """Start a share in which each local step takes as long as on the slower machine."""
 
         def done() -> None:
-            self._pace.keep_computing()
+            self._slowdown.delay_compute()
             step_done()
 
-        self._walking_job.begin_share(samples, done)
+        self._local_sgd_job.begin_share(samples, done)

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 SECOND_NS: Final = 1_000_000_000
 
 
-class Taken(NamedTuple):
+class TokenReservation(NamedTuple):
     """The result of taking tokens; times are in nanoseconds."""
 
     full_ns: int
@@ -32,11 +32,11 @@ class TokenBucket:
     bytes_per_s: int
     burst_bytes: int
 
-    def take(self, full_ns: int, nbytes: int, now_ns: int) -> Taken:
+    def take(self, full_ns: int, nbytes: int, now_ns: int) -> TokenReservation:
         """Take tokens for ``nbytes`` (at most one burst) from a bucket in state ``full_ns``."""
         assert 0 < nbytes <= self.burst_bytes
         # Round so that bytes are sent a nanosecond late rather than early.
         cost_ns = -(-nbytes * SECOND_NS // self.bytes_per_s)
         burst_ns = self.burst_bytes * SECOND_NS // self.bytes_per_s
         new_full_ns = max(full_ns, now_ns) + cost_ns
-        return Taken(new_full_ns, max(now_ns, new_full_ns - burst_ns))
+        return TokenReservation(new_full_ns, max(now_ns, new_full_ns - burst_ns))

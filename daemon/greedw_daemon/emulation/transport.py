@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 
-from greedw_daemon.emulation.conditions import LabPlace, place_of_process
+from greedw_daemon.emulation.conditions import LabNodeContext, current_lab_node
 from greedw_daemon.emulation.token_bucket import SECOND_NS
 from greedw_daemon.system.tcp_info import TcpInfo, read_tcp_info
 
 Data: TypeAlias = bytes | bytearray | memoryview
 
-AGAIN_S: Final = 0.001
+RETRY_DELAY_S: Final = 0.001
 """Retry delay if the token buckets are locked or the receiver is not reading.
 
 This is the resolution of the event loop's timers.
@@ -36,35 +36,35 @@ _MS_NS: Final = 1_000_000
 _US_NS: Final = 1000
 
 
-def link_to(peer: str, transport: asyncio.Transport) -> asyncio.Transport:
+def with_emulated_link(peer: str, transport: asyncio.Transport) -> asyncio.Transport:
     """Return ``transport``, wrapped in link emulation if this node and ``peer`` are in a lab."""
-    place = place_of_process()
-    if place is None or peer not in place.conditions.names:
+    lab_node = current_lab_node()
+    if lab_node is None or peer not in lab_node.conditions.names:
         return transport
-    return SlowTransport(transport, place, peer)
+    return SlowTransport(transport, lab_node, peer)
 
 
 class SlowTransport(asyncio.Transport):
     """A transport that limits writes to the bandwidth of the path between two lab nodes."""
 
-    def __init__(self, inner: asyncio.Transport, place: LabPlace, peer: str) -> None:
+    def __init__(self, inner: asyncio.Transport, lab_node: LabNodeContext, peer: str) -> None:
         super().__init__()
         self._inner = inner
-        self._conditions = place.conditions
-        self._way = place.node, peer
+        self._conditions = lab_node.conditions
+        self._path = lab_node.node, peer
         self._loop = asyncio.get_running_loop()
         self._queue: deque[memoryview] = deque()
         self._queued_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._taken: tuple[memoryview, int] | None = None
+        self._reserved: tuple[memoryview, int] | None = None
         """The piece whose tokens are reserved, and the time at which it may be sent."""
 
         self._next_ns: int | None = None
         """The earliest time at which the next piece could have requested tokens; None if idle."""
 
         self._is_closing = False
-        self._ends_writing = False
-        self._link = _Link()
+        self._is_eof_requested = False
+        self._link_stats = _EmulatedLinkStats()
 
     # -- writing ------------------------------------------------------------------------------
 
@@ -74,18 +74,18 @@ class SlowTransport(asyncio.Transport):
 
     def writelines(self, list_of_data: Iterable[Data]) -> None:
         """Queue several buffers without copying them."""
-        if self.is_closing() or self._ends_writing:
+        if self.is_closing() or self._is_eof_requested:
             return
         for data in list_of_data:
             if len(data):
                 self._queue.append(memoryview(data).cast("B"))
                 self._queued_bytes += len(self._queue[-1])
         if self._timer is None:
-            self._send_on()
+            self._flush()
 
     def write_eof(self) -> None:
         """Close the write end after the queued data has been sent."""
-        self._ends_writing = True
+        self._is_eof_requested = True
         self._finish_if_empty()
 
     def can_write_eof(self) -> bool:
@@ -100,27 +100,27 @@ class SlowTransport(asyncio.Transport):
         """Set the limits on the inner transport, whose buffer alone pauses the protocol."""
         self._inner.set_write_buffer_limits(high, low)
 
-    def _send_on(self) -> None:
+    def _flush(self) -> None:
         """Send the pieces whose time has come, and set a timer for the rest."""
         self._timer = None
         while self._queue and not self._inner.is_closing():
             now_ns = time.monotonic_ns()
             if self._inner.get_write_buffer_size():
                 # The receiver is not reading, so this wait does not count as link busy time.
-                self._link.stopped(now_ns)
+                self._link_stats.mark_idle(now_ns)
                 self._next_ns = None
-                self._timer = self._loop.call_later(AGAIN_S, self._send_on)
+                self._timer = self._loop.call_later(RETRY_DELAY_S, self._flush)
                 return
-            taken = self._taken = self._taken or self._take_piece(now_ns)
-            if taken is None or taken[1] > now_ns:
-                self._link.held(now_ns)
-                wait_ms = 1 if taken is None else -((now_ns - taken[1]) // _MS_NS)
-                self._timer = self._loop.call_later(wait_ms / 1000, self._send_on)
+            reserved = self._reserved = self._reserved or self._take_piece(now_ns)
+            if reserved is None or reserved[1] > now_ns:
+                self._link_stats.mark_busy(now_ns)
+                wait_ms = 1 if reserved is None else -((now_ns - reserved[1]) // _MS_NS)
+                self._timer = self._loop.call_later(wait_ms / 1000, self._flush)
                 return
-            self._pass_on(*taken)
+            self._send_piece(*reserved)
         # This process may be late; a network card would have finished at the last piece's scheduled
         # time.
-        self._link.stopped(self._next_ns or time.monotonic_ns())
+        self._link_stats.mark_idle(self._next_ns or time.monotonic_ns())
         self._next_ns = None
         if self._inner.is_closing():
             self._drop_queue()
@@ -128,26 +128,26 @@ class SlowTransport(asyncio.Transport):
 
     def _take_piece(self, now_ns: int) -> tuple[memoryview, int] | None:
         """Reserve tokens for the next piece; return None if the caller must retry."""
-        size = self._conditions.piece_bytes(*self._way)
+        size = self._conditions.piece_bytes(*self._path)
         piece = self._queue[0][: size or None]
-        asked_ns = max(self._next_ns or now_ns, now_ns - LATE_NS_MAX)
-        due_ns = self._conditions.take(*self._way, len(piece), asked_ns) if size else now_ns
+        requested_ns = max(self._next_ns or now_ns, now_ns - LATE_NS_MAX)
+        due_ns = self._conditions.take(*self._path, len(piece), requested_ns) if size else now_ns
         return None if due_ns is None else (piece, due_ns)
 
-    def _pass_on(self, piece: memoryview, due_ns: int) -> None:
-        self._taken = None
+    def _send_piece(self, piece: memoryview, due_ns: int) -> None:
+        self._reserved = None
         self._next_ns = due_ns
         whole = self._queue.popleft()
         if len(piece) < len(whole):
             self._queue.appendleft(whole[len(piece) :])
         self._queued_bytes -= len(piece)
-        self._link.passed(len(piece), due_ns)
+        self._link_stats.record_sent(len(piece), due_ns)
         self._inner.write(piece)
 
     def _drop_queue(self) -> None:
         self._queue.clear()
         self._queued_bytes = 0
-        self._taken = None
+        self._reserved = None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -157,7 +157,7 @@ class SlowTransport(asyncio.Transport):
             return
         if self._is_closing:
             self._inner.close()
-        elif self._ends_writing:
+        elif self._is_eof_requested:
             self._inner.write_eof()
 
     # -- other transport methods --------------------------------------------------------------
@@ -201,54 +201,56 @@ class SlowTransport(asyncio.Transport):
         """Return ``tcp_info`` adjusted for the emulated link; other values are unchanged."""
         if name != "tcp_info":
             return self._inner.get_extra_info(name, default)
-        if self._taken is not None and self._taken[1] <= time.monotonic_ns():
+        if self._reserved is not None and self._reserved[1] <= time.monotonic_ns():
             # The timer is late because this process was descheduled; catch up with the link.
             if self._timer is not None:
                 self._timer.cancel()
-            self._send_on()
+            self._flush()
         sock = self._inner.get_extra_info("socket")
-        told = None if sock is None else read_tcp_info(sock)  # the socket may have just closed
-        return default if told is None else self._link.seen_by_kernel(told, time.monotonic_ns())
+        info = None if sock is None else read_tcp_info(sock)  # the socket may have just closed
+        return (
+            default if info is None else self._link_stats.adjust_tcp_info(info, time.monotonic_ns())
+        )
 
 
-class _Link:
+class _EmulatedLinkStats:
     """The busy time and delivery rate that the kernel would report if the link were real."""
 
     def __init__(self) -> None:
         self._busy_ns = 0
-        self._held_ns: int | None = None
+        self._busy_since_ns: int | None = None
         """The time since which bytes have been waiting for the link; None if it is idle."""
 
         self._first_ns = 0
         self._last_ns = 0
-        self._passed_bytes = 0
+        self._sent_bytes = 0
         """Bytes sent after the first piece of the latest busy period."""
 
-    def held(self, now_ns: int) -> None:
+    def mark_busy(self, now_ns: int) -> None:
         """Record that bytes are waiting for the link."""
-        if self._held_ns is None:
-            self._held_ns, self._first_ns, self._passed_bytes = now_ns, 0, 0
+        if self._busy_since_ns is None:
+            self._busy_since_ns, self._first_ns, self._sent_bytes = now_ns, 0, 0
 
-    def passed(self, nbytes: int, now_ns: int) -> None:
+    def record_sent(self, nbytes: int, now_ns: int) -> None:
         """Count sent bytes; those sent before any had to wait are a burst and are ignored."""
-        if self._held_ns is None:
+        if self._busy_since_ns is None:
             return
         if not self._first_ns:
-            self._first_ns, self._passed_bytes = now_ns, 0
+            self._first_ns, self._sent_bytes = now_ns, 0
         else:
-            self._passed_bytes += nbytes
+            self._sent_bytes += nbytes
         self._last_ns = now_ns
 
-    def stopped(self, now_ns: int) -> None:
+    def mark_idle(self, now_ns: int) -> None:
         """Record that no more bytes are waiting for the link."""
-        if self._held_ns is not None:
-            self._busy_ns += max(now_ns - self._held_ns, 0)
-            self._held_ns = None
+        if self._busy_since_ns is not None:
+            self._busy_ns += max(now_ns - self._busy_since_ns, 0)
+            self._busy_since_ns = None
 
-    def seen_by_kernel(self, told: TcpInfo, now_ns: int) -> TcpInfo:
+    def adjust_tcp_info(self, info: TcpInfo, now_ns: int) -> TcpInfo:
         """Return the kernel's statistics with the emulated busy time and delivery rate."""
-        waiting_ns = 0 if self._held_ns is None else now_ns - self._held_ns
-        elapsed_ns = self._last_ns - self._first_ns if self._passed_bytes else 0
-        rate = self._passed_bytes * SECOND_NS // elapsed_ns if elapsed_ns else 0
-        busy_us = told.busy_us + (self._busy_ns + waiting_ns) // _US_NS
-        return told._replace(busy_us=busy_us, delivery_rate=rate)
+        waiting_ns = 0 if self._busy_since_ns is None else now_ns - self._busy_since_ns
+        elapsed_ns = self._last_ns - self._first_ns if self._sent_bytes else 0
+        rate = self._sent_bytes * SECOND_NS // elapsed_ns if elapsed_ns else 0
+        busy_us = info.busy_us + (self._busy_ns + waiting_ns) // _US_NS
+        return info._replace(busy_us=busy_us, delivery_rate=rate)

@@ -14,7 +14,7 @@ ROUTINE: Final = frozenset({"shares changed", "tree changed"})
 """Events that add nothing to a display of the current tree and shares."""
 
 
-async def answer_events(feed: EventFeed, arguments: dict[str, Any]) -> dict[str, Any]:
+async def handle_events_call(feed: EventFeed, arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the events after sequence number ``since``, waiting up to ``wait_s`` seconds.
 
     Without ``since``, return the newest ``last`` events. If the argument ``feed`` is the id of a
@@ -30,10 +30,10 @@ async def answer_events(feed: EventFeed, arguments: dict[str, Any]) -> dict[str,
     if since is None:
         last = _number(arguments, "last", newest)
         since = max(0, newest - (newest if last is None else last))
-    asked = str(arguments.get("feed") or feed.id)
-    restarted = asked != feed.id
+    requested_feed = str(arguments.get("feed") or feed.id)
+    restarted = requested_feed != feed.id
     if restarted:
-        since = feed.begun
+        since = feed.start_sequence
     # Treat a sequence number in the future as a request for the next event.
     page = await feed.wait_after(min(since, newest), min(float(wait_s), WAIT_S_MAX))
     return {

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.events.record import EventRecord, Field, RecordedEvent
+from greedw_daemon.events.event_file import EventFile, Field, RecordedEvent
 from greedw_daemon.system.clock import boot_time_s
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.node.effects import Severity
@@ -23,7 +23,7 @@ from greedw_p2p.node.effects import Severity
 EVENTS_KEPT: Final = 10_000
 """Number of recent events that are retained: a few MB, or days for a typical cluster."""
 
-ANSWER_EVENTS_MAX: Final = 500
+RESPONSE_EVENTS_MAX: Final = 500
 """Maximum number of events per response; the client calls again for more."""
 
 log = get_logger()
@@ -58,8 +58,8 @@ class EventPage:
 class EventFeed:
     """Retains the newest events, across restarts if it has a state directory.
 
-    It must be used from a single event loop. ``begun`` is the sequence number of the last event
-    before this process started.
+    It must be used from a single event loop. ``start_sequence`` is the sequence number of the last
+    event before this process started.
     """
 
     def __init__(
@@ -72,38 +72,40 @@ class EventFeed:
         self.id: Final = secrets.token_hex(8)
         self._wall_s = wall_s
         self._events: deque[FeedEvent] = deque(maxlen=keep)
-        self._record = None if state_dir is None else EventRecord(state_dir, waiting_max=keep)
+        self._file = None if state_dir is None else EventFile(state_dir, waiting_max=keep)
         self._newest = 0
-        if self._record is not None:
-            self._remember(self._record.read(keep))
-        self.begun: Final = self._newest
+        if self._file is not None:
+            self._restore(self._file.read(keep))
+        self.start_sequence: Final = self._newest
         self._waiting: set[asyncio.Future[None]] = set()
 
-    def note(self, severity: Severity, event: str, /, **fields: Field) -> None:
+    def record(self, severity: Severity, event: str, /, **fields: Field) -> None:
         """Log an event; unless it is debug-level, also store it and wake waiting clients."""
         log.log(int(severity), event, **fields)
         if severity < Severity.INFO:
             return
         self._newest += 1
         name = severity.name.lower()
-        told = FeedEvent(self._newest, self._wall_s(), name, event, fields, boot_time_s())
-        self._events.append(told)
-        if self._record is not None:
-            self._record.write(RecordedEvent(told.sequence, told.time_s, name, event, fields))
+        feed_event = FeedEvent(self._newest, self._wall_s(), name, event, fields, boot_time_s())
+        self._events.append(feed_event)
+        if self._file is not None:
+            self._file.write(
+                RecordedEvent(feed_event.sequence, feed_event.time_s, name, event, fields)
+            )
         for waiter in self._waiting:
             if not waiter.done():
                 waiter.set_result(None)
 
     def close(self) -> None:
         """Wait until all pending events are written to disk."""
-        if self._record is not None:
-            self._record.close()
+        if self._file is not None:
+            self._file.close()
 
     def newest_first(self) -> Iterator[FeedEvent]:
         """Yield the retained events, newest first."""
         return reversed(self._events)
 
-    def after(self, sequence: int, limit: int = ANSWER_EVENTS_MAX) -> EventPage:
+    def after(self, sequence: int, limit: int = RESPONSE_EVENTS_MAX) -> EventPage:
         """Return the events after ``sequence``, oldest first."""
         oldest = self._newest - len(self._events) + 1
         first = max(sequence + 1, oldest)
@@ -123,14 +125,16 @@ class EventFeed:
                 self._waiting.discard(waiter)
         return self.after(sequence)
 
-    def _remember(self, before: Sequence[RecordedEvent]) -> None:
+    def _restore(self, before: Sequence[RecordedEvent]) -> None:
         """Load the events of earlier processes, renumbered so that there are no gaps."""
         if not before:
             return
         self._newest = max(before[-1].sequence, len(before))
-        ahead_s = boot_time_s() - self._wall_s()
+        clock_offset_s = boot_time_s() - self._wall_s()
         first = self._newest - len(before) + 1
         self._events.extend(
-            FeedEvent(n, each.time, each.severity, each.event, each.fields, each.time + ahead_s)
+            FeedEvent(
+                n, each.time, each.severity, each.event, each.fields, each.time + clock_offset_s
+            )
             for n, each in enumerate(before, first)
         )

@@ -20,34 +20,34 @@ from typing import Any, Final, Self, TypeVar
 
 from greedw_daemon.harness.network import DaemonNetwork
 from greedw_daemon.harness.process import (
-    CALL_S,
-    END_S,
+    CALL_TIMEOUT_S,
+    EXIT_TIMEOUT_S,
     LOG_LINES,
     TAG_VARIABLE,
-    DaemonEndedError,
+    DaemonExitedError,
     DaemonProcess,
     Popen,
 )
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
 
-START_S: Final = 120.0
+START_TIMEOUT_S: Final = 120.0
 """Timeout from process start to the first response on the control socket.
 
 On a busy machine, the first start of several daemons took 20 s, because each compiles the planner's
 kernels. A daemon that exits is detected immediately.
 """
 
-MEMBERS_S: Final = 30.0
-POLITE_S: Final = 3.0
+MEMBERS_TIMEOUT_S: Final = 30.0
+GRACEFUL_STOP_S: Final = 3.0
 """Time allowed for the daemons to leave gracefully, one by one, before a second SIGTERM."""
 
-STOP_S: Final = 8.0
+STOP_TIMEOUT_S: Final = 8.0
 """Shutdown timeout, after which the remaining daemons are killed."""
 
 POLL_S: Final = 0.05
 POLL_MAX_S: Final = 0.25
-POLL_PART: Final = 0.05
+POLL_FRACTION: Final = 0.05
 """Polling interval as a fraction of the time waited so far, clamped to the bounds above.
 
 The backoff matters because each poll is a call, and answering calls is most of an idle daemon's
@@ -56,7 +56,7 @@ work.
 
 
 ResultT = TypeVar("ResultT")
-Shield = Callable[[], contextlib.AbstractContextManager[object]]
+SignalShield = Callable[[], contextlib.AbstractContextManager[object]]
 """Factory for a context manager that defers exceptions from signal handlers in a short block."""
 
 
@@ -73,7 +73,7 @@ class LocalCluster:
         *,
         directory: Path | None = None,
         environment: Mapping[str, str] | None = None,
-        shield: Shield = contextlib.nullcontext,
+        shield: SignalShield = contextlib.nullcontext,
         network: DaemonNetwork | None = None,
         popen: Popen | None = None,
     ) -> None:
@@ -91,7 +91,7 @@ class LocalCluster:
             # The name is unpredictable, and mkdir fails if it already exists.
             self._temporary = directory = Path(tempfile.gettempdir()) / f"greedw-{self._tag}"
         self.directory = directory
-        self.hurry = False
+        self.skip_waits = False
         """Whether ``close`` skips the graceful shutdown and kills. May be set by a signal handler.
         """
         self.daemons = {
@@ -135,7 +135,10 @@ class LocalCluster:
                 daemon.start()
         for daemon in chosen:
             status = self.wait_for(
-                partial(_answer_of, daemon), START_S, f"{daemon.name} to respond", concerned=daemon
+                partial(_try_status, daemon),
+                START_TIMEOUT_S,
+                f"{daemon.name} to respond",
+                log_source=daemon,
             )
             if self._network is not None:
                 self._network.after_start(daemon.name, _address(status["listening"]))
@@ -150,86 +153,87 @@ class LocalCluster:
 
     def join(self, name: str, *, by: str) -> None:
         """Join a daemon to the cluster with an invitation from ``by``, as a user would."""
-        what = f"{name} to join"
-        token = self.call(self.daemons[by], "invite", what, ttl_s=600, uses=1)["token"]
-        self.call(self.daemons[name], "join", what, timeout_s=MEMBERS_S, token=token)
+        description = f"{name} to join"
+        token = self.call(self.daemons[by], "invite", description, ttl_s=600, uses=1)["token"]
+        self.call(self.daemons[name], "join", description, timeout_s=MEMBERS_TIMEOUT_S, token=token)
 
-    def wait_for_members(self, names: Iterable[str], timeout_s: float = MEMBERS_S) -> None:
+    def wait_for_members(self, names: Iterable[str], timeout_s: float = MEMBERS_TIMEOUT_S) -> None:
         """Wait until each named daemon reports exactly the named daemons as alive."""
-        wanted = sorted(names)
-        for name in wanted:
+        expected = sorted(names)
+        for name in expected:
             daemon = self.daemons[name]
             self.wait_for(
-                partial(_has_members, daemon, wanted),
+                partial(_has_members, daemon, expected),
                 timeout_s,
-                f"{name} to report the members {', '.join(wanted)}",
-                concerned=daemon,
+                f"{name} to report the members {', '.join(expected)}",
+                log_source=daemon,
             )
 
     def call(
         self,
         daemon: DaemonProcess,
         name: str,
-        what: str,
+        description: str,
         /,
         *,
-        timeout_s: float = CALL_S,
+        timeout_s: float = CALL_TIMEOUT_S,
         **arguments: object,
     ) -> dict[str, Any]:
         """Make a possibly slow control call while watching all daemons for unexpected exits.
 
         Raises:
-            DaemonError: the call failed or a daemon exited. ``what`` names the awaited event.
+            DaemonError: the call failed or a daemon exited. ``description`` names the awaited
+                event.
         """
-        answer: Future[dict[str, Any]] = Future()
+        response: Future[dict[str, Any]] = Future()
 
         def make_call() -> None:
             try:
-                answer.set_result(daemon.call(name, timeout_s=timeout_s, **arguments))
+                response.set_result(daemon.call(name, timeout_s=timeout_s, **arguments))
             except DaemonError as error:
-                answer.set_exception(error)
+                response.set_exception(error)
 
         # A daemon thread, because the response is not needed once a signal ends the wait.
         threading.Thread(target=make_call, name=f"call {name}", daemon=True).start()
         return self.wait_for(
-            lambda: answer.result() if answer.done() else None,
-            timeout_s + END_S,
-            what,
-            concerned=daemon,
+            lambda: response.result() if response.done() else None,
+            timeout_s + EXIT_TIMEOUT_S,
+            description,
+            log_source=daemon,
         )
 
     def wait_for(
         self,
         condition: Callable[[], ResultT | None],
         timeout_s: float,
-        what: str,
+        description: str,
         *,
-        concerned: DaemonProcess | None = None,
+        log_source: DaemonProcess | None = None,
     ) -> ResultT:
         """Poll until ``condition`` returns a truthy value, and return that value.
 
         Raises:
             DaemonError: the wait timed out or a daemon exited unexpectedly. The hint is the log
-                tail of the daemon that exited, or of ``concerned`` (default: the first) on a
+                tail of the daemon that exited, or of ``log_source`` (default: the first) on a
                 timeout.
         """
-        begin_s = time.monotonic()
+        start_s = time.monotonic()
         while True:
             try:
                 if result := condition():
                     return result
             except DaemonError as error:
-                self._blame_the_ended(error, what)
+                self._raise_if_exited(error, description)
                 raise
-            self.check_running(what)
-            waited_s = time.monotonic() - begin_s
+            self.check_running(description)
+            waited_s = time.monotonic() - start_s
             if waited_s > timeout_s:
                 raise DaemonError(
-                    f"timed out after {timeout_s:.0f} s waiting for {what}",
-                    hint=(concerned or self.first).log_tail(),
+                    f"timed out after {timeout_s:.0f} s waiting for {description}",
+                    hint=(log_source or self.first).log_tail(),
                     exit_code=Exit.UNREACHABLE,
                 )
-            self.pause(min(max(POLL_S, POLL_PART * waited_s), POLL_MAX_S))
+            self.pause(min(max(POLL_S, POLL_FRACTION * waited_s), POLL_MAX_S))
 
     def pause(self, seconds: float) -> None:
         """Sleep between polls. A signal received during the sleep takes effect afterwards."""
@@ -242,16 +246,16 @@ class LocalCluster:
 
     def close(self) -> None:
         """Stop all daemons, gracefully at first, and remove the temporary directory."""
-        begin_s = time.monotonic()
-        for until_s in (begin_s + POLITE_S, begin_s + STOP_S):
+        start_s = time.monotonic()
+        for deadline_s in (start_s + GRACEFUL_STOP_S, start_s + STOP_TIMEOUT_S):
             # The second SIGTERM makes a daemon exit without waiting for consensus.
             for daemon in self.daemons.values():
                 daemon.signal(signal.SIGTERM)
                 daemon.thaw()  # a stopped process handles SIGTERM only after SIGCONT
-            self._wait_until_ended(until_s)
+            self._wait_until_exited(deadline_s)
         for daemon in self.daemons.values():
             daemon.signal(signal.SIGKILL)
-            daemon.wait(STOP_S)
+            daemon.wait(STOP_TIMEOUT_S)
         self._kill_strays()
         if self._network is not None:
             self._network.close()
@@ -268,41 +272,41 @@ class LocalCluster:
                     found.append(int(path.parent.name))
         return found
 
-    def left_behind(self) -> list[str]:
+    def leftovers(self) -> list[str]:
         """Return the processes and directories that ``close`` failed to remove."""
-        left = [f"process {pid}" for pid in self.strays()]
+        found = [f"process {pid}" for pid in self.strays()]
         if self._temporary is not None and self._temporary.exists():
-            left.append(f"directory {self._temporary}")
-        return left
+            found.append(f"directory {self._temporary}")
+        return found
 
-    def _wait_until_ended(self, until_s: float) -> None:
+    def _wait_until_exited(self, deadline_s: float) -> None:
         while any(daemon.is_running() for daemon in self.daemons.values()):
-            if self.hurry or time.monotonic() > until_s:
+            if self.skip_waits or time.monotonic() > deadline_s:
                 return
             time.sleep(POLL_S)
 
     def _kill_strays(self) -> None:
         """Kill workers that outlived a killed daemon. Their parent-death signal can be delayed."""
         deadline_s = time.monotonic() + 1.0
-        while (strays := self.strays()) and time.monotonic() < deadline_s and not self.hurry:
+        while (strays := self.strays()) and time.monotonic() < deadline_s and not self.skip_waits:
             time.sleep(POLL_S)
         for pid in strays:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    def check_running(self, what: str) -> None:
-        """Raise DaemonEndedError if a daemon has exited unexpectedly."""
+    def check_running(self, description: str) -> None:
+        """Raise DaemonExitedError if a daemon has exited unexpectedly."""
         for daemon in self.daemons.values():
             if daemon.expected_to_run and not daemon.is_running():
-                raise DaemonEndedError(daemon, what)
+                raise DaemonExitedError(daemon, description)
 
-    def _blame_the_ended(self, error: DaemonError, what: str) -> None:
-        """Raise DaemonEndedError if a daemon's exit caused ``error``, since its log shows why."""
-        self.check_running(what)
-        deadline_s = time.monotonic() + END_S
+    def _raise_if_exited(self, error: DaemonError, description: str) -> None:
+        """Raise DaemonExitedError if a daemon's exit caused ``error``, since its log shows why."""
+        self.check_running(description)
+        deadline_s = time.monotonic() + EXIT_TIMEOUT_S
         while error.exit_code == Exit.NOT_RUNNING and time.monotonic() < deadline_s:
             self.pause(POLL_S)
-            self.check_running(what)
+            self.check_running(description)
 
 
 def alive_members(status: Mapping[str, Any]) -> list[str]:
@@ -310,8 +314,8 @@ def alive_members(status: Mapping[str, Any]) -> list[str]:
     return sorted(m["name"] for m in status["members"] if m["state"] == "alive")
 
 
-def _has_members(daemon: DaemonProcess, wanted: list[str]) -> bool:
-    return alive_members(daemon.status()) == wanted
+def _has_members(daemon: DaemonProcess, expected: list[str]) -> bool:
+    return alive_members(daemon.status()) == expected
 
 
 def _address(text: str) -> Address:
@@ -319,7 +323,7 @@ def _address(text: str) -> Address:
     return Address(host.strip("[]"), int(port))
 
 
-def _answer_of(daemon: DaemonProcess) -> dict[str, Any] | None:
+def _try_status(daemon: DaemonProcess) -> dict[str, Any] | None:
     try:
         return daemon.status()
     except DaemonError:

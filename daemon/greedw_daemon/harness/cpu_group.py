@@ -9,12 +9,12 @@ from typing import Final
 
 from greedw_p2p.errors import DaemonError
 
-V1: Final = Path("/sys/fs/cgroup/cpu")
-V2: Final = Path("/sys/fs/cgroup")
+V1_ROOT: Final = Path("/sys/fs/cgroup/cpu")
+V2_ROOT: Final = Path("/sys/fs/cgroup")
 PERIOD_US: Final = 20_000
 """CFS period. With the default of 100 ms, a quarter-core node would pause for 75 ms at a time."""
 
-END_S: Final = 5.0
+REMOVE_TIMEOUT_S: Final = 5.0
 _JOIN: Final = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
 
 
@@ -22,10 +22,10 @@ class CpuGroup:
     """One node's cgroup, using cgroup v1 or v2 as available."""
 
     def __init__(self, name: str) -> None:
-        self._is_v1 = (V1 / "cpu.shares").exists()
-        self.path = (V1 if self._is_v1 else V2) / name
+        self._is_v1 = (V1_ROOT / "cpu.shares").exists()
+        self.path = (V1_ROOT if self._is_v1 else V2_ROOT) / name
 
-    def make(self) -> None:
+    def create(self) -> None:
         """Create the cgroup.
 
         Raises:
@@ -33,7 +33,7 @@ class CpuGroup:
         """
         try:
             if not self._is_v1:
-                (V2 / "cgroup.subtree_control").write_text("+cpu", encoding="ascii")
+                (V2_ROOT / "cgroup.subtree_control").write_text("+cpu", encoding="ascii")
             self.path.mkdir(exist_ok=True)
         except OSError as error:
             raise DaemonError(f"cannot create the cgroup {self.path}: {error.strerror}") from error
@@ -52,7 +52,7 @@ class CpuGroup:
         except OSError as error:
             raise DaemonError(f"cannot limit CPU in {self.path}: {error.strerror}") from error
 
-    def entering(self) -> list[str]:
+    def command_prefix(self) -> list[str]:
         """Return a command prefix that joins the cgroup and then execs the command."""
         return ["sh", "-c", _JOIN, str(self.path)]
 
@@ -66,7 +66,7 @@ class CpuGroup:
 
     def remove(self) -> None:
         """Kill the cgroup's remaining processes and remove it."""
-        deadline_s = time.monotonic() + END_S
+        deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
         while self.path.exists() and time.monotonic() < deadline_s:
             for pid in self.pids():
                 with contextlib.suppress(ProcessLookupError):

@@ -17,7 +17,7 @@ from greedw_daemon.harness.lab_profile import LabProfile
 from greedw_daemon.harness.namespace_network import NamespaceNetwork
 from greedw_daemon.harness.process import DaemonProcess
 
-CONDITIONS: Final = "conditions"
+CONDITIONS_FILE: Final = "conditions"
 """Name of the conditions file in the cluster's directory."""
 
 
@@ -27,21 +27,21 @@ def set_conditions(cluster: LocalCluster, nodes: Mapping[str, NodeConditions]) -
     Bandwidth limits apply to the traffic between daemons. Changes to the returned object take
     effect immediately.
     """
-    conditions = Conditions.create(cluster.make_directory() / CONDITIONS, nodes)
+    conditions = Conditions.create(cluster.make_directory() / CONDITIONS_FILE, nodes)
     for name, daemon in cluster.daemons.items():
         daemon.environment[VARIABLE] = f"{name}:{conditions.path}"
     return conditions
 
 
-def slowdown_for_all(nodes: Mapping[str, NodeConditions]) -> float:
+def common_slowdown(nodes: Mapping[str, NodeConditions]) -> float:
     """Return the common slowdown factor at which this machine can host all nodes.
 
     The workers then use a quarter of the CPUs in total, which leaves the rest to the daemons and
     other processes. With half of the CPUs, four nodes spent a seventh of the time waiting for a
     CPU.
     """
-    wanted = sum(1 / node.slowdown for node in nodes.values())
-    return max(1.0, float(round(4 * wanted / (os.cpu_count() or 1))))
+    cores_needed = sum(1 / node.slowdown for node in nodes.values())
+    return max(1.0, float(round(4 * cores_needed / (os.cpu_count() or 1))))
 
 
 class LinkChanges:
@@ -51,21 +51,24 @@ class LinkChanges:
         """Start the schedule and apply the first sample."""
         self._profile = profile
         self._conditions = conditions
-        self._begin_s = now_s
-        self._drawn = 0
-        self._draw()
+        self._start_s = now_s
+        self._sample_index = 0
+        self._resample()
 
-    def keep_up(self, now_s: float) -> None:
+    def poll(self, now_s: float) -> None:
         """Resample the bandwidths if the interval has elapsed. Call periodically."""
         changes = self._profile.changes
-        if changes is not None and now_s >= self._begin_s + (self._drawn + 1) * changes.every_s:
-            self._drawn += 1
-            self._draw()
+        if (
+            changes is not None
+            and now_s >= self._start_s + (self._sample_index + 1) * changes.every_s
+        ):
+            self._sample_index += 1
+            self._resample()
 
-    def _draw(self) -> None:
+    def _resample(self) -> None:
         if self._profile.changes is not None:
             nodes = {name: self._conditions.of(name) for name in self._conditions.names}
-            for name, node in self._profile.changed(nodes, self._drawn).items():
+            for name, node in self._profile.resampled(nodes, self._sample_index).items():
                 self._conditions.set(name, node)
 
 
@@ -84,7 +87,7 @@ class KernelLab(NamespaceNetwork):
         self._groups |= {name: CpuGroup(f"{self.tag}-{name}") for name in nodes}
         try:
             for group in self._groups.values():
-                group.make()
+                group.create()
             self.apply(nodes)
         except BaseException:
             self.close()
@@ -93,13 +96,13 @@ class KernelLab(NamespaceNetwork):
     def before_start(self, daemon: DaemonProcess) -> None:
         """Configure a daemon to start in its namespace and cgroup."""
         super().before_start(daemon)
-        daemon.prefix = [*self._groups[daemon.name].entering(), *daemon.prefix]
+        daemon.prefix = [*self._groups[daemon.name].command_prefix(), *daemon.prefix]
 
     def apply(self, nodes: Mapping[str, NodeConditions]) -> None:
         """Apply the conditions, skipping nodes whose conditions are unchanged."""
         for name, node in nodes.items():
             if node != self._nodes.get(name):
-                self.limit_each(name, node.up_mbit, node.down_mbit)
+                self.limit_bandwidth(name, node.up_mbit, node.down_mbit)
                 self._groups[name].limit(1 / node.slowdown)
                 self._nodes[name] = node
 

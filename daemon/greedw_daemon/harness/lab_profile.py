@@ -21,7 +21,7 @@ from greedw_daemon.emulation.conditions import MBIT_MAX, MBIT_MIN, SLOWDOWN_MAX,
 from greedw_p2p.errors import ConfigError
 
 
-class Machines(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class MachineGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A group of ``count`` identical machines. A bandwidth of 0 means no limit."""
 
     count: int = 1
@@ -41,7 +41,7 @@ class Machines(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if not 1 <= self.count <= 1000:
             raise ValueError("count must be from 1 to 1000")
         down = self.up_mbit if self.down_mbit is None else self.down_mbit
-        return [checked(NodeConditions(self.up_mbit, down, self.slow))] * self.count
+        return [validate_conditions(NodeConditions(self.up_mbit, down, self.slow))] * self.count
 
 
 class ChangingLinks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -51,7 +51,7 @@ class ChangingLinks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     every_s: float = 60.0
     seed: int = 1
 
-    def rates(self, number: int, names: Sequence[str]) -> dict[str, float]:
+    def bandwidths(self, number: int, names: Sequence[str]) -> dict[str, float]:
         """Return the bandwidths of sample ``number``, drawn from a log-uniform distribution.
 
         For example, in a range of 10 to 1000 Mbit/s, half of the values are below 100.
@@ -64,7 +64,7 @@ class ChangingLinks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class LabProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A lab's machines, their links, and an optional schedule of bandwidth changes."""
 
-    nodes: tuple[Machines, ...]
+    nodes: tuple[MachineGroup, ...]
     about: str = ""
     changes: ChangingLinks | None = None
 
@@ -78,35 +78,35 @@ class LabProfile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if not kinds:
             raise ValueError("nodes must contain at least one machine")
         found = dict(zip(names, islice(cycle(kinds), len(names)), strict=True))
-        return found if self.changes is None else self.changed(found, 0)
+        return found if self.changes is None else self.resampled(found, 0)
 
-    def changed(
+    def resampled(
         self, nodes: Mapping[str, NodeConditions], number: int
     ) -> dict[str, NodeConditions]:
         """Return the nodes' conditions with the bandwidths of sample ``number``."""
         assert self.changes is not None
-        rates = self.changes.rates(number, list(nodes))
+        bandwidths = self.changes.bandwidths(number, list(nodes))
         return {
-            name: NodeConditions(rates[name], rates[name], node.slowdown)
+            name: NodeConditions(bandwidths[name], bandwidths[name], node.slowdown)
             for name, node in nodes.items()
         }
 
 
 PROFILES: Final[dict[str, LabProfile]] = {
     "equal": LabProfile(
-        about="identical machines on 200 Mbit/s links", nodes=(Machines(up_mbit=200.0),)
+        about="identical machines on 200 Mbit/s links", nodes=(MachineGroup(up_mbit=200.0),)
     ),
     "heterogeneous-machines": LabProfile(
         about="relative speeds 1, 1, 0.5 and 0.25 on 200 Mbit/s links",
         nodes=(
-            Machines(count=2, up_mbit=200.0),
-            Machines(slow=2.0, up_mbit=200.0),
-            Machines(slow=4.0, up_mbit=200.0),
+            MachineGroup(count=2, up_mbit=200.0),
+            MachineGroup(slow=2.0, up_mbit=200.0),
+            MachineGroup(slow=4.0, up_mbit=200.0),
         ),
     ),
     "changing-network": LabProfile(
         about="identical machines on links that change every minute between 20 and 200 Mbit/s",
-        nodes=(Machines(),),
+        nodes=(MachineGroup(),),
         changes=ChangingLinks(mbit=(20.0, 200.0)),
     ),
 }
@@ -123,9 +123,9 @@ def load_profile(name: str) -> LabProfile:
     path = Path(name).expanduser()
     try:
         text = path.read_text(encoding="utf-8")
-        told = tomllib.loads(text) if path.suffix == ".toml" else msgspec.json.decode(text)
-        profile = msgspec.convert(told, LabProfile)
-        _check(profile)
+        document = tomllib.loads(text) if path.suffix == ".toml" else msgspec.json.decode(text)
+        profile = msgspec.convert(document, LabProfile)
+        _validate_profile(profile)
     except FileNotFoundError as error:
         hint = f"profiles: {', '.join(PROFILES)}"
         raise ConfigError(f"there is no profile or file named {name!r}", hint=hint) from error
@@ -137,14 +137,14 @@ def load_profile(name: str) -> LabProfile:
     return profile
 
 
-def checked(node: NodeConditions) -> NodeConditions:
+def validate_conditions(node: NodeConditions) -> NodeConditions:
     """Validate the conditions and return them.
 
     Raises:
         ValueError: a value is out of range.
     """
-    for rate in (node.up_mbit, node.down_mbit):
-        if rate and not MBIT_MIN <= rate <= MBIT_MAX:
+    for bandwidth in (node.up_mbit, node.down_mbit):
+        if bandwidth and not MBIT_MIN <= bandwidth <= MBIT_MAX:
             raise ValueError(
                 f"the bandwidth must be 0 (no limit) or from {MBIT_MIN:g} to {MBIT_MAX:g} Mbit/s"
             )
@@ -153,7 +153,7 @@ def checked(node: NodeConditions) -> NodeConditions:
     return node
 
 
-def _check(profile: LabProfile) -> None:
+def _validate_profile(profile: LabProfile) -> None:
     profile.conditions(["any"])
     changes = profile.changes
     if changes is None:

@@ -15,7 +15,7 @@ from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError
 
 PORT: Final = 7946
-COMMAND_S: Final = 10.0
+COMMAND_TIMEOUT_S: Final = 10.0
 BURST_BYTES: Final = 16_000
 QUEUE_MS: Final = 50
 
@@ -61,10 +61,10 @@ class NamespaceNetwork:
         """Return the named machine's initial address."""
         return f"198.18.0.{self._numbers[name]}"
 
-    def limit_each(self, name: str, up_mbit: float, down_mbit: float) -> None:
+    def limit_bandwidth(self, name: str, up_mbit: float, down_mbit: float) -> None:
         """Limit the named daemon's upload and download bandwidth; 0 removes a limit."""
         _shape("eth0", up_mbit, "-n", self._namespace(name))
-        _shape(self._cable(name), down_mbit)
+        _shape(self._veth(name), down_mbit)
 
     def close(self) -> None:
         """Remove all namespaces and devices. A running daemon continues without a network."""
@@ -74,7 +74,7 @@ class NamespaceNetwork:
             with contextlib.suppress(
                 DaemonError
             ):  # deleting a namespace also deletes its veth pair, but asynchronously
-                run_command("ip", "link", "del", self._cable(name))
+                run_command("ip", "link", "del", self._veth(name))
         for bridge in self._bridges:
             with contextlib.suppress(DaemonError):
                 run_command("ip", "link", "del", bridge)
@@ -88,11 +88,11 @@ class NamespaceNetwork:
         return bridge
 
     def _add_node(self, name: str) -> None:
-        namespace, cable = self._namespace(name), self._cable(name)
+        namespace, veth = self._namespace(name), self._veth(name)
         run_command("ip", "netns", "add", namespace)
         peer = ["peer", "name", "eth0", "netns", namespace]
-        run_command("ip", "link", "add", cable, "type", "veth", *peer)
-        run_command("ip", "link", "set", cable, "master", self._bridges[0], "up")
+        run_command("ip", "link", "add", veth, "type", "veth", *peer)
+        run_command("ip", "link", "set", veth, "master", self._bridges[0], "up")
         run_command("ip", "-n", namespace, "address", "add", f"{self.host(name)}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
             run_command("ip", "-n", namespace, "link", "set", device, "up")
@@ -100,27 +100,29 @@ class NamespaceNetwork:
     def _namespace(self, name: str) -> str:
         return f"{self.tag}-{self._numbers[name]}"
 
-    def _cable(self, name: str) -> str:
+    def _veth(self, name: str) -> str:
         return f"{self.tag}-c{self._numbers[name]}"
 
 
-def _shape(device: str, mbit_per_s: float, *where: str) -> None:
+def _shape(device: str, mbit_per_s: float, *namespace_args: str) -> None:
     if not mbit_per_s:
         with contextlib.suppress(DaemonError):  # the device may have no qdisc
-            run_command("tc", *where, "qdisc", "del", "dev", device, "root")
+            run_command("tc", *namespace_args, "qdisc", "del", "dev", device, "root")
         return
     rate = ["rate", f"{mbit_per_s}mbit", "burst", str(BURST_BYTES)]
     queue = ["latency", f"{QUEUE_MS}ms"]
-    run_command("tc", *where, "qdisc", "replace", "dev", device, "root", "tbf", *rate, *queue)
+    run_command(
+        "tc", *namespace_args, "qdisc", "replace", "dev", device, "root", "tbf", *rate, *queue
+    )
 
 
 def run_command(*command: str) -> None:
     """Run ``ip`` or ``tc``, and raise DaemonError with its error output if it fails."""
     try:
-        done = subprocess.run(  # noqa: S603 - fixed commands, no shell
-            command, capture_output=True, text=True, timeout=COMMAND_S, check=False
+        result = subprocess.run(  # noqa: S603 - fixed commands, no shell
+            command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise DaemonError(f"{' '.join(command)}: {error}") from error
-    if done.returncode != 0:
-        raise DaemonError(f"{' '.join(command)}: {done.stderr.strip()}")
+    if result.returncode != 0:
+        raise DaemonError(f"{' '.join(command)}: {result.stderr.strip()}")

@@ -15,11 +15,11 @@ from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
 from greedw_daemon.control.client import STARTING_S, ControlClient
 from greedw_p2p.errors import DaemonError, Exit
 
-CALL_S: Final = 10.0
-END_S: Final = 1.0
+CALL_TIMEOUT_S: Final = 10.0
+EXIT_TIMEOUT_S: Final = 1.0
 """Maximum wait for a process's exit to be visible after SIGKILL or a broken connection."""
 
-_LOOK_S: Final = 0.02
+_POLL_S: Final = 0.02
 
 LOG_LINES: Final = 10
 """Number of trailing log lines that an error quotes."""
@@ -27,7 +27,7 @@ LOG_LINES: Final = 10
 TAG_VARIABLE: Final = "GREEDW_HARNESS"
 """Environment variable that tags all descendants of a harness, so that strays can be found."""
 
-_NO_FILE: Final = {CONFIG_VARIABLE: os.devnull}
+_NO_CONFIG_FILE: Final = {CONFIG_VARIABLE: os.devnull}
 """Keeps the harness's daemons from reading this machine's configuration file."""
 
 _ONE_THREAD: Final = {variable_of("threads"): "1"}
@@ -38,15 +38,15 @@ Popen = Callable[..., subprocess.Popen[bytes]]
 
 _WORKER_MODULE: Final = b"greedw_daemon.worker.main"
 
-_INHERITED_BUT_NOT_OURS: Final = frozenset({"NOTIFY_SOCKET", "WATCHDOG_USEC", "GREEDW_STATE_DIR"})
+_NOT_INHERITED: Final = frozenset({"NOTIFY_SOCKET", "WATCHDOG_USEC", "GREEDW_STATE_DIR"})
 
 
-class DaemonEndedError(DaemonError):
+class DaemonExitedError(DaemonError):
     """A daemon exited unexpectedly."""
 
-    def __init__(self, daemon: "DaemonProcess", what: str) -> None:
+    def __init__(self, daemon: "DaemonProcess", description: str) -> None:
         super().__init__(
-            f"{daemon.name} {_manner_of(daemon.exit_code)} while waiting for {what}",
+            f"{daemon.name} {_describe_exit(daemon.exit_code)} while waiting for {description}",
             hint=daemon.log_tail(),
         )
         self.daemon = daemon
@@ -83,7 +83,7 @@ class DaemonProcess:
     def start(self) -> None:
         """Start the process, or restart it with the same state directory."""
         assert not self.is_running(), f"{self.name} is already running"
-        kept = {k: v for k, v in os.environ.items() if k not in _INHERITED_BUT_NOT_OURS}
+        inherited = {k: v for k, v in os.environ.items() if k not in _NOT_INHERITED}
         command = [*self.prefix, sys.executable, "-P", "-m", "greedw_daemon", "--name", self.name]
         command += ["--state-dir", str(self.state_dir), "--listen", self.listen]
         command += self.options
@@ -94,8 +94,8 @@ class DaemonProcess:
                 stdout=log,
                 stderr=log,
                 cwd=self.working_directory,
-                env=kept
-                | _NO_FILE
+                env=inherited
+                | _NO_CONFIG_FILE
                 | _ONE_THREAD
                 | self.environment
                 | {"GREEDW_DIE_WITH_PARENT": str(os.getpid())},
@@ -141,35 +141,35 @@ class DaemonProcess:
         """Send SIGKILL, wait for the exit, and return the wall-clock time of the signal."""
         at_s = time.time()
         self.signal(signal.SIGKILL)
-        assert self.wait(END_S) is not None, f"{self.name} is still running after SIGKILL"
+        assert self.wait(EXIT_TIMEOUT_S) is not None, f"{self.name} is still running after SIGKILL"
         return at_s
 
     def freeze(self, *, daemon: bool = True, worker: bool = False) -> None:
         """Pause the daemon, its workers or both with SIGSTOP, to emulate a suspended machine."""
-        self._signal_parts(signal.SIGSTOP, daemon=daemon, worker=worker)
+        self._signal_processes(signal.SIGSTOP, daemon=daemon, worker=worker)
 
     def thaw(self) -> None:
         """Resume the daemon and its workers with SIGCONT."""
-        self._signal_parts(signal.SIGCONT, daemon=True, worker=True)
+        self._signal_processes(signal.SIGCONT, daemon=True, worker=True)
 
     def kill_workers(self) -> None:
         """Kill the workers with SIGKILL and leave the daemon running."""
-        self._signal_parts(signal.SIGKILL, daemon=False, worker=True)
+        self._signal_processes(signal.SIGKILL, daemon=False, worker=True)
 
     def call(
-        self, name: str, /, *, timeout_s: float = CALL_S, **arguments: object
+        self, name: str, /, *, timeout_s: float = CALL_TIMEOUT_S, **arguments: object
     ) -> dict[str, Any]:
         """Make a control-socket call, retrying while a started process is not yet listening."""
         client = ControlClient(self.state_dir, timeout_s, starting_s=0)
-        until_s = time.monotonic() + STARTING_S
+        deadline_s = time.monotonic() + STARTING_S
         while True:
             try:
                 return client.call(name, **arguments)
             except DaemonError as error:
-                may_come = self.is_running() and time.monotonic() < until_s
-                if error.exit_code != Exit.NOT_RUNNING or not may_come:
+                may_be_starting = self.is_running() and time.monotonic() < deadline_s
+                if error.exit_code != Exit.NOT_RUNNING or not may_be_starting:
                     raise
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
 
     def status(self) -> dict[str, Any]:
         """Return the status that the daemon reports."""
@@ -195,11 +195,11 @@ class DaemonProcess:
 
     def log_tail(self, lines: int = LOG_LINES) -> str:
         """Return the last lines of the log, excluding debug lines, headed by the daemon's name."""
-        told = [line for line in self.log().splitlines() if " level=debug " not in line]
-        tail = told[-lines:] or ["(nothing)"]
+        shown = [line for line in self.log().splitlines() if " level=debug " not in line]
+        tail = shown[-lines:] or ["(nothing)"]
         return "\n".join([f"--- the last lines of {self.name}'s log", *tail])
 
-    def _signal_parts(self, number: Signals, *, daemon: bool, worker: bool) -> None:
+    def _signal_processes(self, number: Signals, *, daemon: bool, worker: bool) -> None:
         workers: list[int] = []
         if worker and self.is_running():
             with contextlib.suppress(FileNotFoundError):  # the daemon has just exited
@@ -218,7 +218,7 @@ def _is_worker(pid: int) -> bool:
         return False
 
 
-def _manner_of(exit_code: int | None) -> str:
+def _describe_exit(exit_code: int | None) -> str:
     if exit_code is None or exit_code >= 0:
         return f"exited with code {exit_code}"
     try:

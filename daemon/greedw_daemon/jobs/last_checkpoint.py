@@ -7,15 +7,15 @@ trainer. An ``export`` or ``resume`` in that interval would read an older round.
 import asyncio
 from typing import Any, Final
 
-from greedw_daemon.jobs.early_results import LOOK_S, EarlyResults
+from greedw_daemon.jobs.provisional_results import POLL_INTERVAL_S, ProvisionalResults
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.node.core import Node
-from greedw_p2p.node.states.last_state import SaveStatus
+from greedw_p2p.node.state_sync.final_state import SaveStatus
 
-SAVE_S: Final = 55.0
+SAVE_TIMEOUT_S: Final = 55.0
 """Timeout for calls that wait for the last checkpoint. ``greedw stop`` waits 60 s for the reply."""
 
 _DELAYED: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
@@ -24,11 +24,11 @@ _DELAYED: Final = frozenset({JobPhase.FINISHED.value, JobPhase.STOPPED.value})
 class LastCheckpoint:
     """Delays the reported end of the latest job until its final state is saved locally."""
 
-    def __init__(self, node: Node, early: EarlyResults) -> None:
+    def __init__(self, node: Node, provisional: ProvisionalResults) -> None:
         self._node = node
-        self._early = early
+        self._provisional = provisional
 
-    def described(self, job: dict[str, Any]) -> dict[str, Any]:
+    def with_save_status(self, job: dict[str, Any]) -> dict[str, Any]:
         """Add ``saving`` and ``save_error`` to a job's status. Show a saving job as running."""
         status = self.status(job["id"])
         job = job | {"saving": False, "save_error": status.error}
@@ -39,21 +39,21 @@ class LastCheckpoint:
 
     def status(self, job: JobId) -> SaveStatus:
         """Return the progress of a job's last checkpoint. A provisional result counts as saved."""
-        return SaveStatus() if self._early.is_on_disk(job) else self._node.save_status(job)
+        return SaveStatus() if self._provisional.is_on_disk(job) else self._node.save_status(job)
 
-    async def wait(self, job: JobId, began_us: int) -> SaveStatus:
-        """Wait until the checkpoint is written or fails, at most ``SAVE_S`` after ``began_us``.
+    async def wait(self, job: JobId, started_us: int) -> SaveStatus:
+        """Wait for the checkpoint or its failure, until ``SAVE_TIMEOUT_S`` after ``started_us``.
 
         Raises:
             DaemonError: the timeout expired.
         """
         while (status := self.status(job)).pending:
-            if monotonic_us() >= began_us + SAVE_S * 1e6:
+            if monotonic_us() >= started_us + SAVE_TIMEOUT_S * 1e6:
                 raise DaemonError(
                     f"job {job} has ended, but its last checkpoint is not on this machine after "
-                    f"{SAVE_S:.0f} s: {status.pending}",
+                    f"{SAVE_TIMEOUT_S:.0f} s: {status.pending}",
                     hint=f"to wait for it: greedw jobs {job} --follow",
                     exit_code=Exit.UNREACHABLE,
                 )
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return status

@@ -7,7 +7,13 @@ from contextlib import contextmanager
 from typing import Final
 
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_daemon.worker.shared_memory import BOARD_BYTES, FIRST_RUN, RUNS_MAX, Word, units_left
+from greedw_daemon.worker.shared_memory import (
+    BOARD_BYTES,
+    FIRST_RUN,
+    RUNS_MAX,
+    BoardField,
+    units_left,
+)
 from greedw_p2p.node.jobs.stealing import ShareProgress
 from greedw_p2p.reduction.parts import UnitRun
 
@@ -15,8 +21,8 @@ LOCK_TRIES: Final = 200
 """Attempts to take the lock. A worker holds it for microseconds, unless it is descheduled."""
 
 
-class SharedShare:
-    """Implementation of ``greedw_p2p.node.jobs.stealing.OpenShare`` for one computation.
+class SharedMemoryShare:
+    """Implementation of ``greedw_p2p.node.jobs.stealing.StealableShare`` for one computation.
 
     ``runs`` are the share's current units, counted from the round's first unit.
     """
@@ -26,7 +32,7 @@ class SharedShare:
         memory: JobMemory,
         ticket: int,
         first: int,
-        grain: int,
+        micro_batch_size: int,
         runs: Sequence[UnitRun],
     ) -> None:
         """Prepare for the next computation in the job's shared memory.
@@ -35,7 +41,7 @@ class SharedShare:
             memory: the job's shared memory.
             ticket: number that distinguishes this computation from earlier ones.
             first: position of the round's first unit.
-            grain: micro-batch size. Every run starts at a multiple of it.
+            micro_batch_size: micro-batch size. Every run starts at a multiple of it.
             runs: the share's runs, none of them started yet.
         """
         self.ticket: Final = ticket
@@ -43,81 +49,81 @@ class SharedShare:
         self._board = memory.board
         self._descriptor = memory.descriptor
         self._first = first
-        self._grain = grain
+        self._micro_batch_size = micro_batch_size
 
     def progress(self) -> ShareProgress | None:
         """Return the worker's progress; None before its first block and from its last block on."""
-        with self._open() as is_open:
+        with self._locked_board() as is_open:
             board = self._board
-            if not is_open or not board[Word.BLOCK]:
+            if not is_open or not board[BoardField.BLOCK]:
                 return None
             return ShareProgress(
                 left=units_left(board),
-                done=int(board[Word.DONE]),
-                block=int(board[Word.BLOCK]),
-                opened_us=int(board[Word.OPENED_US]),
-                began_us=int(board[Word.BEGAN_US]),
-                unit_ns=int(board[Word.UNIT_NS]),
+                done=int(board[BoardField.DONE]),
+                block=int(board[BoardField.BLOCK]),
+                opened_us=int(board[BoardField.OPENED_US]),
+                block_started_us=int(board[BoardField.BEGAN_US]),
+                unit_ns=int(board[BoardField.UNIT_NS]),
             )
 
     def hold(self) -> bool:
         """Keep the worker from starting its last block until ``release``; False if impossible."""
-        with self._open() as is_open:
-            if is_open and self._board[Word.RUNS] < RUNS_MAX:
-                self._board[Word.IS_HELD] = 1
+        with self._locked_board() as is_open:
+            if is_open and self._board[BoardField.RUNS] < RUNS_MAX:
+                self._board[BoardField.IS_HELD] = 1
                 return True
             return False
 
     def release(self) -> None:
         """Let the worker finish the share. Needs no lock: only the daemon writes a held flag."""
-        if self._board[Word.TICKET] == self.ticket:
-            self._board[Word.IS_HELD] = 0
+        if self._board[BoardField.TICKET] == self.ticket:
+            self._board[BoardField.IS_HELD] = 0
 
     def cede(self, units: int) -> UnitRun | None:
         """Remove up to ``units`` samples from the end and return them; None if none can go."""
-        with self._open() as is_open:
+        with self._locked_board() as is_open:
             board = self._board
-            at = FIRST_RUN + 2 * (int(board[Word.RUNS]) - 1)
+            at = FIRST_RUN + 2 * (int(board[BoardField.RUNS]) - 1)
             count = min(units, int(board[at + 1])) if is_open else 0
             start = self.runs[-1].start
             stop = start + self.runs[-1].units
             # The last run may end inside a micro-batch, but no run may start inside one.
-            first = -(-(stop - count) // self._grain) * self._grain
+            first = -(-(stop - count) // self._micro_batch_size) * self._micro_batch_size
             if first >= stop:
                 return None
             board[at + 1] -= stop - first
             self.runs[-1] = UnitRun(start, first - start)
             if first == start:
                 # The whole run was ceded, so the next units are taken from the previous run.
-                board[Word.RUNS] -= 1
+                board[BoardField.RUNS] -= 1
                 del self.runs[-1]
             return UnitRun(first, stop - first)
 
     def add(self, run: UnitRun) -> bool:
         """Append samples to a held share. Return False if the share is closed or not held."""
-        with self._open() as is_open:
+        with self._locked_board() as is_open:
             board = self._board
-            if not is_open or not board[Word.IS_HELD]:
+            if not is_open or not board[BoardField.IS_HELD]:
                 return False
-            at = FIRST_RUN + 2 * int(board[Word.RUNS])
+            at = FIRST_RUN + 2 * int(board[BoardField.RUNS])
             board[at], board[at + 1] = self._first + run.start, run.units
-            board[Word.RUNS] += 1
+            board[BoardField.RUNS] += 1
             self.runs.append(run)
             return True
 
     @contextmanager
-    def _open(self) -> Generator[bool]:
+    def _locked_board(self) -> Generator[bool]:
         """Lock the board. Yield False if the lock is busy or the share is not open on the board."""
-        if not self._lock():
+        if not self._try_lock():
             yield False
             return
         try:
             board = self._board
-            yield bool(board[Word.TICKET] == self.ticket and not board[Word.IS_CLOSED])
+            yield bool(board[BoardField.TICKET] == self.ticket and not board[BoardField.IS_CLOSED])
         finally:
             fcntl.lockf(self._descriptor, fcntl.LOCK_UN, BOARD_BYTES)
 
-    def _lock(self) -> bool:
+    def _try_lock(self) -> bool:
         for _ in range(LOCK_TRIES):
             try:
                 fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, BOARD_BYTES)

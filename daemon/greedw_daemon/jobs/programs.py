@@ -2,9 +2,9 @@
 
 Rules:
 
-- A program reaches a worker only through ``own``, ``bring`` and ``placed``. Each of them first
-  checks the program permission (``ProgramFiles.check``). Nothing is fetched, unpacked or imported
-  before that check.
+- A program reaches a worker only through ``prepare_uploaded``, ``ensure_stored`` and
+  ``localize_spec``. Each of them first checks the program permission (``ProgramFiles.check``).
+  Nothing is fetched, unpacked or imported before that check.
 - Only bytes with a verified digest are stored, and only stored programs are run. A path supplied by
   a member is never opened.
 - The daemon itself never imports a program.
@@ -18,8 +18,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from greedw_daemon.jobs.order import JobOrder
-from greedw_daemon.jobs.program_files import ProgramFiles
+from greedw_daemon.jobs.job_request import JobRequest
+from greedw_daemon.programs.files import ProgramFiles
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import ContentDigest, NodeId
 from greedw_p2p.jobs.spec import JobSpec
@@ -28,10 +28,10 @@ from greedw_p2p.programs.bundle import PACKED_BYTES_MAX, digest_of
 RECENT_MAX: Final = 4
 """Number of programs cached in memory for peers; equal to the maximum number of workers."""
 
-FETCH_S: Final = 20.0
+FETCH_TIMEOUT_S: Final = 20.0
 """Time for which fetching is retried while no member has the program."""
 
-_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 
 Fetch = Callable[[NodeId, bytes, memoryview], Awaitable[None]]
 
@@ -57,7 +57,7 @@ class ProgramPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise DaemonError(f"program: {error}", exit_code=Exit.WRONG_USAGE) from error
 
 
-class Programs:
+class ProgramDistributor:
     """Receives, fetches and serves the programs of this node's jobs."""
 
     def __init__(
@@ -67,71 +67,71 @@ class Programs:
         self._files = files
         self._fetch = fetch
         self._peers = peers
-        self._coming: dict[str, bytearray] = {}
+        self._uploads: dict[str, bytearray] = {}
         self._recent: deque[tuple[ContentDigest, bytes]] = deque(maxlen=RECENT_MAX)
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
     # -- local submission -----------------------------------------------------------------------
 
-    async def hand_over(self, part: ProgramPart) -> None:
+    async def upload(self, part: ProgramPart) -> None:
         """Receive the next part of a program that is being submitted on this machine.
 
         Raises:
             DaemonError: the part is out of sequence, or the complete program has the wrong digest.
             DataSetError: the program cannot be stored.
         """
-        coming = bytearray() if part.offset == 0 else self._coming.pop(part.digest, bytearray())
-        if part.offset != len(coming) or part.offset + len(part.data) > part.nbytes:
+        received = bytearray() if part.offset == 0 else self._uploads.pop(part.digest, bytearray())
+        if part.offset != len(received) or part.offset + len(part.data) > part.nbytes:
             raise DaemonError("program: a part is missing", hint="start the job again")
-        coming += part.data
-        if len(coming) < part.nbytes:
-            while len(self._coming) >= RECENT_MAX:
-                del self._coming[next(iter(self._coming))]
-            self._coming[part.digest] = coming
+        received += part.data
+        if len(received) < part.nbytes:
+            while len(self._uploads) >= RECENT_MAX:
+                del self._uploads[next(iter(self._uploads))]
+            self._uploads[part.digest] = received
             return
-        packed = bytes(coming)
+        packed = bytes(received)
         digest = digest_of(packed)
         if digest.hex() != part.digest:
             raise DaemonError(
                 "program: the uploaded bytes do not match the digest", hint="start the job again"
             )
-        async with self._writing:
-            await asyncio.to_thread(self._files.keep, digest, packed, is_own=True)
+        async with self._write_lock:
+            await asyncio.to_thread(self._files.write_packed, digest, packed, is_local=True)
 
-    async def own(self, order: JobOrder) -> tuple[JobOrder, str]:
+    async def prepare_uploaded(self, request: JobRequest) -> tuple[JobRequest, str]:
         """Unpack an uploaded program. Return the request with its size, and the main file's path.
 
         Raises:
             DataSetError: the program was not uploaded, or is damaged.
         """
-        digest = ContentDigest(bytes.fromhex(order.program))
+        digest = ContentDigest(bytes.fromhex(request.program))
         self._files.check_digest(digest)
         await self._make_room(digest)
-        packed, main = await self._lay_out(digest)
-        return msgspec.structs.replace(order, program_bytes=len(packed)), main
+        packed, main = await self._extract(digest)
+        return msgspec.structs.replace(request, program_bytes=len(packed)), main
 
     # -- programs of jobs -----------------------------------------------------------------------
 
-    async def bring(self, spec: JobSpec, holder: NodeId) -> None:
+    async def ensure_stored(self, spec: JobSpec, holder: NodeId) -> None:
         """Fetch a job's program from the holder or any other member, unless it is stored.
 
         Raises:
             DataSetError: the program is not permitted on this machine, or cannot be fetched.
         """
         digest = self._files.check(spec)
-        if await asyncio.to_thread(self._files.kept, digest) is None:
-            packed = await self._fetched(spec, digest, holder)
+        if await asyncio.to_thread(self._files.read_packed, digest) is None:
+            packed = await self._fetch_from_peers(spec, digest, holder)
             await self._make_room(digest)
-            async with self._writing:
-                await asyncio.to_thread(self._files.keep, digest, packed, is_own=False)
+            async with self._write_lock:
+                await asyncio.to_thread(self._files.write_packed, digest, packed, is_local=False)
 
-    async def placed(self, spec: JobSpec) -> JobSpec:
+    async def localize_spec(self, spec: JobSpec) -> JobSpec:
         """Return the spec for a local worker, with the path of the program's main file.
 
         Raises:
             DataSetError: the program is not permitted, is not stored, or cannot be unpacked.
         """
-        _, main = await self._lay_out(self._files.check(spec))
+        _, main = await self._extract(self._files.check(spec))
         return msgspec.structs.replace(spec, data_dir=main)
 
     def content(self, digest: bytes) -> memoryview | None:
@@ -140,27 +140,29 @@ class Programs:
 
     # -- internals ------------------------------------------------------------------------------
 
-    async def _lay_out(self, digest: ContentDigest) -> tuple[bytes, str]:
+    async def _extract(self, digest: ContentDigest) -> tuple[bytes, str]:
         """Unpack a program and cache its packed bytes for peers."""
-        async with self._writing:
-            packed, main = await asyncio.to_thread(self._files.lay_out, digest)
+        async with self._write_lock:
+            packed, main = await asyncio.to_thread(self._files.extract, digest)
         if self.content(digest) is None:
             self._recent.append((digest, packed))
         return packed, main
 
-    async def _make_room(self, coming: ContentDigest) -> None:
+    async def _make_room(self, incoming: ContentDigest) -> None:
         """Delete unused programs. Recent ones are kept, as they may not have a checkpoint yet."""
-        needed = coming, *(digest for digest, _ in self._recent)
-        async with self._writing:
+        needed = incoming, *(digest for digest, _ in self._recent)
+        async with self._write_lock:
             await asyncio.to_thread(self._files.remove_unneeded, needed)
 
-    async def _fetched(self, spec: JobSpec, digest: ContentDigest, holder: NodeId) -> bytes:
+    async def _fetch_from_peers(
+        self, spec: JobSpec, digest: ContentDigest, holder: NodeId
+    ) -> bytes:
         """Fetch a packed program, trying all peers: a joining node names itself as the holder."""
         nbytes = 0 if spec.program is None else spec.program.nbytes
         if not 0 < nbytes <= PACKED_BYTES_MAX:
             raise DataSetError(f"the program of {spec.id} has an invalid size of {nbytes:,} bytes")
-        until_s = time.monotonic() + FETCH_S
-        why = "no member is connected"
+        deadline_s = time.monotonic() + FETCH_TIMEOUT_S
+        reason = "no member is connected"
         while True:
             peers = list(self._peers())
             for node in sorted(peers, key=lambda node: node != holder):
@@ -168,15 +170,15 @@ class Programs:
                 try:
                     await self._fetch(node, digest, memoryview(buffer))
                 except PeerError as error:
-                    why = str(error)
+                    reason = str(error)
                     continue
                 packed = bytes(buffer)
                 if digest_of(packed) == digest:
                     return packed
-                why = "the received bytes do not match the digest"
-            if time.monotonic() > until_s:
+                reason = "the received bytes do not match the digest"
+            if time.monotonic() > deadline_s:
                 raise DataSetError(
-                    f"cannot fetch the program of {spec.id} from any member: {why}",
+                    f"cannot fetch the program of {spec.id} from any member: {reason}",
                     hint="start the job again from the program's file: greedw train FILE",
                 )
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)

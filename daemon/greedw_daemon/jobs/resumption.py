@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final, Self
 import msgspec
 
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
-from greedw_daemon.jobs.local_order import LOCAL_STEPS_MAX
-from greedw_daemon.jobs.order import LeftOut
+from greedw_daemon.jobs.job_request import ExcludedMembers
+from greedw_daemon.jobs.local_sgd_request import LOCAL_STEPS_MAX
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import JobId
 from greedw_p2p.jobs.kinds import PROGRAM, training_kinds
@@ -21,14 +21,14 @@ from greedw_p2p.optim.settings import LEARNING_RATE_MAX
 _NAME_CHARS_MAX: Final = 30
 """Maximum length of a program's name within a job id, which users have to type."""
 
-_ELSEWHERE: Final = (
+_NO_CHECKPOINT_HINT: Final = (
     "another member may have one: try there, or copy the directory here; if greedw jobs shows the "
     "job as running, wait for it; if it ended before its first checkpoint, start it again: greedw "
     "train"
 )
 
 
-class ResumeOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ResumeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A user's request to resume a job.
 
     ``job`` is a job id or a prefix of one; empty selects the job of the newest checkpoint.
@@ -43,7 +43,7 @@ class ResumeOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] | None = None
     learning_rate: Annotated[float, msgspec.Meta(gt=0, le=LEARNING_RATE_MAX)] | None = None
     local_steps: Annotated[int, msgspec.Meta(ge=1, le=LOCAL_STEPS_MAX)] | None = None
-    without: LeftOut = ()
+    without: ExcludedMembers = ()
     all_members: bool = False
 
     @classmethod
@@ -60,35 +60,35 @@ class ResumeOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def choose_checkpoint(
-    store: CheckpointStore, order: ResumeOrder, damaged: dict[str, str] | None = None
+    store: CheckpointStore, request: ResumeRequest, damaged: dict[str, str] | None = None
 ) -> StoredCheckpoint:
     """Return the verified checkpoint that a request selects. Blocks while reading it.
 
     Args:
         store: this node's checkpoints.
-        order: the user's request.
+        request: the user's request.
         damaged: filled with the path of each skipped checkpoint and the reason.
 
     Raises:
         DaemonError: there is no checkpoint, it is damaged, or the job id is ambiguous.
     """
-    if order.checkpoint:
-        return _given(store, order)
-    job = _job_of(store, order.job) if order.job else None
+    if request.checkpoint:
+        return _read_named_checkpoint(store, request)
+    job = _resolve_job_id(store, request.job) if request.job else None
     damaged = {} if damaged is None else damaged
     found = _newest(store, job, damaged)
     if found is not None:
         return found
     if job is None:
-        raise DaemonError(f"there is no checkpoint in {store.root}", hint=_ELSEWHERE)
+        raise DaemonError(f"there is no checkpoint in {store.root}", hint=_NO_CHECKPOINT_HINT)
     raise DaemonError(
         f"no checkpoint of the job {job} in {store.root / job} can be read: "
         f"{'; '.join(damaged.values()) or 'there is none'}",
-        hint=_ELSEWHERE,
+        hint=_NO_CHECKPOINT_HINT,
     )
 
 
-def resumed_spec(stored: StoredCheckpoint, order: ResumeOrder) -> JobSpec:
+def resumed_spec(stored: StoredCheckpoint, request: ResumeRequest) -> JobSpec:
     """Return the spec of the job that resumes from a checkpoint, with a new job id.
 
     Raises:
@@ -98,16 +98,16 @@ def resumed_spec(stored: StoredCheckpoint, order: ResumeOrder) -> JobSpec:
     if job is None:
         raise DaemonError(f"{stored.path} contains no job", exit_code=Exit.WRONG_USAGE)
     spec = job.spec
-    if order.epochs is None and job.has_reached_target:
+    if request.epochs is None and job.has_reached_target:
         target = "target accuracy" if spec.held_out else "tolerance"
         raise DaemonError(
             f"nothing is left to do: the job {spec.id} has reached its {target}",
             hint=f"to continue without a target: greedw resume {spec.id} --epochs {spec.epochs}",
             exit_code=Exit.WRONG_USAGE,
         )
-    if order.learning_rate is not None and spec.kind not in {*training_kinds(), PROGRAM}:
+    if request.learning_rate is not None and spec.kind not in {*training_kinds(), PROGRAM}:
         raise DaemonError(f"a {spec.kind} job has no learning rate", exit_code=Exit.WRONG_USAGE)
-    epochs = spec.epochs if order.epochs is None else order.epochs
+    epochs = spec.epochs if request.epochs is None else request.epochs
     if epochs * spec.rounds_per_epoch < job.next_round or _is_done(job, epochs):
         done = -(-job.next_round // spec.rounds_per_epoch)
         raise DaemonError(
@@ -117,15 +117,15 @@ def resumed_spec(stored: StoredCheckpoint, order: ResumeOrder) -> JobSpec:
             exit_code=Exit.WRONG_USAGE,
         )
     program = spec.program
-    if program is not None and order.learning_rate is not None:
-        factor = program.group_rate_factor * order.learning_rate / spec.learning_rate
+    if program is not None and request.learning_rate is not None:
+        factor = program.group_rate_factor * request.learning_rate / spec.learning_rate
         program = msgspec.structs.replace(program, group_rate_factor=factor)
     return msgspec.structs.replace(
         spec,
         program=program,
         id=new_job_id(spec.id.rpartition("-")[0] if spec.kind == PROGRAM else spec.kind),
         epochs=epochs,
-        learning_rate=order.learning_rate or spec.learning_rate,
+        learning_rate=request.learning_rate or spec.learning_rate,
         first_round=job.next_round,
         resumed_from=spec.id,
         target_accuracy=0.0 if job.has_reached_target else spec.target_accuracy,
@@ -133,7 +133,7 @@ def resumed_spec(stored: StoredCheckpoint, order: ResumeOrder) -> JobSpec:
     )
 
 
-def resumed_answer(
+def resume_reply(
     spec: JobSpec, stored: StoredCheckpoint, warnings: tuple[str, ...]
 ) -> dict[str, Any]:
     """Return the reply to a resume command."""
@@ -148,29 +148,30 @@ def resumed_answer(
     }
 
 
-def warnings_of(
-    spec: JobSpec, order: ResumeOrder, damaged: Mapping[str, str], stood_at: int
+def resume_warnings(
+    spec: JobSpec, request: ResumeRequest, damaged: Mapping[str, str], completed_rounds: int
 ) -> tuple[str, ...]:
     """Return warnings about skipped checkpoints and about rounds that will be repeated.
 
     Args:
         spec: the resumed job.
-        order: the user's request.
+        request: the user's request.
         damaged: the path of each skipped checkpoint and the reason.
-        stood_at: the number of rounds that the original job completed, as far as this node knows.
+        completed_rounds: the number of rounds that the original job completed, as far as this node
+            knows.
     """
-    told = [f"skipped a damaged checkpoint: {reason}" for reason in damaged.values()]
-    if stood_at > spec.first_round:
+    warnings = [f"skipped a damaged checkpoint: {reason}" for reason in damaged.values()]
+    if completed_rounds > spec.first_round:
         which = (
             "this checkpoint"
-            if order.checkpoint
+            if request.checkpoint
             else "the newest intact checkpoint on this machine"
         )
-        told.append(
-            f"the job had reached round {stood_at:,}, but {which} is from round "
+        warnings.append(
+            f"the job had reached round {completed_rounds:,}, but {which} is from round "
             f"{spec.first_round:,}; another member may have a newer one: run greedw resume there"
         )
-    return tuple(told)
+    return tuple(warnings)
 
 
 def new_job_id(name: str) -> JobId:
@@ -179,26 +180,26 @@ def new_job_id(name: str) -> JobId:
     return JobId(f"{plain or PROGRAM}-{os.urandom(3).hex()}")
 
 
-def _given(store: CheckpointStore, order: ResumeOrder) -> StoredCheckpoint:
+def _read_named_checkpoint(store: CheckpointStore, request: ResumeRequest) -> StoredCheckpoint:
     """Return the checkpoint in the directory that the user named."""
     try:
-        stored = store.read(Path(order.checkpoint))
+        stored = store.read(Path(request.checkpoint))
     except CheckpointError as error:
         raise DaemonError(
             f"the checkpoint cannot be used: {error}",
             hint=f"this node's checkpoints are subdirectories of {store.root}",
         ) from error
     job = stored.checkpoint.entry.job
-    if job is None or not job.spec.id.startswith(order.job):
+    if job is None or not job.spec.id.startswith(request.job):
         found = "no job" if job is None else f"the job {job.spec.id}"
         raise DaemonError(
-            f"{stored.path} is a checkpoint of {found}, not of {order.job or 'a job'}",
+            f"{stored.path} is a checkpoint of {found}, not of {request.job or 'a job'}",
             exit_code=Exit.WRONG_USAGE,
         )
     return stored
 
 
-def _job_of(store: CheckpointStore, given: str) -> JobId:
+def _resolve_job_id(store: CheckpointStore, given: str) -> JobId:
     """Return the job with a local checkpoint whose id equals or starts with ``given``."""
     known = store.jobs()
     if given in known:
@@ -206,7 +207,7 @@ def _job_of(store: CheckpointStore, given: str) -> JobId:
     found = [job for job in known if job.startswith(given)]
     if not found:
         raise DaemonError(
-            f"there is no checkpoint of a job {given!r} in {store.root}", hint=_ELSEWHERE
+            f"there is no checkpoint of a job {given!r} in {store.root}", hint=_NO_CHECKPOINT_HINT
         )
     if len(found) > 1:
         raise DaemonError(
@@ -222,20 +223,20 @@ def _newest(
 ) -> StoredCheckpoint | None:
     """Return the newest checkpoint of the job, or of any job."""
 
-    def note(path: Path, error: CheckpointError) -> None:
+    def record_damage(path: Path, error: CheckpointError) -> None:
         damaged[str(path)] = str(error)
 
     if job is not None:
-        return store.newest(job=job, on_damaged=note)
-    for stored in store.listed(on_damaged=note):
+        return store.newest(job=job, on_damaged=record_damage)
+    for stored in store.list_checkpoints(on_damaged=record_damage):
         state = stored.checkpoint.entry.job
         if state is not None:
-            return store.newest(job=state.spec.id, on_damaged=note)
+            return store.newest(job=state.spec.id, on_damaged=record_damage)
     return None
 
 
 def _is_done(job: JobState, epochs: int) -> bool:
     """Return whether a job has completed all rounds and its final evaluation."""
     spec = job.spec
-    is_scored = spec.held_out == 0 or job.evaluated == job.next_round
-    return epochs * spec.rounds_per_epoch == job.next_round and is_scored
+    is_evaluated = spec.held_out == 0 or job.evaluated == job.next_round
+    return epochs * spec.rounds_per_epoch == job.next_round and is_evaluated

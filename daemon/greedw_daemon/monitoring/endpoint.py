@@ -26,7 +26,7 @@ from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
 from greedw_daemon.events.feed import EVENTS_KEPT, EventFeed
-from greedw_daemon.monitoring.metrics import METRICS, WORKER_LOST, MetricKind, Seen
+from greedw_daemon.monitoring.metrics import METRICS, WORKER_LOST, MetricKind, MetricsSnapshot
 from greedw_daemon.network.port_holder import port_in_use
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.config import Address
@@ -54,7 +54,7 @@ class _Server(ThreadingMixIn, WSGIServer):
         log.debug("scrape failed", client=str(client_address), reason=str(sys.exception()))
 
 
-class _ServerOfIpv6(_Server):
+class _Ipv6Server(_Server):
     address_family = socket.AF_INET6
 
 
@@ -74,22 +74,24 @@ class MetricsEndpoint(Collector):
         ProcessCollector(namespace="greedw", registry=self.registry)
         self._feed = feed
         self._clock_s = clock_s
-        self._seen = Seen(at_s=clock_s())
-        self._counted = feed.begun
+        self._snapshot = MetricsSnapshot(at_s=clock_s())
+        self._counted_sequence = feed.start_sequence
         self._events: Counter[str] = Counter()
         self._worker_losses = 0
         self._server: WSGIServer | None = None
 
-    def show(self, status: Mapping[str, Any] | None, tasks: int) -> None:
+    def update(self, status: Mapping[str, Any] | None, tasks: int) -> None:
         """Publish the newest status, or None if there is none; it must not be mutated later.
 
         ``tasks`` is the number of tasks in the event loop.
         """
-        for event in self._feed.after(self._counted, EVENTS_KEPT).events:
-            self._counted = event.sequence
+        for event in self._feed.after(self._counted_sequence, EVENTS_KEPT).events:
+            self._counted_sequence = event.sequence
             self._events[event.severity] += 1
             self._worker_losses += event.event == WORKER_LOST
-        self._seen = Seen(status, dict(self._events), self._worker_losses, tasks, self._clock_s())
+        self._snapshot = MetricsSnapshot(
+            status, dict(self._events), self._worker_losses, tasks, self._clock_s()
+        )
 
     async def open(self, host: str, port: int) -> Address:
         """Start serving and return the listening address.
@@ -118,12 +120,12 @@ class MetricsEndpoint(Collector):
 
     def collect(self) -> Iterable[Family]:
         """Yield all metrics; runs in the scrape's thread."""
-        seen = self._seen
+        snapshot = self._snapshot
         yield GaugeMetricFamily(
             "greedw_status_age_seconds",
             "Age of the status behind the other metrics; over a few seconds means a stalled "
             "daemon.",
-            value=self._clock_s() - seen.at_s,
+            value=self._clock_s() - snapshot.at_s,
         )
         info = GaugeMetricFamily("greedw_build_info", "Always 1.", labels=["version"])
         info.add_metric([version("greedw-p2p")], 1)
@@ -131,13 +133,13 @@ class MetricsEndpoint(Collector):
         for metric in METRICS:
             make = CounterMetricFamily if metric.kind is MetricKind.COUNTER else GaugeMetricFamily
             family = make(metric.name, metric.help, labels=[metric.label] if metric.label else [])
-            for label, value in metric.read(seen).items():
+            for label, value in metric.read(snapshot).items():
                 family.add_metric([label] if metric.label else [], float(value))
             yield family
 
     def _make_server(self, host: str, port: int) -> WSGIServer:
         try:
-            server = (_ServerOfIpv6 if ":" in host else _Server)((host, port), _Handler)
+            server = (_Ipv6Server if ":" in host else _Server)((host, port), _Handler)
         except OSError as error:
             failed = f"cannot serve metrics on {Address(host, port)}"
             if error.errno == errno.EADDRINUSE:
@@ -147,10 +149,10 @@ class MetricsEndpoint(Collector):
                 f"{failed}: {reason}",
                 hint="choose another address: --metrics-listen HOST:PORT",
             ) from error
-        server.set_app(self._answer)
+        server.set_app(self._respond)
         return server
 
-    def _answer(self, _: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
+    def _respond(self, _: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
         """Respond to any request with the metrics, regardless of its path."""
         text = generate_latest(self.registry)
         start("200 OK", [("Content-Type", CONTENT_TYPE_LATEST)])

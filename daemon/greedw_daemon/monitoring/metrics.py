@@ -31,7 +31,7 @@ class MetricKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class MetricsSnapshot:
     """A snapshot of the inputs of all metrics.
 
     ``status`` is the daemon's status, or None while it is in no cluster. ``events`` counts the
@@ -58,7 +58,7 @@ class Metric:
     name: str
     kind: MetricKind
     help: str
-    read: Callable[[Seen], Values]
+    read: Callable[[MetricsSnapshot], Values]
     label: str = ""
 
     @property
@@ -69,14 +69,16 @@ class Metric:
 
 def _of_status(
     read: Callable[[Mapping[str, Any]], float], missing: float
-) -> Callable[[Seen], Values]:
-    def values(seen: Seen) -> Values:
-        return {"": missing if seen.status is None else read(seen.status)}
+) -> Callable[[MetricsSnapshot], Values]:
+    def values(snapshot: MetricsSnapshot) -> Values:
+        return {"": missing if snapshot.status is None else read(snapshot.status)}
 
     return values
 
 
-def _of_job(read: Callable[[Mapping[str, Any]], float | None]) -> Callable[[Seen], Values]:
+def _of_job(
+    read: Callable[[Mapping[str, Any]], float | None],
+) -> Callable[[MetricsSnapshot], Values]:
     """Return a reader for the newest job; it gives NaN if there is no job or no value."""
 
     def value(status: Mapping[str, Any]) -> float:
@@ -86,28 +88,28 @@ def _of_job(read: Callable[[Mapping[str, Any]], float | None]) -> Callable[[Seen
     return _of_status(value, nan)
 
 
-def _total(name: str, scale: float = 1.0) -> Callable[[Seen], Values]:
+def _total(name: str, scale: float = 1.0) -> Callable[[MetricsSnapshot], Values]:
     return _of_status(lambda status: scale * status["totals"][name], 0.0)
 
 
-def _members(seen: Seen) -> Values:
-    states = [] if seen.status is None else [m["state"] for m in seen.status["members"]]
+def _members(snapshot: MetricsSnapshot) -> Values:
+    states = [] if snapshot.status is None else [m["state"] for m in snapshot.status["members"]]
     return {state: states.count(state) for state in MEMBER_STATES}
 
 
-def _phases(seen: Seen) -> Values:
+def _phases(snapshot: MetricsSnapshot) -> Values:
     """Return the total seconds in each of the three consecutive phases of a round."""
-    if seen.status is None:
+    if snapshot.status is None:
         return dict.fromkeys(("compute", "wait", "transfer"), 0.0)
-    told = seen.status["totals"]
+    totals = snapshot.status["totals"]
     return {
-        "compute": _S_PER_US * told["compute_us"],
-        "wait": _S_PER_US * told["wait_us"],
-        "transfer": _S_PER_US * (told["transfer_us"] - told["wait_us"]),
+        "compute": _S_PER_US * totals["compute_us"],
+        "wait": _S_PER_US * totals["wait_us"],
+        "transfer": _S_PER_US * (totals["transfer_us"] - totals["wait_us"]),
     }
 
 
-def _leads(status: Mapping[str, Any]) -> bool:
+def _is_leader(status: Mapping[str, Any]) -> bool:
     return any(member["is_self"] and member["is_leader"] for member in status["members"])
 
 
@@ -118,7 +120,7 @@ def _checkpoint_age_s(status: Mapping[str, Any]) -> float:
     return _S_PER_MS * float(checkpoint["age_ms"])
 
 
-def _fails_to_write(status: Mapping[str, Any]) -> bool:
+def _is_checkpoint_failing(status: Mapping[str, Any]) -> bool:
     return status["checkpoint"] is not None and bool(status["checkpoint"]["error"])
 
 
@@ -146,7 +148,7 @@ METRICS: Final = (
         "greedw_leader",
         MetricKind.GAUGE,
         "1 on the node that leads the rounds.",
-        _of_status(_leads, 0),
+        _of_status(_is_leader, 0),
     ),
     Metric(
         "greedw_job_running",
@@ -213,26 +215,26 @@ METRICS: Final = (
         "greedw_checkpoint_failing",
         MetricKind.GAUGE,
         "1 while checkpoints cannot be written.",
-        _of_status(_fails_to_write, 0),
+        _of_status(_is_checkpoint_failing, 0),
     ),
     Metric(
         "greedw_worker_losses",
         MetricKind.COUNTER,
         "Times that the worker process died or hung and was restarted.",
-        lambda seen: {"": seen.worker_losses},
+        lambda snapshot: {"": snapshot.worker_losses},
     ),
     Metric(
         "greedw_events",
         MetricKind.COUNTER,
         "Events in the event feed, as listed by greedw events.",
-        lambda seen: {severity: seen.events.get(severity, 0) for severity in SEVERITIES},
+        lambda snapshot: {severity: snapshot.events.get(severity, 0) for severity in SEVERITIES},
         label="severity",
     ),
     Metric(
         "greedw_tasks",
         MetricKind.GAUGE,
         "Tasks in the daemon's event loop.",
-        lambda seen: {"": seen.tasks},
+        lambda snapshot: {"": snapshot.tasks},
     ),
 )
 """All metrics, in exposition order."""

@@ -8,7 +8,7 @@ import ipaddress
 import socket
 from typing import Final
 
-from greedw_daemon.network.interfaces import addresses_for_peers, knows_ipv6
+from greedw_daemon.network.interfaces import addresses_for_peers, supports_ipv6
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError
 
@@ -33,13 +33,13 @@ def parse_listen(text: str, option: str) -> tuple[str, int]:
             f"{option} takes a numeric address and a port, not {text!r}",
             hint=f"for example 127.0.0.1:{DEFAULT_PORT} or '[::1]:{DEFAULT_PORT}'",
         ) from None
-    _refuse_special(parsed, option)
+    _reject_special(parsed, option)
     if port and (not port.isascii() or not port.isdigit() or int(port) > 65_535):
         raise ConfigError(f"{option}: {port!r} is not a TCP port", hint="ports go from 0 to 65535")
     return str(parsed), int(port) if port else DEFAULT_PORT
 
 
-def _refuse_special(address: ipaddress.IPv4Address | ipaddress.IPv6Address, option: str) -> None:
+def _reject_special(address: ipaddress.IPv4Address | ipaddress.IPv6Address, option: str) -> None:
     """Reject special-purpose addresses, for which the kernel gives no useful error."""
     if address.is_multicast or (address.version == 4 and address.is_reserved):
         raise ConfigError(
@@ -92,7 +92,7 @@ def is_loopback(host: str) -> bool:
     return ipaddress.ip_address(host).is_loopback
 
 
-def is_of_this_machine(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Return whether a socket can currently be bound to ``host`` on this machine."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -110,12 +110,12 @@ def missing_address(listen: tuple[str, int], advertise: str | None) -> str:
     they connect to a network. Permanent problems are left for the listener to report.
     """
     host = ipaddress.ip_address(listen[0])
-    if host.is_loopback or (host.version == 6 and not knows_ipv6()):
+    if host.is_loopback or (host.version == 6 and not supports_ipv6()):
         return ""
     if host.is_unspecified:
         has_one = advertise is not None or bool(addresses_for_peers(host.version))
         return "" if has_one else f"no interface has an IPv{host.version} address for peers"
-    return "" if is_of_this_machine(str(host)) else f"no interface has the address {host}"
+    return "" if is_local_address(str(host)) else f"no interface has the address {host}"
 
 
 def address_for_peers(listen: Address, advertise: str | None) -> Address:
@@ -143,8 +143,8 @@ def address_for_peers(listen: Address, advertise: str | None) -> Address:
     return Address(str(candidates[0].address), listen.port)
 
 
-def moved_address(listen: Address, advertise: str | None, told: Address) -> Address | None:
-    """Return a replacement for the advertised address ``told`` if it is gone or expiring.
+def replacement_address(listen: Address, advertise: str | None, current: Address) -> Address | None:
+    """Return a replacement for the advertised address ``current`` if it is gone or expiring.
 
     Return None if the address is still good, if there is no replacement yet, or if a specific
     listen or advertised address is configured.
@@ -156,10 +156,10 @@ def moved_address(listen: Address, advertise: str | None, told: Address) -> Addr
     if not candidates:
         return None
     best = candidates[0]
-    own = next((each for each in candidates if str(each.address) == told.host), None)
-    if own is not None and (own.is_lasting or not best.is_lasting):
+    own = next((each for each in candidates if str(each.address) == current.host), None)
+    if own is not None and (own.is_stable or not best.is_stable):
         return None
-    return Address(str(best.address), told.port)
+    return Address(str(best.address), current.port)
 
 
 def _advertised(listen: Address, advertise: str) -> Address:

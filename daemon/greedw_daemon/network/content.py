@@ -28,7 +28,7 @@ PIECE_BYTES_MAX: Final = CONTROL_BODY_BYTES_MAX
 PIECE_BYTES_MIN: Final = 8 * KIB
 """Bounds of the piece size. A piece is 1/8 of the window, so several are always in flight."""
 
-WINDOW_BYTES_FIRST: Final = 64 * KIB
+WINDOW_BYTES_INITIAL: Final = 64 * KIB
 WINDOW_BYTES_MIN: Final = 32 * KIB
 """Takes 0.25 s at 1 Mbit/s, which delays a heartbeat by one tick."""
 
@@ -38,10 +38,10 @@ WINDOW_BYTES_MAX: Final = 8 * MIB
 QUEUE_US_MAX: Final = 80_000
 """Target queuing delay in the network: a third of a heartbeat interval."""
 
-SILENCE_S: Final = 2.0
+REPLY_TIMEOUT_S: Final = 2.0
 """Time without a reply after which all pieces in flight are requested again."""
 
-SILENCES_MAX: Final = 5
+TIMEOUTS_MAX: Final = 5
 """Consecutive timeouts after which the fetch fails."""
 
 RETRY_S: Final = 0.1
@@ -63,7 +63,7 @@ class ContentServer:
         self._send = send
         self._find = find
 
-    def requested(self, peer: MemberId, request: GetBytes) -> None:
+    def handle_request(self, peer: MemberId, request: GetBytes) -> None:
         """Send the requested piece, or an empty reply if the content is not available."""
         content = self._find(request.digest)
         if content is None or request.offset >= len(content):
@@ -80,25 +80,27 @@ class FetchWindow:
 
     def __init__(self) -> None:
         self.queue_us = QUEUE_US_MAX
-        self.begin()
+        self.reset()
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Restart in slow start and discard the latency estimate for the path."""
-        self.size = float(WINDOW_BYTES_FIRST)
-        self._least_us: int | None = None
-        self._is_starting = True
+        self.size = float(WINDOW_BYTES_INITIAL)
+        self._min_latency_us: int | None = None
+        self._is_slow_start = True
 
-    def arrived(self, nbytes: int, took_us: int) -> None:
-        """Update the window for a piece that arrived ``took_us`` after its request."""
-        self._least_us = took_us if self._least_us is None else min(self._least_us, took_us)
-        room = 1.0 - (took_us - self._least_us) / self.queue_us
-        if self._is_starting and room > 0.5:
+    def arrived(self, nbytes: int, latency_us: int) -> None:
+        """Update the window for a piece that arrived ``latency_us`` after its request."""
+        self._min_latency_us = (
+            latency_us if self._min_latency_us is None else min(self._min_latency_us, latency_us)
+        )
+        headroom = 1.0 - (latency_us - self._min_latency_us) / self.queue_us
+        if self._is_slow_start and headroom > 0.5:
             self.size += nbytes
         else:
-            self._is_starting = False
+            self._is_slow_start = False
             # Per window of received data, grow by at most one piece or shrink by at most half.
-            step = PIECE_BYTES_MAX / self.size if room > 0 else 0.5
-            self.size += step * max(room, -1.0) * nbytes
+            step = PIECE_BYTES_MAX / self.size if headroom > 0 else 0.5
+            self.size += step * max(headroom, -1.0) * nbytes
         self.size = min(max(self.size, WINDOW_BYTES_MIN), WINDOW_BYTES_MAX)
 
     @property
@@ -117,7 +119,7 @@ class ContentPart:
 
 
 @dataclass(slots=True)
-class _Asked:
+class _PendingRequest:
     size: int
     sent_us: int
 
@@ -137,40 +139,40 @@ class _Fetch:
         self.holder: Final = holder
         self.digest: Final = digest
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.answers = 0
-        self.came = 0
+        self.replies = 0
+        self.received_bytes = 0
         self._target = target
         self._send = send
         self._window = part.window
         self._start: Final = part.start
         self._total: Final = part.total
-        self._under_way: dict[int, _Asked] = {}
-        self._bytes_under_way = 0
+        self._in_flight: dict[int, _PendingRequest] = {}
+        self._bytes_in_flight = 0
         self._next = part.start
         self._refusals = 0
         self._refusals_max: Final = refusals_max
         self._retry: asyncio.TimerHandle | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Request the first piece."""
-        self._ask_next()
+        self._request_next()
 
     def arrived(self, piece: Bytes, body: bytes) -> None:
         """Handle a reply, dropping pieces that were not requested."""
-        asked = self._under_way.get(piece.offset)
-        if self.ended.done() or asked is None:
+        pending = self._in_flight.get(piece.offset)
+        if self.ended.done() or pending is None:
             return
         if piece.total == 0:
             self._refused()
         elif piece.total != self._total:
             self.fail(f"the peer has {piece.total} bytes, {self._total} were expected")
-        elif len(body) == asked.size:  # otherwise it is a reply to an earlier fetch
-            self._take(piece.offset, body)
+        elif len(body) == pending.size:  # otherwise it is a reply to an earlier fetch
+            self._store_piece(piece.offset, body)
 
-    def ask_again(self) -> None:
+    def resend_requests(self) -> None:
         """Repeat all requests in flight and reset the window, as the path may have changed."""
-        self._window.begin()
-        for offset in sorted(self._under_way):
+        self._window.reset()
+        for offset in sorted(self._in_flight):
             self._request(offset)
 
     def fail(self, reason: str) -> None:
@@ -185,49 +187,49 @@ class _Fetch:
         if self._retry is not None:
             self._retry.cancel()
 
-    def _take(self, offset: int, body: bytes) -> None:
-        asked = self._under_way.pop(offset)
+    def _store_piece(self, offset: int, body: bytes) -> None:
+        pending = self._in_flight.pop(offset)
         place = offset - self._start
-        self._target[place : place + asked.size] = body
-        self.answers += 1
-        self.came += asked.size
-        self._bytes_under_way -= asked.size
-        self._window.arrived(asked.size, monotonic_us() - asked.sent_us)
-        while self._left and self._bytes_under_way < self._window.size:
-            self._ask_next()
-        if not self._under_way:
+        self._target[place : place + pending.size] = body
+        self.replies += 1
+        self.received_bytes += pending.size
+        self._bytes_in_flight -= pending.size
+        self._window.arrived(pending.size, monotonic_us() - pending.sent_us)
+        while self._unrequested_bytes and self._bytes_in_flight < self._window.size:
+            self._request_next()
+        if not self._in_flight:
             self.ended.set_result(None)
 
     def _refused(self) -> None:
-        self.answers += 1
+        self.replies += 1
         self._refusals += 1
-        if self.came:
+        if self.received_bytes:
             self.fail("the peer no longer has it")
         elif self._refusals >= self._refusals_max:
-            self.fail(f"the peer does not have it, asked {_often(self._refusals)}")
+            self.fail(f"the peer does not have it, asked {_format_times(self._refusals)}")
         else:
             pause_s = RETRY_S * 2 ** (self._refusals - 1)
             loop = asyncio.get_running_loop()
-            self._retry = loop.call_later(pause_s, self.ask_again)
+            self._retry = loop.call_later(pause_s, self.resend_requests)
 
     @property
-    def _left(self) -> int:
+    def _unrequested_bytes(self) -> int:
         return self._start + len(self._target) - self._next
 
-    def _ask_next(self) -> None:
-        size = min(self._window.piece_bytes, self._left)
-        self._under_way[self._next] = _Asked(size, 0)
-        self._bytes_under_way += size
+    def _request_next(self) -> None:
+        size = min(self._window.piece_bytes, self._unrequested_bytes)
+        self._in_flight[self._next] = _PendingRequest(size, 0)
+        self._bytes_in_flight += size
         self._request(self._next)
         self._next += size
 
     def _request(self, offset: int) -> None:
-        asked = self._under_way[offset]
-        asked.sent_us = monotonic_us()
-        self._send(self.holder, GetBytes(self.digest, offset, asked.size), b"")
+        pending = self._in_flight[offset]
+        pending.sent_us = monotonic_us()
+        self._send(self.holder, GetBytes(self.digest, offset, pending.size), b"")
 
 
-def _often(times: int) -> str:
+def _format_times(times: int) -> str:
     return "once" if times == 1 else f"{times} times"
 
 
@@ -237,12 +239,12 @@ class ContentClient:
     def __init__(self, send: Send) -> None:
         self._send = send
         self._fetches: list[_Fetch] = []
-        self._came_before = 0
+        self._past_fetch_bytes = 0
 
     @property
     def progress(self) -> int:
         """Total number of bytes received; never decreases."""
-        return self._came_before + sum(fetch.came for fetch in self._fetches)
+        return self._past_fetch_bytes + sum(fetch.received_bytes for fetch in self._fetches)
 
     async def fetch(
         self,
@@ -250,13 +252,13 @@ class ContentClient:
         digest: bytes,
         target: memoryview,
         *,
-        has_had: bool = False,
+        was_available: bool = False,
         part: ContentPart | None = None,
     ) -> None:
         """Fill ``target`` with the content, or a part of it, without verifying the digest.
 
-        After cancellation, nothing more is written to ``target``. ``has_had`` means that the holder
-        is known to have had the content, so a refusal means that it was discarded and is not
+        After cancellation, nothing more is written to ``target``. ``was_available`` means that the
+        holder is known to have had the content, so a refusal means that it was discarded and is not
         retried.
 
         Raises:
@@ -265,16 +267,16 @@ class ContentClient:
         """
         if not target:
             return
-        refusals = 1 if has_had else REFUSALS_MAX
-        wanted = part or ContentPart(0, len(target), FetchWindow())
-        fetch = _Fetch(holder, digest, target, self._send, refusals, wanted)
+        refusals = 1 if was_available else REFUSALS_MAX
+        requested_part = part or ContentPart(0, len(target), FetchWindow())
+        fetch = _Fetch(holder, digest, target, self._send, refusals, requested_part)
         self._fetches.append(fetch)
         try:
-            fetch.begin()
-            await _watch(fetch)
+            fetch.start()
+            await _wait_for_fetch(fetch)
         finally:
             self._fetches.remove(fetch)
-            self._came_before += fetch.came
+            self._past_fetch_bytes += fetch.received_bytes
             fetch.close()
 
     def arrived(self, peer: MemberId, piece: Bytes, body: bytes) -> None:
@@ -290,17 +292,17 @@ class ContentClient:
                 fetch.fail(f"the connection ended: {reason}")
 
 
-async def _watch(fetch: _Fetch) -> None:
+async def _wait_for_fetch(fetch: _Fetch) -> None:
     """Wait until the fetch ends, retrying after timeouts and failing after too many."""
-    silences = 0
+    timeouts = 0
     while True:
-        answers = fetch.answers
-        ended, _ = await asyncio.wait((fetch.ended,), timeout=SILENCE_S)
+        replies = fetch.replies
+        ended, _ = await asyncio.wait((fetch.ended,), timeout=REPLY_TIMEOUT_S)
         if ended:
             fetch.ended.result()
             return
-        silences = silences + 1 if fetch.answers == answers else 0
-        if silences >= SILENCES_MAX:
-            fetch.fail(f"the peer did not answer within {SILENCES_MAX * SILENCE_S:g} s")
-        elif silences:
-            fetch.ask_again()
+        timeouts = timeouts + 1 if fetch.replies == replies else 0
+        if timeouts >= TIMEOUTS_MAX:
+            fetch.fail(f"the peer did not answer within {TIMEOUTS_MAX * REPLY_TIMEOUT_S:g} s")
+        elif timeouts:
+            fetch.resend_requests()

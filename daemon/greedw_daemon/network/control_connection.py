@@ -42,8 +42,8 @@ class ControlConnection(asyncio.Protocol):
         self.dialled_by = dialled_by
         self.is_open = True
         self._loop = asyncio.get_running_loop()  # cached: each call makes a system call
-        self.heard_s = self._loop.time()
-        self.has_spoken = False
+        self.last_received_s = self._loop.time()
+        self.has_received = False
         """Whether bytes have arrived since this flag was last cleared."""
 
         self._transport = transport
@@ -71,8 +71,8 @@ class ControlConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Decode the received bytes and dispatch each complete message."""
-        self.heard_s = self._loop.time()
-        self.has_spoken = True
+        self.last_received_s = self._loop.time()
+        self.has_received = True
         try:
             for frame in self._decoder.feed(data):
                 if not self.is_open:

@@ -2,31 +2,38 @@
 
 from collections.abc import Callable
 
+from greedw_daemon.events.spans import SpanRecorder
 from greedw_daemon.network.content import ContentClient, ContentPart, ContentServer, Find, Send
-from greedw_daemon.network.examination import DialStripe, PeerExaminer
 from greedw_daemon.network.exclusions import Evictor
+from greedw_daemon.network.link_check import DialStripe, LinkChecker
 from greedw_daemon.network.tracing import PeerTracer
-from greedw_daemon.spans import SpanRecorder
 from greedw_daemon.upgrading.upgrader import Upgrader
 from greedw_p2p.config import Member
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.wire.messages import (
     Bytes,
+    DialBackRequest,
+    DialBackResult,
     Evicted,
-    Examined,
-    ExamineMe,
     GetBytes,
     RestartAfter,
-    TraceAnswer,
-    TraceOrder,
-    Tried,
-    TryInstalled,
+    TraceRequest,
+    TraceResponse,
+    UpgradeCheck,
+    UpgradeCheckResult,
     UpgradeMessage,
 )
 
-Inquiry = (
-    GetBytes | Bytes | ExamineMe | Examined | TraceOrder | TraceAnswer | Evicted | UpgradeMessage
+ExchangeMessage = (
+    GetBytes
+    | Bytes
+    | DialBackRequest
+    | DialBackResult
+    | TraceRequest
+    | TraceResponse
+    | Evicted
+    | UpgradeMessage
 )
 
 
@@ -46,7 +53,7 @@ class PeerExchange:
         upgrader: Upgrader,
     ) -> None:
         self.client = ContentClient(send)
-        self.examiner = PeerExaminer(send, dial=dial)
+        self.link_checker = LinkChecker(send, dial=dial)
         self.tracer = PeerTracer(recorder, send, self.fetch)
         self._server = ContentServer(
             send, lambda digest: self.tracer.content(digest) or find(digest)
@@ -56,19 +63,19 @@ class PeerExchange:
         self._member_of = member_of
         self._name_of = name_of
 
-    def received(self, sender: MemberId, message: Inquiry, body: bytes) -> None:
+    def received(self, sender: MemberId, message: ExchangeMessage, body: bytes) -> None:
         """Dispatch a request or a reply to its handler."""
         match message:
             case GetBytes():
-                self._server.requested(sender, message)
+                self._server.handle_request(sender, message)
             case Bytes():
                 self.client.arrived(sender, message, body)
-            case ExamineMe() | Examined():
-                self.examiner.received(self._member_of(sender.node), message)
+            case DialBackRequest() | DialBackResult():
+                self.link_checker.received(self._member_of(sender.node), message)
             case Evicted():
                 self._evictor.received(message)
-            case TryInstalled() | Tried() | RestartAfter():
-                self.upgrader.received(self._member_of(sender.node), message)
+            case UpgradeCheck() | UpgradeCheckResult() | RestartAfter():
+                self.upgrader.on_message(self._member_of(sender.node), message)
             case _:
                 self.tracer.received(sender, message)
 
@@ -78,7 +85,7 @@ class PeerExchange:
         digest: bytes,
         target: memoryview,
         *,
-        has_had: bool = False,
+        was_available: bool = False,
         part: ContentPart | None = None,
     ) -> None:
         """Fill ``target`` with content from ``holder``; see ``ContentClient.fetch``.
@@ -90,6 +97,8 @@ class PeerExchange:
         if member is None:
             raise PeerError(f"{name} is not connected")
         try:
-            await self.client.fetch(member.id, digest, target, has_had=has_had, part=part)
+            await self.client.fetch(
+                member.id, digest, target, was_available=was_available, part=part
+            )
         except PeerError as error:
             raise PeerError(f"from {name}: {error}") from error

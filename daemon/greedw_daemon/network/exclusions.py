@@ -9,7 +9,7 @@ member announces it, even before the others have decided an entry without the ev
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
-from greedw_daemon.network.alarm import IdentityAlarm
+from greedw_daemon.network.identity_alarm import IdentityAlarm
 from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.errors import StateDirError
@@ -57,7 +57,7 @@ class Exclusions:
             self._nodes |= dict.fromkeys(new)
         return new
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Clear the set, for use in a different cluster."""
         self._nodes.clear()
 
@@ -93,7 +93,7 @@ class Evictor:
         for node in new:
             member = self._mesh.member_of(node)
             if member is not None:
-                self._mesh.hang_up(member.id, "it was evicted")
+                self._mesh.disconnect(member.id, "it was evicted")
             self._lost(node, "it was evicted")
 
     def connected(self, peer: MemberId) -> None:

@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
-from greedw_daemon.emulation.transport import link_to
+from greedw_daemon.emulation.transport import with_emulated_link
 from greedw_daemon.network.addresses import is_loopback
 from greedw_p2p.config import Address
 from greedw_p2p.errors import HandshakeError, PeerError
@@ -22,10 +22,10 @@ from greedw_p2p.wire.codec import HANDSHAKE_LIMITS, decode, encode
 from greedw_p2p.wire.framing import PREFIX_BYTES, Frame, FrameLimits, parse_prefix
 from greedw_p2p.wire.messages import HandshakeMessage, Hello, RefusalCode, Refused, Welcome
 
-HANDSHAKE_S: Final = 3.0
+HANDSHAKE_TIMEOUT_S: Final = 3.0
 """Timeout for a whole handshake, from the first packet: ten round trips of 300 ms."""
 
-GOODBYE_S: Final = 1.0
+TLS_SHUTDOWN_TIMEOUT_S: Final = 1.0
 """Timeout for the TLS shutdown, which a peer that is not reading never answers."""
 
 _DRAIN_BYTES: Final = 4096
@@ -51,7 +51,7 @@ class RefusedError(HandshakeError):
         self.code = code
 
 
-class ShutOutError(HandshakeError):
+class TlsRejectedError(HandshakeError):
     """The peer closed the TLS connection without a reason, as it does to reject a client."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class HandshakeStream(asyncio.BufferedProtocol):
         self._target = memoryview(bytearray(PREFIX_BYTES))
         self._filled = 0
         self._waiter: asyncio.Future[None] | None = None
-        self._lost: str | None = None
+        self._lost_reason: str | None = None
         self._has_read = False
         self._is_draining = False
 
@@ -96,12 +96,12 @@ class HandshakeStream(asyncio.BufferedProtocol):
 
     def eof_received(self) -> bool:
         """Record the disconnection and let the transport close itself."""
-        self._lose("the peer closed the connection")
+        self._mark_lost("the peer closed the connection")
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Record the disconnection, with its cause if there is one."""
-        self._lose(reason_of(exc) if exc is not None else "the connection was closed")
+        self._mark_lost(reason_of(exc) if exc is not None else "the connection was closed")
 
     # -- handshake interface -----------------------------------------------------------------
 
@@ -146,16 +146,16 @@ class HandshakeStream(asyncio.BufferedProtocol):
 
         return node_of(certificate)
 
-    def check_speaker(self, said: NodeId) -> None:
+    def check_identity(self, claimed: NodeId) -> None:
         """Check that the claimed node id matches the certificate.
 
         Raises:
             HandshakeError: the connection uses TLS, and the certificate is missing or is another
                 node's.
         """
-        if self.is_secured and self.node != said:
+        if self.is_secured and self.node != claimed:
             shown = "no certificate" if self.node is None else f"the certificate of {self.node}"
-            raise HandshakeError(f"the peer claims to be {said}, but has {shown}")
+            raise HandshakeError(f"the peer claims to be {claimed}, but has {shown}")
 
     async def read(self, limits: FrameLimits = HANDSHAKE_LIMITS) -> Frame:
         """Read one frame without a body. Reading is paused on return.
@@ -170,10 +170,10 @@ class HandshakeStream(asyncio.BufferedProtocol):
         prefix = parse_prefix(bytes(self._target), limits)
         header = b""
         if prefix.header_bytes:
-            self._aim(prefix.header_bytes)
+            self._expect(prefix.header_bytes)
             await self._fill()
             header = bytes(self._target)
-        self._aim(PREFIX_BYTES)
+        self._expect(PREFIX_BYTES)
         return Frame(prefix.kind, header, b"")
 
     def write(self, message: HandshakeMessage) -> None:
@@ -192,7 +192,7 @@ class HandshakeStream(asyncio.BufferedProtocol):
                 self.transport.write_eof()
             self._is_draining = True
             self._target, self._filled = memoryview(bytearray(_DRAIN_BYTES)), 0
-            while self._lost is None:
+            while self._lost_reason is None:
                 await self._wait()
         except (OSError, RuntimeError):
             pass  # the peer has already disconnected
@@ -203,10 +203,10 @@ class HandshakeStream(asyncio.BufferedProtocol):
         """Return the transport to ``peer``, with reading paused, for use by another protocol."""
         if self.transport.is_closing():
             # With TLS, uvloop reports the loss to the current protocol, not to its successor.
-            self._lose("the connection was closed")
-        if self._lost is not None:
-            raise HandshakeError(self._lost)
-        return link_to(peer, self.transport)
+            self._mark_lost("the connection was closed")
+        if self._lost_reason is not None:
+            raise HandshakeError(self._lost_reason)
+        return with_emulated_link(peer, self.transport)
 
     def close(self) -> None:
         """Close the connection."""
@@ -215,15 +215,15 @@ class HandshakeStream(asyncio.BufferedProtocol):
 
     # -- internals ---------------------------------------------------------------------------
 
-    def _aim(self, size: int) -> None:
+    def _expect(self, size: int) -> None:
         self._target, self._filled = memoryview(bytearray(size)), 0
 
     async def _fill(self) -> None:
         while self._filled < len(self._target):
-            if self._lost is not None:
+            if self._lost_reason is not None:
                 # A TLS rejection carries no reason, because asyncio does not send the alert.
-                is_shut_out = self.is_secured and not self._has_read
-                raise ShutOutError if is_shut_out else HandshakeError(self._lost)
+                is_rejected = self.is_secured and not self._has_read
+                raise TlsRejectedError if is_rejected else HandshakeError(self._lost_reason)
             await self._wait()
 
     async def _wait(self) -> None:
@@ -241,9 +241,9 @@ class HandshakeStream(asyncio.BufferedProtocol):
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    def _lose(self, reason: str) -> None:
-        if self._lost is None:
-            self._lost = reason
+    def _mark_lost(self, reason: str) -> None:
+        if self._lost_reason is None:
+            self._lost_reason = reason
         self._wake()
 
 
@@ -254,29 +254,35 @@ async def connect(address: Address, tls: ssl.SSLContext | None = None) -> Handsh
         PeerError: the connection fails.
     """
     loop, stream = asyncio.get_running_loop(), HandshakeStream()
-    goodbye_s = None if tls is None else GOODBYE_S
+    shutdown_timeout_s = None if tls is None else TLS_SHUTDOWN_TIMEOUT_S
     try:
         await loop.create_connection(
-            lambda: stream, address.host, address.port, ssl=tls, ssl_shutdown_timeout=goodbye_s
+            lambda: stream,
+            address.host,
+            address.port,
+            ssl=tls,
+            ssl_shutdown_timeout=shutdown_timeout_s,
         )
     except ConnectionResetError as error:
-        raise (ShutOutError() if tls else PeerError(reason_of(error))) from error
+        raise (TlsRejectedError() if tls else PeerError(reason_of(error))) from error
     except OSError as error:
         raise PeerError(reason_of(error)) from error
     return stream
 
 
-async def take_over(accepted: socket.socket, tls: ssl.SSLContext | None = None) -> HandshakeStream:
+async def accept_stream(
+    accepted: socket.socket, tls: ssl.SSLContext | None = None
+) -> HandshakeStream:
     """Start plain TCP or TLS on an accepted socket. The caller applies a timeout.
 
     Raises:
         PeerError: the TLS handshake fails.
     """
     loop, stream = asyncio.get_running_loop(), HandshakeStream()
-    goodbye_s = None if tls is None else GOODBYE_S
+    shutdown_timeout_s = None if tls is None else TLS_SHUTDOWN_TIMEOUT_S
     try:
         await loop.connect_accepted_socket(
-            lambda: stream, accepted, ssl=tls, ssl_shutdown_timeout=goodbye_s
+            lambda: stream, accepted, ssl=tls, ssl_shutdown_timeout=shutdown_timeout_s
         )
     except OSError as error:
         raise PeerError(reason_of(error)) from error
@@ -286,7 +292,7 @@ async def take_over(accepted: socket.socket, tls: ssl.SSLContext | None = None) 
 async def greet(
     address: Address,
     hello: Hello,
-    timeout_s: float = HANDSHAKE_S,
+    timeout_s: float = HANDSHAKE_TIMEOUT_S,
     *,
     dial: Dial = connect,
 ) -> tuple[HandshakeStream, Welcome]:
@@ -301,8 +307,8 @@ async def greet(
             stream = await dial(address)
             try:
                 stream.write(hello)
-                welcome = _welcome(await stream.read())
-                stream.check_speaker(welcome.member.node)
+                welcome = _parse_welcome(await stream.read())
+                stream.check_identity(welcome.member.node)
             except BaseException:
                 stream.close()
                 raise
@@ -311,7 +317,7 @@ async def greet(
         raise HandshakeError(f"no answer within {timeout_s:g} s") from None
 
 
-def _welcome(frame: Frame) -> Welcome:
+def _parse_welcome(frame: Frame) -> Welcome:
     answer = decode(frame.kind, frame.header, (Welcome, Refused))
     if isinstance(answer, Refused):
         raise RefusedError(answer.code, answer.reason)
@@ -324,8 +330,8 @@ def reason_of(error: BaseException) -> str:
     if isinstance(error, ssl.SSLError) and error.reason:
         known = _TLS_REASONS.get(error.reason)
         detail = getattr(error, "verify_message", "")
-        said = known or f"TLS failed: {error.reason.lower().replace('_', ' ')}"
-        return f"{said} ({detail})" if detail else said
+        message = known or f"TLS failed: {error.reason.lower().replace('_', ' ')}"
+        return f"{message} ({detail})" if detail else message
     if isinstance(error, OSError) and error.errno is not None:
         return os.strerror(error.errno).lower()
     return str(error) or type(error).__name__

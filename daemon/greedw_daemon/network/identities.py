@@ -3,7 +3,7 @@
 Each process draws a random number at startup and sends it in every handshake. Rules:
 
 1. A restarted node is a newer incarnation in a different process. It replaces the older incarnation
-   once the old connection has ended or has been silent for ``SILENCE_S``.
+   once the old connection has ended or has been silent for ``SILENCE_TIMEOUT_S``.
 2. If the older process is still sending, the new one is a duplicate that runs on a copy of the
    state directory. It is refused, and the error names both processes.
 3. An incarnation never has two processes: its number is incremented on disk before a process sends
@@ -18,21 +18,21 @@ from greedw_p2p.config import Member
 from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.limits import MEMBERS_MAX
 
-SILENCE_S: Final = 2.0
+SILENCE_TIMEOUT_S: Final = 2.0
 """Time without data (eight heartbeats) after which a process can be replaced."""
 
 IN_FLIGHT_S: Final = 0.15
 """How long data from a dead process may still arrive after its successor's Hello."""
 
-_LOOK_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
 
-REMEDY: Final = (
+DUPLICATE_HINT: Final = (
     "One of the two runs on a copy of the other's state directory. Stop the copy, start it with a "
     "new, empty state directory (--state-dir), then run greedw join TOKEN there"
 )
 
 
-class Speaker(Protocol):
+class ConnectedPeer(Protocol):
     """A connected peer's incarnation, process and time of last activity."""
 
     @property
@@ -46,7 +46,7 @@ class Speaker(Protocol):
         ...
 
     @property
-    def heard_s(self) -> float:
+    def last_received_s(self) -> float:
         """Event loop time at which bytes last arrived from the peer."""
         ...
 
@@ -54,12 +54,12 @@ class Speaker(Protocol):
 class Identities:
     """Decides whether a process may represent a node."""
 
-    def __init__(self, me: Member, connected: Callable[[NodeId], Speaker | None]) -> None:
+    def __init__(self, me: Member, connected: Callable[[NodeId], ConnectedPeer | None]) -> None:
         self._me = me
         self._connected = connected
         self._newest: dict[NodeId, tuple[Member, bytes]] = {}
 
-    def remember(self, member: Member, process: bytes) -> None:
+    def record(self, member: Member, process: bytes) -> None:
         """Record the incarnation and the process that represent a node."""
         self._newest.pop(member.node, None)
         self._newest[member.node] = (member, process)
@@ -67,20 +67,20 @@ class Identities:
             # Bound the table against unauthenticated clients; keep the most recent nodes.
             del self._newest[next(iter(self._newest))]
 
-    def newest_life(self, node: NodeId) -> Incarnation:
+    def newest_incarnation(self, node: NodeId) -> Incarnation:
         """Return the newest known incarnation of a node, or 0 if the node is unknown."""
         known = self._newest.get(node)
         return Incarnation(0) if known is None else known[0].incarnation
 
-    def outdated(self, member: Member) -> str:
+    def outdated_reason(self, member: Member) -> str:
         """Return an error message if a newer incarnation of the node is known, else empty."""
-        if member.incarnation >= self.newest_life(member.node):
+        if member.incarnation >= self.newest_incarnation(member.node):
             return ""
         newest = self._newest[member.node][0]
         return (
             f"a newer incarnation ({newest.incarnation}) of this node was seen at "
             f"{newest.address}; yours is {member.incarnation}. Was the state directory copied, or "
-            f"restored from a backup? {REMEDY}"
+            f"restored from a backup? {DUPLICATE_HINT}"
         )
 
     def is_me(self, member: Member) -> bool:
@@ -89,34 +89,35 @@ class Identities:
 
     def is_connected(self, member: Member, process: bytes) -> bool:
         """Return whether this exact incarnation and process has a control connection."""
-        speaker = self._connected(member.node)
-        return speaker is not None and speaker.member.id == member.id and speaker.process == process
+        peer = self._connected(member.node)
+        return peer is not None and peer.member.id == member.id and peer.process == process
 
-    async def conflict_of(self, member: Member, process: bytes, where: str) -> str:
+    async def conflict_of(self, member: Member, process: bytes, source: str) -> str:
         """Return the reason why a process may not represent its node, or empty if it may.
 
-        Wait up to ``SILENCE_S`` to determine whether the node's previous process is still running.
-        ``where`` is the source address of the new connection.
+        Wait up to ``SILENCE_TIMEOUT_S`` to determine whether the node's previous process is still
+        running. ``source`` is the source address of the new connection.
         """
         if self.is_me(member):
-            return _twice(self._me, member, where)
+            return _duplicate_message(self._me, member, source)
         known = self._newest.get(member.node)
         if known is not None and known[0].id == member.id and known[1] != process:
-            return _twice(known[0], member, where)
+            return _duplicate_message(known[0], member, source)
         loop = asyncio.get_running_loop()
-        come_s = loop.time()
+        arrived_s = loop.time()
         while (old := self._connected(member.node)) is not None and old.process != process:
-            if old.heard_s > come_s + IN_FLIGHT_S:
-                return _twice(old.member, member, where)
-            if loop.time() - old.heard_s >= SILENCE_S:
+            if old.last_received_s > arrived_s + IN_FLIGHT_S:
+                return _duplicate_message(old.member, member, source)
+            if loop.time() - old.last_received_s >= SILENCE_TIMEOUT_S:
                 break
             # Poll until the old connection ends, delivers data or times out.
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         return ""
 
 
-def _twice(one: Member, other: Member, where: str) -> str:
+def _duplicate_message(one: Member, other: Member, source: str) -> str:
     return (
         f"two processes run as node {one.name} ({one.node}): one is at {one.address}, the other, "
-        f"called {other.name}, at {other.address} (its connection comes from {where}). {REMEDY}"
+        f"called {other.name}, at {other.address} (its connection comes from {source}). "
+        f"{DUPLICATE_HINT}"
     )

@@ -29,7 +29,7 @@ _DUPLICATE: Final = 0x08
 _DEPRECATED: Final = 0x20
 _TENTATIVE: Final = 0x40
 
-_SITE_BITS: Final = 64
+_HOST_BITS: Final = 64
 
 
 class InterfaceAddress(NamedTuple):
@@ -37,31 +37,32 @@ class InterfaceAddress(NamedTuple):
 
     interface: str
     address: ipaddress.IPv4Address | ipaddress.IPv6Address
-    is_lasting: bool
+    is_stable: bool
     """Whether the address is stable. An IPv6 address may be temporary or deprecated."""
 
 
 def addresses_for_peers(version: int) -> list[InterfaceAddress]:
     """Return the addresses of one IP version that peers could dial, the best one first."""
-    return ranked(all_addresses(version), _way_out(version))
+    return ranked(all_addresses(version), _default_source(version))
 
 
 def all_addresses(version: int) -> list[InterfaceAddress]:
     """Return all interface addresses of one IP version."""
-    return _ipv4_addresses() if version == 4 else ipv6_addresses(_text(_IPV6_TABLE))
+    return _ipv4_addresses() if version == 4 else ipv6_addresses(_read_table(_IPV6_TABLE))
 
 
 def ranked(
-    found: list[InterfaceAddress], way_out: ipaddress.IPv4Address | ipaddress.IPv6Address | None
+    found: list[InterfaceAddress],
+    default_source: ipaddress.IPv4Address | ipaddress.IPv6Address | None,
 ) -> list[InterfaceAddress]:
     """Return the addresses that are usable from other machines, the best one first.
 
     Args:
         found: all interface addresses.
-        way_out: the source address of the default route. With IPv6 privacy extensions it is
+        default_source: the source address of the default route. With IPv6 privacy extensions it is
             temporary, and a stable address on the same interface ranks higher.
     """
-    interface = next((each.interface for each in found if each.address == way_out), None)
+    interface = next((each.interface for each in found if each.address == default_source), None)
     usable = [
         each
         for each in found
@@ -72,9 +73,9 @@ def ranked(
         usable,
         key=lambda each: (
             each.interface != interface,
-            not each.is_lasting,
-            each.address != way_out,
-            _site(each.address) != _site(way_out),
+            not each.is_stable,
+            each.address != default_source,
+            _ipv6_prefix(each.address) != _ipv6_prefix(default_source),
         ),
     )
 
@@ -87,33 +88,33 @@ def ipv6_addresses(table: str) -> list[InterfaceAddress]:
         flags = int(flags_text, 16)
         if not flags & (_TENTATIVE | _DUPLICATE):
             address = ipaddress.IPv6Address(bytes.fromhex(digits))
-            is_lasting = not flags & (_TEMPORARY | _DEPRECATED)
-            found.append(InterfaceAddress(interface, address, is_lasting))
+            is_stable = not flags & (_TEMPORARY | _DEPRECATED)
+            found.append(InterfaceAddress(interface, address, is_stable))
     return found
 
 
-def knows_ipv6() -> bool:
+def supports_ipv6() -> bool:
     """Return whether the kernel supports IPv6."""
     return _IPV6_TABLE.exists()
 
 
 def _ipv4_addresses() -> list[InterfaceAddress]:
     """Return all IPv4 addresses, including secondary ones."""
-    room = array.array("B", bytes(_REQUEST_BYTES * _REQUESTS_MAX))
-    place, _ = room.buffer_info()
+    buffer = array.array("B", bytes(_REQUEST_BYTES * _REQUESTS_MAX))
+    pointer, _ = buffer.buffer_info()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        answer = fcntl.ioctl(probe, _SIOCGIFCONF, struct.pack("iL", len(room), place))
+        answer = fcntl.ioctl(probe, _SIOCGIFCONF, struct.pack("iL", len(buffer), pointer))
     size, _ = struct.unpack("iL", answer)
     found: list[InterfaceAddress] = []
     for start in range(0, size, _REQUEST_BYTES):
-        request = room[start : start + _REQUEST_BYTES].tobytes()
+        request = buffer[start : start + _REQUEST_BYTES].tobytes()
         label = request[:16].split(b"\0")[0].decode(errors="replace")
         address = ipaddress.IPv4Address(request[20:24])
-        found.append(InterfaceAddress(label.partition(":")[0], address, is_lasting=True))
+        found.append(InterfaceAddress(label.partition(":")[0], address, is_stable=True))
     return found
 
 
-def _way_out(version: int) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def _default_source(version: int) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Return the source address of the default route, without sending a packet."""
     family, target = (
         (socket.AF_INET, "192.0.2.1") if version == 4 else (socket.AF_INET6, "2001:db8::1")
@@ -126,12 +127,12 @@ def _way_out(version: int) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
         return None
 
 
-def _site(address: ipaddress.IPv4Address | ipaddress.IPv6Address | None) -> int | None:
+def _ipv6_prefix(address: ipaddress.IPv4Address | ipaddress.IPv6Address | None) -> int | None:
     """Return the /64 prefix of an IPv6 address, or None for any other address."""
-    return int(address) >> _SITE_BITS if isinstance(address, ipaddress.IPv6Address) else None
+    return int(address) >> _HOST_BITS if isinstance(address, ipaddress.IPv6Address) else None
 
 
-def _text(table: Path) -> str:
+def _read_table(table: Path) -> str:
     try:
         return table.read_text(encoding="utf-8", errors="replace")
     except OSError:  # for example, a kernel without IPv6

@@ -1,7 +1,7 @@
 """The listening port: reads the Hello of each inbound connection and dispatches it.
 
 The cost of an unauthenticated client is bounded: a handshake, including TLS, has a timeout, and
-concurrent handshakes are limited per source and in total (``crowd.py``).
+concurrent handshakes are limited per source and in total (``handshake_limiter.py``).
 """
 
 import asyncio
@@ -10,9 +10,9 @@ import errno
 import socket
 from typing import Final, Protocol
 
-from greedw_daemon.network.crowd import Crowd, source_of
-from greedw_daemon.network.guard import Guard
-from greedw_daemon.network.handshake import HANDSHAKE_S, HandshakeStream
+from greedw_daemon.network.authenticator import TlsAuthenticator
+from greedw_daemon.network.handshake import HANDSHAKE_TIMEOUT_S, HandshakeStream
+from greedw_daemon.network.handshake_limiter import HandshakeLimiter, source_of
 from greedw_daemon.network.port_holder import port_in_use
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
@@ -25,17 +25,17 @@ from greedw_p2p.wire.messages import (
     Hello,
     RefusalCode,
     Refused,
-    refusal_of_version,
+    version_refusal_reason,
 )
 
 BACKLOG: Final = 128
-PAUSE_S: Final = 0.5
+ACCEPT_PAUSE_S: Final = 0.5
 """How long to stop accepting after running out of file descriptors or memory."""
 
 log = get_logger()
 
 
-class Door(Protocol):
+class AdmissionHandler(Protocol):
     """Admission check for inbound connections, based on their Hello."""
 
     def refuse(self, hello: Hello) -> Refused | None:
@@ -55,14 +55,18 @@ class Listener:
     """Accepts connections on one socket."""
 
     def __init__(
-        self, door: Door, *, guard: Guard | None = None, handshake_s: float = HANDSHAKE_S
+        self,
+        admission: AdmissionHandler,
+        *,
+        authenticator: TlsAuthenticator | None = None,
+        handshake_s: float = HANDSHAKE_TIMEOUT_S,
     ) -> None:
-        self._door = door
-        self._guard = guard or Guard()
+        self._admission = admission
+        self._authenticator = authenticator or TlsAuthenticator()
         self._handshake_s = handshake_s
         self._socket: socket.socket | None = None
         self._tasks = TaskSet()
-        self._crowd: Crowd[asyncio.Task[None]] = Crowd()
+        self._limiter: HandshakeLimiter[asyncio.Task[None]] = HandshakeLimiter()
 
     async def open(self, host: str, port: int) -> Address:
         """Start listening and return the address, with the assigned port if ``port`` is 0.
@@ -78,7 +82,7 @@ class Listener:
             listening.close()
             raise _cannot_listen(error, host, port) from error
         listening.settimeout(0)
-        self._guard.listen_at(host)
+        self._authenticator.set_listen_hosts(host)
         self._socket = listening
         self._watch()
         return Address(host, int(listening.getsockname()[1]))
@@ -99,16 +103,16 @@ class Listener:
         """Accept one connection per event loop iteration, so that other tasks can run."""
         loop = asyncio.get_running_loop()
         for _ in range(BACKLOG):
-            accepted, name = self._next()
+            accepted, name = self._accept_next()
             if accepted is None:
                 return
             source = source_of(name[0])
-            if not self._crowd.is_shut_out(source, loop.time()):
-                self._receive_soon(accepted, name, source)
+            if not self._limiter.is_blocked(source, loop.time()):
+                self._start_handshake(accepted, name, source)
                 return
             accepted.close()  # blocked: continue here, so a flood costs few loop iterations
 
-    def _next(self) -> tuple[socket.socket | None, tuple[str, int]]:
+    def _accept_next(self) -> tuple[socket.socket | None, tuple[str, int]]:
         """Return a pending socket, or None if there is none, and its source address."""
         assert self._socket is not None
         try:
@@ -121,61 +125,61 @@ class Listener:
             log.warning("cannot accept connections", reason=error.strerror)
             loop = asyncio.get_running_loop()
             loop.remove_reader(self._socket)
-            loop.call_later(PAUSE_S, self._watch)
+            loop.call_later(ACCEPT_PAUSE_S, self._watch)
         return None, ("", 0)
 
-    def _receive_soon(self, accepted: socket.socket, name: tuple[str, int], source: str) -> None:
+    def _start_handshake(self, accepted: socket.socket, name: tuple[str, int], source: str) -> None:
         """Start a handshake, cancelling another one if the limit is reached."""
-        crowded_out = self._crowd.make_room(source, asyncio.get_running_loop().time())
-        if crowded_out is not None:
-            crowded_out.cancel()
+        evicted = self._limiter.make_room(source, asyncio.get_running_loop().time())
+        if evicted is not None:
+            evicted.cancel()
         waiting = [accepted]
-        task = self._tasks.start(self._receive(waiting, name), "handshake")
-        self._crowd.come(task, source)
+        task = self._tasks.start(self._run_handshake(waiting, name), "handshake")
+        self._limiter.add(task, source)
 
         def ended(task: asyncio.Task[None]) -> None:
-            self._crowd.gone(task)
+            self._limiter.remove(task)
             for untouched in waiting:  # the task was cancelled before it started
                 untouched.close()
 
         task.add_done_callback(ended)
 
-    async def _receive(self, waiting: list[socket.socket], name: tuple[str, int]) -> None:
+    async def _run_handshake(self, waiting: list[socket.socket], name: tuple[str, int]) -> None:
         """Run the handshake on the socket in ``waiting``, with a timeout."""
         try:
             async with asyncio.timeout(self._handshake_s):
-                stream = await self._guard.accept(waiting.pop())
+                stream = await self._authenticator.accept(waiting.pop())
                 try:
-                    if await self._shake_hands(stream):
-                        self._crowd.came_in(source_of(name[0]))
+                    if await self._handshake(stream):
+                        self._limiter.record_success(source_of(name[0]))
                 except BaseException:
                     stream.close()
                     raise
         except TimeoutError:
-            self._failed(name, f"it took more than {self._handshake_s:g} s")
+            self._record_failure(name, f"it took more than {self._handshake_s:g} s")
         except PeerError as error:
-            self._failed(name, str(error))
+            self._record_failure(name, str(error))
 
-    def _failed(self, name: tuple[str, int], reason: str) -> None:
+    def _record_failure(self, name: tuple[str, int], reason: str) -> None:
         log.info("handshake failed", peer=f"{name[0]} port {name[1]}", reason=reason)
         source, now_s = source_of(name[0]), asyncio.get_running_loop().time()
-        if self._crowd.failed(source, now_s):
+        if self._limiter.record_failure(source, now_s):
             log.warning("source shut out", source=source, reason="too many failed handshakes")
 
-    async def _shake_hands(self, stream: HandshakeStream) -> bool:
+    async def _handshake(self, stream: HandshakeStream) -> bool:
         """Authenticate and admit or refuse a client; return whether a member was admitted."""
-        refused = self._guard.refuse(stream)
+        refused = self._authenticator.refuse(stream)
         if refused is None:
             frame = await stream.read()
             hello = decode(frame.kind, frame.header, (Hello,))
-            refused = self._guard.refuse_speaker(hello, stream)
+            refused = self._authenticator.refuse_sender(hello, stream)
             if refused is None and hello.version != PROTOCOL_VERSION:
-                self._door.version_refused(hello)
-                said = refusal_of_version(PROTOCOL_VERSION, hello.version)
-                refused = Refused(RefusalCode.VERSION, said)
-            refused = refused or self._door.refuse(hello)
+                self._admission.version_refused(hello)
+                message = version_refusal_reason(PROTOCOL_VERSION, hello.version)
+                refused = Refused(RefusalCode.VERSION, message)
+            refused = refused or self._admission.refuse(hello)
             if refused is None:
-                await self._door.admit(hello, stream)
+                await self._admission.admit(hello, stream)
                 return hello.channel is not Channel.JOIN
             log.info(
                 "peer refused",

@@ -49,7 +49,7 @@ from greedw_p2p.wire.messages import (
     RefusalCode,
     Refused,
     Welcome,
-    version_spoken,
+    parse_refusal_version,
 )
 
 DIALS_MAX: Final = 32
@@ -61,7 +61,7 @@ BULK_WAIT_S: Final = 1.0
 
 Greet = Callable[[Address, Hello], Awaitable[tuple[HandshakeStream, Welcome]]]
 
-_NOT_ONESELF: Final = (RefusalCode.IDENTITY, RefusalCode.EVICTED)
+_IDENTITY_REFUSALS: Final = (RefusalCode.IDENTITY, RefusalCode.EVICTED)
 """Refusal codes that reject this node's identity."""
 
 _COMMIT: Final = KIND_OF[Commit]
@@ -139,11 +139,11 @@ class Mesh:
         self._changed = asyncio.Condition()
         self._tasks = TaskSet()
         self._is_closed = False
-        self._newest_frame: tuple[AnyMessage, LineageId, int, bytes] | None = None
+        self._last_frame: tuple[AnyMessage, LineageId, int, bytes] | None = None
         self._config = Config(())
         """Config of the last received entry, reused because it rarely changes."""
 
-        self._due_commit: tuple[bytes, Commit] | None = None
+        self._expected_commit: tuple[bytes, Commit] | None = None
         """The expected Commit for the last proposed entry, with its encoding."""
 
     # -- connected peers ---------------------------------------------------------------------
@@ -157,12 +157,12 @@ class Mesh:
         """Return the connected peers, sorted by node id."""
         return tuple(self._peers[node].member for node in sorted(self._peers))
 
-    def take_heard(self) -> tuple[NodeId, ...]:
+    def take_active_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that have sent bytes since the last call, sorted by node id."""
-        heard = [node for node in sorted(self._peers) if self._peers[node].has_spoken]
-        for node in heard:
-            self._peers[node].has_spoken = False
-        return tuple(heard)
+        active = [node for node in sorted(self._peers) if self._peers[node].has_received]
+        for node in active:
+            self._peers[node].has_received = False
+        return tuple(active)
 
     def tcp_info(self, node: NodeId) -> TcpInfo | None:
         """Return the kernel's TCP statistics for a peer's connection, or None if unavailable."""
@@ -199,13 +199,13 @@ class Mesh:
 
     def _encoded(self, lineage: LineageId, message: AnyMessage, body_bytes: int) -> bytes:
         """Encode a frame, caching the last one so that a broadcast is encoded only once."""
-        newest = self._newest_frame
+        newest = self._last_frame
         if newest is None or newest[0] is not message or newest[1:3] != (lineage, body_bytes):
             frame = encode_control(lineage, message, body_bytes)
-            newest = self._newest_frame = (message, lineage, body_bytes, frame)
+            newest = self._last_frame = (message, lineage, body_bytes, frame)
         return newest[3]
 
-    def hang_up(self, peer: MemberId, reason: str) -> None:
+    def disconnect(self, peer: MemberId, reason: str) -> None:
         """Drop the connection to an incarnation that has ended."""
         connection = self._peers.get(peer.node)
         if connection is not None and connection.member.id == peer:
@@ -256,10 +256,10 @@ class Mesh:
             return Refused(RefusalCode.CLUSTER, "it belongs to another cluster")
         caller = hello.member
         if self._identities.is_me(caller):
-            said = Refused(RefusalCode.SELF, "it has the same node id: you dialled yourself")
+            refusal = Refused(RefusalCode.SELF, "it has the same node id: you dialled yourself")
             # A duplicate process is refused by ``admit``, which also reports the conflict locally.
-            return said if hello.process == self._process else None
-        outdated = self._identities.outdated(caller)
+            return refusal if hello.process == self._process else None
+        outdated = self._identities.outdated_reason(caller)
         if outdated:
             return Refused(RefusalCode.IDENTITY, outdated)
         if caller.node not in self._peers and len(self._peers) >= MEMBERS_MAX:
@@ -281,13 +281,13 @@ class Mesh:
         )
         self._register(connection)
 
-    async def refuse_process(self, hello: Hello, where: str) -> Refused | None:
+    async def refuse_process(self, hello: Hello, source: str) -> Refused | None:
         """Return a refusal if the sending process may not represent its node, else None."""
-        conflict = await self._identities.conflict_of(hello.member, hello.process, where)
+        conflict = await self._identities.conflict_of(hello.member, hello.process, source)
         if not conflict:
             return None
         is_mine = self._identities.is_me(hello.member)
-        self._listener.identity_conflict(where, conflict, is_mine=is_mine)
+        self._listener.identity_conflict(source, conflict, is_mine=is_mine)
         return Refused(RefusalCode.IDENTITY, conflict)
 
     async def _admit_bulk(self, hello: Hello, stream: HandshakeStream) -> None:
@@ -317,7 +317,7 @@ class Mesh:
             async with self._dials:
                 stream, welcome = await self._greet(address, self._hello(Channel.CONTROL))
             try:
-                await self._check_answer(node, address, welcome)
+                await self._check_welcome(node, address, welcome)
                 connection = self._connection(
                     welcome.member, welcome.process, stream, dialled_by=self.me.node
                 )
@@ -326,12 +326,12 @@ class Mesh:
                 raise
         except PeerError as error:
             self._dialling.discard(node)
-            if isinstance(error, RefusedError) and error.code in _NOT_ONESELF:
+            if isinstance(error, RefusedError) and error.code in _IDENTITY_REFUSALS:
                 self._listener.identity_conflict(str(address), str(error), is_mine=True)
             if isinstance(error, RefusedError) and error.code is RefusalCode.VERSION:
-                spoken = version_spoken(str(error))
-                if spoken is not None:
-                    self._listener.version_differs(node, spoken)
+                peer_version = parse_refusal_version(str(error))
+                if peer_version is not None:
+                    self._listener.version_differs(node, peer_version)
             # The failure does not matter if the peer has dialed this node in the meantime.
             if node not in self._peers:
                 self._listener.dial_failed(node, f"{address}: {error}")
@@ -340,11 +340,11 @@ class Mesh:
             self._dialling.discard(node)
         self._register(connection)
 
-    async def _check_answer(self, node: NodeId, address: Address, welcome: Welcome) -> None:
+    async def _check_welcome(self, node: NodeId, address: Address, welcome: Welcome) -> None:
         member = welcome.member
         if member.node != node:
             raise HandshakeError(f"{address} now belongs to another node: {member.name}")
-        if member.incarnation < self._identities.newest_life(node):
+        if member.incarnation < self._identities.newest_incarnation(node):
             raise HandshakeError(f"{address} answers as an older incarnation of {member.name}")
         conflict = await self._identities.conflict_of(member, welcome.process, str(address))
         if conflict:
@@ -369,35 +369,35 @@ class Mesh:
         node = new.member.node
         old = self._peers.get(node)
         if old is not None and old.member.id == new.member.id and old.dialled_by != new.dialled_by:
-            self._choose(old, new)
+            self._resolve_duplicate(old, new)
         else:
             if old is not None:
                 restarted = old.member.id != new.member.id
                 old.close("it was restarted" if restarted else "it reconnected")
             self._peers[node] = new
-            self._identities.remember(new.member, new.process)
+            self._identities.record(new.member, new.process)
             # Notify the listener before the first message is read.
             self._listener.peer_connected(new.member)
         new.start()
-        self._tasks.start(self._tell_waiters(), "notify waiters")
+        self._tasks.start(self._notify_waiters(), "notify waiters")
 
-    def _choose(self, old: ControlConnection, new: ControlConnection) -> None:
+    def _resolve_duplicate(self, old: ControlConnection, new: ControlConnection) -> None:
         kept, retired = sorted((old, new), key=lambda connection: connection.dialled_by)
         self._peers[new.member.node] = kept
         self._retired.add(retired)
         retired.retire()
         log.debug("second connection retired", peer=new.member.name)
 
-    async def _tell_waiters(self) -> None:
+    async def _notify_waiters(self) -> None:
         async with self._changed:
             self._changed.notify_all()
 
     def _decode(self, frame: Frame) -> tuple[LineageId, AnyMessage]:
         """Decode a message. An expected Commit, the largest of a round, is matched by its bytes."""
-        due = self._due_commit
-        is_due = due is not None and frame.kind == _COMMIT and not frame.body
-        if due is not None and is_due and frame.header[LINEAGE_BYTES:] == due[0]:
-            return lineage_of(frame), due[1]
+        expected = self._expected_commit
+        may_match = expected is not None and frame.kind == _COMMIT and not frame.body
+        if expected is not None and may_match and frame.header[LINEAGE_BYTES:] == expected[0]:
+            return lineage_of(frame), expected[1]
         return decode_control(frame)
 
     def _received(
@@ -412,11 +412,11 @@ class Mesh:
             self._listener.content_received(sender, message, body)
             return
         if isinstance(message, Accept):
-            entry = message.entry.sharing(self._config)
+            entry = message.entry.with_shared_config(self._config)
             self._config = entry.config
             message = Accept(message.ballot, entry, message.holder)
             commit = Commit(entry)
-            self._due_commit = pack(commit), commit
+            self._expected_commit = pack(commit), commit
         self._listener.message_received(sender, lineage, message)
 
     def _ended(self, connection: ControlConnection, reason: str) -> None:

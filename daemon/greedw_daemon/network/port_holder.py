@@ -20,10 +20,10 @@ def port_in_use(failed: str, host: str, port: int, *, option: str) -> DaemonErro
         option: the option that selects a different port.
     """
     holder = _holder_of(host, port)
-    look = "" if holder else f"find the process as root: ss -ltnp 'sport = :{port}'; "
+    find_hint = "" if holder else f"find the process as root: ss -ltnp 'sport = :{port}'; "
     return DaemonError(
         f"{failed}: the port is in use by {holder or 'a process of another user'}",
-        hint=f"{look}stop it, or choose another port: {option}",
+        hint=f"{find_hint}stop it, or choose another port: {option}",
     )
 
 
@@ -49,5 +49,5 @@ def _overlap(one: str, other: str) -> bool:
 
 def _name_of(process: psutil.Process) -> str:
     """Return a process's name, or "greedwd" for a daemon named after its interpreter."""
-    is_daemon = any(_DAEMON_MODULE in word for word in process.cmdline()[:4])
+    is_daemon = any(_DAEMON_MODULE in argument for argument in process.cmdline()[:4])
     return "greedwd" if is_daemon else process.name()

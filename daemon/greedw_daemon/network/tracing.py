@@ -11,21 +11,29 @@ from typing import Final
 
 import msgspec
 
-from greedw_daemon.spans import SPANS_BYTES_MAX, Doing, Notes, Span, SpanRecorder, digest_of, unpack
+from greedw_daemon.events.spans import (
+    SPANS_BYTES_MAX,
+    RecordedSpans,
+    Span,
+    SpanKind,
+    SpanRecorder,
+    digest_of,
+    unpack,
+)
 from greedw_daemon.system.clock import monotonic_us
 from greedw_p2p.config import Member
 from greedw_p2p.errors import DaemonError, Exit, PeerError
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.wire.messages import ContentMessage, TraceAnswer, TraceOrder
+from greedw_p2p.wire.messages import ContentMessage, TraceRequest, TraceResponse
 
-ASK_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 """Interval between clock polls."""
 
-CLOCKS_WANTED: Final = 10
-IDLE_S: Final = 10.0
+CLOCK_SAMPLES: Final = 10
+IDLE_TIMEOUT_S: Final = 10.0
 """Idle time after which recording stops, because the job has ended or is stalled."""
 
-ANSWER_S: Final = 3.0
+REPLY_TIMEOUT_S: Final = 3.0
 ROUNDS_MAX: Final = 1000
 
 
@@ -52,16 +60,16 @@ class _Peer:
         self.member: Final = member
         self.ahead_us = 0
         self.exact_us: int | None = None
-        self.taken: asyncio.Future[TraceAnswer] = asyncio.get_running_loop().create_future()
+        self.result: asyncio.Future[TraceResponse] = asyncio.get_running_loop().create_future()
 
-    def answered(self, answer: TraceAnswer, now_us: int) -> None:
+    def handle_reply(self, answer: TraceResponse, now_us: int) -> None:
         """Handle a reply, keeping the clock offset of the one with the shortest round trip."""
         exact_us = (now_us - answer.sent_us + 1) // 2
         if self.exact_us is None or exact_us < self.exact_us:
             self.exact_us = exact_us
             self.ahead_us = answer.clock_us - (answer.sent_us + now_us) // 2
-        if answer.digest and not self.taken.done():
-            self.taken.set_result(answer)
+        if answer.digest and not self.result.done():
+            self.result.set_result(answer)
 
 
 class PeerTracer:
@@ -81,7 +89,7 @@ class PeerTracer:
         self._clock_us = clock_us
         self._number = 0
         self._peers: dict[MemberId, _Peer] = {}
-        self._order: tuple[MemberId, int] | None = None
+        self._request_id: tuple[MemberId, int] | None = None
         self._packed: dict[bytes, bytes] = {}
 
     # -- requests from a local command ------------------------------------------------------------
@@ -92,77 +100,77 @@ class PeerTracer:
         members: Sequence[Member],
         rounds: int,
         *,
-        works: Callable[[], bool] = lambda: False,
+        is_busy: Callable[[], bool] = lambda: False,
     ) -> list[NodeTrace]:
         """Trace the next rounds on this node and its peers, on this node's clock.
 
-        ``works`` returns whether a round or an evaluation is in progress, which suspends the idle
+        ``is_busy`` returns whether a round or an evaluation is in progress, which suspends the idle
         timeout.
 
         Raises:
             DaemonError: another trace is in progress on this node, or no round starts.
         """
-        if self._peers or self._recorder.is_on:
+        if self._peers or self._recorder.is_recording:
             raise DaemonError("a trace is already in progress", exit_code=Exit.REFUSED)
         self._number = self._clock_us()
         self._peers = {member.id: _Peer(member) for member in members}
         try:
-            await self._compare_clocks()
+            await self._sample_clocks()
             # One extra round: a peer may receive the request just after a round has started.
             self._recorder.start(rounds + 1)
-            await self._until_ended(rounds + 1, works)
-            notes = unpack(self._recorder.take())
+            await self._wait_for_rounds(rounds + 1, is_busy)
+            recording = unpack(self._recorder.take())
             if not self._recorder.rounds:
                 raise DaemonError(
-                    f"no round has started for {IDLE_S:g} s",
+                    f"no round has started for {IDLE_TIMEOUT_S:g} s",
                     hint="greedw train starts a job; greedw status shows why a job is stalled",
                     exit_code=Exit.UNREACHABLE,
                 )
-            self._ask(0, takes=True)
-            traces = [NodeTrace(me.node, me.name, 0, 0, notes.left_out, notes.spans)]
-            traces += await asyncio.gather(*(self._taken(peer) for peer in self._peers.values()))
-            return _of_same_rounds(traces, rounds)
+            self._send_requests(0, collect=True)
+            traces = [NodeTrace(me.node, me.name, 0, 0, recording.dropped, recording.spans)]
+            traces += await asyncio.gather(*(self._collect(peer) for peer in self._peers.values()))
+            return _trim_to_common_rounds(traces, rounds)
         finally:
             self._peers = {}
-            self._recorder.is_on = False
+            self._recorder.is_recording = False
 
-    async def _until_ended(self, rounds: int, works: Callable[[], bool]) -> None:
+    async def _wait_for_rounds(self, rounds: int, is_busy: Callable[[], bool]) -> None:
         """Poll the peers' clocks until all rounds are recorded locally or the node is idle."""
         seen, since_us = 0, self._clock_us()
-        while self._recorder.is_on:
-            self._ask(rounds, takes=False)
-            await asyncio.sleep(ASK_S)
-            if self._recorder.rounds != seen or works():
+        while self._recorder.is_recording:
+            self._send_requests(rounds, collect=False)
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if self._recorder.rounds != seen or is_busy():
                 seen, since_us = self._recorder.rounds, self._clock_us()
-            elif self._clock_us() - since_us > IDLE_S * 1e6:
+            elif self._clock_us() - since_us > IDLE_TIMEOUT_S * 1e6:
                 return
 
-    async def _compare_clocks(self) -> None:
+    async def _sample_clocks(self) -> None:
         """Sample the peers' clocks before recording starts."""
-        for _ in range(CLOCKS_WANTED):
-            self._ask(0, takes=False)
-            await asyncio.sleep(ASK_S)
+        for _ in range(CLOCK_SAMPLES):
+            self._send_requests(0, collect=False)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _ask(self, rounds: int, *, takes: bool) -> None:
+    def _send_requests(self, rounds: int, *, collect: bool) -> None:
         for peer in self._peers:
-            self._send(peer, TraceOrder(self._number, self._clock_us(), rounds, takes), b"")
+            self._send(peer, TraceRequest(self._number, self._clock_us(), rounds, collect), b"")
 
-    async def _taken(self, peer: _Peer) -> NodeTrace:
+    async def _collect(self, peer: _Peer) -> NodeTrace:
         """Fetch a peer's spans and convert them to this node's clock."""
         node, name = peer.member.node, peer.member.name
         try:
-            async with asyncio.timeout(ANSWER_S):
-                answer = await peer.taken
-            notes = await self._fetched(node, answer)
+            async with asyncio.timeout(REPLY_TIMEOUT_S):
+                answer = await peer.result
+            recording = await self._fetch_spans(node, answer)
         except (TimeoutError, PeerError, msgspec.DecodeError) as error:
             return NodeTrace(node, name, 0, 0, 0, (), str(error) or "it does not answer")
         spans = tuple(
             msgspec.structs.replace(span, start_us=span.start_us - peer.ahead_us)
-            for span in notes.spans
+            for span in recording.spans
         )
-        return NodeTrace(node, name, peer.ahead_us, peer.exact_us or 0, notes.left_out, spans)
+        return NodeTrace(node, name, peer.ahead_us, peer.exact_us or 0, recording.dropped, spans)
 
-    async def _fetched(self, node: NodeId, answer: TraceAnswer) -> Notes:
+    async def _fetch_spans(self, node: NodeId, answer: TraceResponse) -> RecordedSpans:
         if answer.size > SPANS_BYTES_MAX:
             raise PeerError(f"its trace is too large: {answer.size} bytes")
         packed = bytearray(answer.size)
@@ -173,25 +181,25 @@ class PeerTracer:
 
     # -- requests from peers ----------------------------------------------------------------------
 
-    def received(self, sender: MemberId, message: TraceOrder | TraceAnswer) -> None:
+    def received(self, sender: MemberId, message: TraceRequest | TraceResponse) -> None:
         """Handle a peer's trace request and reply with the local time, or handle its reply."""
         now_us = self._clock_us()
-        if isinstance(message, TraceAnswer):
+        if isinstance(message, TraceResponse):
             peer = self._peers.get(sender)
             if peer is not None and message.number == self._number:
-                peer.answered(message, now_us)
+                peer.handle_reply(message, now_us)
             return
-        order = (sender, message.number)
-        if order != self._order and message.rounds and not self._recorder.is_on:
-            self._order = order
+        request_id = (sender, message.number)
+        if request_id != self._request_id and message.rounds and not self._recorder.is_recording:
+            self._request_id = request_id
             self._recorder.start(message.rounds)
         digest, size = b"", 0
-        if order == self._order and message.takes:
+        if request_id == self._request_id and message.collect:
             packed = self._recorder.take()
             digest, size = digest_of(packed), len(packed)
             self._packed = {digest: packed}
-        rounds = self._recorder.rounds if order == self._order else 0
-        answer = TraceAnswer(message.number, message.sent_us, now_us, rounds, digest, size)
+        rounds = self._recorder.rounds if request_id == self._request_id else 0
+        answer = TraceResponse(message.number, message.sent_us, now_us, rounds, digest, size)
         self._send(sender, answer, b"")
 
     def content(self, digest: bytes) -> memoryview | None:
@@ -200,10 +208,12 @@ class PeerTracer:
         return None if packed is None else memoryview(packed)
 
 
-def _of_same_rounds(traces: Sequence[NodeTrace], rounds: int) -> list[NodeTrace]:
+def _trim_to_common_rounds(traces: Sequence[NodeTrace], rounds: int) -> list[NodeTrace]:
     """Trim the traces to the latest rounds that all participating nodes have recorded."""
-    noted = [{s.entry for s in trace.spans if s.doing is Doing.ROUND} for trace in traces]
-    common = sorted(set[int].intersection(*filter(None, noted)))[-rounds:] if any(noted) else []
+    recorded = [{s.entry for s in trace.spans if s.kind is SpanKind.ROUND} for trace in traces]
+    common = (
+        sorted(set[int].intersection(*filter(None, recorded)))[-rounds:] if any(recorded) else []
+    )
     return [
         msgspec.structs.replace(
             trace, spans=tuple(span for span in trace.spans if span.entry in common)

@@ -47,8 +47,8 @@ def previous_run(feed: EventFeed, directory: StateDir) -> PreviousRun:
     )
 
 
-async def open_again(
-    listen: Callable[[str, int], Awaitable[Address]], place: tuple[str, int], previous_port: int
+async def listen_on_previous_port(
+    listen: Callable[[str, int], Awaitable[Address]], endpoint: tuple[str, int], previous_port: int
 ) -> Address:
     """Listen at a host and port. Port 0 means the previous port if it is free, else any.
 
@@ -57,7 +57,7 @@ async def open_again(
     Raises:
         ConfigError, DaemonError: the address cannot be listened on.
     """
-    host, port = place
+    host, port = endpoint
     if port == 0 and previous_port:
         try:
             return await listen(host, previous_port)
@@ -73,7 +73,7 @@ def _port_in(address: object) -> int:
 
 def _port_in_config(directory: StateDir) -> int:
     """Return the port that peers dial: the event record may have dropped the last start."""
-    durable = directory.agreement()
+    durable = directory.consensus_state()
     config = None if durable is None else durable.config
     member = None if config is None else config.find(directory.identity.node)
     return 0 if member is None else member.address.port

@@ -32,20 +32,20 @@ def reload(old: Settings, read: Callable[[], Settings], node: str) -> Settings:
     except ConfigError as error:
         log.warning("settings not reloaded", reason=str(error), hint=error.hint)
         return old
-    taken: dict[str, Any] = {}
-    waiting: list[str] = []
+    applied: dict[str, Any] = {}
+    needs_restart: list[str] = []
     for name, setting in all_settings().items():
         field = name.replace("-", "_")
         value = getattr(new, field)
         if value == getattr(old, field):
             continue
         if setting.reloads:
-            taken[field] = value
+            applied[field] = value
         else:
-            waiting.append(name)
-    settings = replace(old, **taken)
+            needs_restart.append(name)
+    settings = replace(old, **applied)
     log_setup.configure(node=node, log_format=settings.log_format, level=settings.log_level)
-    log.info("settings reloaded", **taken)
-    if waiting:
-        log.warning("settings changed that need a restart", settings=", ".join(waiting))
+    log.info("settings reloaded", **applied)
+    if needs_restart:
+        log.warning("settings changed that need a restart", settings=", ".join(needs_restart))
     return settings

@@ -5,8 +5,8 @@ from typing import Any, Final
 import msgspec
 
 from greedw_daemon.cluster.state_dir import Identity
-from greedw_daemon.jobs.book import JobBook
-from greedw_daemon.jobs.totals import RoundTotals
+from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_daemon.history.totals import RoundTotals
 from greedw_p2p.errors import DaemonError, Exit
 
 HINT: Final = "greedw init creates a cluster, greedw join TOKEN joins one"
@@ -17,7 +17,7 @@ def unprepared_error() -> DaemonError:
     return DaemonError("this node is not in a cluster yet", hint=HINT, exit_code=Exit.INCOMPATIBLE)
 
 
-def unprepared_status(identity: Identity, address: str, book: JobBook) -> dict[str, Any]:
+def unprepared_status(identity: Identity, address: str, history: JobHistoryStore) -> dict[str, Any]:
     """Return a status with the same keys as a member's."""
     return {
         "node": identity.node,
@@ -41,7 +41,7 @@ def unprepared_status(identity: Identity, address: str, book: JobBook) -> dict[s
         "checkpoint": None,
         "members": [],
         "newcomers": [],
-        "jobs": book.described(set()),
+        "jobs": history.status_entries(set()),
         "topology": {
             "entry": 0,
             "root": None,

@@ -32,10 +32,10 @@ from greedw_p2p.errors import HandshakeError
 from greedw_p2p.ids import ClusterId, NodeId
 
 ID_BYTES: Final = 16
-BEGIN: Final = datetime.datetime(1950, 1, 1, tzinfo=datetime.UTC)
+NOT_BEFORE: Final = datetime.datetime(1950, 1, 1, tzinfo=datetime.UTC)
 """The earliest date that a certificate can specify."""
 
-END: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
+NOT_AFTER: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 """The date that means "no expiration" (RFC 5280, 4.1.2.5)."""
 
 _CURVE: Final = ec.SECP256R1()
@@ -118,7 +118,7 @@ def check_cluster(certificate: bytes, cluster: ClusterId) -> None:
         raise HandshakeError("it belongs to another cluster than the token's")
 
 
-def is_of_a_cluster(certificate: bytes) -> bool:
+def is_node_certificate(certificate: bytes) -> bool:
     """Return whether a DER certificate belongs to a node of any greedw cluster."""
     try:
         _cluster_of(certificate)
@@ -172,8 +172,8 @@ def _builder(
         .issuer_name(issuer)
         .public_key(subject_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(BEGIN)
-        .not_valid_after(END)
+        .not_valid_before(NOT_BEFORE)
+        .not_valid_after(NOT_AFTER)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(subject_key), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key), critical=False

@@ -15,7 +15,7 @@ CERTIFICATE: Final = "node.crt"
 AUTHORITY: Final = "ca.crt"
 
 
-class Contexts(NamedTuple):
+class TlsContexts(NamedTuple):
     """A member's TLS contexts: for dialing, accepting members, and also accepting joiners."""
 
     dialling: ssl.SSLContext

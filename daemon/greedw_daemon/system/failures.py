@@ -1,9 +1,9 @@
 """Report unexpected exceptions in the daemon while the rest keeps running.
 
 Periodic work (the tick, traffic sampling) schedules its next run first and runs each step through
-``carry_on``. Exceptions from those steps, from tasks and from event loop callbacks all reach the
-loop's exception handler, ``Failures``. The node's state machine is not isolated in this way,
-because it must not vote after an internal error (``NodeRuntime``).
+``run_isolated``. Exceptions from those steps, from tasks and from event loop callbacks all reach
+the loop's exception handler, ``FailureTracker``. The node's state machine is not isolated in this
+way, because it must not vote after an internal error (``NodeRuntime``).
 """
 
 import asyncio
@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from greedw_daemon.system.log_setup import get_logger
-from greedw_p2p.node.status import Concern
+from greedw_p2p.node.status import HealthWarning
 
-SHOWN_S: Final = 3600.0
+WARNING_LIFETIME_S: Final = 3600.0
 """Time after its last occurrence at which a failure's health warning expires. If the failure recurs
 later, it is logged again."""
 
@@ -29,23 +29,23 @@ ADVICE: Final = (
     "anything stays slow or missing, restart greedwd"
 )
 
-Kind: TypeAlias = tuple[type[BaseException], str, int]
+FailureKind: TypeAlias = tuple[type[BaseException], str, int]
 """An exception's type, and the file and line that raised it."""
 
 log = get_logger()
 
 
-def carry_on(doing: str, work: Callable[[], object]) -> None:
+def run_isolated(activity: str, work: Callable[[], object]) -> None:
     """Run ``work``; if it raises, report the exception and return normally."""
     try:
         work()
     except Exception as error:  # noqa: BLE001 - logged by the exception handler
-        tell_failure(doing, error)
+        report_failure(activity, error)
 
 
-def tell_failure(doing: str, error: BaseException) -> None:
-    """Report an unhandled exception; ``doing`` describes the activity that raised it."""
-    context = {"message": doing, "exception": error}
+def report_failure(activity: str, error: BaseException) -> None:
+    """Report an unhandled exception; ``activity`` describes the activity that raised it."""
+    context = {"message": activity, "exception": error}
     asyncio.get_running_loop().call_exception_handler(context)
 
 
@@ -56,50 +56,50 @@ class _Failure:
     last_s: float
 
 
-class Failures:
+class FailureTracker:
     """Tracks a process's internal errors by kind, logging each once with its traceback."""
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
-        self._kinds: dict[Kind, _Failure] = {}
+        self._kinds: dict[FailureKind, _Failure] = {}
 
     def handle(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Record an exception. Install this method as the event loop's exception handler."""
         error = context.get("exception")
-        is_of_network = isinstance(error, OSError) and "transport" in context
-        if error is None or "future" in context or is_of_network:
+        is_network_error = isinstance(error, OSError) and "transport" in context
+        if error is None or "future" in context or is_network_error:
             # Informational, such as an exception that was never retrieved; no component failed.
             loop.default_exception_handler(context)
         else:
-            self.note(str(context.get("message", "in a callback")), error)
+            self.record(str(context.get("message", "in a callback")), error)
 
-    def note(self, doing: str, error: BaseException) -> None:
+    def record(self, activity: str, error: BaseException) -> None:
         """Record an exception from an activity that keeps running."""
-        self._forget_old()
+        self._discard_expired()
         kind = _kind_of(error)
         known = self._kinds.get(kind)
         if known is None and len(self._kinds) < KINDS_MAX:
-            known = self._kinds[kind] = _Failure(_described(doing, error), 0, 0.0)
-            log.error("internal error", doing=doing, reason=repr(error), exc_info=error)
+            known = self._kinds[kind] = _Failure(_describe(activity, error), 0, 0.0)
+            log.error("internal error", doing=activity, reason=repr(error), exc_info=error)
         if known is not None:
             known.times += 1
             known.last_s = self._now_s()
 
-    def concerns(self) -> tuple[Concern, ...]:
+    def health_warnings(self) -> tuple[HealthWarning, ...]:
         """Return a health warning for each kind of failure seen recently."""
-        self._forget_old()
+        self._discard_expired()
         return tuple(
-            Concern(SUBJECT, f"{failure.text}{_repeated(failure.times)}", ADVICE)
+            HealthWarning(SUBJECT, f"{failure.text}{_repeated(failure.times)}", ADVICE)
             for failure in self._kinds.values()
         )
 
-    def _forget_old(self) -> None:
-        oldest_s = self._now_s() - SHOWN_S
+    def _discard_expired(self) -> None:
+        oldest_s = self._now_s() - WARNING_LIFETIME_S
         for kind in [kind for kind, known in self._kinds.items() if known.last_s < oldest_s]:
             del self._kinds[kind]
 
 
-def _kind_of(error: BaseException) -> Kind:
+def _kind_of(error: BaseException) -> FailureKind:
     trace = error.__traceback__
     if trace is None:
         return type(error), "", 0
@@ -108,9 +108,9 @@ def _kind_of(error: BaseException) -> Kind:
     return type(error), trace.tb_frame.f_code.co_filename, trace.tb_lineno
 
 
-def _described(doing: str, error: BaseException) -> str:
-    words = " ".join(f"internal error in greedwd, {doing}: {error!r}".split())
-    return words if len(words) <= TEXT_CHARS_MAX else f"{words[: TEXT_CHARS_MAX - 3]}..."
+def _describe(activity: str, error: BaseException) -> str:
+    text = " ".join(f"internal error in greedwd, {activity}: {error!r}".split())
+    return text if len(text) <= TEXT_CHARS_MAX else f"{text[: TEXT_CHARS_MAX - 3]}..."
 
 
 def _repeated(times: int) -> str:

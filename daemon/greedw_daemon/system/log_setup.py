@@ -24,7 +24,7 @@ _KEY_ORDER: Final = ("timestamp", "level", "node", "event")
 _PRIORITIES: Final = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
 """syslog(3) priorities, as used by sd-daemon(3)."""
 
-_DETAILED: Final = tuple(
+_DEBUG_LOGGER_CLASSES: Final = tuple(
     map(structlog.make_filtering_bound_logger, (logging.NOTSET, logging.DEBUG))
 )
 
@@ -35,7 +35,7 @@ def configure(*, node: str, log_format: str, level: str, stream: TextIO | None =
     The ``auto`` format is human-readable on a terminal and the same as ``text`` elsewhere.
     """
     chosen = sys.stderr if stream is None else stream
-    target = cast("TextIO", _Unfailing(chosen))
+    target = cast("TextIO", _BestEffortStream(chosen))
     lowest = logging.getLevelNamesMapping()[level.upper()]
 
     def with_node(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
@@ -66,19 +66,19 @@ def get_logger() -> FilteringBoundLogger:
     return logger
 
 
-def logs_details() -> bool:
+def is_debug_enabled() -> bool:
     """Return whether debug logging is on. Checking first saves 25 us per filtered line."""
-    return structlog.get_config()["wrapper_class"] in _DETAILED
+    return structlog.get_config()["wrapper_class"] in _DEBUG_LOGGER_CLASSES
 
 
 def is_journal(stream: TextIO, environment: Mapping[str, str] = os.environ) -> bool:
     """Return whether a stream goes to the systemd journal, according to JOURNAL_STREAM."""
-    wanted = environment.get("JOURNAL_STREAM", "")
+    journal_id = environment.get("JOURNAL_STREAM", "")
     try:
-        found = os.fstat(stream.fileno()) if wanted else None
+        found = os.fstat(stream.fileno()) if journal_id else None
     except (OSError, ValueError):  # closed, or not a file
         return False
-    return found is not None and wanted == f"{found.st_dev}:{found.st_ino}"
+    return found is not None and journal_id == f"{found.st_dev}:{found.st_ino}"
 
 
 def for_journal(text: str, level: str) -> str:
@@ -120,7 +120,7 @@ def _escape_values(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
     return event
 
 
-class _Unfailing:
+class _BestEffortStream:
     """A stream wrapper that suppresses errors such as a full disk or a closed terminal."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -131,25 +131,25 @@ class _Unfailing:
         try:
             self._stream.write(text)
         except OSError as error:
-            self._failed(error)
+            self._handle_error(error)
 
     def flush(self) -> None:
         """Flush, suppressing I/O errors."""
         try:
             self._stream.flush()
         except OSError as error:
-            self._failed(error)
+            self._handle_error(error)
 
     def isatty(self) -> bool:
         """Return whether the stream is a terminal."""
         return self._stream.isatty()
 
-    def _failed(self, error: OSError) -> None:
+    def _handle_error(self, error: OSError) -> None:
         """Redirect to /dev/null if the reader is gone. A full disk may recover, so keep it."""
         if error.errno not in {errno.EPIPE, errno.EIO}:
             return
-        with contextlib.suppress(OSError), Path(os.devnull).open("wb") as nowhere:
-            os.dup2(nowhere.fileno(), self._stream.fileno(), inheritable=True)
+        with contextlib.suppress(OSError), Path(os.devnull).open("wb") as devnull:
+            os.dup2(devnull.fileno(), self._stream.fileno(), inheritable=True)
 
 
 class _ToStructlog(logging.Handler):

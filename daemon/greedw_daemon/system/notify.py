@@ -30,11 +30,11 @@ class Notifier:
         """Report that the daemon is shutting down."""
         self._send("STOPPING=1")
 
-    def needs(self, seconds: int) -> None:
+    def extend_timeout(self, seconds: int) -> None:
         """Extend the start or stop timeout to ``seconds`` from now."""
         self._send(f"EXTEND_TIMEOUT_USEC={seconds * 1_000_000}")
 
-    def alive(self) -> None:
+    def feed_watchdog(self) -> None:
         """Feed the watchdog."""
         if self.watchdog_s is not None:
             self._send("WATCHDOG=1")
@@ -82,7 +82,7 @@ def _watchdog_s(environment: Mapping[str, str]) -> float | None:
     return int(interval_us) / 1e6
 
 
-def one_line(status: Mapping[str, Any]) -> str:
+def status_line(status: Mapping[str, Any]) -> str:
     """Return a node's status as the line that the service manager shows."""
     alive = sum(1 for member in status["members"] if member["state"] == "alive")
     line = f"{status['state']}, {alive} of {len(status['members'])} members"

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from greedw_daemon.system.failures import tell_failure
+from greedw_daemon.system.failures import report_failure
 
 
 class TaskSet:
@@ -43,4 +43,4 @@ class TaskSet:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            tell_failure(f"task {task.get_name()!r}", error)
+            report_failure(f"task {task.get_name()!r}", error)

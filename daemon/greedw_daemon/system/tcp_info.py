@@ -43,19 +43,17 @@ def read_tcp_info(sock: socket.socket) -> TcpInfo | None:
     if _OPTION is None:
         return None
     try:
-        found = sock.getsockopt(socket.IPPROTO_TCP, _OPTION, _FIELDS.size)
+        raw = sock.getsockopt(socket.IPPROTO_TCP, _OPTION, _FIELDS.size)
     except OSError:  # already closed, or not TCP
         return None
-    return parse_tcp_info(found)
+    return parse_tcp_info(raw)
 
 
-def parse_tcp_info(found: bytes) -> TcpInfo | None:
+def parse_tcp_info(raw: bytes) -> TcpInfo | None:
     """Parse the kernel's struct; return None if it is too short for the required fields."""
-    if len(found) < _FIELDS.size:
+    if len(raw) < _FIELDS.size:
         return None
-    flags, acked, received, unsent, min_rtt_us, rate, busy_us, limited_us = _FIELDS.unpack_from(
-        found
-    )
+    flags, acked, received, unsent, min_rtt_us, rate, busy_us, limited_us = _FIELDS.unpack_from(raw)
     rtt_us = 0 if min_rtt_us == _NO_RTT else min_rtt_us
     rate = 0 if flags & 1 else rate
     return TcpInfo(acked, received, unsent, rtt_us, rate, busy_us, limited_us)
@@ -66,7 +64,7 @@ def tcp_info_of(transport: asyncio.Transport) -> TcpInfo | None:
     if transport.is_closing():
         return None
     # An emulated link supplies its own statistics (``emulation``).
-    told: TcpInfo | None = transport.get_extra_info("tcp_info")
+    emulated: TcpInfo | None = transport.get_extra_info("tcp_info")
     # uvloop returns a proxy that has the methods of a socket but not its type.
     sock: Any = transport.get_extra_info("socket")
-    return told if told is not None or sock is None else read_tcp_info(sock)
+    return emulated if emulated is not None or sock is None else read_tcp_info(sock)

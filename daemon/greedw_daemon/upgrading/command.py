@@ -15,7 +15,7 @@ from greedw_p2p.ids import EntryIndex, NodeId
 from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.node.core import Node
 
-_PACE_S: Final = 0.5
+_RATE_SAMPLE_S: Final = 0.5
 
 
 class Readiness(StrEnum):
@@ -45,28 +45,28 @@ class MemberBuild(msgspec.Struct, frozen=True):
     failure: str
 
 
-class Prospect(msgspec.Struct, frozen=True):
+class UpgradeStatus(msgspec.Struct, frozen=True):
     """The target build and each member's readiness for it."""
 
     target: str
     machines: tuple[MemberBuild, ...]
 
     @property
-    def is_news(self) -> bool:
+    def is_needed(self) -> bool:
         """Whether any responding member runs a build other than the target."""
         return any(machine.running not in {"", self.target} for machine in self.machines)
 
-    def of(self, readiness: Readiness) -> list[MemberBuild]:
+    def with_readiness(self, readiness: Readiness) -> list[MemberBuild]:
         """Return the machines with the given readiness."""
         return [machine for machine in self.machines if machine.readiness is readiness]
 
 
-def look_ahead(
+def compare_builds(
     config: Config, own: NodeId, trials: Mapping[NodeId, Trial | None], names: Mapping[NodeId, str]
-) -> Prospect:
+) -> UpgradeStatus:
     """Compare each member's installed build with the one on this machine."""
-    here = trials[own]
-    assert here is not None, "the local trial always has a result"
+    local_trial = trials[own]
+    assert local_trial is not None, "the local trial always has a result"
     machines: list[MemberBuild] = []
     for node in config.nodes:
         trial = trials.get(node)
@@ -74,17 +74,17 @@ def look_ahead(
             machines.append(MemberBuild(node, names[node], Readiness.SILENT, "", "", ""))
             continue
         readiness = Readiness.READY
-        if trial.installed != here.installed:
+        if trial.installed != local_trial.installed:
             readiness = Readiness.OTHER
         elif trial.failure:
             readiness = Readiness.BROKEN
         machines.append(
             MemberBuild(node, names[node], readiness, trial.running, trial.installed, trial.failure)
         )
-    return Prospect(here.installed, tuple(machines))
+    return UpgradeStatus(local_trial.installed, tuple(machines))
 
 
-def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
+def check_trials(status: UpgradeStatus, *, leave_out: bool) -> None:
     """Require that the installed version starts on every machine that is not left out.
 
     A damaged installation has a different digest, so it counts as a different build that fails.
@@ -92,8 +92,8 @@ def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
     Raises:
         DaemonError: the installed version does not start on some machine.
     """
-    failed = [machine for machine in prospect.machines if machine.failure]
-    broken = prospect.of(Readiness.BROKEN) if leave_out else failed
+    failed = [machine for machine in status.machines if machine.failure]
+    broken = status.with_readiness(Readiness.BROKEN) if leave_out else failed
     if broken:
         names: dict[str, list[str]] = {}
         for machine in broken:
@@ -109,27 +109,27 @@ def check_trials(prospect: Prospect, *, leave_out: bool) -> None:
         )
 
 
-def check(prospect: Prospect, config: Config, *, leave_out: bool) -> None:
+def check_readiness(status: UpgradeStatus, config: Config, *, leave_out: bool) -> None:
     """Refuse an upgrade that would lose the quorum, or omit a machine without ``leave_out``.
 
     Raises:
         DaemonError: a machine is not ready; the error names it and says what to do.
     """
-    check_trials(prospect, leave_out=leave_out)
-    others = prospect.of(Readiness.OTHER)
+    check_trials(status, leave_out=leave_out)
+    others = status.with_readiness(Readiness.OTHER)
     if others and not leave_out:
-        told = ", ".join(f"{machine.name} has {machine.installed}" for machine in others)
+        details = ", ".join(f"{machine.name} has {machine.installed}" for machine in others)
         raise DaemonError(
-            f"greedw {prospect.target} is installed here, but not everywhere: {told}",
+            f"greedw {status.target} is installed here, but not everywhere: {details}",
             hint=(
                 "install it there too, or continue without those machines, which then wait until "
                 "they are upgraded: greedw upgrade --leave-out"
             ),
             exit_code=Exit.INCOMPATIBLE,
         )
-    ready = {machine.node for machine in prospect.of(Readiness.READY)}
+    ready = {machine.node for machine in status.with_readiness(Readiness.READY)}
     if not config.is_quorum(member.id for member in config.members if member.node in ready):
-        named = ", ".join(m.name for m in prospect.machines if m.node not in ready)
+        named = ", ".join(m.name for m in status.machines if m.node not in ready)
         raise DaemonError(
             f"the machines that are ready would have no quorum without: {named}",
             hint=(
@@ -159,20 +159,20 @@ class ClusterUpgrade:
         self._peers = peers
         self._name_of = name_of
 
-    async def look(self) -> Prospect:
+    async def run_trials(self) -> UpgradeStatus:
         """Run a trial start of the installed build on every member, which may take minutes.
 
         Raises:
             DaemonError: this node is not a member.
         """
-        here, others = await asyncio.gather(
-            self._upgrader.own(), self._upgrader.look(self._peers())
+        local_trial, others = await asyncio.gather(
+            self._upgrader.local_trial(), self._upgrader.request_trials(self._peers())
         )
         config = self._ledger().config
         names = {node: self._name_of(node) for node in config.nodes}
-        return look_ahead(config, self._me.node, {**others, self._me.node: here}, names)
+        return compare_builds(config, self._me.node, {**others, self._me.node: local_trial}, names)
 
-    async def restart(self, prospect: Prospect, *, leave_out: bool) -> EntryIndex:
+    async def restart(self, status: UpgradeStatus, *, leave_out: bool) -> EntryIndex:
         """Schedule a restart of the ready members, and return the entry that it follows.
 
         Raises:
@@ -180,20 +180,22 @@ class ClusterUpgrade:
         """
         config = self._ledger().config
         if not leave_out:
-            self._check_that_all_were_asked(prospect)
-        check(prospect, config, leave_out=leave_out)
+            self._check_all_responded(status)
+        check_readiness(status, config, leave_out=leave_out)
         ahead = await self._entries_ahead()
         after = EntryIndex(self._ledger().index + ahead)
-        ready = {machine.node for machine in prospect.of(Readiness.READY)} - {self._me.node}
+        ready = {machine.node for machine in status.with_readiness(Readiness.READY)} - {
+            self._me.node
+        }
         members = [member.id for member in config.members if member.node in ready]
         self._upgrader.restart_all(members, after)
         return after
 
-    def _check_that_all_were_asked(self, prospect: Prospect) -> None:
+    def _check_all_responded(self, status: UpgradeStatus) -> None:
         """Refuse to leave out a member that is alive but unreachable from this machine."""
         members = self._node.status(monotonic_us()).members
         up = {member.id for member in members if member.state == "alive"}
-        named = ", ".join(m.name for m in prospect.of(Readiness.SILENT) if m.node in up)
+        named = ", ".join(m.name for m in status.with_readiness(Readiness.SILENT) if m.node in up)
         if named:
             raise DaemonError(
                 f"{named}: up, but no response reached this machine, so nothing was restarted",
@@ -214,8 +216,8 @@ class ClusterUpgrade:
         if ledger.running_job is None:
             return 0
         before = ledger.index
-        await asyncio.sleep(_PACE_S)
-        return 1 + int((self._ledger().index - before) / _PACE_S)
+        await asyncio.sleep(_RATE_SAMPLE_S)
+        return 1 + int((self._ledger().index - before) / _RATE_SAMPLE_S)
 
     def _ledger(self) -> Ledger:
         ledger = self._node.ledger

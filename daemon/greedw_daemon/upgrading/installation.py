@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import Concern
+from greedw_p2p.node.status import HealthWarning
 
 DISTRIBUTION: Final = "greedw-p2p"
 
@@ -28,7 +28,7 @@ RESTART_HINT: Final = (
 _PACKAGES: Final = ("greedw_p2p", "greedw_daemon")
 _DIGEST_BYTES: Final = 4
 
-_FRESH_S: Final = 2.0
+_CACHE_S: Final = 2.0
 """Cache lifetime of the check for health warnings; following a job polls four times a second."""
 
 
@@ -37,18 +37,18 @@ class Installation:
 
     def __init__(self) -> None:
         """Record the installed build, which right after startup is the running build."""
-        self._folders = _folders()
-        self._stamp = _stamp(self._folders)
+        self._package_dirs = _package_dirs()
+        self._stamp = _stamp(self._package_dirs)
         self._is_changed = False
-        self._fresh_until_s = 0.0
+        self._cached_until_s = 0.0
         self.running: Final = installed_build()
         """The build that this process runs."""
 
     def has_changed(self) -> bool:
         """Return whether the installed code differs from the running code; takes milliseconds."""
-        self._fresh_until_s = time.monotonic() + _FRESH_S
+        self._cached_until_s = time.monotonic() + _CACHE_S
         try:
-            stamp = _stamp(self._folders)
+            stamp = _stamp(self._package_dirs)
             if stamp != self._stamp:
                 self._is_changed = installed_build() != self.running
                 self._stamp = stamp
@@ -63,22 +63,24 @@ class Installation:
             DaemonError: greedw was replaced after this daemon started.
         """
         if self.has_changed():
-            raise DaemonError(self.refusal(), hint=RESTART_HINT, exit_code=Exit.INCOMPATIBLE)
+            raise DaemonError(
+                self.refusal_message(), hint=RESTART_HINT, exit_code=Exit.INCOMPATIBLE
+            )
 
-    def refusal(self) -> str:
+    def refusal_message(self) -> str:
         """Return the message that explains why no job can start on this machine."""
         return (
             f"greedw was replaced on this machine since its daemon started: {installed_build()} "
             f"is installed, but {self.running} is running; restart greedwd there"
         )
 
-    def concerns(self) -> tuple[Concern, ...]:
+    def health_warnings(self) -> tuple[HealthWarning, ...]:
         """Return a health warning if the installed build is not the running one."""
-        is_fresh = time.monotonic() < self._fresh_until_s
-        if not (self._is_changed if is_fresh else self.has_changed()):
+        is_cached = time.monotonic() < self._cached_until_s
+        if not (self._is_changed if is_cached else self.has_changed()):
             return ()
         text = f"greedw {installed_build()} is installed here, the daemon still runs {self.running}"
-        return (Concern("restart", text, RESTART_HINT),)
+        return (HealthWarning("restart", text, RESTART_HINT),)
 
 
 @cache
@@ -89,11 +91,11 @@ def installation_of_process() -> Installation:
 
 def installed_build() -> str:
     """Return the version and digest of the currently installed code."""
-    return f"{_version()} ({_digest(_folders())})"
+    return f"{_version()} ({_digest(_package_dirs())})"
 
 
-def _folders() -> tuple[Path, ...]:
-    return tuple(filter(None, map(_folder_of, _PACKAGES)))
+def _package_dirs() -> tuple[Path, ...]:
+    return tuple(filter(None, map(_package_dir, _PACKAGES)))
 
 
 def _version() -> str:
@@ -103,19 +105,19 @@ def _version() -> str:
         return "none"
 
 
-def _folder_of(package: str) -> Path | None:
+def _package_dir(package: str) -> Path | None:
     spec = find_spec(package)
     return None if spec is None or spec.origin is None else Path(spec.origin).parent
 
 
-def _files(folders: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
+def _files(directories: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
     """Return the packages' source files with their relative paths, sorted by path."""
     found: list[tuple[str, os.DirEntry[str]]] = []
-    waiting = [(folder.name, str(folder)) for folder in folders]
+    waiting = [(directory.name, str(directory)) for directory in directories]
     while waiting:
-        name, folder = waiting.pop()
+        name, directory = waiting.pop()
         try:
-            entries = list(os.scandir(folder))
+            entries = list(os.scandir(directory))
         except FileNotFoundError:  # the directory is being replaced
             continue
         for entry in entries:
@@ -126,22 +128,22 @@ def _files(folders: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
     return sorted(found, key=lambda item: item[0])
 
 
-def _stamp(folders: tuple[Path, ...]) -> int:
+def _stamp(directories: tuple[Path, ...]) -> int:
     """Return a hash of file metadata, which changes when a file is replaced."""
-    seen = hashlib.blake2b(digest_size=8)
-    for name, entry in _files(folders):
+    hasher = hashlib.blake2b(digest_size=8)
+    for name, entry in _files(directories):
         with contextlib.suppress(OSError):
             found = entry.stat()
-            seen.update(f"{name} {found.st_mtime_ns} {found.st_size} {found.st_ino}\n".encode())
-    return int.from_bytes(seen.digest())
+            hasher.update(f"{name} {found.st_mtime_ns} {found.st_size} {found.st_ino}\n".encode())
+    return int.from_bytes(hasher.digest())
 
 
-def _digest(folders: tuple[Path, ...]) -> str:
+def _digest(directories: tuple[Path, ...]) -> str:
     """Return a digest of the source code, identical on all machines with the same build."""
-    seen = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-    for name, entry in _files(folders):
+    hasher = hashlib.blake2b(digest_size=_DIGEST_BYTES)
+    for name, entry in _files(directories):
         with contextlib.suppress(OSError):
             code = Path(entry).read_bytes()
-            seen.update(f"{name} {len(code)}\n".encode())
-            seen.update(code)
-    return seen.hexdigest()
+            hasher.update(f"{name} {len(code)}\n".encode())
+            hasher.update(code)
+    return hasher.hexdigest()

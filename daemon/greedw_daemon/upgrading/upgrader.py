@@ -29,16 +29,16 @@ from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.wire.messages import (
     ContentMessage,
     RestartAfter,
-    Tried,
-    TryInstalled,
+    UpgradeCheck,
+    UpgradeCheckResult,
     UpgradeMessage,
 )
 
 TRIAL_S: Final = 240.0
 """Trial timeout: enough to recompile all kernels with a small CPU share on a busy machine."""
 
-ANSWER_S: Final = TRIAL_S + 10.0
-ASK_AGAIN_S: Final = 5.0
+RESPONSE_S: Final = TRIAL_S + 10.0
+RESEND_S: Final = 5.0
 
 _LAST_LINES: Final = 3
 
@@ -63,7 +63,7 @@ class Upgrader:
         *,
         kinds: Callable[[], tuple[str, ...]] = tuple,
         start: "Callable[[tuple[str, ...]], Awaitable[str]] | None" = None,
-        answer_s: float = ANSWER_S,
+        response_s: float = RESPONSE_S,
     ) -> None:
         """Set up the upgrader; ``restart`` ends this node's incarnation after a given entry.
 
@@ -74,34 +74,34 @@ class Upgrader:
         self._restart = restart
         self._start = start_installed if start is None else start
         self._kinds = kinds
-        self._answer_s = answer_s
-        self._asked = 0
+        self._response_s = response_s
+        self._request_number = 0
         self._waiting: dict[tuple[MemberId, int], asyncio.Future[Trial]] = {}
         self._answering: set[tuple[MemberId, int]] = set()
         self._trial: asyncio.Task[Trial] | None = None
-        self._started: set[str] = set()
+        self._passed_builds: set[str] = set()
         """Builds that passed a trial on this machine and need no further one."""
-        self._followed = ""
+        self._followed_build = ""
         """The last build that this node tried automatically, to follow an upgraded cluster."""
 
         self._tasks = TaskSet()
 
-    async def look(self, peers: Iterable[Member]) -> dict[NodeId, Trial | None]:
+    async def request_trials(self, peers: Iterable[Member]) -> dict[NodeId, Trial | None]:
         """Request a trial from each peer; the result is None for peers that do not respond."""
-        self._asked += 1
-        loop, number = asyncio.get_running_loop(), self._asked
+        self._request_number += 1
+        loop, number = asyncio.get_running_loop(), self._request_number
         waiting = {(peer.id, number): loop.create_future() for peer in peers}
         self._waiting |= waiting
-        deadline_s = loop.time() + self._answer_s
+        deadline_s = loop.time() + self._response_s
         try:
-            while open_ones := [key for key, answer in waiting.items() if not answer.done()]:
+            while pending := [key for key, answer in waiting.items() if not answer.done()]:
                 left_s = deadline_s - loop.time()
                 if left_s <= 0:
                     break
-                for peer, _ in open_ones:  # resend, because a connection may have broken
-                    self._send(peer, TryInstalled(number), b"")
-                answers = [waiting[key] for key in open_ones]
-                await asyncio.wait(answers, timeout=min(left_s, ASK_AGAIN_S))
+                for peer, _ in pending:  # resend, because a connection may have broken
+                    self._send(peer, UpgradeCheck(number), b"")
+                answers = [waiting[key] for key in pending]
+                await asyncio.wait(answers, timeout=min(left_s, RESEND_S))
         finally:
             for key in waiting:
                 del self._waiting[key]
@@ -110,22 +110,22 @@ class Upgrader:
             for (peer, _), answer in waiting.items()
         }
 
-    async def own(self) -> Trial:
+    async def local_trial(self) -> Trial:
         """Run a trial of the build installed on this machine, or join the one in progress."""
         if self._trial is None or self._trial.done():
-            self._trial = asyncio.get_running_loop().create_task(self._try(), name="trial")
+            self._trial = asyncio.get_running_loop().create_task(self._run_trial(), name="trial")
         return await asyncio.shield(self._trial)
 
     def follow(self) -> None:
         """Restart only this node, if a different build is installed and passes a trial."""
         if installation_of_process().has_changed():
             build = installed_build()
-            if build != self._followed:
-                self._followed = build
+            if build != self._followed_build:
+                self._followed_build = build
                 self._tasks.start(self._follow(), "follow the others")
 
     async def _follow(self) -> None:
-        trial = await self.own()
+        trial = await self.local_trial()
         if not trial.failure and trial.installed != trial.running:
             log.info("restarting as the others have", installed=trial.installed)
             self._restart(EntryIndex(0))
@@ -136,16 +136,16 @@ class Upgrader:
             self._send(member, RestartAfter(after), b"")
         self._restart(after)
 
-    def received(self, sender: Member | None, message: UpgradeMessage) -> None:
+    def on_message(self, sender: Member | None, message: UpgradeMessage) -> None:
         """Handle a peer's request or response. ``sender`` is None if the peer has disconnected."""
         if sender is None:
             return
         match message:
-            case TryInstalled(number):
+            case UpgradeCheck(number):
                 if (sender.id, number) not in self._answering:
                     self._answering.add((sender.id, number))
-                    self._tasks.start(self._answer(sender.id, number), f"trial for {sender.name}")
-            case Tried():
+                    self._tasks.start(self._respond(sender.id, number), f"trial for {sender.name}")
+            case UpgradeCheckResult():
                 waiting = self._waiting.get((sender.id, message.number))
                 if waiting is not None and not waiting.done():
                     trial = Trial(message.running, message.installed, message.failure)
@@ -161,24 +161,26 @@ class Upgrader:
             await asyncio.wait((self._trial,))
         await self._tasks.close()
 
-    async def _answer(self, to: MemberId, number: int) -> None:
+    async def _respond(self, to: MemberId, number: int) -> None:
         try:
-            trial = await self.own()
+            trial = await self.local_trial()
         finally:
             self._answering.discard((to, number))
-        self._send(to, Tried(number, trial.running, trial.installed, trial.failure), b"")
+        self._send(
+            to, UpgradeCheckResult(number, trial.running, trial.installed, trial.failure), b""
+        )
 
-    async def _try(self) -> Trial:
+    async def _run_trial(self) -> Trial:
         running = installation_of_process().running
         installed = await asyncio.to_thread(installed_build)
-        if installed == running or installed in self._started:
+        if installed == running or installed in self._passed_builds:
             return Trial(running, installed)
         log.info("trying what is installed", installed=installed, running=running)
         failure = await self._start(self._kinds())
         if failure:
             log.error("what is installed does not start", installed=installed, reason=failure)
         else:
-            self._started.add(installed)
+            self._passed_builds.add(installed)
         return Trial(running, installed, failure)
 
 
@@ -206,10 +208,10 @@ async def start_installed(kinds: tuple[str, ...] = ()) -> str:
         if process.returncode is None:
             process.kill()
             await process.wait()
-    if process.returncode == 0 and _is_answer(out):
+    if process.returncode == 0 and _is_trial_output(out):
         return ""
-    said = err.decode(errors="replace").strip().splitlines()[-_LAST_LINES:]
-    reason = " / ".join(line.strip() for line in said) or f"exit code {process.returncode}"
+    error_lines = err.decode(errors="replace").strip().splitlines()[-_LAST_LINES:]
+    reason = " / ".join(line.strip() for line in error_lines) or f"exit code {process.returncode}"
     return reason[-TEXT_CHARS_MAX:]
 
 
@@ -224,7 +226,7 @@ def _path_option() -> tuple[str, ...]:
         return ("-P",)
 
 
-def _is_answer(out: bytes) -> bool:
+def _is_trial_output(out: bytes) -> bool:
     try:
         return "protocol" in json.loads(out.splitlines()[-1])
     except (ValueError, IndexError, TypeError):

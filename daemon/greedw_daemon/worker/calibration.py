@@ -27,7 +27,7 @@ from typing import Final
 from greedw_daemon.worker.shared_memory import SharedMemory
 from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.jobs.job import Job, StateBytes
-from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, only_measures
+from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_benchmark
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.reduction.content import state_digest
 
@@ -38,7 +38,7 @@ PASSES_MAX: Final = 9
 BUDGET_NS: Final = 250_000_000
 """Time budget for the timing. The two smallest sizes are always timed."""
 
-SPREAD_TIMES: Final = 2
+SIZE_RATIO_MIN: Final = 2
 """Minimum ratio of the largest to the smallest share for refitting the fixed cost."""
 
 SHARES_KEPT: Final = 8
@@ -78,9 +78,9 @@ class FixedCost:
         """
         self.units = units
         self._shares: list[tuple[int, int]] = []
-        self._applied = [apply_units] if apply_units else []
+        self._apply_units = [apply_units] if apply_units else []
 
-    def us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
+    def fixed_us_of(self, compute_us: int, count: int, computations: int = 1) -> int:
         """Return the fixed part of the time that a share of ``count`` samples took.
 
         A slowdown affects the whole computation, so the ratio stays constant, not the time.
@@ -88,34 +88,34 @@ class FixedCost:
         fixed_units = self.units * computations
         return int(compute_us * fixed_units / (fixed_units + max(count, 1)))
 
-    def learn(self, count: int, compute_us: int) -> None:
+    def record_share(self, count: int, compute_us: int) -> None:
         """Update the fixed cost from a share that was computed in one piece."""
         if not count or not compute_us:
             return
-        if not all(_may_go_together(share, (count, compute_us)) for share in self._shares):
+        if not all(_are_consistent(share, (count, compute_us)) for share in self._shares):
             # The host's speed changed in the middle of this share.
             self._shares.clear()
             return
         self._shares = [*self._shares, (count, compute_us)][-SHARES_KEPT:]
         points = sorted(self._shares)
-        (fewest, least_us), (most, longest_us) = points[0], points[-1]
-        if most >= SPREAD_TIMES * fewest and 10 * longest_us >= 11 * least_us:
-            self.units = min(_intercept_in_slopes(points), float(SAMPLES_MAX))
+        (fewest, shortest_us), (most, longest_us) = points[0], points[-1]
+        if most >= SIZE_RATIO_MIN * fewest and 10 * longest_us >= 11 * shortest_us:
+            self.units = min(_fixed_units(points), float(SAMPLES_MAX))
 
-    def learn_applying(self, apply_us: int, sample_us: float) -> None:
+    def record_apply(self, apply_us: int, sample_us: float) -> None:
         """Record the time to apply a result, relative to the next share's time per sample."""
         if apply_us and sample_us:
-            self._applied = [*self._applied, apply_us / sample_us][-SHARES_KEPT:]
+            self._apply_units = [*self._apply_units, apply_us / sample_us][-SHARES_KEPT:]
 
-    def applying_us(self, sample_us: float) -> int:
+    def estimate_apply_us(self, sample_us: float) -> int:
         """Return the time to apply a result, given the current time per sample.
 
         The estimate is the median of recent values, so that a single delay has no effect.
         """
-        return int(median(self._applied) * sample_us) if self._applied else 0
+        return int(median(self._apply_units) * sample_us) if self._apply_units else 0
 
 
-def _may_go_together(one: tuple[int, int], other: tuple[int, int]) -> bool:
+def _are_consistent(one: tuple[int, int], other: tuple[int, int]) -> bool:
     """Return whether two shares are consistent with one speed, for any fixed cost.
 
     The larger share must take longer in total and less time per sample, within a factor of 1.5.
@@ -134,7 +134,7 @@ def fill_for_timing(job: Job, spec: JobSpec, state: StateBytes) -> None:
         job.initial_state(state)
 
 
-def timed_job(
+def calibrate_job(
     job: Job,
     memory: SharedMemory,
     spec: JobSpec,
@@ -147,17 +147,17 @@ def timed_job(
     subtracted. A program with a non-finite loss gets no cost, because it has not yet shown that it
     works on this machine.
     """
-    if only_measures(spec.kind):
+    if is_benchmark(spec.kind):
         return JobCost()
     (state, new_state), gradient, result = memory.states, memory.sums[0], memory.results[0]
     losses: list[float] = []
 
     def timed(work: Callable[[], object]) -> int:
         # This order ensures that the measured wait lies within the elapsed time.
-        began, before = now_ns(), waited_ns()
+        started, before = now_ns(), waited_ns()
         work()
         waited = waited_ns() - before
-        return now_ns() - began - waited
+        return now_ns() - started - waited
 
     def compute(count: int) -> None:
         tally = job.compute(state, 0, 0, count, gradient=gradient, ready=lambda _bucket: None)
@@ -171,61 +171,61 @@ def timed_job(
         state_digest(new_state.data)
 
     samples = min(spec.batch, spec.samples)
-    cost = timed_cost(time_of, samples, spec.grain) if spec.local is None else JobCost()
+    cost = fit_cost(time_of, samples, spec.micro_batch_size) if spec.local is None else JobCost()
     if not cost.sample_ns and (spec.local is not None or spec.kind == PROGRAM):
-        cost = JobCost(timed_step(time_of, min(spec.grain, samples)))
+        cost = JobCost(measure_sample_ns(time_of, min(spec.micro_batch_size, samples)))
     if not cost.sample_ns or (spec.kind == PROGRAM and not math.isfinite(sum(losses))):
         return JobCost()
-    return replace(cost, apply_ns=timed_applying(lambda: timed(apply)))
+    return replace(cost, apply_ns=measure_apply_ns(lambda: timed(apply)))
 
 
-def timed_cost(time_of: Callable[[int], int], samples: int, grain: int = 1) -> JobCost:
+def fit_cost(time_of: Callable[[int], int], samples: int, micro_batch_size: int = 1) -> JobCost:
     """Time computations of several sizes, and return the fitted cost.
 
     Args:
         time_of: computes the given number of samples, warmed up, and returns the nanoseconds.
         samples: maximum number of samples. If it is too small, the cost is unknown.
-        grain: micro-batch size. Shares are multiples of it, and so are the timed sizes.
+        micro_batch_size: micro-batch size. Shares are multiples of it, and so are the timed sizes.
     """
     largest = min(samples, SAMPLES_MAX)
     # Skip size 1: a matrix-vector product may take a different code path than a batch.
-    parts = {largest // divisor // grain * grain for divisor in (8, 4, 2, 1)}
+    parts = {largest // divisor // micro_batch_size * micro_batch_size for divisor in (8, 4, 2, 1)}
     sizes = sorted(size for size in parts if size > 1)
     if len(sizes) < 2:
         return JobCost()
     passes = _timed_passes(time_of, sizes)
-    least = [(times[0][0], min(ns for _, ns in times)) for times in zip(*passes, strict=True)]
+    minima = [(times[0][0], min(ns for _, ns in times)) for times in zip(*passes, strict=True)]
     fixed_units = min(
-        _intercept_in_slopes(least),
-        median(map(_intercept_in_slopes, passes)),
+        _fixed_units(minima),
+        median(map(_fixed_units, passes)),
         # An estimate above the largest timed size would rest on noise alone.
-        float(least[-1][0]),
+        float(minima[-1][0]),
     )
-    timed = sum(fixed_units + size for size, _ in least)
-    sample_ns = sum(elapsed for _, elapsed in least) / timed
+    total_units = sum(fixed_units + size for size, _ in minima)
+    sample_ns = sum(elapsed for _, elapsed in minima) / total_units
     return JobCost(sample_ns, fixed_units * sample_ns)
 
 
-def timed_step(time_of: Callable[[int], int], samples: int) -> float:
+def measure_sample_ns(time_of: Callable[[int], int], samples: int) -> float:
     """Return the nanoseconds per sample in a step of this size, assuming no fixed cost."""
-    return _least(lambda: time_of(samples), STEP_PASSES, BUDGET_NS) / samples
+    return _min_time(lambda: time_of(samples), STEP_PASSES, BUDGET_NS) / samples
 
 
-def timed_applying(time_of: Callable[[], int]) -> int:
+def measure_apply_ns(time_of: Callable[[], int]) -> int:
     """Return the minimum nanoseconds to apply a result. ``time_of`` applies one."""
-    return _least(time_of, APPLY_PASSES, APPLY_BUDGET_NS)
+    return _min_time(time_of, APPLY_PASSES, APPLY_BUDGET_NS)
 
 
-def _least(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
+def _min_time(time_of: Callable[[], int], passes: int, budget_ns: int) -> int:
     """Return the minimum time of several passes, stopping early when the budget is spent."""
-    least = spent = time_of()
+    fastest = spent = time_of()
     for _ in range(passes - 1):
         if spent >= budget_ns:
             break
         elapsed = time_of()
         spent += elapsed
-        least = min(least, elapsed)
-    return least
+        fastest = min(fastest, elapsed)
+    return fastest
 
 
 def _timed_passes(
@@ -252,7 +252,7 @@ def _timed_passes(
     return passes
 
 
-def _intercept_in_slopes(points: Sequence[tuple[int, int]]) -> float:
+def _fixed_units(points: Sequence[tuple[int, int]]) -> float:
     """Return the least-squares line's intercept divided by its slope: the fixed cost in units."""
     mean_x = sum(x for x, _ in points) / len(points)
     mean_y = sum(y for _, y in points) / len(points)

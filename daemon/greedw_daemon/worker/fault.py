@@ -22,24 +22,24 @@ class WorkerFault:
     """The fault that ``FAULT_VARIABLE`` requests. ``kind`` is empty if there is none."""
 
     kind: str
-    figure: float
+    argument: float
     hung: bool = field(default=False)
 
     @classmethod
     def from_environment(cls) -> Self:
         """Parse ``FAULT_VARIABLE``."""
-        kind, _, figure = os.environ.get(FAULT_VARIABLE, "").partition(":")
-        return cls(kind, float(figure) if kind else 0.0)
+        kind, _, argument = os.environ.get(FAULT_VARIABLE, "").partition(":")
+        return cls(kind, float(argument) if kind else 0.0)
 
-    def strike(self, round_number: int) -> None:
+    def inject(self, round_number: int) -> None:
         """Inject the fault if it applies to this round."""
-        if self.kind == "raise" and round_number == self.figure:
+        if self.kind == "raise" and round_number == self.argument:
             raise RuntimeError(f"{FAULT_VARIABLE} asked for an exception in round {round_number}")
-        if self.kind == "exit" and round_number == self.figure:
+        if self.kind == "exit" and round_number == self.argument:
             sys.stderr.write(f"{FAULT_VARIABLE} asked for an exit in round {round_number}\n")
             sys.stderr.flush()
             os._exit(FAULT_EXIT_CODE)
         if self.kind == "hang" and not self.hung:
             self.hung = True
             # PyDLL holds the GIL during the call, as badly behaved C code does.
-            ctypes.PyDLL(None).usleep(int(self.figure * 1_000_000))
+            ctypes.PyDLL(None).usleep(int(self.argument * 1_000_000))

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.worker.shared_memory import Regions
-from greedw_p2p.jobs.registry import layout_of, may_train_alone
+from greedw_p2p.jobs.registry import allows_solo, layout_of
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.limits import MIB
 
@@ -18,33 +18,35 @@ SPARE_PERCENT: Final = 50
 """Free memory required beyond the states and vectors. It covers samples and activations, whose size
 is unknown in advance, and copies for the disk or a peer."""
 
-_OWN_VECTORS: Final = 3
+_PRIVATE_VECTORS: Final = 3
 """Vectors outside the shared memory: parameters, their gradients, and their initial values."""
 
-_UNPACKED_VECTORS: Final = 2
+_DEQUANTIZED_VECTORS: Final = 2
 """Float copies of the partial sum and the result, with int8 quantization."""
 
-_LONE_STATES: Final = 2
+_SOLO_STATES: Final = 2
 """Private states of the solo trainer, which steps from one into the other."""
 
 
 def footprint_bytes(spec: JobSpec) -> int:
     """Return the size of a job's states and vectors, in shared and private memory."""
-    vectors = _OWN_VECTORS + _UNPACKED_VECTORS * (spec.reduction == Reduction.INT8)
+    vectors = _PRIVATE_VECTORS + _DEQUANTIZED_VECTORS * (spec.reduction == Reduction.INT8)
     if spec.local is not None:  # a mean and two states
         vectors += 1 + 2 * (1 + len(spec.local.optimizer.slots))
     layout = layout_of(spec)
-    lone_bytes = _LONE_STATES * layout.state_bytes * may_train_alone(spec)
-    return Regions.of(layout).total + vectors * spec.payload_bytes + lone_bytes
+    solo_bytes = _SOLO_STATES * layout.state_bytes * allows_solo(spec)
+    return Regions.of(layout).total + vectors * spec.payload_bytes + solo_bytes
 
 
-def with_room(spec: JobSpec, free_mib: Mapping[str, int]) -> tuple[JobSpec, str]:
+def fit_spec_to_memory(spec: JobSpec, free_mib: Mapping[str, int]) -> tuple[JobSpec, str]:
     """Return the spec adapted to the members' free memory, and a warning or an empty string.
 
     ``free_mib`` is keyed by member name.
     """
-    tight, roomy = (msgspec.structs.replace(spec, has_room=has) for has in (False, True))
-    if may_train_alone(tight) == may_train_alone(roomy):
+    tight, roomy = (
+        msgspec.structs.replace(spec, reserves_state_results=has) for has in (False, True)
+    )
+    if allows_solo(tight) == allows_solo(roomy):
         return tight, ""
     needed_mib = footprint_bytes(roomy) * (100 + SPARE_PERCENT) // 100 // MIB
     short = [f"{name} has {mib:,}" for name, mib in sorted(free_mib.items()) if mib < needed_mib]

@@ -2,13 +2,14 @@
 
 The daemon runs it as ``python -m greedw_daemon.worker.main SOCKET MEMORY PARENT THREADS LOADERS
 DEVICE PYTHON``. The arguments are two inherited file descriptors, the daemon's process id, and the
-resources that the worker may use (``Equipment``).
+resources that the worker may use (``WorkerResources``).
 
 One thread executes requests in order, so an ``Apply`` waits for the preceding ``Compute`` and two
-requests never access the shared memory concurrently. Only a speculative round (``early.py``) lets
-other requests run before it ends. A second thread watches the socket and exits the process when the
-daemon closes it, regardless of what the first thread is computing. If C code holds the GIL at that
-time, the kernel kills the process if the daemon has died, and otherwise the daemon sends SIGKILL.
+requests never access the shared memory concurrently. Only a speculative round (``speculation.py``)
+lets other requests run before it ends. A second thread watches the socket and exits the process
+when the daemon closes it, regardless of what the first thread is computing. If C code holds the GIL
+at that time, the kernel kills the process if the daemon has died, and otherwise the daemon sends
+SIGKILL.
 
 A user waits for the worker to start, so it does not import asyncio, and imports numba only when a
 job needs it.
@@ -27,26 +28,22 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.worker.computing import ShareWork, computed
-from greedw_daemon.worker.early import CalledOffError, EarlyMemory, EarlyRound
-from greedw_daemon.worker.equipment import Equipment
-from greedw_daemon.worker.lifeline import die_with
-from greedw_daemon.worker.lone import LoneProgress
+from greedw_daemon.worker.job_loading import open_data, open_job, preload, reopen_job, time_step
 from greedw_daemon.worker.messages import (
     Adopt,
     Applied,
     Apply,
-    BeginEarly,
+    BeginSpeculation,
     BucketArrived,
-    CallOff,
+    CancelComputation,
     Compute,
     DataProbed,
     DataRefused,
     DigestState,
     Evaluate,
     Failed,
+    FinishSegment,
     Flip,
-    HandOver,
     Inbox,
     OpenJob,
     Preload,
@@ -54,23 +51,31 @@ from greedw_daemon.worker.messages import (
     ReopenJob,
     Report,
     Request,
+    SoloJobFinished,
+    SpeculationReport,
     Stage,
     StageReached,
     Started,
     StateDigested,
     StepTimed,
     TimeStep,
-    TrainAlone,
-    TrainedToEnd,
-    WorkedEarly,
-    clipped,
+    TrainSegment,
     encode,
+    truncate_text,
 )
-from greedw_daemon.worker.opening import open_data, open_job, preload, reopen_job, time_step
-from greedw_daemon.worker.shared_memory import memory_with
+from greedw_daemon.worker.parent_death import die_with_parent
+from greedw_daemon.worker.resources import WorkerResources
+from greedw_daemon.worker.share_computer import ShareComputer, share_report
+from greedw_daemon.worker.shared_memory import copy_to_memfd
+from greedw_daemon.worker.solo_trainer import SoloTrainer
+from greedw_daemon.worker.speculation import (
+    SpeculationCanceledError,
+    SpeculativeBuffers,
+    SpeculativeRoundRun,
+)
 from greedw_p2p.errors import DataSetError, GreedwError
 from greedw_p2p.ids import EntryId
-from greedw_p2p.jobs.job import EarlyJob, StateBytes
+from greedw_p2p.jobs.job import SpeculativeJob, StateBytes
 from greedw_p2p.reduction.content import state_digest
 
 _OOM_SCORE: Final = "500"
@@ -86,34 +91,34 @@ _TRACEBACK_FRAMES: Final = 6
 def main() -> None:
     """Serve the daemon that started this process until it closes the socket."""
     faulthandler.enable()  # a crash in native code prints its stack on stderr
-    channel_number, memory, parent, threads, loaders = map(int, sys.argv[1:6])
-    equipment = Equipment(loaders, sys.argv[6], sys.argv[7] or None)
-    die_with(parent)
+    channel_fd, memory, parent, threads, loaders = map(int, sys.argv[1:6])
+    resources = WorkerResources(loaders, sys.argv[6], sys.argv[7] or None)
+    die_with_parent(parent)
     if threads > 1:
-        _give_way()
-    _die_before_the_daemon()
-    _stand_somewhere()
+        _lower_priority()
+    _raise_oom_score()
+    _ensure_valid_cwd()
     # A service manager that stops the daemon also sends SIGTERM to the worker, but the current
     # round must finish. Only the daemon decides when its workers exit.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signal_number, signal.SIG_IGN)
     # Redirect stdout to stderr, so that the daemon captures all output of libraries.
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    channel = socket.socket(fileno=channel_number)
-    threading.Thread(target=_exit_at_hang_up, args=(channel,), daemon=True).start()
+    channel = socket.socket(fileno=channel_fd)
+    threading.Thread(target=_exit_on_hangup, args=(channel,), daemon=True).start()
     try:
-        channel.send(encode(Started(sys.executable, _equip(equipment))))
+        channel.send(encode(Started(sys.executable, _configure_resources(resources))))
         _serve(JobRunner(memory, channel, threads))
     except ConnectionError:
         os._exit(0)  # the daemon is gone, so there is nothing left to do
     except GreedwError as error:
         _fail(channel, str(error), "")
     except Exception as error:  # noqa: BLE001 - every exception must be reported to the daemon
-        last = traceback.format_exception(error, limit=-_TRACEBACK_FRAMES)
-        _fail(channel, f"{type(error).__name__}: {error}", "".join(last))
+        frames = traceback.format_exception(error, limit=-_TRACEBACK_FRAMES)
+        _fail(channel, f"{type(error).__name__}: {error}", "".join(frames))
 
 
-def _give_way() -> None:
+def _lower_priority() -> None:
     """Lower this process's CPU priority below the daemon's and the user's programs'."""
     os.nice(_NICENESS)
     with suppress(OSError):  # without autogroups, the process's niceness is sufficient
@@ -122,13 +127,13 @@ def _give_way() -> None:
         Path("/proc/self/autogroup").write_text(str(_NICENESS), encoding="ascii")
 
 
-def _die_before_the_daemon() -> None:
+def _raise_oom_score() -> None:
     """Make the OOM killer choose this process instead of the daemon."""
     with suppress(OSError):  # best effort: a sandbox may deny access to /proc
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
 
 
-def _stand_somewhere() -> None:
+def _ensure_valid_cwd() -> None:
     """Leave a deleted working directory, because numba calls getcwd while compiling."""
     try:
         Path.cwd()
@@ -136,7 +141,7 @@ def _stand_somewhere() -> None:
         os.chdir("/")  # all paths given to a job are absolute
 
 
-def _exit_at_hang_up(channel: socket.socket) -> None:
+def _exit_on_hangup(channel: socket.socket) -> None:
     """Exit the process when the daemon closes its end of the socket."""
     poller = select.poll()
     poller.register(channel, select.POLLRDHUP)
@@ -144,22 +149,22 @@ def _exit_at_hang_up(channel: socket.socket) -> None:
     os._exit(0)  # nothing to clean up: the memory is anonymous, and no file is ever open
 
 
-def _equip(equipment: Equipment) -> str:
+def _configure_resources(resources: WorkerResources) -> str:
     """Configure the device and the data loaders for a user's program.
 
     Returns:
         The installed greedw build if the worker runs in another interpreter than the daemon, else
             an empty string. The daemon monitors its own build, and the lookup takes 0.1 s.
     """
-    if equipment == Equipment():
+    if resources == WorkerResources():
         return ""
-    from greedw_daemon.worker.programs.loaders import Loaders  # noqa: PLC0415 - for programs only
-    from greedw_p2p.programs.machine import HERE  # noqa: PLC0415
+    from greedw_daemon.worker.programs.loader_pool import LoaderPool  # noqa: PLC0415 - for programs only
+    from greedw_p2p.programs.machine import PROGRAM_HOST  # noqa: PLC0415
 
-    HERE.device = equipment.device
-    if equipment.loaders:
-        HERE.make_reader = partial(Loaders, most=equipment.loaders)
-    if equipment.python is None:
+    PROGRAM_HOST.device = resources.device
+    if resources.loaders:
+        PROGRAM_HOST.make_reader = partial(LoaderPool, max_loaders=resources.loaders)
+    if resources.python is None:
         return ""
     from greedw_daemon.upgrading.installation import installed_build  # noqa: PLC0415
 
@@ -169,11 +174,11 @@ def _equip(equipment: Equipment) -> str:
 def _serve(runner: "JobRunner") -> None:
     """Execute requests in order until the socket closes; run solo training in between."""
     while True:
-        request = runner.inbox.look() if runner.trains_alone else runner.inbox.next()
+        request = runner.inbox.poll() if runner.has_solo_work else runner.inbox.next()
         if request is not None:
             runner.handle(request)
-        elif runner.trains_alone:
-            runner.train_on()
+        elif runner.has_solo_work:
+            runner.step_solo()
         else:
             return
 
@@ -181,7 +186,7 @@ def _serve(runner: "JobRunner") -> None:
 def _fail(channel: socket.socket, message: str, detail: str) -> None:
     """Report a failure and exit without running finalizers, which may block."""
     try:
-        channel.send(encode(Failed(clipped(message), clipped(detail))))
+        channel.send(encode(Failed(truncate_text(message), truncate_text(detail))))
     finally:
         os._exit(1)
 
@@ -206,26 +211,26 @@ class JobRunner:
         self._memory_descriptor = memory_descriptor
         self._threads = threads
         self._channel = channel
-        self._work: ShareWork | None = None
+        self._share_work: ShareComputer | None = None
         self._current = 0
         self._applied: EntryId | None = None
         self._applied_ns = 0
-        self._early: EarlyRound | None = None
-        self._lone: LoneProgress | None = None
+        self._speculative: SpeculativeRoundRun | None = None
+        self._solo: SoloTrainer | None = None
 
     @property
-    def trains_alone(self) -> bool:
+    def has_solo_work(self) -> bool:
         """Whether solo training has work to do between requests."""
-        return self._lone is not None and self._lone.has_work
+        return self._solo is not None and self._solo.has_work
 
-    def train_on(self) -> None:
+    def step_solo(self) -> None:
         """Advance solo training by one step."""
-        assert self._lone is not None, "solo training is active"
-        self._lone.go_on()
+        assert self._solo is not None, "solo training is active"
+        self._solo.step()
 
     def handle(self, request: Request) -> None:
         """Execute one request and send its reports."""
-        self._interrupt(request)
+        self._interrupt_solo(request)
         match request:
             case Preload(kind):
                 preload(kind)
@@ -246,45 +251,45 @@ class JobRunner:
             case Flip(entry_id=entry_id):
                 self._flip(entry_id)
             case Adopt():
-                self._end_early(is_kept=False)
+                self._end_speculation(is_kept=False)
                 self._current, self._applied = 1 - self._current, None
-            case BeginEarly():
-                self._begin_early(request)
-            case TrainAlone():
-                self._train_alone(request)
-            case BucketArrived() | CallOff() | HandOver():
+            case BeginSpeculation():
+                self._speculate(request)
+            case TrainSegment():
+                self._start_segment(request)
+            case BucketArrived() | CancelComputation() | FinishSegment():
                 pass  # the computation that the request refers to has already ended
 
-    def _interrupt(self, request: Request) -> None:
+    def _interrupt_solo(self, request: Request) -> None:
         """Shorten, cancel or discard solo training if the request conflicts with it."""
-        lone = self._lone
-        if lone is None:
+        solo = self._solo
+        if solo is None:
             return
-        if isinstance(request, HandOver):
-            lone.hurry()
-        elif lone.wanted is not None:
-            lone.call_off()
-            self._lone = None
-        elif isinstance(request, Compute | BeginEarly | Adopt | CallOff) or (
+        if isinstance(request, FinishSegment):
+            solo.end_segment_early()
+        elif solo.pending_request is not None:
+            solo.cancel()
+            self._solo = None
+        elif isinstance(request, Compute | BeginSpeculation | Adopt | CancelComputation) or (
             isinstance(request, Apply) and not request.is_state
         ):
-            self._lone = None
+            self._solo = None
 
-    def _train_alone(self, request: TrainAlone) -> None:
-        self._end_early(is_kept=False)
-        if self._lone is None or not self._lone.goes_on_with(request):
-            opened, state = self._shares().opened, self._states()[0]
-            self._lone = LoneProgress(
-                opened, self._report, self._tell_end, state, request.round_number
+    def _start_segment(self, request: TrainSegment) -> None:
+        self._end_speculation(is_kept=False)
+        if self._solo is None or not self._solo.can_continue(request):
+            opened, state = self._require_share_work().opened, self._states()[0]
+            self._solo = SoloTrainer(
+                opened, self._report, self._report_job_end, state, request.round_number
             )
-        self._lone.ask(request)
+        self._solo.request_segment(request)
 
-    def _tell_end(self, report: TrainedToEnd, state: StateBytes) -> None:
+    def _report_job_end(self, report: SoloJobFinished, state: StateBytes) -> None:
         """Send the daemon a copy of the job's final state.
 
         If there is no memory for the copy, the daemon gets the state with the last segment.
         """
-        descriptor = memory_with(state)
+        descriptor = copy_to_memfd(state)
         if descriptor is not None:
             socket.send_fds(self._channel, [encode(report)], [descriptor])
             os.close(descriptor)
@@ -292,13 +297,13 @@ class JobRunner:
     def _probe(self, request: ProbeData) -> None:
         self._report(StageReached(Stage.LOADING))
         try:
-            facts = open_data(request)
+            info = open_data(request)
         except DataSetError as error:
             self._refuse(error)
             return
-        sizes = facts.samples, facts.held_out, facts.payload_bytes
-        about = tuple(map(clipped, facts.about))
-        self._report(DataProbed(facts.digest, *sizes, facts.text, about, facts.findings))
+        sizes = info.samples, info.held_out, info.payload_bytes
+        description = tuple(map(truncate_text, info.description))
+        self._report(DataProbed(info.digest, *sizes, info.text, description, info.findings))
 
     def _time_step(self, request: TimeStep) -> None:
         try:
@@ -309,54 +314,60 @@ class JobRunner:
         self._report(StepTimed(step_ns))
 
     def _open(self, request: OpenJob | ReopenJob) -> None:
-        assert self._work is None
-        where = self._memory_descriptor, self._threads, self._report
+        assert self._share_work is None
+        args = self._memory_descriptor, self._threads, self._report
         try:
             if isinstance(request, OpenJob):
-                opened, facts = open_job(request, *where)
+                opened, info = open_job(request, *args)
             else:
-                opened, facts = reopen_job(request, *where)
+                opened, info = reopen_job(request, *args)
                 self._current = request.current
         except DataSetError as error:
             self._refuse(error)
             return
-        self._work = ShareWork(opened, self._memory_descriptor, self._report, self.inbox.calls_off)
+        self._share_work = ShareComputer(
+            opened, self._memory_descriptor, self._report, self.inbox.has_cancellation
+        )
         self._report(StageReached(Stage.READY))
-        self._report(facts)
+        self._report(info)
 
     def _refuse(self, error: DataSetError) -> None:
-        self._report(DataRefused(clipped(str(error)), clipped(error.hint)))
+        self._report(DataRefused(truncate_text(str(error)), truncate_text(error.hint)))
 
     def _compute(self, request: Compute) -> None:
-        early = self._early if self._early is not None and self._early.begins(request) else None
-        self._end_early(is_kept=early is not None)
+        speculative = (
+            self._speculative
+            if self._speculative is not None and self._speculative.is_prefix_of(request)
+            else None
+        )
+        self._end_speculation(is_kept=speculative is not None)
         applied_ns, self._applied_ns = self._applied_ns, 0
-        self._shares().compute(request, self._states()[0], early, applied_ns)
+        self._require_share_work().compute(request, self._states()[0], speculative, applied_ns)
 
     def _evaluate(self, request: Evaluate) -> None:
-        opened = self._shares().opened
-        began = opened.waits.begin()
+        opened = self._require_share_work().opened
+        started_ns = opened.waits.begin()
         state = self._states()[0]
         partials = [opened.job.evaluate(state, run.start, run.units) for run in request.ranges]
-        self._report(computed(opened, request, partials, began, 0))
+        self._report(share_report(opened, request, partials, started_ns, 0))
 
     def _apply(self, request: Apply) -> None:
-        opened = self._shares().opened
+        opened = self._require_share_work().opened
         state, new_state = self._states()
         self._applied = None
-        began = opened.waits.begin()
-        if self._early is not None and self._early.has_applied(request):
-            began -= self._early.applied_ns
+        started_ns = opened.waits.begin()
+        if self._speculative is not None and self._speculative.has_applied(request):
+            started_ns -= self._speculative.applied_ns
         elif request.is_state:
-            self._end_early(is_kept=False)
+            self._end_speculation(is_kept=False)
             new_state[:] = opened.memory.state_results[request.result]
         else:
-            self._end_early(is_kept=False)
+            self._end_speculation(is_kept=False)
             result = opened.memory.results[request.result]
             opened.job.apply(state, request.round_number, result, new_state)
         self._applied = request.entry_id
         digest = state_digest(new_state.data)
-        self._applied_ns = opened.waits.worked_ns(began)
+        self._applied_ns = opened.waits.worked_ns(started_ns)
         self._report(Applied(request.entry_id, digest))
 
     def _flip(self, entry_id: EntryId) -> None:
@@ -367,45 +378,45 @@ class JobRunner:
             )
         self._current = 1 - self._current
         self._applied = None
-        if self._early is not None:
-            self._early.is_committed = True
+        if self._speculative is not None:
+            self._speculative.is_committed = True
 
-    def _begin_early(self, request: BeginEarly) -> None:
+    def _speculate(self, request: BeginSpeculation) -> None:
         """Start the next round speculatively, and finish it if a matching request arrives."""
-        self._end_early(is_kept=False)
-        shares = self._shares()
+        self._end_speculation(is_kept=False)
+        shares = self._require_share_work()
         job, memory = shares.opened.job, shares.opened.memory
-        assert isinstance(job, EarlyJob)
+        assert isinstance(job, SpeculativeJob)
         assert self._applied is None, "the spare copy still holds an applied state"
         state, new_state = self._states()
-        regions = EarlyMemory(
-            state, memory.results[request.result], new_state, memory.sums[request.own]
+        regions = SpeculativeBuffers(
+            state, memory.results[request.result], new_state, memory.sums[request.own_vector]
         )
-        early = self._early = EarlyRound(
-            request, job, regions, self.inbox, serve=self.handle, finish=shares.finish
+        speculative = self._speculative = SpeculativeRoundRun(
+            request, job, regions, self.inbox, serve=self.handle, finish=shares.finish_bucket
         )
         try:
-            early.run()
-        except CalledOffError:
-            self._end_early(is_kept=False)
+            speculative.run()
+        except SpeculationCanceledError:
+            self._end_speculation(is_kept=False)
         else:
-            if early.wanted is not None:
-                self._compute(early.wanted)
+            if speculative.confirmed_request is not None:
+                self._compute(speculative.confirmed_request)
 
-    def _end_early(self, *, is_kept: bool) -> None:
+    def _end_speculation(self, *, is_kept: bool) -> None:
         """End the speculative round, if any, and report whether its work was used."""
-        early, self._early = self._early, None
-        if early is not None:
-            self._report(WorkedEarly(tuple(early.spells), is_kept))
+        speculative, self._speculative = self._speculative, None
+        if speculative is not None:
+            self._report(SpeculationReport(tuple(speculative.work_intervals), is_kept))
 
-    def _shares(self) -> ShareWork:
-        if self._work is None:
+    def _require_share_work(self) -> ShareComputer:
+        if self._share_work is None:
             raise RuntimeError("no job is open")
-        return self._work
+        return self._share_work
 
     def _states(self) -> tuple[StateBytes, StateBytes]:
         """Return the committed copy of the state and the spare copy."""
-        states = self._shares().opened.memory.states
+        states = self._require_share_work().opened.memory.states
         return states[self._current], states[1 - self._current]
 
     def _report(self, report: Report) -> None:

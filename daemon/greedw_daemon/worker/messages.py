@@ -3,12 +3,12 @@
 The channel is a SOCK_SEQPACKET socket pair. The kernel preserves message boundaries, so each
 message is one system call, a dying process never leaves a partial message, and no framing is
 needed. Gradients and states never cross the socket. They are in shared memory, or in a separate
-memory file whose descriptor accompanies ``TrainedToEnd``.
+memory file whose descriptor accompanies ``SoloJobFinished``.
 
-The requests and reports for an open job are defined in ``greedw_p2p.work.requests``. This module
-adds those that are needed before the job is open. ``DataProbed``, ``StepTimed``, ``JobOpened`` and
-``DataRefused`` answer the oldest such request that is still unanswered. ``Failed`` is the last
-message of a worker.
+The requests and reports for an open job are defined in ``greedw_p2p.executor.requests``. This
+module adds those that are needed before the job is open. ``DataProbed``, ``StepTimed``,
+``JobOpened`` and ``DataRefused`` answer the oldest such request that is still unanswered.
+``Failed`` is the last message of a worker.
 """
 
 import socket
@@ -18,38 +18,38 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.executor.requests import RANGES_MAX
+from greedw_p2p.executor.requests import Adopt as Adopt
+from greedw_p2p.executor.requests import Applied as Applied
+from greedw_p2p.executor.requests import Apply as Apply
+from greedw_p2p.executor.requests import BeginSpeculation as BeginSpeculation
+from greedw_p2p.executor.requests import BucketArrived as BucketArrived
+from greedw_p2p.executor.requests import BucketReady as BucketReady
+from greedw_p2p.executor.requests import CancelComputation as CancelComputation
+from greedw_p2p.executor.requests import Compute as Compute
+from greedw_p2p.executor.requests import Computed as Computed
+from greedw_p2p.executor.requests import DigestState as DigestState
+from greedw_p2p.executor.requests import Evaluate as Evaluate
+from greedw_p2p.executor.requests import FinishSegment as FinishSegment
+from greedw_p2p.executor.requests import Flip as Flip
+from greedw_p2p.executor.requests import Report as WorkReport
+from greedw_p2p.executor.requests import Request as WorkRequest
+from greedw_p2p.executor.requests import SegmentTrained as SegmentTrained
+from greedw_p2p.executor.requests import ShareBlocks as ShareBlocks
+from greedw_p2p.executor.requests import SpeculationReport as SpeculationReport
+from greedw_p2p.executor.requests import Stage as Stage
+from greedw_p2p.executor.requests import StageReached as StageReached
+from greedw_p2p.executor.requests import StateDigested as StateDigested
+from greedw_p2p.executor.requests import TrainSegment as TrainSegment
 from greedw_p2p.ids import ContentDigestField, Counter, StateDigestField
-from greedw_p2p.jobs.job import DataUse
+from greedw_p2p.jobs.job import DataOptions
 from greedw_p2p.jobs.spec import JobSpec, JobState, Text
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.models.text_settings import TextSettings
-from greedw_p2p.programs.settings import Findings
+from greedw_p2p.programs.settings import ProgramFindings
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import Evaluation
-from greedw_p2p.work.requests import RANGES_MAX
-from greedw_p2p.work.requests import Adopt as Adopt
-from greedw_p2p.work.requests import Applied as Applied
-from greedw_p2p.work.requests import Apply as Apply
-from greedw_p2p.work.requests import BeginEarly as BeginEarly
-from greedw_p2p.work.requests import BucketArrived as BucketArrived
-from greedw_p2p.work.requests import BucketReady as BucketReady
-from greedw_p2p.work.requests import CallOff as CallOff
-from greedw_p2p.work.requests import Compute as Compute
-from greedw_p2p.work.requests import Computed as Computed
-from greedw_p2p.work.requests import Cut as Cut
-from greedw_p2p.work.requests import DigestState as DigestState
-from greedw_p2p.work.requests import Evaluate as Evaluate
-from greedw_p2p.work.requests import Flip as Flip
-from greedw_p2p.work.requests import HandOver as HandOver
-from greedw_p2p.work.requests import Report as WorkReport
-from greedw_p2p.work.requests import Request as WorkRequest
-from greedw_p2p.work.requests import Stage as Stage
-from greedw_p2p.work.requests import StageReached as StageReached
-from greedw_p2p.work.requests import StateDigested as StateDigested
-from greedw_p2p.work.requests import TrainAlone as TrainAlone
-from greedw_p2p.work.requests import TrainedAlone as TrainedAlone
-from greedw_p2p.work.requests import WorkedEarly as WorkedEarly
 
 PACKET_BYTES_MAX: Final = 64 * KIB
 """Maximum message size. It fits two UTF-8 strings of the maximum length."""
@@ -78,13 +78,13 @@ class Preload(Record, frozen=True, tag="preload"):
 class ProbeData(Record, frozen=True, tag="probe-data"):
     """Request to identify the data set in a directory.
 
-    ``use`` holds the options that affect how the data is read. The reply is ``DataProbed`` or
+    ``options`` holds the options that affect how the data is read. The reply is ``DataProbed`` or
     ``DataRefused``.
     """
 
     kind: Text
     data_dir: Text
-    use: DataUse | None = None
+    options: DataOptions | None = None
 
 
 class TimeStep(Record, frozen=True, tag="time-step"):
@@ -134,15 +134,15 @@ class Started(Record, frozen=True, tag="started"):
 
 
 class DataProbed(Record, frozen=True, tag="data-probed"):
-    """Identity and size of a data set. ``about`` holds human-readable description lines."""
+    """Identity and size of a data set. ``description`` holds human-readable description lines."""
 
     digest: ContentDigestField
     samples: Counter
     held_out: Counter
     payload_bytes: Counter = 0
     text: TextSettings | None = None
-    about: tuple[Text, ...] = ()
-    findings: Findings | None = None
+    description: tuple[Text, ...] = ()
+    findings: ProgramFindings | None = None
 
 
 class StepTimed(Record, frozen=True, tag="step-timed"):
@@ -158,9 +158,9 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
         state: digest of the initial state; empty if none was requested.
         fixed_units: fixed cost of a computation, in samples (``calibration``); 0 if not measured.
         apply_units: cost of applying a result, in samples; 0 if not measured.
-        begins_early: whether the job can start a speculative round on a partial result.
+        can_speculate: whether the job can start a speculative round on a partial result.
         order: the order of the buckets (``BucketLayout``).
-        note: a warning about this machine for the job's user, shown after the machine's name.
+        warning: a warning about this machine for the job's user, shown after the machine's name.
         round_us: the time that this machine alone needs for a whole round.
     """
 
@@ -170,9 +170,9 @@ class JobOpened(Record, frozen=True, tag="job-opened"):
     state: StateDigestField
     fixed_units: Samples
     apply_units: Samples
-    begins_early: bool = False
+    can_speculate: bool = False
     order: tuple[Counter, ...] = ()
-    note: Text = ""
+    warning: Text = ""
     round_us: Counter = 0
 
 
@@ -183,18 +183,18 @@ class DataRefused(Record, frozen=True, tag="refused"):
     hint: Text
 
 
-class TrainedToEnd(Record, frozen=True, tag="trained-to-end"):
+class SoloJobFinished(Record, frozen=True, tag="trained-to-end"):
     """Report that solo training reached the job's end, even if no segment is requested.
 
     ``losses``, ``weights`` and ``evaluations`` have the same format as in a segment. They cover all
-    rounds that may be uncommitted, which took ``took_us``. The accompanying memory file holds the
-    final state.
+    rounds that may be uncommitted, which took ``compute_us``. The accompanying memory file holds
+    the final state.
     """
 
     job: JobState
     losses: bytes
     evaluations: tuple[Evaluation, ...]
-    took_us: Counter
+    compute_us: Counter
     weights: bytes = b""
 
 
@@ -206,7 +206,14 @@ class Failed(Record, frozen=True, tag="failed"):
 
 
 Report = (
-    Started | DataProbed | StepTimed | JobOpened | DataRefused | TrainedToEnd | Failed | WorkReport
+    Started
+    | DataProbed
+    | StepTimed
+    | JobOpened
+    | DataRefused
+    | SoloJobFinished
+    | Failed
+    | WorkReport
 )
 
 # -- encoding ---------------------------------------------------------------------------------
@@ -247,7 +254,7 @@ def decode_report(packet: bytes) -> Report:
         raise MalformedMessageError(f"invalid worker report: {error}") from error
 
 
-def clipped(text: str) -> str:
+def truncate_text(text: str) -> str:
     """Truncate a text to fit a message, keeping the end, which is most informative.
 
     Lone surrogates, which come from paths that are not valid UTF-8, cannot be encoded and are
@@ -261,32 +268,32 @@ class Inbox:
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
-        self._waiting = deque[Request]()
+        self._queue = deque[Request]()
 
     def next(self) -> Request | None:
         """Wait for the next request; return None once the daemon has closed the socket."""
-        return self._waiting.popleft() if self._waiting else self._received(0)
+        return self._queue.popleft() if self._queue else self._receive(0)
 
-    def look(self) -> Request | None:
+    def poll(self) -> Request | None:
         """Return the next request without blocking, or None if there is none."""
-        return self._waiting.popleft() if self._waiting else self._received_already()
+        return self._queue.popleft() if self._queue else self._receive_nowait()
 
     def put_back(self, request: Request) -> None:
         """Return a request to the front of the queue."""
-        self._waiting.appendleft(request)
+        self._queue.appendleft(request)
 
-    def calls_off(self) -> bool:
+    def has_cancellation(self) -> bool:
         """Return whether a queued request cancels the current computation."""
-        while (request := self._received_already()) is not None:
-            self._waiting.append(request)
-        return CallOff() in self._waiting
+        while (request := self._receive_nowait()) is not None:
+            self._queue.append(request)
+        return CancelComputation() in self._queue
 
-    def _received_already(self) -> Request | None:
+    def _receive_nowait(self) -> Request | None:
         try:
-            return self._received(socket.MSG_DONTWAIT)
+            return self._receive(socket.MSG_DONTWAIT)
         except BlockingIOError:
             return None
 
-    def _received(self, flags: int) -> Request | None:
+    def _receive(self, flags: int) -> Request | None:
         packet = self._channel.recv(PACKET_BYTES_MAX, flags)
         return decode_request(packet) if packet else None

@@ -12,13 +12,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from greedw_daemon.worker.messages import Cut
+from greedw_daemon.worker.messages import ShareBlocks
 from greedw_daemon.worker.shared_memory import (
     BOARD_BYTES,
     FIRST_RUN,
     RUNS_MAX,
     Board,
-    Word,
+    BoardField,
     units_left,
 )
 from greedw_p2p.reduction.parts import UnitRun
@@ -49,7 +49,7 @@ class WorkerShare:
         self,
         board: Board,
         descriptor: int,
-        cut: Cut,
+        cut: ShareBlocks,
         ranges: Sequence[UnitRun],
         *,
         done: int = 0,
@@ -74,52 +74,52 @@ class WorkerShare:
 
         with self._locked():
             board[:] = 0
-            board[Word.TICKET] = cut.ticket
-            board[Word.RUNS] = len(ranges)
-            board[Word.OPENED_US] = _now_us() - worked_ns // 1000
-            board[Word.DONE], board[Word.UNIT_NS] = done, worked_ns // max(done, 1)
+            board[BoardField.TICKET] = cut.ticket
+            board[BoardField.RUNS] = len(ranges)
+            board[BoardField.OPENED_US] = _now_us() - worked_ns // 1000
+            board[BoardField.DONE], board[BoardField.UNIT_NS] = done, worked_ns // max(done, 1)
             for number, samples in enumerate(ranges):
-                at = FIRST_RUN + 2 * number
-                board[at], board[at + 1] = samples.start, samples.units
+                offset = FIRST_RUN + 2 * number
+                board[offset], board[offset + 1] = samples.start, samples.units
 
     def pieces(self) -> Generator[Piece]:
         """Yield the next piece to compute, until the share is closed."""
-        while not self._board[Word.IS_CLOSED]:
+        while not self._board[BoardField.IS_CLOSED]:
             with self._locked():
                 piece = self._next()
             if piece is not None:
                 yield piece
-            elif not self._board[Word.IS_CLOSED]:
-                began = time.monotonic_ns()
+            elif not self._board[BoardField.IS_CLOSED]:
+                started = time.monotonic_ns()
                 time.sleep(HELD_SLEEP_S)
-                self.waited_ns += time.monotonic_ns() - began
+                self.waited_ns += time.monotonic_ns() - started
 
     def _next(self) -> Piece | None:
         """Start the next block. Return None if there is none; ``IS_CLOSED`` makes that final."""
         board, cut = self._board, self._cut
         self._finish_block()
-        left, is_held = units_left(board), bool(board[Word.IS_HELD])
+        left, is_held = units_left(board), bool(board[BoardField.IS_HELD])
         if not left:
-            board[Word.IS_CLOSED] = not is_held
+            board[BoardField.IS_CLOSED] = not is_held
             return None
-        while not board[FIRST_RUN + 2 * board[Word.RUN] + 1]:
-            board[Word.RUN] += 1
-        at = FIRST_RUN + 2 * int(board[Word.RUN])
-        start, count = int(board[at]), int(board[at + 1])
-        is_last = not is_held and count == left < cut.block + cut.last
-        size = count if is_last else min(cut.block, count)
-        board[at], board[at + 1] = start + size, count - size
-        board[Word.BLOCK], board[Word.BEGAN_US] = size, _now_us()
-        board[Word.IS_CLOSED] = is_last
+        while not board[FIRST_RUN + 2 * board[BoardField.RUN] + 1]:
+            board[BoardField.RUN] += 1
+        offset = FIRST_RUN + 2 * int(board[BoardField.RUN])
+        start, count = int(board[offset]), int(board[offset + 1])
+        is_last = not is_held and count == left < cut.block_units + cut.last_block_units
+        size = count if is_last else min(cut.block_units, count)
+        board[offset], board[offset + 1] = start + size, count - size
+        board[BoardField.BLOCK], board[BoardField.BEGAN_US] = size, _now_us()
+        board[BoardField.IS_CLOSED] = is_last
         return Piece(UnitRun(start, size), is_last)
 
     def _finish_block(self) -> None:
         board = self._board
-        size = int(board[Word.BLOCK])
+        size = int(board[BoardField.BLOCK])
         if size:
-            board[Word.UNIT_NS] = (_now_us() - board[Word.BEGAN_US]) * 1000 // size
-            board[Word.DONE] += size
-            board[Word.BLOCK] = 0
+            board[BoardField.UNIT_NS] = (_now_us() - board[BoardField.BEGAN_US]) * 1000 // size
+            board[BoardField.DONE] += size
+            board[BoardField.BLOCK] = 0
 
     @contextmanager
     def _locked(self) -> Generator[None]:

@@ -9,8 +9,8 @@ these page-aligned regions:
 - two copies of the job's state;
 - the share ``board``, which tracks the samples that are being computed.
 
-They are followed by the labels and vocabulary of the job's data (``greedw_p2p.jobs.legend``), which
-checkpoints include.
+They are followed by the labels and vocabulary of the job's data (``greedw_p2p.jobs.model_labels``),
+which checkpoints include.
 
 The first worker sizes the memory once it knows the job, because a worker may block. It reserves
 every page, so that a lack of memory is an immediate error rather than a later SIGBUS. It then seals
@@ -34,7 +34,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_daemon.system import system_calls
-from greedw_daemon.worker.group_limits import free_bytes
+from greedw_daemon.worker.cgroup_limits import free_bytes
 from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.job import Gradient, JobLayout, StateBytes
 from greedw_p2p.limits import ENTRIES_KEPT, KIB, MIB
@@ -71,7 +71,7 @@ class Regions:
     @classmethod
     def of(cls, layout: JobLayout) -> Self:
         """Return the regions that a job of this layout needs."""
-        count = results_of(layout)
+        count = result_count(layout)
         sizes = (
             *(layout.gradient.nbytes,) * 2,
             *(layout.result_bytes,) * count,
@@ -82,10 +82,10 @@ class Regions:
         return cls((one, other), tuple(results), (first, second), board, total)
 
 
-def results_of(layout: JobLayout) -> int:
+def result_count(layout: JobLayout) -> int:
     """Return the number of result regions."""
-    least = STATE_RESULTS_MIN if layout.holds_states else RESULTS_MIN
-    return min(RESULTS_MAX, max(least, RESULTS_BYTES // max(layout.result_bytes, 1)))
+    minimum = STATE_RESULTS_MIN if layout.holds_states else RESULTS_MIN
+    return min(RESULTS_MAX, max(minimum, RESULTS_BYTES // max(layout.result_bytes, 1)))
 
 
 def create_memory() -> int:
@@ -94,7 +94,7 @@ def create_memory() -> int:
     return system_calls.memfd_create("greedw-job", flags)
 
 
-def memory_with(state: StateBytes) -> int | None:
+def copy_to_memfd(state: StateBytes) -> int | None:
     """Return the descriptor of a new memfd with a copy of a state; None if memory is low."""
     if 2 * state.size > available_bytes():  # its checkpoint will need another copy
         return None
@@ -141,7 +141,7 @@ class SharedMemory:
         self.states: tuple[StateBytes, StateBytes] = (first, second)
         self.board: Board = np.ndarray(BOARD_WORDS, np.int64, mapping, regions.board)
 
-    def touch(self) -> None:
+    def prefault(self) -> None:
         """Prefault the memory by reading a byte of every page. This can take seconds.
 
         With page faults on first use, the first rounds, one per result region, took three times as
@@ -152,33 +152,35 @@ class SharedMemory:
             region[:: mmap.PAGESIZE].sum()
 
     @classmethod
-    def allocate(cls, descriptor: int, layout: JobLayout, legend: str = "") -> Self:
+    def allocate(cls, descriptor: int, layout: JobLayout, model_labels: str = "") -> Self:
         """Size empty memory for this layout, then reserve, seal and map it.
 
         Raises:
             JobError: if the host does not have enough memory.
         """
-        behind, kept = Regions.of(layout).total, legend.encode()
-        total = behind + len(kept)
-        what = f"cannot reserve {total / MIB:.1f} MiB of memory for gradients and state"
+        labels_offset, encoded_labels = Regions.of(layout).total, model_labels.encode()
+        total = labels_offset + len(encoded_labels)
+        message = f"cannot reserve {total / MIB:.1f} MiB of memory for gradients and state"
         available = available_bytes()
         if total > available:
-            raise JobError(f"{what}: this host has {available / MIB:.1f} MiB left")
+            raise JobError(f"{message}: this host has {available / MIB:.1f} MiB left")
         try:
             os.posix_fallocate(descriptor, 0, total)
         except OSError as error:
             if error.errno not in {errno.ENOMEM, errno.ENOSPC, errno.EFBIG}:
                 raise
-            raise JobError(f"{what}: {error.strerror}") from error
-        os.pwrite(descriptor, kept, behind)
+            raise JobError(f"{message}: {error.strerror}") from error
+        os.pwrite(descriptor, encoded_labels, labels_offset)
         fcntl.fcntl(descriptor, system_calls.F_ADD_SEALS, _SEALS)
         return cls(descriptor, layout)
 
 
-def legend_behind(descriptor: int, layout: JobLayout) -> str:
+def read_model_labels(descriptor: int, layout: JobLayout) -> str:
     """Return the labels and vocabulary that follow the regions of allocated memory."""
-    behind = Regions.of(layout).total
-    return os.pread(descriptor, os.fstat(descriptor).st_size - behind, behind).decode()
+    labels_offset = Regions.of(layout).total
+    return os.pread(
+        descriptor, os.fstat(descriptor).st_size - labels_offset, labels_offset
+    ).decode()
 
 
 def available_bytes() -> int:
@@ -187,9 +189,9 @@ def available_bytes() -> int:
     # Kernels before 3.14 do not report MemAvailable. Only the reservation can fail then.
     available = sys.maxsize if allowed is None else allowed
     for line in Path("/proc/meminfo").read_text().splitlines():
-        name, _, figure = line.partition(":")
+        name, _, value = line.partition(":")
         if name == "MemAvailable":
-            return min(available, int(figure.split()[0]) * KIB)
+            return min(available, int(value.split()[0]) * KIB)
     return available
 
 
@@ -210,7 +212,7 @@ RUNS_MAX: Final = 64
 """Maximum number of unit runs in one share, including stolen runs."""
 
 
-class Word(IntEnum):
+class BoardField(IntEnum):
     """Word indices of the share board's header. Each run follows as two words: start, units."""
 
     TICKET = 0
@@ -236,9 +238,9 @@ BOARD_BYTES: Final = 8 * BOARD_WORDS
 
 Board = NDArray[np.int64]
 
-assert len(Word) <= FIRST_RUN
+assert len(BoardField) <= FIRST_RUN
 
 
 def units_left(board: Board) -> int:
     """Return the number of unstarted units of the share on the board."""
-    return int(board[FIRST_RUN + 1 : FIRST_RUN + 2 * int(board[Word.RUNS]) : 2].sum())
+    return int(board[FIRST_RUN + 1 : FIRST_RUN + 2 * int(board[BoardField.RUNS]) : 2].sum())

@@ -1,7 +1,7 @@
 """Read edge lists as written by public data sets, spreadsheets and libraries.
 
 The file is streamed, so only one piece of its text is in memory at a time. The format is detected
-from the first lines (``edge_form.py``). If the header declares the edge count, as in SNAP and
+from the first lines (``edge_format.py``). If the header declares the edge count, as in SNAP and
 Matrix Market files, truncation is detected.
 """
 
@@ -14,11 +14,11 @@ from unicodedata import normalize
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.data.graphs.edge_form import HEAD_BYTES, EdgeForm, decoded, form_of
+from greedw_p2p.data.graphs.edge_format import HEAD_BYTES, EdgeFormat, decoded, detect_format
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes, pieces_of
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.kernels.edge_text import BadLine, read_edges
+from greedw_p2p.kernels.edge_parser import LineError, read_edges
 from greedw_p2p.kernels.name_table import NameTable
 from greedw_p2p.limits import KIB, MIB
 
@@ -28,14 +28,14 @@ LINE_BYTES_MAX: Final = 64 * KIB
 
 _SHOWN_CHARS: Final = 60
 
-_UNKNOWN: Final = EdgeForm()
+_DEFAULT_FORMAT: Final = EdgeFormat()
 
-_HINT: Final = {
-    BadLine.NO_EDGE: (
+_HINTS: Final = {
+    LineError.NO_EDGE: (
         "each line must hold one edge, FromNodeId and ToNodeId, in the same format; comments "
         "begin with #"
     ),
-    BadLine.NO_WEIGHT: (
+    LineError.NO_WEIGHT: (
         "each line must have a weight above 0 in the same column; without --weighted, weights are "
         "ignored"
     ),
@@ -46,15 +46,15 @@ _HINT: Final = {
 class EdgeList:
     """The edges of a file, in file order.
 
-    ``ends`` has shape (edges, 2): source and target. ``weights`` has shape (edges,), or (0,) if
-    weights were not requested. If nodes have names, ``names`` lists them in sorted order and
-    ``ends`` holds indices into that list.
+    ``endpoints`` has shape (edges, 2): source and target. ``weights`` has shape (edges,), or (0,)
+    if weights were not requested. If nodes have names, ``names`` lists them in sorted order and
+    ``endpoints`` holds indices into that list.
     """
 
-    ends: NDArray[np.int64]
+    endpoints: NDArray[np.int64]
     weights: NDArray[np.float64]
     names: tuple[str, ...]
-    form: EdgeForm
+    edge_format: EdgeFormat
     notes: tuple[str, ...]
 
 
@@ -70,100 +70,108 @@ def read_edge_list(file: Traversable, *, weighted: bool | None) -> EdgeList:
             names the file and, if applicable, the line.
     """
     notes: Notes = []
-    reading = _Reading(file, weighted)
-    reading.read_all(pieces_of(file, notes, piece_bytes=PIECE_BYTES, line_bytes_max=LINE_BYTES_MAX))
-    return reading.result(notes)
+    reader = _EdgeListReader(file, weighted)
+    reader.read_all(pieces_of(file, notes, piece_bytes=PIECE_BYTES, line_bytes_max=LINE_BYTES_MAX))
+    return reader.result(notes)
 
 
 @dataclass(slots=True)
-class _Reading:
+class _EdgeListReader:
     """Incremental parser state for one edge list."""
 
     file: Traversable
     weighted: bool | None
-    form: EdgeForm = _UNKNOWN
+    edge_format: EdgeFormat = _DEFAULT_FORMAT
     lines: int = 0
-    ends: list[NDArray[np.int64]] = field(default_factory=list[NDArray[np.int64]])
+    endpoints: list[NDArray[np.int64]] = field(default_factory=list[NDArray[np.int64]])
     weights: list[NDArray[np.float64]] = field(default_factory=list[NDArray[np.float64]])
     names: NameTable = field(default_factory=NameTable)
 
     def read_all(self, pieces: Iterable[bytes]) -> None:
         """Parse all pieces of the file, each of which consists of complete lines."""
-        head, has_begun = b"", False
+        head, has_format = b"", False
         for piece in pieces:
-            if has_begun:
-                self._take(piece)
+            if has_format:
+                self._parse(piece)
                 continue
             head += piece
             if len(head) >= HEAD_BYTES:
-                self._begin(head)
-                has_begun = True
-        if not has_begun:
-            self._begin(head)
+                self._parse_head(head)
+                has_format = True
+        if not has_format:
+            self._parse_head(head)
 
     def result(self, notes: Notes) -> EdgeList:
         """Check that the file is neither truncated nor empty, and return its edges."""
-        ends = np.concatenate(self.ends) if self.ends else np.empty((0, 2), np.int64)
-        announced = self.form.announced
-        if len(ends) < announced:
+        endpoints = np.concatenate(self.endpoints) if self.endpoints else np.empty((0, 2), np.int64)
+        declared_edges = self.edge_format.declared_edges
+        if len(endpoints) < declared_edges:
             raise DataSetError(
-                f"{path_text(self.file)} is truncated: its header declares {announced:,} edges, "
-                f"but it holds only {len(ends):,} and ends at line {self.lines:,}",
+                f"{path_text(self.file)} is truncated: its header declares {declared_edges:,} "
+                "edges, "
+                f"but it holds only {len(endpoints):,} and ends at line {self.lines:,}",
                 hint="fetch the file again, or correct the edge count in its header",
             )
-        if not len(ends):
+        if not len(endpoints):
             raise DataSetError(
-                f"{path_text(self.file)} holds no edges", hint=_HINT[BadLine.NO_EDGE]
+                f"{path_text(self.file)} holds no edges", hint=_HINTS[LineError.NO_EDGE]
             )
-        if len(ends) > 3 and ends[0, 1] == len(ends) - 1 > ends[1:].max() <= ends[0, 0]:
+        if (
+            len(endpoints) > 3
+            and endpoints[0, 1] == len(endpoints) - 1 > endpoints[1:].max() <= endpoints[0, 0]
+        ):
             notes.append(
                 "the first line is read as an edge; if it holds the node and edge counts, remove it"
             )
         names: tuple[str, ...] = ()
-        if self.form.has_names:
-            names, places = self._sorted_names(notes)
-            ends = places[ends]
+        if self.edge_format.has_names:
+            names, indices = self._sorted_names(notes)
+            endpoints = indices[endpoints]
         return EdgeList(
-            ends, np.concatenate(self.weights), names, self.form, (*notes, *self.form.notes)
+            endpoints,
+            np.concatenate(self.weights),
+            names,
+            self.edge_format,
+            (*notes, *self.edge_format.notes),
         )
 
-    def _begin(self, text: bytes) -> None:
+    def _parse_head(self, text: bytes) -> None:
         """Detect the format from the start of the file, then parse the lines after the header."""
-        self.form = form_of(path_text(self.file), text)
+        self.edge_format = detect_format(path_text(self.file), text)
         if self.weighted is None:
-            self.weighted = self.form.has_weights
-        at = 0
-        for _ in range(self.form.first_line):
-            at = text.find(b"\n", at) + 1
-        self.lines = self.form.first_line
-        self._take(text[at:])
+            self.weighted = self.edge_format.has_weights
+        offset = 0
+        for _ in range(self.edge_format.first_line):
+            offset = text.find(b"\n", offset) + 1
+        self.lines = self.edge_format.first_line
+        self._parse(text[offset:])
 
-    def _take(self, text: bytes) -> None:
+    def _parse(self, text: bytes) -> None:
         if not text:
             return
-        form = self.form
-        for old, new in form.replaced:
+        edge_format = self.edge_format
+        for old, new in edge_format.replacements:
             text = text.replace(old, new)
         characters = np.frombuffer(text, np.uint8)
         rows = int(np.count_nonzero(characters == ord("\n"))) + 1
-        ends = np.empty((rows, 2), np.int64)
-        stops = np.empty((rows if form.has_names else 0, 2), np.int64)
+        endpoints = np.empty((rows, 2), np.int64)
+        name_ends = np.empty((rows if edge_format.has_names else 0, 2), np.int64)
         weights = np.empty(rows if self.weighted else 0, np.float64)
-        edges, lines, fault = read_edges(
-            characters, form.layout, ends, stops, weights, form.weight_key
+        edges, lines, error = read_edges(
+            characters, edge_format.layout, endpoints, name_ends, weights, edge_format.weight_key
         )
         self.lines += lines
-        if fault is not BadLine.NONE:
+        if error is not LineError.NONE:
             shown = text.split(b"\n", lines)[lines - 1].decode(errors="replace").strip()
-            what = "edge" if fault is BadLine.NO_EDGE else "edge with a weight above 0"
-            where = f"{path_text(self.file)}, line {self.lines:,}"
+            expected = "edge" if error is LineError.NO_EDGE else "edge with a weight above 0"
+            location = f"{path_text(self.file)}, line {self.lines:,}"
             raise DataSetError(
-                f"{where} is not a valid {what}: {shown[:_SHOWN_CHARS]!r}",
-                hint=_HINT[fault],
+                f"{location} is not a valid {expected}: {shown[:_SHOWN_CHARS]!r}",
+                hint=_HINTS[error],
             )
-        if form.has_names:
-            self.names.number(characters, ends[:edges], stops[:edges])
-        self.ends.append(ends[:edges])
+        if edge_format.has_names:
+            self.names.intern(characters, endpoints[:edges], name_ends[:edges])
+        self.endpoints.append(endpoints[:edges])
         self.weights.append(weights[:edges])
 
     def _sorted_names(self, notes: Notes) -> tuple[tuple[str, ...], NDArray[np.int64]]:
@@ -174,10 +182,10 @@ class _Reading:
         except UnicodeDecodeError:
             found = [decoded(name) for name in names]
             notes.append("names that are not UTF-8 were read as Windows-1252")
-        if quote := self.form.quote:
+        if quote := self.edge_format.quote:
             found = [name.replace(2 * quote, quote) for name in found]
         # Merge the decomposed accents that macOS writes with their precomposed equivalents.
         found = [normalize("NFC", name) for name in found]
         ordered = sorted(set(found))
-        places = {name: place for place, name in enumerate(ordered)}
-        return tuple(ordered), np.array([places[name] for name in found], np.int64)
+        indices = {name: index for index, name in enumerate(ordered)}
+        return tuple(ordered), np.array([indices[name] for name in found], np.int64)

@@ -1,6 +1,6 @@
 """Split sample rows of an edge list into fields, and parse numbers in several locales.
 
-This module serves format detection only. ``kernels/edge_text.py`` parses whole files in the
+This module serves format detection only. ``kernels/edge_parser.py`` parses whole files in the
 detected format.
 """
 
@@ -14,29 +14,29 @@ from typing import Final, NamedTuple
 
 from greedw_p2p.kernels.edge_layout import ID_MAX
 
-BLANKS: Final = ""
+WHITESPACE: Final = ""
 """The separator value that means any run of spaces and tabs."""
 
-SEPARATORS: Final = (BLANKS, "\t", ";", ",", "|", ":")
+SEPARATORS: Final = (WHITESPACE, "\t", ";", ",", "|", ":")
 
 Row = list[str]
 
 
-class Numerals(NamedTuple):
+class NumberFormat(NamedTuple):
     """A number format: the decimal point and the thousands separator."""
 
     point: str = "."
     group: str = ""
 
 
-NUMERALS: Final = (
-    Numerals(),
-    Numerals(group=","),
-    Numerals(group=" "),
-    Numerals(group="'"),
-    Numerals(",", "."),
-    Numerals(",", " "),
-    Numerals(","),
+NUMBER_FORMATS: Final = (
+    NumberFormat(),
+    NumberFormat(group=","),
+    NumberFormat(group=" "),
+    NumberFormat(group="'"),
+    NumberFormat(",", "."),
+    NumberFormat(",", " "),
+    NumberFormat(","),
 )
 
 
@@ -48,9 +48,9 @@ class EdgeTable:
     quote: str
     rows: Sequence[Row]
 
-    def column(self, place: int) -> list[str]:
+    def column(self, index: int) -> list[str]:
         """Return a column's fields, with "" for rows that are too short."""
-        return [row[place] if place < len(row) else "" for row in self.rows]
+        return [row[index] if index < len(row) else "" for row in self.rows]
 
     @property
     def widths(self) -> set[int]:
@@ -58,9 +58,9 @@ class EdgeTable:
         return {len(row) for row in self.rows}
 
 
-def table_of(lines: Sequence[str], separator: str) -> EdgeTable:
+def split_table(lines: Sequence[str], separator: str) -> EdgeTable:
     """Split lines into fields at a separator, detecting the quote character."""
-    quote = _quote_of(lines, separator)
+    quote = _detect_quote(lines, separator)
     if quote or separator:
         rows = [_fields(line, separator, quote) for line in lines]
     else:
@@ -82,21 +82,21 @@ def _fields(line: str, separator: str, quote: str) -> Row:
     return [field.strip() for field in found]
 
 
-def _quote_of(lines: Sequence[str], separator: str) -> str:
+def _detect_quote(lines: Sequence[str], separator: str) -> str:
     """Return the quote character if it only ever encloses whole fields, otherwise "".
 
     With a non-whitespace separator, the default is the double quote even if the sample has none,
     because a later field may need quoting.
     """
-    between = re.escape(separator) if separator else r"\s"
+    delimiter = re.escape(separator) if separator else r"\s"
     for quote in "\"'":
-        marked = [line for line in lines if quote in line]
-        whole = re.compile(
-            rf"(?:^|(?<={between}))\s*{quote}(?:[^{quote}]|{quote}{quote})*{quote}\s*(?={between}|$)"
+        quoted_lines = [line for line in lines if quote in line]
+        quoted_field = re.compile(
+            rf"(?:^|(?<={delimiter}))\s*{quote}(?:[^{quote}]|{quote}{quote})*{quote}\s*(?={delimiter}|$)"
         )
-        if marked and all(quote not in whole.sub("", line) for line in marked):
+        if quoted_lines and all(quote not in quoted_field.sub("", line) for line in quoted_lines):
             return quote
-        if marked and quote == '"':
+        if quoted_lines and quote == '"':
             return ""
     return '"' if separator else ""
 
@@ -105,37 +105,39 @@ def _quote_of(lines: Sequence[str], separator: str) -> str:
 
 
 @cache
-def _pattern(numerals: Numerals) -> re.Pattern[str]:
-    point, group = map(re.escape, numerals)
+def _pattern(number_format: NumberFormat) -> re.Pattern[str]:
+    point, group = map(re.escape, number_format)
     thousands = rf"|[1-9][0-9]{{0,2}}(?:{group}[0-9]{{3}})+" if group else ""
     # "1." is a number, but "1," is a number followed by a comma.
-    decimals = rf"(?:{point}[0-9]{'*' if numerals.point == '.' else '+'})?"
+    decimals = rf"(?:{point}[0-9]{'*' if number_format.point == '.' else '+'})?"
     return re.compile(rf"(?:[0-9]+{thousands}){decimals}(?:[eE][+-]?[0-9]{{1,2}})?")
 
 
-def number_of(field: str, numerals: Numerals = NUMERALS[0]) -> Decimal | None:
+def parse_number(field: str, number_format: NumberFormat = NUMBER_FORMATS[0]) -> Decimal | None:
     """Parse a field as a non-negative number; return None if it is not one."""
-    if not _pattern(numerals).fullmatch(field):
+    if not _pattern(number_format).fullmatch(field):
         return None
-    if numerals.group:
-        field = field.replace(numerals.group, "")
-    return Decimal(field.replace(numerals.point, "."))
+    if number_format.group:
+        field = field.replace(number_format.group, "")
+    return Decimal(field.replace(number_format.point, "."))
 
 
-def is_id(field: str, numerals: Numerals = NUMERALS[0]) -> bool:
+def is_id(field: str, number_format: NumberFormat = NUMBER_FORMATS[0]) -> bool:
     """Return whether a field is a valid numeric node id."""
     if field.isascii() and field.isdigit() and len(field) < 19:
         return True
-    value = number_of(field, numerals)
+    value = parse_number(field, number_format)
     return value is not None and value == value.to_integral_value() and value <= ID_MAX
 
 
-def is_like_a_number(field: str) -> bool:
+def is_numeric(field: str) -> bool:
     """Return whether a field is a number, possibly signed, in any supported format."""
-    return any(_pattern(numerals).fullmatch(field.lstrip("+-")) for numerals in NUMERALS)
+    return any(
+        _pattern(number_format).fullmatch(field.lstrip("+-")) for number_format in NUMBER_FORMATS
+    )
 
 
-def share(fields: Iterable[bool]) -> float:
+def true_fraction(flags: Iterable[bool]) -> float:
     """Return the fraction of values that are true, or 0 if there are none."""
-    found = list(fields)
+    found = list(flags)
     return sum(found) / len(found) if found else 0.0

@@ -11,17 +11,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.data.graphs.edge_list import read_edge_list
-from greedw_p2p.data.graphs.node_names import EMBEDDED
+from greedw_p2p.data.graphs.node_names import EMBEDDED_GRAPH_DIR
 from greedw_p2p.data.paths import path_of, path_text
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.kernels.pagerank import WHOLE, Numbers, Sources, fractions
+from greedw_p2p.kernels.pagerank import FIXED_ONE, Int64s, Sources, fractions
 from greedw_p2p.record import DIGEST_BYTES
 
 NODES_MAX: Final = 2**31
 """Maximum node count: a node index must fit in 32 bits, and the product of two in 63."""
 
-_TABLE_FACTOR: Final = 8
+_LOOKUP_TABLE_FACTOR: Final = 8
 """Ids below this multiple of the endpoint count are indexed by lookup table, without sorting."""
 
 
@@ -42,11 +42,11 @@ class GraphFacts:
     notes: tuple[str, ...] = ()
 
     @property
-    def line(self) -> str:
+    def summary(self) -> str:
         """A one-line summary, without the digest and the notes."""
-        ways = "directed" if self.directed else "undirected"
+        direction = "directed" if self.directed else "undirected"
         weights = ", with weights" if self.weighted else ""
-        return f"{self.nodes:,} nodes, {self.edges:,} edges, {ways}{weights}"
+        return f"{self.nodes:,} nodes, {self.edges:,} edges, {direction}{weights}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,14 +59,14 @@ class Graph:
 
     The incoming edges of target ``t`` are those with ``bounds[t] <= e < bounds[t + 1]``, and edge
     ``e`` comes from ``sources[e]``. ``fractions`` holds the fraction of its source's rank that an
-    edge carries, in fixed point with ``WHOLE`` as 1. It is indexed by edge if ``is_weighted``, and
-    otherwise by source, since all edges of a source then carry the same fraction.
+    edge carries, in fixed point with ``FIXED_ONE`` as 1. It is indexed by edge if ``is_weighted``,
+    and otherwise by source, since all edges of a source then carry the same fraction.
     """
 
-    ids: Numbers
-    bounds: Numbers
+    ids: Int64s
+    bounds: Int64s
     sources: Sources
-    fractions: Numbers
+    fractions: Int64s
     is_weighted: bool
     digest: ContentDigest
     names: tuple[str, ...]
@@ -90,29 +90,29 @@ def load_graph(
         DataSetError: the file is unreadable or invalid. The message names the file, the line if
             applicable, and a remedy.
     """
-    embedded = resources.files("greedw_p2p.data") / EMBEDDED / "edges.gz"
+    embedded = resources.files("greedw_p2p.data") / EMBEDDED_GRAPH_DIR / "edges.gz"
     file: Traversable = path_of(data_dir) if data_dir else embedded
-    listed = read_edge_list(file, weighted=None if check_weights and not weighted else weighted)
-    form, names, notes = listed.form, listed.names, listed.notes
-    edges, weights = len(listed.ends), listed.weights
-    ids, places = _numbered(listed.ends)
-    del listed  # free memory: it is as large as everything allocated below
+    edge_list = read_edge_list(file, weighted=None if check_weights and not weighted else weighted)
+    edge_format, names, notes = edge_list.edge_format, edge_list.names, edge_list.notes
+    edges, weights = len(edge_list.endpoints), edge_list.weights
+    ids, indices = _reindex(edge_list.endpoints)
+    del edge_list  # free memory: it is as large as everything allocated below
     if len(ids) > NODES_MAX:
         raise DataSetError(
             f"{path_text(file)} has {len(ids):,} nodes; the maximum is {NODES_MAX:,}"
         )
-    if form.has_weights and not weighted:
+    if edge_format.has_weights and not weighted:
         notes += ("its weights are used only with --weighted",)
-    is_undirected = undirected or form.is_undirected
-    if is_undirected and _is_symmetric(places, len(ids)):
+    is_undirected = undirected or edge_format.is_undirected
+    if is_undirected and _is_symmetric(indices, len(ids)):
         notes += ("undirected: the file already lists each edge in both directions",)
     elif is_undirected:
         notes += ("undirected: each edge counts in both directions",)
-        back = places[:, 0] != places[:, 1]
-        places = np.concatenate((places, places[back][:, ::-1]))
-        weights = np.concatenate((weights, weights[back])) if weighted else weights
-    keys = places[:, 1] * len(ids) + places[:, 0]
-    del places
+        is_reversible = indices[:, 0] != indices[:, 1]
+        indices = np.concatenate((indices, indices[is_reversible][:, ::-1]))
+        weights = np.concatenate((weights, weights[is_reversible])) if weighted else weights
+    keys = indices[:, 1] * len(ids) + indices[:, 0]
+    del indices
     if weighted:
         # A stable sort, so that the weights of a repeated edge are summed in file order.
         order = np.argsort(keys, kind="stable")
@@ -125,32 +125,34 @@ def load_graph(
     bounds = np.zeros(len(ids) + 1, np.int64)
     np.cumsum(np.bincount(targets, minlength=len(ids)), out=bounds[1:])
     if weighted:
-        carried = fractions(sources, weights, len(ids))
+        rank_fractions = fractions(sources, weights, len(ids))
     else:
-        carried = WHOLE // np.maximum(np.bincount(sources, minlength=len(ids)), 1)
-    digest = _digest_of(names, ids, bounds, sources, carried)
-    facts = GraphFacts(len(ids), edges, not is_undirected, form.has_weights, digest, notes)
-    return Graph(ids, bounds, sources, carried, weighted, digest, names, facts)
+        rank_fractions = FIXED_ONE // np.maximum(np.bincount(sources, minlength=len(ids)), 1)
+    digest = _digest_of(names, ids, bounds, sources, rank_fractions)
+    facts = GraphFacts(len(ids), edges, not is_undirected, edge_format.has_weights, digest, notes)
+    return Graph(ids, bounds, sources, rank_fractions, weighted, digest, names, facts)
 
 
-def _is_symmetric(places: NDArray[np.int64], nodes: int) -> bool:
+def _is_symmetric(indices: NDArray[np.int64], nodes: int) -> bool:
     """Return whether every edge occurs as often as its reverse."""
-    sources, targets = places[:, 0], places[:, 1]
-    leaving, arriving = (np.bincount(ends, minlength=nodes) for ends in (sources, targets))
-    if not np.array_equal(leaving, arriving):
+    sources, targets = indices[:, 0], indices[:, 1]
+    out_degrees, in_degrees = (
+        np.bincount(endpoints, minlength=nodes) for endpoints in (sources, targets)
+    )
+    if not np.array_equal(out_degrees, in_degrees):
         return False
     return np.array_equal(np.sort(targets * nodes + sources), np.sort(sources * nodes + targets))
 
 
-def _numbered(ends: NDArray[np.int64]) -> tuple[Numbers, NDArray[np.int64]]:
-    """Return the distinct ids in ascending order, and ``ends`` as indices into them."""
-    highest = int(ends.max())
-    if highest >= _TABLE_FACTOR * ends.size:
-        ids = np.unique(ends)
-        return ids, np.searchsorted(ids, ends)
+def _reindex(endpoints: NDArray[np.int64]) -> tuple[Int64s, NDArray[np.int64]]:
+    """Return the distinct ids in ascending order, and ``endpoints`` as indices into them."""
+    highest = int(endpoints.max())
+    if highest >= _LOOKUP_TABLE_FACTOR * endpoints.size:
+        ids = np.unique(endpoints)
+        return ids, np.searchsorted(ids, endpoints)
     occurs = np.zeros(highest + 1, np.bool_)
-    occurs[ends] = True
-    return np.flatnonzero(occurs), (np.cumsum(occurs) - 1)[ends]
+    occurs[endpoints] = True
+    return np.flatnonzero(occurs), (np.cumsum(occurs) - 1)[endpoints]
 
 
 def _digest_of(names: Sequence[str], *arrays: NDArray[np.int64] | Sources) -> ContentDigest:

@@ -8,7 +8,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from greedw_p2p.data.language.labelled import ABOVE_MAX, has_nothing, name_in
+from greedw_p2p.data.language.columns import HEADER_SEARCH_ROWS, is_blank, normalize_column_name
 from greedw_p2p.data.lines import malformed
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes
@@ -16,17 +16,17 @@ from greedw_p2p.data.table import ONE_COLUMN, Row, Table
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB
 
-EMBEDDED: Final = "stdlib-imports"
+EMBEDDED_GRAPH_DIR: Final = "stdlib-imports"
 """The directory of the embedded graph: ``edges.gz``, and ``nodes.gz`` with the node names."""
 
-_ID_NAMES: Final = ("id", "node id", "nodeid", "node", "vertex", "index")
-_NAME_NAMES: Final = ("label", "name", "names", "node name", "title", "node label")
-_ALONE_NAMES: Final = ("name", "names", "label", "node name")
+_ID_HEADERS: Final = ("id", "node id", "nodeid", "node", "vertex", "index")
+_NAME_HEADERS: Final = ("label", "name", "names", "node name", "title", "node label")
+_SINGLE_COLUMN_HEADERS: Final = ("name", "names", "label", "node name")
 """Headers recognized in a single-column file. The other headers are plausible node names."""
 
 _ID: Final = re.compile(r"(\d{1,19})(?:\.0*)?", re.ASCII)
 _SHOWN_CHARS: Final = 60
-_IDS_BEYOND: Final = 16 * MIB
+_UNNAMED_IDS_MAX: Final = 16 * MIB
 """Maximum excess of the highest id over the number of names. Each unnamed id costs 8 bytes."""
 
 
@@ -42,20 +42,20 @@ def read_names(path: str, notes: Notes | None = None) -> tuple[str, ...]:
     """
     file: Traversable = Path(path)
     if not path:
-        file = resources.files("greedw_p2p.data") / EMBEDDED / "nodes.gz"
+        file = resources.files("greedw_p2p.data") / EMBEDDED_GRAPH_DIR / "nodes.gz"
     notes = [] if notes is None else notes
     table = Table(file, notes)
-    columns = _columns_of(table, notes)
+    columns = _detect_columns(table, notes)
     if columns is not None:
-        return _by_id(table, table.rows(), *columns, notes)
-    table.read_as(ONE_COLUMN)
-    if _are_numbered(table):
+        return _names_by_id(table, table.rows(), *columns, notes)
+    table.set_separator(ONE_COLUMN)
+    if _has_leading_ids(table):
         notes.append("each line holds a node id followed by the node's name")
-        return _by_id(table, _cut_at_blank(table), 0, 1, 0, notes)
+        return _names_by_id(table, _split_at_whitespace(table), 0, 1, 0, notes)
     names: list[str] = []
     first = 1
     for number, (name,) in table.rows():
-        if not names and name_in(name) in _ALONE_NAMES:
+        if not names and normalize_column_name(name) in _SINGLE_COLUMN_HEADERS:
             notes.append(
                 f"line {number:,}, {name.strip()!r}, is read as a header, not as a node name"
             )
@@ -84,23 +84,23 @@ def name_of(names: Sequence[str], node: int) -> str:
     return names[node]
 
 
-def _columns_of(table: Table, notes: Notes) -> tuple[int, int, int] | None:
+def _detect_columns(table: Table, notes: Notes) -> tuple[int, int, int] | None:
     """Return the id column, the name column and the header's line number (0 if none).
 
     Return None if the table has no id column.
     """
     if table.separator == ONE_COLUMN:
         return None
-    for number, row in islice(table.rows(), ABOVE_MAX):
-        heading = [name_in(cell) for cell in row]
-        ids = next((heading.index(name) for name in _ID_NAMES if name in heading), None)
-        names = next((heading.index(name) for name in _NAME_NAMES if name in heading), None)
+    for number, row in islice(table.rows(), HEADER_SEARCH_ROWS):
+        header = [normalize_column_name(cell) for cell in row]
+        ids = next((header.index(name) for name in _ID_HEADERS if name in header), None)
+        names = next((header.index(name) for name in _NAME_HEADERS if name in header), None)
         if ids is not None and names is not None:
             return ids, names, number
     for column in (0, 1):
-        found = [_id(row[column]) if len(row) > 1 else -1 for _, row in table.rows()]
+        found = [_parse_id(row[column]) if len(row) > 1 else -1 for _, row in table.rows()]
         ids_found = [node for node in found if node >= 0]
-        # A majority is enough: ``_by_id`` reports the first line without an id.
+        # A majority is enough: ``_names_by_id`` reports the first line without an id.
         if 2 * len(ids_found) > len(found) and len(set(ids_found)) == len(ids_found):
             notes.append(
                 f"column {column + 1} holds the node ids, and the other column their names"
@@ -109,37 +109,42 @@ def _columns_of(table: Table, notes: Notes) -> tuple[int, int, int] | None:
     return None
 
 
-def _are_numbered(table: Table) -> bool:
+def _has_leading_ids(table: Table) -> bool:
     """Return whether each line holds a unique id, whitespace and a name."""
     found = set[int]()
-    for count, (_, row) in enumerate(_cut_at_blank(table), 1):
-        found.add(_id(row[0]))
+    for count, (_, row) in enumerate(_split_at_whitespace(table), 1):
+        found.add(_parse_id(row[0]))
         if len(row) < 2 or -1 in found or len(found) < count:
             return False
     return len(found) > 1
 
 
-def _cut_at_blank(table: Table) -> Iterator[Row]:
+def _split_at_whitespace(table: Table) -> Iterator[Row]:
     return ((number, row[0].split(None, 1)) for number, row in table.rows())
 
 
-def _by_id(
-    table: Table, rows: Iterable[Row], ids: int, names: int, heading: int, notes: Notes
+def _names_by_id(
+    table: Table,
+    rows: Iterable[Row],
+    id_column: int,
+    name_column: int,
+    header_line: int,
+    notes: Notes,
 ) -> tuple[str, ...]:
     """Return the names, indexed by node id, from a table with an id column."""
     found: dict[int, str] = {}
     for number, row in rows:
-        if number <= heading or has_nothing(row):
+        if number <= header_line or is_blank(row):
             continue
-        node = _id(row[ids]) if len(row) > max(ids, names) else -1
+        node = _parse_id(row[id_column]) if len(row) > max(id_column, name_column) else -1
         if node < 0:
-            what = f"expected an integer node id and a name: {' '.join(row)[:_SHOWN_CHARS]!r}"
-            raise malformed(table.file, number, what, "use the node ids of the graph")
+            reason = f"expected an integer node id and a name: {' '.join(row)[:_SHOWN_CHARS]!r}"
+            raise malformed(table.file, number, reason, "use the node ids of the graph")
         if node in found:
             raise malformed(table.file, number, f"node {node} already has a name")
-        found[node] = row[names].strip()
+        found[node] = row[name_column].strip()
     highest = max(found, default=-1)
-    if highest > len(found) + _IDS_BEYOND:
+    if highest > len(found) + _UNNAMED_IDS_MAX:
         raise DataSetError(
             f"{path_text(table.file)} has {len(found):,} names for nodes up to {highest:,}",
             hint="number the nodes consecutively from 0, both here and in the graph",
@@ -149,7 +154,7 @@ def _by_id(
     return tuple(found.get(node, "") for node in range(highest + 1))
 
 
-def _id(text: str) -> int:
+def _parse_id(text: str) -> int:
     """Parse an integer id, to which spreadsheets may append .0; return -1 if invalid."""
     found = _ID.fullmatch(text.strip())
     return int(found[1]) if found else -1

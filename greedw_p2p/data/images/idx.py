@@ -14,7 +14,7 @@ from typing import IO, Final, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.data.file_kinds import HEAD_BYTES, refuse_kind
+from greedw_p2p.data.file_kinds import HEAD_BYTES, reject_unsupported_type
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB
@@ -100,7 +100,7 @@ def _read_header(file: Traversable, content: _Content, dimensions: int) -> tuple
     header = content.read(header_bytes)
     magic, expected = header[:4].hex(), bytes((0, 0, _UNSIGNED_BYTE, dimensions)).hex()
     if magic != expected:
-        refuse_kind(file, header + content.read(HEAD_BYTES))
+        reject_unsupported_type(file, header + content.read(HEAD_BYTES))
     if len(header) < header_bytes:
         raise _malformed(
             file, f"it is truncated: its header has {len(header)} bytes, not {header_bytes}"
@@ -128,8 +128,8 @@ def _read_into(content: _Content, target: memoryview) -> int:
     return filled
 
 
-def _malformed(file: Traversable, what: str) -> DataSetError:
+def _malformed(file: Traversable, reason: str) -> DataSetError:
     return DataSetError(
-        f"{path_text(file)} cannot be used: {what}",
+        f"{path_text(file)} cannot be used: {reason}",
         hint="fetch the file again; it must be an IDX file",
     )

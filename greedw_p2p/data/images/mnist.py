@@ -21,7 +21,7 @@ CLASSES: Final = 10
 SIDE: Final = 28
 PIXELS: Final = SIDE * SIDE
 
-_SETS: Final = ("", "emnist-digits-", "emnist-mnist-")
+_PREFIXES: Final = ("", "emnist-digits-", "emnist-mnist-")
 """File name prefixes of the supported data sets; a directory may contain several."""
 
 _LARGER_SETS: Final = {
@@ -34,7 +34,7 @@ _HELD_OUT: Final = ("t10k", "t2k", "test")
 """Names of the held-out split, in search order: MNIST's, the embedded data set's, EMNIST's."""
 
 _CLASSES_HINT: Final = "remove the classes other than 0 to 9, or train with your own program"
-_NAMED_MAX: Final = 4
+_NAMES_SHOWN_MAX: Final = 4
 _HINT: Final = (
     "the directory must contain train-images-idx3-ubyte, train-labels-idx1-ubyte, "
     "t10k-images-idx3-ubyte and t10k-labels-idx1-ubyte, each plain or with .gz"
@@ -61,7 +61,7 @@ class DigitSet:
     digest: ContentDigest
 
     @property
-    def line(self) -> str:
+    def summary(self) -> str:
         """A one-line summary of the data set."""
         return (
             f"{len(self.train) + len(self.held_out):,} images in {len(self.images_by_class())}"
@@ -81,42 +81,44 @@ def load_digits(data_dir: str) -> DigitSet:
     Raises:
         DataSetError: with the name of the directory or file, and what to do.
     """
-    return _read_folder(_folder(data_dir)) if data_dir else _embedded()
+    return _read_directory(_data_directory(data_dir)) if data_dir else _embedded()
 
 
 @cache
 def _embedded() -> DigitSet:
     """Read the embedded digits; cached because a job's data is inspected before it opens."""
-    return _read_folder(resources.files("greedw_p2p.data") / "mnist10k")
+    return _read_directory(resources.files("greedw_p2p.data") / "mnist10k")
 
 
-def _read_folder(folder: Traversable) -> DigitSet:
-    name, train = _read_part(folder, _SETS, _TRAIN)
-    _, held_out = _read_part(folder, (name,), _HELD_OUT)
+def _read_directory(directory: Traversable) -> DigitSet:
+    name, train = _read_split(directory, _PREFIXES, _TRAIN)
+    _, held_out = _read_split(directory, (name,), _HELD_OUT)
     return DigitSet(train, held_out, _digest_of(train, held_out))
 
 
-def _folder(data_dir: str) -> Traversable:
-    folder = path_of(data_dir)
+def _data_directory(data_dir: str) -> Traversable:
+    directory = path_of(data_dir)
     try:
-        is_folder, is_there = folder.is_dir(), folder.exists()
+        is_directory, exists = directory.is_dir(), directory.exists()
     except OSError as error:
         raise DataSetError(f"cannot access the data directory {data_dir!r}: {error}") from error
-    if is_there and not is_folder:
+    if exists and not is_directory:
         raise DataSetError(f"{data_dir} is a file, not a data directory", hint=_HINT)
-    if not is_folder:
+    if not is_directory:
         raise DataSetError(f"the data directory {data_dir} does not exist on this host", hint=_HINT)
-    return folder
+    return directory
 
 
-def _read_part(
-    folder: Traversable, sets: tuple[str, ...], parts: tuple[str, ...]
+def _read_split(
+    directory: Traversable, sets: tuple[str, ...], parts: tuple[str, ...]
 ) -> tuple[str, Digits]:
     """Return the prefix of the first data set found, and the digits of one of its splits."""
-    images_file = _find(folder, [(name, part) for name in sets for part in parts], "images", "idx3")
+    images_file = _find(
+        directory, [(name, part) for name in sets for part in parts], "images", "idx3"
+    )
     part = next(part for part in parts if f"{part}-images" in images_file.name)
     name = images_file.name.partition(f"{part}-images")[0]
-    labels_file = _find(folder, [(name, part)], "labels", "idx1")
+    labels_file = _find(directory, [(name, part)], "labels", "idx1")
     images = read_idx(images_file, dimensions=3)
     labels = read_idx(labels_file, dimensions=1)
     images_name, labels_name = path_text(images_file), path_text(labels_file)
@@ -143,32 +145,32 @@ def _read_part(
 
 
 def _find(
-    folder: Traversable, begins: Sequence[tuple[str, str]], what: str, form: str
+    directory: Traversable, prefixes: Sequence[tuple[str, str]], content_kind: str, form: str
 ) -> Traversable:
     """Return the first regular file among the alternative names of the same content.
 
     Some archive tools extract each file into its own directory, which has one of these names.
     """
     names = [
-        f"{name}{part}-{what}{separator}{form}-ubyte{suffix}"
-        for name, part in begins
+        f"{name}{part}-{content_kind}{separator}{form}-ubyte{suffix}"
+        for name, part in prefixes
         for separator in "-."
         for suffix in ("", ".gz")
     ]
     for name in names:
         # Opening a named pipe would block, so only regular files are accepted.
-        for file in (folder / name, *(folder / name / inner for inner in names)):
+        for file in (directory / name, *(directory / name / inner for inner in names)):
             if file.is_file():
                 return file
     for name, classes in _LARGER_SETS.items():
-        if any((folder / f"{name}-{part}").is_file() for part in names):
+        if any((directory / f"{name}-{part}").is_file() for part in names):
             raise DataSetError(
-                f"{path_text(folder)} holds {name}, which has {classes} classes, but the image "
+                f"{path_text(directory)} holds {name}, which has {classes} classes, but the image "
                 f"models have {CLASSES}",
                 hint=_CLASSES_HINT,
             )
-    others = ", ".join(names[1:_NAMED_MAX])
-    raise DataSetError(f"{path_text(folder)} has no {names[0]} (nor {others})", hint=_HINT)
+    others = ", ".join(names[1:_NAMES_SHOWN_MAX])
+    raise DataSetError(f"{path_text(directory)} has no {names[0]} (nor {others})", hint=_HINT)
 
 
 def _sizes(images: NDArray[np.uint8]) -> str:

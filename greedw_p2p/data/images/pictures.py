@@ -26,7 +26,7 @@ from greedw_p2p.errors import DataSetError
 FORMATS: Final = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "PPM")
 """Accepted formats. Pillow supports more, but runs external programs for some of them."""
 
-_ENDINGS: Final = frozenset(
+_EXTENSIONS: Final = frozenset(
     {".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".tif", ".tiff", ".pgm", ".ppm"}
     | {".avif", ".heic", ".heif"}
 )
@@ -37,18 +37,18 @@ _DIGIT_SIDE: Final = 20
 _SIDE_MAX: Final = 512
 """Larger images are first downscaled to this side length; phone photos have 50 million pixels."""
 
-_FAINT: Final = 0.25
+_INK_THRESHOLD: Final = 0.25
 """Ink threshold, as a fraction of the largest difference from the background. Smaller differences
 are paper, noise or shadow."""
 
-_PALE: Final = 0.6
+_LOW_CONTRAST: Final = 0.6
 """Low-contrast threshold, as a fraction of the full range. A digit whose largest difference from
 the background is smaller is reported as having its contrast raised."""
 
-_SHADOW: Final = 64
+_BACKGROUND_TOLERANCE: Final = 64
 """Maximum difference of a background pixel from the median color of the border."""
 
-_THIN: Final = 0.085
+_THIN_STROKE_BRIGHTNESS: Final = 0.085
 """Mean brightness below which a digit is brightened; MNIST digits average 0.13. Such a digit was
 drawn with a thin stroke, which fades when it is downscaled."""
 
@@ -78,7 +78,7 @@ def read_picture(path: Path) -> Picture | None:
                 opened.draft(None, (_SIDE_MAX, _SIDE_MAX))
                 colours = _colours(opened)
     except UnidentifiedImageError:
-        if path.suffix.lower() not in _ENDINGS:
+        if path.suffix.lower() not in _EXTENSIONS:
             return None
         raise DataSetError(
             f"{path_text(path)} has an image file extension, but not a format that greedw can read",
@@ -99,10 +99,10 @@ def read_picture(path: Path) -> Picture | None:
     return picture
 
 
-def pictures_in(folder: Path) -> Iterator[Path]:
+def pictures_in(directory: Path) -> Iterator[Path]:
     """Yield the files of a directory that have an image extension, in natural order."""
-    for path in sorted(folder.iterdir(), key=_natural):
-        if path.suffix.lower() in _ENDINGS and not path.name.startswith(".") and path.is_file():
+    for path in sorted(directory.iterdir(), key=_natural_sort_key):
+        if path.suffix.lower() in _EXTENSIONS and not path.name.startswith(".") and path.is_file():
             yield path
 
 
@@ -113,14 +113,14 @@ def as_digit(colours: NDArray[np.uint8]) -> Picture | None:
     peak = float(strongest.max())
     if peak < 8:
         return None
-    is_ink = strongest >= _FAINT * peak
+    is_ink = strongest >= _INK_THRESHOLD * peak
     changes = ["inverted"] if differences[is_ink].mean() < 0 else []
     if strongest.shape == (SIDE, SIDE):
         return Picture(strongest.astype(np.uint8), tuple(changes))
-    if peak < _PALE * 255:
+    if peak < _LOW_CONTRAST * 255:
         changes.append("contrast raised")
-    digit = _cut_out(np.where(is_ink, strongest * (255 / peak), 0), is_ink)
-    return Picture(_in_the_middle(digit), (f"scaled to {SIDE} x {SIDE}", *changes))
+    digit = _crop(np.where(is_ink, strongest * (255 / peak), 0), is_ink)
+    return Picture(_centered(digit), (f"scaled to {SIDE} x {SIDE}", *changes))
 
 
 def _background(colours: NDArray[np.uint8]) -> Grey:
@@ -133,14 +133,16 @@ def _background(colours: NDArray[np.uint8]) -> Grey:
     is_border = np.ones((height, width), np.bool_)
     is_border[1:-1, 1:-1] = False
     border = colours[is_border].astype(np.float32)
-    usual: Grey = np.median(border, axis=0).astype(np.float32)
+    median: Grey = np.median(border, axis=0).astype(np.float32)
     # Exclude ink that touches the border.
-    is_usual = np.abs(border - usual).max(axis=1) <= _SHADOW
-    if (height, width) == (SIDE, SIDE) or not is_usual.any():
-        return usual
-    places = np.stack([np.ones_like(rows), rows, columns], axis=2)
-    plane = np.linalg.lstsq(places[is_border][is_usual], border[is_usual], rcond=None)[0]
-    background: Grey = (places @ plane).astype(np.float32)
+    is_background = np.abs(border - median).max(axis=1) <= _BACKGROUND_TOLERANCE
+    if (height, width) == (SIDE, SIDE) or not is_background.any():
+        return median
+    coordinates = np.stack([np.ones_like(rows), rows, columns], axis=2)
+    plane = np.linalg.lstsq(
+        coordinates[is_border][is_background], border[is_background], rcond=None
+    )[0]
+    background: Grey = (coordinates @ plane).astype(np.float32)
     return background
 
 
@@ -150,8 +152,8 @@ def _colours(opened: Image.Image) -> NDArray[np.uint8]:
     if image.mode == "F" or image.mode.startswith("I"):
         # 16 bits or more: rescale, because Pillow would clip values above 255.
         values = np.asarray(image, np.float32)
-        least, most = float(values.min()), float(values.max())
-        scaled = (values - least) * (255 / max(most - least, 1))
+        low, high = float(values.min()), float(values.max())
+        scaled = (values - low) * (255 / max(high - low, 1))
         image = Image.fromarray(scaled.astype(np.uint8))
     if image.has_transparency_data:
         drawn = image.convert("RGBA")
@@ -169,7 +171,7 @@ def _colours(opened: Image.Image) -> NDArray[np.uint8]:
     return np.asarray(image)
 
 
-def _cut_out(digit: Grey, is_ink: NDArray[np.bool_]) -> Grey:
+def _crop(digit: Grey, is_ink: NDArray[np.bool_]) -> Grey:
     """Crop to the digit's bounding box, and scale its longer side to 20 pixels."""
     rows, columns = (np.flatnonzero(is_ink.any(axis=axis)) for axis in (1, 0))
     part = digit[rows[0] : rows[-1] + 1, columns[0] : columns[-1] + 1]
@@ -180,17 +182,17 @@ def _cut_out(digit: Grey, is_ink: NDArray[np.bool_]) -> Grey:
     return np.asarray(small, np.float32)
 
 
-def _in_the_middle(digit: Grey) -> NDArray[np.uint8]:
+def _centered(digit: Grey) -> NDArray[np.uint8]:
     """Place a digit in a 28 x 28 image, with its center of mass at the center."""
     digit = digit / max(float(digit.max()), 1)
-    if digit.sum() < _THIN * SIDE * SIDE:
+    if digit.sum() < _THIN_STROKE_BRIGHTNESS * SIDE * SIDE:
         digit = np.sqrt(digit)
     page = np.zeros((SIDE, SIDE), np.float32)
-    place = [
+    offset = [
         min(max(round(SIDE / 2 - _centre(digit.sum(axis=1 - axis))), 0), SIDE - digit.shape[axis])
         for axis in (0, 1)
     ]
-    page[place[0] : place[0] + digit.shape[0], place[1] : place[1] + digit.shape[1]] = digit
+    page[offset[0] : offset[0] + digit.shape[0], offset[1] : offset[1] + digit.shape[1]] = digit
     return (255 * page).round().astype(np.uint8)
 
 
@@ -198,7 +200,7 @@ def _centre(masses: Grey) -> float:
     return float((masses * (np.arange(len(masses)) + 0.5)).sum() / masses.sum())
 
 
-def _natural(path: Path) -> tuple[Any, ...]:
+def _natural_sort_key(path: Path) -> tuple[Any, ...]:
     """Return a natural sort key, so that 2.png comes before 10.png."""
     parts = re.split("([0-9]+)", path.name.lower())  # text and digits alternate
     return tuple(int(part) if number % 2 else part for number, part in enumerate(parts))

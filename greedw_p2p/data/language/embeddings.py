@@ -45,7 +45,7 @@ class VectorFacts:
     digest: ContentDigest
     notes: tuple[str, ...]
 
-    def line_for(self, vocabulary: Sequence[str]) -> str:
+    def coverage_summary(self, vocabulary: Sequence[str]) -> str:
         """Return a one-line summary of how many words of ``vocabulary`` have vectors."""
         return f"vectors for {self.found:,} of {len(vocabulary):,} words"
 
@@ -57,16 +57,16 @@ def dimension_of(path: str) -> int:
         DataSetError: the file is unreadable or is not a vector file.
     """
     file = path_of(path)
-    begin = next(pieces_of(file, []), b"")
-    first = begin.partition(b"\n")[0].split()
-    if _is_header(first) and _BINARY.search(begin[: 4 * KIB]):
+    head = next(pieces_of(file, []), b"")
+    first = head.partition(b"\n")[0].split()
+    if _is_header(first) and _BINARY.search(head[: 4 * KIB]):
         raise malformed(file, 2, "it is in word2vec's binary format", _BINARY_HINT)
     dimension = int(first[1]) if _is_header(first) else len(first) - 1
     if not 2 <= dimension <= VECTOR_FLOATS_MAX:
-        what = (
+        reason = (
             f"vectors must have 2 to {VECTOR_FLOATS_MAX} numbers, this one has {max(dimension, 0)}"
         )
-        raise malformed(file, 1, what, _HINT)
+        raise malformed(file, 1, reason, _HINT)
     if not _is_header(first):
         _vector(file, 1, first[1:])
     return dimension
@@ -85,8 +85,8 @@ def read_embeddings(path: str, vocabulary: tuple[str, ...], embedding: NDArray[n
             none of the words.
     """
     found = 0
-    reading = _Reading(path, embedding.shape[1], vocabulary)
-    for number, row, values in reading.known():
+    scan = _VectorScan(path, embedding.shape[1], vocabulary)
+    for number, row, values in scan.matches():
         embedding[FIRST_WORD + row] = _vector(path_of(path), number, values)
         found += 1
     _check_found(path, found, vocabulary)
@@ -100,14 +100,12 @@ def vector_facts(path: str, vocabulary: Sequence[str]) -> VectorFacts:
         DataSetError: the file is truncated or malformed (the message names the line), or contains
             none of the words.
     """
-    reading = _Reading(path, dimension_of(path), vocabulary)
-    found = sum(
-        1 for number, _, values in reading.known() if _vector(path_of(path), number, values)
-    )
+    scan = _VectorScan(path, dimension_of(path), vocabulary)
+    found = sum(1 for number, _, values in scan.matches() if _vector(path_of(path), number, values))
     if vocabulary:
         _check_found(path, found, vocabulary)
-    digest = ContentDigest(reading.content.digest())
-    return VectorFacts(reading.words, reading.dimension, found, digest, tuple(reading.notes))
+    digest = ContentDigest(scan.content.digest())
+    return VectorFacts(scan.words, scan.dimension, found, digest, tuple(scan.notes))
 
 
 def _vector(file: Path, number: int, values: Sequence[bytes]) -> list[float]:
@@ -116,12 +114,13 @@ def _vector(file: Path, number: int, values: Sequence[bytes]) -> list[float]:
     Raises:
         DataSetError: a value is not a finite number; the message names the file and line.
     """
-    wrong = next((value for value in values if not _is_number(value)), None)
-    if wrong is not None:
-        what = (
-            f"{wrong.decode(errors='replace')!r} is not a number; the decimal separator is a point"
+    invalid = next((value for value in values if not _is_number(value)), None)
+    if invalid is not None:
+        reason = (
+            f"{invalid.decode(errors='replace')!r} is not a number; the decimal separator is a "
+            "point"
         )
-        raise malformed(file, number, what, _HINT)
+        raise malformed(file, number, reason, _HINT)
     vector = [float(value) for value in values]
     if not np.isfinite(np.array(vector, np.float32)).all():
         raise malformed(file, number, "a number is not finite", _HINT)
@@ -137,7 +136,7 @@ def _check_found(path: str, found: int, vocabulary: Collection[str]) -> None:
         )
 
 
-class _Reading:
+class _VectorScan:
     """One pass over a vector file."""
 
     def __init__(self, path: str, dimension: int, vocabulary: Sequence[str]) -> None:
@@ -147,9 +146,9 @@ class _Reading:
         self.content = hashlib.blake2b(b"greedw vectors 1\0", digest_size=DIGEST_BYTES)
         self._file = path_of(path)
         self._rows = {word.encode(): row for row, word in enumerate(vocabulary)}
-        self._odd: list[int] = []
+        self._irregular_lines: list[int] = []
 
-    def known(self) -> Iterator[tuple[int, int, list[bytes]]]:
+    def matches(self) -> Iterator[tuple[int, int, list[bytes]]]:
         """Yield the line number, vocabulary index and values of each vocabulary word found."""
         before = 0
         for piece in pieces_of(self._file, self.notes):
@@ -164,38 +163,39 @@ class _Reading:
                     continue
                 fields = line.split()
                 if len(fields) != self.dimension + 1:
-                    self._pass(number, fields)
+                    self._skip(number, fields)
                     continue
                 self._count(line)
                 row = self._rows.pop(fields[0], None)
                 if row is not None:
                     yield number, row, fields[1:]
             before += len(lines)
-        self._tell_odd()
+        self._report_irregular_lines()
 
     def _count(self, line: bytes) -> None:
         self.words += 1
         self.content.update(line.rstrip() + b"\n")
 
-    def _pass(self, number: int, fields: list[bytes]) -> None:
+    def _skip(self, number: int, fields: list[bytes]) -> None:
         """Skip a line that is not one word with its vector, or raise if it is malformed."""
         if not fields or (number <= 2 and _is_header(fields)):
             return
         if not all(map(_is_number, fields[-self.dimension :])):
-            what = f"the word has {len(fields) - 1} numbers, not {self.dimension}"
-            raise malformed(self._file, number, what, _HINT)
-        self._odd.append(number)
+            reason = f"the word has {len(fields) - 1} numbers, not {self.dimension}"
+            raise malformed(self._file, number, reason, _HINT)
+        self._irregular_lines.append(number)
 
-    def _tell_odd(self) -> None:
-        if len(self._odd) > self.words:
-            what = (
+    def _report_irregular_lines(self) -> None:
+        if len(self._irregular_lines) > self.words:
+            reason = (
                 f"this line and most others are not one word followed by {self.dimension} numbers"
             )
-            raise malformed(self._file, self._odd[0], what, _HINT)
-        if self._odd:
+            raise malformed(self._file, self._irregular_lines[0], reason, _HINT)
+        if self._irregular_lines:
             self.notes.append(
-                f"skipped lines with no word or several words: {len(self._odd):,}; the first is "
-                f"line {self._odd[0]:,}"
+                f"skipped lines with no word or several words: {len(self._irregular_lines):,}; "
+                "the first is "
+                f"line {self._irregular_lines[0]:,}"
             )
 
 

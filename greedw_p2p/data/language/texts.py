@@ -13,20 +13,20 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.data.language.labelled import (
+from greedw_p2p.data.language.columns import (
     HINT,
     LABEL_AND_TEXT,
-    alike,
     columns_of,
-    columns_of_new,
-    folded,
     has_label_column,
+    inference_columns_of,
     labelled_rows,
+    normalize_label,
+    similarity_key,
 )
 from greedw_p2p.data.language.tokens import (
     FIRST_WORD,
     UNKNOWN,
-    WordedTexts,
+    TokenizedTexts,
     vocabulary_of,
     words_of,
 )
@@ -40,10 +40,10 @@ from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import CLASSES_MAX, TEXT_WORDS_MAX, VOCABULARY_MAX
 from greedw_p2p.record import DIGEST_BYTES
 
-HELD_OUT_PART: Final = 10
+HELD_OUT_ONE_IN: Final = 10
 """One in this many texts is held out if the data set is a single file."""
 
-TIMES_MIN: Final = 2
+WORD_COUNT_MIN: Final = 2
 """Minimum number of occurrences in the training texts for a word to enter the vocabulary."""
 
 _CLASSES_SHOWN: Final = 5
@@ -51,9 +51,9 @@ _LABEL_CHARS_SHOWN: Final = 30
 _CLASSES_PER_NOTE: Final = 50
 """Limit that keeps a note small enough for one message from a worker."""
 
-_FORMS: Final = ("tsv", "csv", "txt")
-_PACKED: Final = ("", ".gz", ".bz2", ".xz")
-_FOLDER_HINT: Final = (
+_EXTENSIONS: Final = ("tsv", "csv", "txt")
+_COMPRESSION_SUFFIXES: Final = ("", ".gz", ".bz2", ".xz")
+_DIRECTORY_HINT: Final = (
     "pass a file of labeled texts, or a directory with train.tsv and test.tsv (or .csv), each "
     "plain or compressed"
 )
@@ -100,7 +100,7 @@ class TextSet:
         return int(max(np.diff(part.starts).max() for part in (self.train, self.held_out)))
 
     @property
-    def line(self) -> str:
+    def summary(self) -> str:
         """A one-line summary of the data set."""
         counts = sorted(self.texts_by_class().items(), key=lambda one: (-one[1], one[0]))
         shown = ", ".join(f"{name} {count:,}" for name, count in counts[:_CLASSES_SHOWN])
@@ -149,12 +149,12 @@ class _Texts:
     def __len__(self) -> int:
         return len(self.labels)
 
-    def chosen(self, are_chosen: NDArray[np.bool_]) -> "_Texts":
+    def select(self, mask: NDArray[np.bool_]) -> "_Texts":
         """Return the texts selected by a boolean mask."""
         lengths = np.diff(self.starts)
-        starts = np.append(0, np.cumsum(lengths[are_chosen]))
-        words = self.words[np.repeat(are_chosen, lengths)]
-        return _Texts(words, starts, self.labels[are_chosen], self.lines[are_chosen])
+        starts = np.append(0, np.cumsum(lengths[mask]))
+        words = self.words[np.repeat(mask, lengths)]
+        return _Texts(words, starts, self.labels[mask], self.lines[mask])
 
 
 class _Reader:
@@ -162,7 +162,7 @@ class _Reader:
 
     def __init__(self) -> None:
         self.labels = dict[str, int]()
-        self._texts = WordedTexts()
+        self._texts = TokenizedTexts()
 
     @property
     def words(self) -> Sequence[str]:
@@ -177,12 +177,12 @@ class _Reader:
             lines.append(line)
             labels.append(self.labels.setdefault(label, len(self.labels)))
             self._texts.add(text)
-        return _Texts(*self._texts.taken(), np.array(labels, np.int64), np.array(lines, np.int64))
+        return _Texts(*self._texts.drain(), np.array(labels, np.int64), np.array(lines, np.int64))
 
 
 def _text_set(data_dir: str) -> TextSet:
     reader, notes = _Reader(), Notes()
-    train, held_out = _parts(data_dir, reader, notes)
+    train, held_out = _read_splits(data_dir, reader, notes)
     names: list[str] = list(reader.labels)
     classes = tuple(sorted(names[int(number)] for number in np.unique(train.labels)))
     if not 2 <= len(classes) <= CLASSES_MAX:
@@ -191,24 +191,27 @@ def _text_set(data_dir: str) -> TextSet:
             f" to train on, not 2 to {CLASSES_MAX}",
             hint=HINT,
         )
-    strange = {names[int(number)] for number in np.unique(held_out.labels)}.difference(classes)
-    if strange:
-        line = held_out.lines[held_out.labels == reader.labels[min(strange)]][0]
+    unknown_labels = {names[int(number)] for number in np.unique(held_out.labels)}.difference(
+        classes
+    )
+    if unknown_labels:
+        line = held_out.lines[held_out.labels == reader.labels[min(unknown_labels)]][0]
         raise DataSetError(
-            f"{data_dir} has the label {min(strange)!r} only in the held-out texts (line {line:,})",
+            f"{data_dir} has the label {min(unknown_labels)!r} only in the held-out texts (line "
+            f"{line:,})",
             hint="add training texts with that label, or remove it",
         )
     words = reader.words
-    times = np.bincount(train.words, minlength=len(words))
-    times[0] = 0
-    vocabulary = vocabulary_of(words, times, TIMES_MIN)[:VOCABULARY_MAX]
+    word_counts = np.bincount(train.words, minlength=len(words))
+    word_counts[0] = 0
+    vocabulary = vocabulary_of(words, word_counts, WORD_COUNT_MIN)[:VOCABULARY_MAX]
     parts = (
         _corpus(train, reader, vocabulary, classes),
         _corpus(held_out, reader, vocabulary, classes),
     )
     digest = _digest_of(parts, vocabulary, classes)
     texts = TextSet(*parts, vocabulary, classes, digest)
-    return replace(texts, notes=(*notes, *_alike(texts.texts_by_class())))
+    return replace(texts, notes=(*notes, *_similar_label_notes(texts.texts_by_class())))
 
 
 def read_new_texts(
@@ -228,13 +231,13 @@ def read_new_texts(
     """
     notes = [] if notes is None else notes
     table = Table(file, notes)
-    columns = columns_of_new(table, texts.classes, notes)
+    columns = inference_columns_of(table, texts.classes, notes)
     has_labels = columns.label is not None
-    by_folded = {folded(name): name for name in texts.classes}
+    by_folded = {normalize_label(name): name for name in texts.classes}
 
     def rows() -> Iterable[tuple[int, str, str]]:
         for number, label, text in labelled_rows(table, columns):
-            known = label if label in texts.classes else by_folded.get(folded(label))
+            known = label if label in texts.classes else by_folded.get(normalize_label(label))
             if has_labels and known is None:
                 hint = f"the known labels are: {', '.join(texts.classes)}"
                 raise malformed(file, number, f"unknown label {label!r}", hint)
@@ -257,9 +260,9 @@ def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
     """
     table = Table(file, [])
     looks_labelled = has_label_column(table)  # first: the next call may change the separator
-    columns = columns_of_new(table, (), [])
+    columns = inference_columns_of(table, (), [])
     is_labelled = columns.label is not None or (
-        looks_labelled and (not columns.heading or columns.needed == LABEL_AND_TEXT)
+        looks_labelled and (not columns.header_line or columns.needed == LABEL_AND_TEXT)
     )
     content, count = hashlib.blake2b(b"greedw new texts 1\0", digest_size=DIGEST_BYTES), 0
     if not is_labelled:
@@ -269,29 +272,29 @@ def find_new_texts(file: Traversable) -> tuple[int, ContentDigest]:
     return count, ContentDigest(content.digest())
 
 
-def _parts(data_dir: str, reader: _Reader, notes: Notes) -> tuple[_Texts, _Texts]:
+def _read_splits(data_dir: str, reader: _Reader, notes: Notes) -> tuple[_Texts, _Texts]:
     """Return the training texts and the held-out texts."""
     if not data_dir:
         embedded = resources.files("greedw_p2p.data") / "wordnet" / "definitions.tsv.gz"
-        return _divided(_read(embedded, reader, notes), embedded)
+        return _split_held_out(_read(embedded, reader, notes), embedded)
     path = path_of(data_dir)
     try:
-        is_folder, is_there = path.is_dir(), path.exists()
+        is_directory, exists = path.is_dir(), path.exists()
     except OSError as error:
         raise DataSetError(f"cannot access the data at {data_dir!r}: {error}") from error
-    if not is_there:
-        raise DataSetError(f"{data_dir} does not exist on this host", hint=_FOLDER_HINT)
-    if not is_folder:
+    if not exists:
+        raise DataSetError(f"{data_dir} does not exist on this host", hint=_DIRECTORY_HINT)
+    if not is_directory:
         texts = _read(path, reader, notes)
-        notes += _single_samples(texts, reader, path)
-        return _divided(texts, path)
+        notes += _single_sample_notes(texts, reader, path)
+        return _split_held_out(texts, path)
     train_file, test_file = (_find(path, name) for name in ("train", "test"))
     train = _read(train_file, reader, notes)
-    notes += _single_samples(train, reader, train_file)
+    notes += _single_sample_notes(train, reader, train_file)
     return train, _read(test_file, reader, notes)
 
 
-def _single_samples(texts: _Texts, reader: _Reader, file: Path) -> Notes:
+def _single_sample_notes(texts: _Texts, reader: _Reader, file: Path) -> Notes:
     """Report each class with only one text, which is often a totals row, header or typo."""
     are_single = np.bincount(texts.labels)[texts.labels] == 1
     if not 0 < np.count_nonzero(are_single) <= CLASSES_MAX:  # more are rejected anyway
@@ -307,31 +310,36 @@ def _single_samples(texts: _Texts, reader: _Reader, file: Path) -> Notes:
     ]
 
 
-def _find(folder: Path, name: str) -> Path:
-    names = [f"{name}.{form}{packed}" for form in _FORMS for packed in _PACKED]
+def _find(directory: Path, name: str) -> Path:
+    names = [
+        f"{name}.{extension}{suffix}"
+        for extension in _EXTENSIONS
+        for suffix in _COMPRESSION_SUFFIXES
+    ]
     for one in names:
-        if (folder / one).is_file():
-            return folder / one
+        if (directory / one).is_file():
+            return directory / one
     raise DataSetError(
-        f"{path_text(folder)} has no {names[0]} (nor {', '.join(names[1:])})", hint=_FOLDER_HINT
+        f"{path_text(directory)} has no {names[0]} (nor {', '.join(names[1:])})",
+        hint=_DIRECTORY_HINT,
     )
 
 
-def _divided(texts: _Texts, file: Traversable) -> tuple[_Texts, _Texts]:
+def _split_held_out(texts: _Texts, file: Traversable) -> tuple[_Texts, _Texts]:
     """Hold out a deterministic random subset, because the file may be sorted by label.
 
     The last text of a class is never held out, because the model could not learn that class.
     """
-    wanted = max(1, len(texts) // HELD_OUT_PART)
+    remaining = max(1, len(texts) // HELD_OUT_ONE_IN)
     left = np.bincount(texts.labels).tolist()
     are_held_out = np.zeros(len(texts), np.bool_)
-    for place in epoch_permutation(0, 0, len(texts)).tolist():
-        label = texts.labels[place]
+    for index in epoch_permutation(0, 0, len(texts)).tolist():
+        label = texts.labels[index]
         if left[label] > 1:
             left[label] -= 1
-            are_held_out[place] = True
-            wanted -= 1
-            if not wanted:
+            are_held_out[index] = True
+            remaining -= 1
+            if not remaining:
                 break
     if not are_held_out.any():
         raise DataSetError(
@@ -339,7 +347,7 @@ def _divided(texts: _Texts, file: Traversable) -> tuple[_Texts, _Texts]:
             "evaluation",
             hint=HINT,
         )
-    return texts.chosen(~are_held_out), texts.chosen(are_held_out)
+    return texts.select(~are_held_out), texts.select(are_held_out)
 
 
 def _read(file: Traversable, reader: _Reader, notes: Notes) -> _Texts:
@@ -349,9 +357,9 @@ def _read(file: Traversable, reader: _Reader, notes: Notes) -> _Texts:
     texts = reader.read(labelled_rows(table, columns, notes))
     have_words = np.diff(texts.starts) > 1
     if not have_words.all():
-        left_out = len(texts) - int(have_words.sum())
-        texts = texts.chosen(have_words)
-        notes.append(f"skipped {left_out:,} row{'s' * (left_out > 1)} without a text")
+        skipped = len(texts) - int(have_words.sum())
+        texts = texts.select(have_words)
+        notes.append(f"skipped {skipped:,} row{'s' * (skipped > 1)} without a text")
     if len(texts) < 2:
         raise DataSetError(
             f"{path_text(file)} has {len(texts)} texts: too few to hold one out", hint=HINT
@@ -379,11 +387,11 @@ def _corpus(
     return Corpus(tokens, starts, labels)
 
 
-def _alike(counts: Mapping[str, int]) -> Notes:
+def _similar_label_notes(counts: Mapping[str, int]) -> Notes:
     """Report labels that are probably spelling variants of one class."""
     groups = defaultdict[str, list[str]](list)
     for name, count in counts.items():
-        groups[alike(name)].append(f"{name!r} ({count:,})")
+        groups[similarity_key(name)].append(f"{name!r} ({count:,})")
     return [
         f"these similar labels are treated as different classes: {' and '.join(names)}"
         for names in groups.values()

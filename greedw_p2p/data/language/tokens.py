@@ -31,7 +31,7 @@ _TOKENS: Final = (
 _TOKEN: Final = re.compile(_TOKENS)
 _END: Final = "\n"
 _TOKEN_OR_END: Final = re.compile(f"{_TOKENS}|{_END}")
-_CHARS_AT_ONCE: Final = 512 * KIB
+_BATCH_CHARS: Final = 512 * KIB
 
 
 def words_of(text: str) -> list[str]:
@@ -39,7 +39,7 @@ def words_of(text: str) -> list[str]:
     return _TOKEN.findall(_lowered(text))
 
 
-class _Numbers(dict[str, int]):
+class _WordIndex(dict[str, int]):
     """Mapping from word to index that assigns the next index to each new word."""
 
     def __missing__(self, word: str) -> int:
@@ -47,57 +47,57 @@ class _Numbers(dict[str, int]):
         return number
 
 
-class WordedTexts:
+class TokenizedTexts:
     """Buffer of texts as word indices, which take far less memory than the strings."""
 
     def __init__(self) -> None:
-        self._numbers = _Numbers({_END: 0})
-        self._waiting: list[str] = []
+        self._indices = _WordIndex({_END: 0})
+        self._pending: list[str] = []
         self._chars = 0
         self._parts: list[NDArray[np.int32]] = []
 
     @property
     def words(self) -> list[str]:
         """The words by index; index 0 is the text terminator."""
-        return list(self._numbers)
+        return list(self._indices)
 
     def add(self, text: str) -> None:
         """Append a text."""
-        self._waiting.append(text)
+        self._pending.append(text)
         self._chars += len(text)
-        if self._chars >= _CHARS_AT_ONCE:
-            self._split()
+        if self._chars >= _BATCH_CHARS:
+            self._tokenize_pending()
 
-    def taken(self) -> tuple[NDArray[np.int32], NDArray[np.int64]]:
+    def drain(self) -> tuple[NDArray[np.int32], NDArray[np.int64]]:
         """Remove and return the texts added since the last call, as word indices and starts.
 
         Text i is ``indices[starts[i] : starts[i + 1] - 1]``, followed by a 0 terminator.
         """
-        self._split()
-        numbers = np.concatenate(self._parts) if self._parts else np.empty(0, np.int32)
+        self._tokenize_pending()
+        indices = np.concatenate(self._parts) if self._parts else np.empty(0, np.int32)
         self._parts = []
-        return numbers, np.append(0, np.flatnonzero(numbers == 0) + 1)
+        return indices, np.append(0, np.flatnonzero(indices == 0) + 1)
 
-    def _split(self) -> None:
-        if not self._waiting:
+    def _tokenize_pending(self) -> None:
+        if not self._pending:
             return
         # Tokenize in bulk, because most texts are short. No text may contain the terminator.
-        joined = _END.join([text.replace(_END, " ") for text in self._waiting]) + _END
+        joined = _END.join([text.replace(_END, " ") for text in self._pending]) + _END
         found = _TOKEN_OR_END.findall(_lowered(joined))
-        numbers = map(self._numbers.__getitem__, found)
-        self._parts.append(np.fromiter(numbers, np.int32, len(found)))
-        self._waiting, self._chars = [], 0
+        indices = map(self._indices.__getitem__, found)
+        self._parts.append(np.fromiter(indices, np.int32, len(found)))
+        self._pending, self._chars = [], 0
 
 
 def vocabulary_of(
-    words: Sequence[str], times: NDArray[np.int64], times_min: int
+    words: Sequence[str], word_counts: NDArray[np.int64], count_min: int
 ) -> tuple[str, ...]:
-    """Return the words with at least ``times_min`` occurrences, most frequent first.
+    """Return the words with at least ``count_min`` occurrences, most frequent first.
 
     Ties are ordered by code point.
     """
-    often = np.flatnonzero(times >= times_min).tolist()
-    counts = {words[number]: int(times[number]) for number in often}
+    frequent = np.flatnonzero(word_counts >= count_min).tolist()
+    counts = {words[number]: int(word_counts[number]) for number in frequent}
     return tuple(sorted(counts, key=lambda word: (-counts[word], word)))
 
 

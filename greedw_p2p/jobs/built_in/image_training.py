@@ -1,4 +1,4 @@
-"""Jobs that train a digit classifier. A :class:`greedw_p2p.jobs.job.Family`."""
+"""Jobs that train a digit classifier. A :class:`greedw_p2p.jobs.job.JobFamily`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,8 +17,8 @@ from greedw_p2p.jobs.built_in.training import (
     training_layout,
 )
 from greedw_p2p.jobs.job import (
-    DataSetFacts,
-    DataUse,
+    DataOptions,
+    DataSetInfo,
     Gradient,
     Job,
     JobLayout,
@@ -27,7 +27,7 @@ from greedw_p2p.jobs.job import (
     check_data,
 )
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN
-from greedw_p2p.jobs.legend import keep_legend
+from greedw_p2p.jobs.model_labels import cache_labels
 from greedw_p2p.jobs.spec import JobSpec, Reduction
 from greedw_p2p.kernels.arrays import Floats, aligned_floats
 from greedw_p2p.kernels.pixels import Bytes, Order, gather
@@ -43,10 +43,10 @@ class _Architecture:
     buckets: tuple[int, ...]
     shapes: Shapes
     make: Callable[[], Model[Floats]]
-    make_early: Callable[[], Model[Floats]]
-    """Factory for speculative rounds: the model's buckets become final in ``early_order``."""
+    make_speculative: Callable[[], Model[Floats]]
+    """Factory for speculative rounds: the model's buckets become final in ``speculative_order``."""
 
-    early_order: tuple[int, ...] = ()
+    speculative_order: tuple[int, ...] = ()
 
 
 _ARCHITECTURES: Final = {
@@ -57,8 +57,8 @@ _ARCHITECTURES: Final = {
         mnist_cnn.BUCKETS,
         mnist_cnn.SHAPES,
         mnist_cnn.MnistCnn,
-        partial(mnist_cnn.MnistCnn, begins_early=True),
-        mnist_cnn.EARLY_ORDER,
+        partial(mnist_cnn.MnistCnn, speculative=True),
+        mnist_cnn.SPECULATIVE_ORDER,
     ),
 }
 
@@ -66,7 +66,7 @@ _ARCHITECTURES: Final = {
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return the memory layout of the gradient, the parameters and the optimizer state."""
     architecture = _ARCHITECTURES[spec.kind]
-    order = architecture.early_order if _begins_early(spec) else ()
+    order = architecture.speculative_order if _can_speculate(spec) else ()
     return training_layout(architecture.buckets, architecture.shapes, spec.optimizer, order)
 
 
@@ -75,7 +75,7 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     return training_arrays(_ARCHITECTURES[spec.kind].shapes, spec.optimizer)
 
 
-def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
+def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
     """Read the digit data set.
 
     Raises:
@@ -93,11 +93,11 @@ def open_job(spec: JobSpec) -> Job:
     """
     digits = load_digits(spec.data_dir)
     check_data(spec, _facts_of(digits))
-    keep_legend(digits.digest, "0123456789", digits.held_out.labels.tobytes())
+    cache_labels(digits.digest, "0123456789", digits.held_out.labels.tobytes())
     architecture = _ARCHITECTURES[spec.kind]
-    begins_early = _begins_early(spec)
-    model = architecture.make_early() if begins_early else architecture.make()
-    make = EarlyTrainingJob[Floats] if begins_early else TrainingJob[Floats]
+    can_speculate = _can_speculate(spec)
+    model = architecture.make_speculative() if can_speculate else architecture.make()
+    make = SpeculativeTrainingJob[Floats] if can_speculate else TrainingJob[Floats]
     return make(
         spec,
         layout_of(spec),
@@ -113,7 +113,7 @@ def open_model(kind: str) -> Model[Floats]:
     return _ARCHITECTURES[kind].make()
 
 
-def _begins_early(spec: JobSpec) -> bool:
+def _can_speculate(spec: JobSpec) -> bool:
     """Return whether a round can start before the previous result has fully arrived.
 
     Clipping needs the norm of the whole gradient, and exact sums are also applied as a whole.
@@ -121,9 +121,9 @@ def _begins_early(spec: JobSpec) -> bool:
     return spec.reduction is Reduction.FLOAT32 and spec.optimizer.clip_norm == 0
 
 
-def _facts_of(digits: DigitSet) -> DataSetFacts:
-    return DataSetFacts(
-        digits.digest, len(digits.train), len(digits.held_out), about=(digits.line,)
+def _facts_of(digits: DigitSet) -> DataSetInfo:
+    return DataSetInfo(
+        digits.digest, len(digits.train), len(digits.held_out), description=(digits.summary,)
     )
 
 
@@ -153,16 +153,16 @@ class ImageSamples:
         self._inputs = aligned_floats(samples_max, train.images.shape[1])
         self._labels = np.empty(samples_max, dtype=np.uint8)
 
-    def of_round(self, round_number: int, block: Order) -> tuple[Floats, Labels]:
+    def training_batch(self, round_number: int, block: Order) -> tuple[Floats, Labels]:
         """Return training samples. They do not depend on the round."""
         del round_number
-        return self._gathered(self._train, block)
+        return self._gather(self._train, block)
 
     def held_out(self, block: Order) -> tuple[Floats, Labels]:
         """Return held-out samples."""
-        return self._gathered(self._held_out, block)
+        return self._gather(self._held_out, block)
 
-    def _gathered(self, data: LabelledImages, block: Order) -> tuple[Floats, Labels]:
+    def _gather(self, data: LabelledImages, block: Order) -> tuple[Floats, Labels]:
         inputs, labels = self._inputs[: len(block)], self._labels[: len(block)]
         gather(data.images, data.labels, block, inputs, labels)
         return inputs, labels
@@ -171,8 +171,8 @@ class ImageSamples:
 # The parameters have the same layout as the gradient, and the optimizer updates each element
 # independently. The new state can therefore be written bucket by bucket, and the next round's
 # forward pass can start with the layers that are already updated.
-class EarlyTrainingJob(TrainingJob[BatchT]):
-    """A training job that implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
+class SpeculativeTrainingJob(TrainingJob[BatchT]):
+    """A training job that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
 
     def __init__(
         self,
@@ -184,7 +184,7 @@ class EarlyTrainingJob(TrainingJob[BatchT]):
         orders: EpochOrders,
     ) -> None:
         """Check that the gradient has the parameters' layout and can be applied in parts."""
-        assert optimizer.goes_by_parts
+        assert optimizer.is_elementwise
         assert model.elements == layout.gradient.elements
         super().__init__(spec, layout, model, samples, optimizer, orders)
         self._optimizer = optimizer

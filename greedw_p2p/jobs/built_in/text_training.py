@@ -1,15 +1,20 @@
-"""Jobs that train TextCNN on labeled texts. A :class:`greedw_p2p.jobs.job.Family`."""
+"""Jobs that train TextCNN on labeled texts. A :class:`greedw_p2p.jobs.job.JobFamily`."""
 
 from dataclasses import replace
 
 from greedw_p2p.data.language.embeddings import dimension_of, read_embeddings, vector_facts
 from greedw_p2p.data.language.texts import TextSet, load_texts
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.built_in.texts import TextSamples, TouchedRows, TouchedUpdate, most_touched
+from greedw_p2p.jobs.built_in.texts import (
+    SparseEmbeddingUpdate,
+    TextSamples,
+    TouchedRows,
+    max_touched_rows,
+)
 from greedw_p2p.jobs.built_in.training import TrainingJob, training_arrays, training_layout
-from greedw_p2p.jobs.job import DataSetFacts, DataUse, Job, JobLayout, StateArray, check_data
+from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobLayout, StateArray, check_data
 from greedw_p2p.jobs.kinds import DEFAULTS
-from greedw_p2p.jobs.legend import keep_legend
+from greedw_p2p.jobs.model_labels import cache_labels
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models.text_cnn import TextCnn, buckets_of, shapes_of
@@ -29,7 +34,7 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     return training_arrays(shapes_of(sizes_of(spec.text)), spec.optimizer)
 
 
-def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
+def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
     """Read the texts and derive the model's dimensions from them.
 
     Raises:
@@ -38,11 +43,11 @@ def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
     texts, defaults = load_texts(data_dir), DEFAULTS[kind]
     if not isinstance(use, TextUse):
         use = TextUse(defaults.epochs, defaults.batch, defaults.seed)
-    about = [texts.line, *texts.notes]
+    about = [texts.summary, *texts.notes]
     if use.embeddings:
         vectors = vector_facts(use.embeddings, texts.vocabulary)
-        about += [vectors.line_for(texts.vocabulary), *vectors.notes]
-    return replace(_facts_of(texts, _sizes_for(texts, use)), about=tuple(about))
+        about += [vectors.coverage_summary(texts.vocabulary), *vectors.notes]
+    return replace(_facts_of(texts, _sizes_for(texts, use)), description=tuple(about))
 
 
 def open_job(spec: JobSpec) -> Job:
@@ -55,23 +60,25 @@ def open_job(spec: JobSpec) -> Job:
     texts, sizes = load_texts(spec.data_dir), sizes_of(spec.text)
     check_data(spec, _facts_of(texts))
     labels = texts.held_out.labels.tobytes()
-    keep_legend(texts.digest, texts.classes, labels, texts.vocabulary)
+    cache_labels(texts.digest, texts.classes, labels, texts.vocabulary)
     found = (texts.tokens, len(texts.classes), texts.longest)
     if found != (sizes.vocabulary, sizes.classes, sizes.longest):
         raise JobError(f"the job's model dimensions {sizes} do not match its texts")
 
-    def begin(embedding: Floats) -> None:
+    def init_embedding(embedding: Floats) -> None:
         if sizes.embeddings:
             read_embeddings(sizes.embeddings, texts.vocabulary, embedding)
 
-    model = TextCnn(sizes, begin=begin)
+    model = TextCnn(sizes, init_embedding=init_embedding)
     touched = TouchedRows(spec, sizes, texts.train)
     return TrainingJob(
         spec,
         layout_of(spec),
         model,
         TextSamples(texts, touched, spec.seed, model.samples_max),
-        TouchedUpdate(Optimizer(spec.optimizer, spec.momentum), model, sizes, touched.tokens),
+        SparseEmbeddingUpdate(
+            Optimizer(spec.optimizer, spec.momentum), model, sizes, touched.tokens
+        ),
         touched.orders,
     )
 
@@ -93,10 +100,12 @@ def _sizes_for(texts: TextSet, use: TextUse) -> TextSettings:
         dimension=dimension_of(use.embeddings) if use.embeddings else DIMENSION,
         classes=len(texts.classes),
         longest=texts.longest,
-        touched=0 if use.is_static else most_touched(texts.train, use.seed, use.batch, use.epochs),
+        touched=0
+        if use.is_static
+        else max_touched_rows(texts.train, use.seed, use.batch, use.epochs),
         embeddings=use.embeddings,
     )
 
 
-def _facts_of(texts: TextSet, sizes: TextSettings | None = None) -> DataSetFacts:
-    return DataSetFacts(texts.digest, len(texts.train), len(texts.held_out), text=sizes)
+def _facts_of(texts: TextSet, sizes: TextSettings | None = None) -> DataSetInfo:
+    return DataSetInfo(texts.digest, len(texts.train), len(texts.held_out), text=sizes)

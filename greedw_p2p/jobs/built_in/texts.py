@@ -18,12 +18,12 @@ from greedw_p2p.errors import JobError
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
 from greedw_p2p.kernels.dropout import Keys, sample_keys
-from greedw_p2p.kernels.embedding import NOWHERE, Numbers
-from greedw_p2p.kernels.over_time import Spans
+from greedw_p2p.kernels.embedding import NO_INDEX, Indices
 from greedw_p2p.kernels.pixels import Order
 from greedw_p2p.kernels.softmax import Labels
-from greedw_p2p.kernels.team import HERE, cut_elements
-from greedw_p2p.kernels.texts import find_rows, most_distinct, pack
+from greedw_p2p.kernels.texts import find_rows, max_distinct, pack
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
+from greedw_p2p.kernels.time_pooling import Spans
 from greedw_p2p.models.text_cnn import BORDER, TextCnn, Texts
 from greedw_p2p.models.text_settings import TextSettings
 from greedw_p2p.optim.optimizer import Optimizer, Step
@@ -35,10 +35,10 @@ EPOCH_VISITS: Final = 50_000
 """Fixed cost of scanning an epoch, in token visits. Most of it is computing the permutation."""
 
 _NO_KEYS: Final[Keys] = np.empty(0, np.uint64)
-_NO_ROWS: Final[Numbers] = np.empty(0, np.int32)
+_NO_ROWS: Final[Indices] = np.empty(0, np.int32)
 
 
-def most_touched(corpus: Corpus, seed: int, batch: int, epochs: int) -> int:
+def max_touched_rows(corpus: Corpus, seed: int, batch: int, epochs: int) -> int:
     """Return the maximum number of distinct words in any round of a job.
 
     If counting would exceed ``VISITS_MAX``, return an upper bound instead.
@@ -49,7 +49,7 @@ def most_touched(corpus: Corpus, seed: int, batch: int, epochs: int) -> int:
     orders = EpochOrders(seed, len(corpus))
     seen = np.empty(int(corpus.tokens.max()) + 1, np.int64)
     return max(
-        most_distinct(corpus.tokens, corpus.starts, orders.of(epoch), batch, seen)
+        max_distinct(corpus.tokens, corpus.starts, orders.of(epoch), batch, seen)
         for epoch in range(epochs)
     )
 
@@ -65,7 +65,7 @@ class TouchedRows:
         self._touched_max = settings.touched
         self._round = -1
         self._tokens: Order = np.empty(0, np.int64)
-        self._row_of = np.full(settings.vocabulary, NOWHERE, np.int32)
+        self._row_of = np.full(settings.vocabulary, NO_INDEX, np.int32)
 
     def tokens(self, round_number: int) -> Order:
         """Return the tokens whose rows a round touches, in ascending order.
@@ -77,7 +77,7 @@ class TouchedRows:
             self._find(round_number)
         return self._tokens
 
-    def find_rows(self, round_number: int, tokens: Numbers, rows: Numbers) -> None:
+    def find_rows(self, round_number: int, tokens: Indices, rows: Indices) -> None:
         """Write the gradient row of each of ``tokens`` in this round into ``rows``."""
         self.tokens(round_number)
         missing = find_rows(self._row_of, tokens, rows)
@@ -96,7 +96,7 @@ class TouchedRows:
                 f"round {round_number} has {len(tokens)} different words, the job's spec allows "
                 f"{self._touched_max}"
             )
-        self._row_of[self._tokens] = NOWHERE
+        self._row_of[self._tokens] = NO_INDEX
         self._row_of[tokens] = np.arange(len(tokens), dtype=np.int32)
         self._tokens, self._round = tokens, round_number
 
@@ -117,9 +117,9 @@ class TextSamples:
         self._labels = np.empty(samples_max, texts.train.labels.dtype)
         self._firsts, self._stops = np.empty((2, samples_max), np.int32)
 
-    def of_round(self, round_number: int, block: Order) -> tuple[Texts, Labels]:
+    def training_batch(self, round_number: int, block: Order) -> tuple[Texts, Labels]:
         """Return training texts with their gradient rows and dropout keys."""
-        tokens, spans = self._packed(self._texts.train, block)
+        tokens, spans = self._concatenate(self._texts.train, block)
         rows = self._rows[: len(tokens)]
         self._touched.find_rows(round_number, tokens, rows)
         keys = sample_keys(self._seed, round_number, block)
@@ -127,7 +127,7 @@ class TextSamples:
 
     def held_out(self, block: Order) -> tuple[Texts, Labels]:
         """Return held-out texts."""
-        tokens, spans = self._packed(self._texts.held_out, block)
+        tokens, spans = self._concatenate(self._texts.held_out, block)
         return Texts(tokens, spans, _NO_ROWS, _NO_KEYS), self._labels_of(
             self._texts.held_out, block
         )
@@ -136,7 +136,7 @@ class TextSamples:
         # The default mode, "raise", would make a copy first.
         return np.take(corpus.labels, block, out=self._labels[: len(block)], mode="clip")
 
-    def _packed(self, corpus: Corpus, block: Order) -> tuple[Numbers, Spans]:
+    def _concatenate(self, corpus: Corpus, block: Order) -> tuple[Indices, Spans]:
         spans = Spans(self._firsts[: len(block)], self._stops[: len(block)])
         count = pack(
             corpus.tokens, corpus.starts, block, BORDER, self._tokens, spans.firsts, spans.stops
@@ -144,7 +144,7 @@ class TextSamples:
         return self._tokens[:count], spans
 
 
-class TouchedUpdate:
+class SparseEmbeddingUpdate:
     """Sparse embedding update. Implements :class:`greedw_p2p.jobs.built_in.training.Update`.
 
     The optimizer runs on a compact state that holds the touched rows and all non-embedding
@@ -167,39 +167,43 @@ class TouchedUpdate:
         self._touched = touched
         self._dimension = settings.dimension
         elements = sum(model.buckets)
-        self._others = elements - padded(settings.touched * settings.dimension)
-        self._team = HERE.team
+        self._dense_elements = elements - padded(settings.touched * settings.dimension)
+        self._thread_pool = PROCESS_DEFAULTS.thread_pool
         self._state, self._new_state = aligned_floats(2, optimizer.rows, elements)
 
     def apply(self, state: Floats, gradient: Floats, new_state: Floats, step: Step) -> None:
         """Write the state after one step. ``gradient`` is the mean of round ``step.number - 1``."""
-        tokens, others = self._touched(step.number - 1), self._others
+        tokens, dense_elements = self._touched(step.number - 1), self._dense_elements
         words, touched = self._embedding(state), self._embedding(self._state)
         new_words, new_touched = self._embedding(new_state), self._embedding(self._new_state)
         # This copy can be most of a round's memory traffic.
-        runs = cut_elements(self._team, state.shape[1] - others, 2 * state.itemsize * self.rows)
+        runs = split_elements(
+            self._thread_pool, state.shape[1] - dense_elements, 2 * state.itemsize * self.rows
+        )
         copied = () if np.may_share_memory(state, new_state) else runs
 
-        def read(_who: int, number: int) -> None:
+        def read(_thread: int, number: int) -> None:
             part, row = divmod(number, self.rows)
             if part < len(copied):
-                new_state[row, others:][runs[part]] = state[row, others:][runs[part]]
+                new_state[row, dense_elements:][runs[part]] = state[row, dense_elements:][
+                    runs[part]
+                ]
                 return
-            self._state[row, :others] = state[row, :others]
+            self._state[row, :dense_elements] = state[row, :dense_elements]
             # Fancy indexing would make a copy first, and so would the default mode, "raise".
             np.take(words[row], tokens, axis=0, out=touched[row, : len(tokens)], mode="clip")
 
-        def write(_who: int, row: int) -> None:
-            new_state[row, :others] = self._new_state[row, :others]
+        def write(_thread: int, row: int) -> None:
+            new_state[row, :dense_elements] = self._new_state[row, :dense_elements]
             new_words[row, tokens] = new_touched[row, : len(tokens)]
 
-        self._team.each((len(copied) + 1) * self.rows, read, most=len(runs))
+        self._thread_pool.run((len(copied) + 1) * self.rows, read, threads_max=len(runs))
         self._optimizer.apply(self._state, gradient, self._new_state, step)
-        self._team.each(self.rows, write, most=len(runs))
+        self._thread_pool.run(self.rows, write, threads_max=len(runs))
         self._model.constrain(new_state[0])
 
     def _embedding(self, state: Floats) -> Floats:
         """Return a view of a state's embeddings, with shape (vectors, words, dimension)."""
-        words = (state.shape[1] - self._others) // self._dimension
-        part = state[:, self._others : self._others + words * self._dimension]
+        words = (state.shape[1] - self._dense_elements) // self._dimension
+        part = state[:, self._dense_elements : self._dense_elements + words * self._dimension]
         return part.reshape(len(state), words, self._dimension)

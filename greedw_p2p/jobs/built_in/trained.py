@@ -11,7 +11,7 @@ from greedw_p2p.data.images.mnist import CLASSES
 from greedw_p2p.data.language.texts import load_texts
 from greedw_p2p.errors import DataSetError, JobError
 from greedw_p2p.jobs.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN, training_kinds
-from greedw_p2p.jobs.legend import Legend
+from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.models import mnist_2nn, mnist_cnn
@@ -19,10 +19,13 @@ from greedw_p2p.models.layout import Layout, Shapes
 from greedw_p2p.models.text_cnn import shapes_of
 from greedw_p2p.models.text_settings import TextSettings
 
-DIGITS: Final = Legend(tuple(map(str, range(CLASSES))))
+DIGIT_LABELS: Final = ModelLabels(tuple(map(str, range(CLASSES))))
 """The labels of every built-in image model."""
 
-_IMAGES: Final[Mapping[str, Shapes]] = {MNIST_2NN: mnist_2nn.SHAPES, MNIST_CNN: mnist_cnn.SHAPES}
+_IMAGE_SHAPES: Final[Mapping[str, Shapes]] = {
+    MNIST_2NN: mnist_2nn.SHAPES,
+    MNIST_CNN: mnist_cnn.SHAPES,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,20 +37,20 @@ class TrainedModel:
 
     kind: str
     parameters: Floats
-    legend: Legend
+    model_labels: ModelLabels
     text: TextSettings | None = None
 
 
-def trained_by(
-    spec: JobSpec, state: bytearray, legend: Legend | None, data: str = ""
+def model_from_state(
+    spec: JobSpec, state: bytearray, model_labels: ModelLabels | None, data: str = ""
 ) -> TrainedModel:
     """Return the model that a job has trained.
 
     Args:
         spec: the job's spec.
         state: the job's state as stored in a checkpoint. The parameters come first.
-        legend: the checkpoint's labels and vocabulary. None for a checkpoint from an older greedw,
-            in which case the vocabulary is read from the job's data.
+        model_labels: the checkpoint's labels and vocabulary. None for a checkpoint from an older
+            greedw, in which case the vocabulary is read from the job's data.
         data: the path of the job's data, if it has moved.
 
     Raises:
@@ -58,12 +61,14 @@ def trained_by(
         raise JobError(f"a job of kind {spec.kind} trains no model")
     parameters = np.frombuffer(state, np.float32)
     if spec.kind != TEXT_CNN:
-        return TrainedModel(spec.kind, parameters, DIGITS)
-    return TrainedModel(spec.kind, parameters, legend or legend_of_texts(spec, data), spec.text)
+        return TrainedModel(spec.kind, parameters, DIGIT_LABELS)
+    return TrainedModel(
+        spec.kind, parameters, model_labels or read_job_labels(spec, data), spec.text
+    )
 
 
-def trained_from(
-    kind: str, arrays: Mapping[str, NDArray[Any]], legend: Legend | None
+def model_from_arrays(
+    kind: str, arrays: Mapping[str, NDArray[Any]], model_labels: ModelLabels | None
 ) -> TrainedModel:
     """Build a model from named arrays.
 
@@ -73,12 +78,12 @@ def trained_from(
     text = None
     if kind == TEXT_CNN:
         text = _sizes_in(arrays)
-        if legend is None or text.vocabulary != 2 + len(legend.words):
+        if model_labels is None or text.vocabulary != 2 + len(model_labels.words):
             raise DataSetError(
                 "the model's vocabulary is unknown: it was exported by an older greedw",
                 hint="export it again, or give the texts that it was trained on: --data FILE",
             )
-    shapes = _IMAGES.get(kind) if text is None else shapes_of(text)
+    shapes = _IMAGE_SHAPES.get(kind) if text is None else shapes_of(text)
     if shapes is None:
         raise DataSetError(f"it is not a built-in greedw model; its arrays are {', '.join(arrays)}")
     layout = Layout(shapes)
@@ -90,47 +95,52 @@ def trained_from(
             )
         view[...] = arrays[name]
     return TrainedModel(
-        kind, parameters, DIGITS if text is None or legend is None else legend, text
+        kind,
+        parameters,
+        DIGIT_LABELS if text is None or model_labels is None else model_labels,
+        text,
     )
 
 
-def legend_of_texts(spec: JobSpec, data: str = "") -> Legend:
+def read_job_labels(spec: JobSpec, data: str = "") -> ModelLabels:
     """Read the class labels and the vocabulary from a job's texts.
 
     Raises:
         DataSetError: the texts are missing or differ from the job's.
     """
     try:
-        known = load_texts(data or spec.data_dir)
+        texts = load_texts(data or spec.data_dir)
     except DataSetError as error:
-        raise DataSetError(f"{_unknown(spec)}: {error}", hint=_OLDER) from error
-    if known.digest != spec.data_digest or spec.text is None:
+        raise DataSetError(
+            f"{_no_vocabulary_message(spec)}: {error}", hint=_NO_VOCABULARY_HINT
+        ) from error
+    if texts.digest != spec.data_digest or spec.text is None:
         place = data or spec.data_dir or "this version of greedw"
         raise DataSetError(
             f"the texts in {place} are not those of the job {spec.id}: the model's vocabulary is "
             "unknown",
-            hint=_OLDER,
+            hint=_NO_VOCABULARY_HINT,
         )
-    return Legend(known.classes, known.vocabulary)
+    return ModelLabels(texts.classes, texts.vocabulary)
 
 
-def legend_in_texts(data: str) -> Legend:
+def read_text_labels(data: str) -> ModelLabels:
     """Read the class labels and the vocabulary from the texts at a path given by the user.
 
     Raises:
         DataSetError: the texts cannot be read.
     """
-    known = load_texts(data)
-    return Legend(known.classes, known.vocabulary)
+    texts = load_texts(data)
+    return ModelLabels(texts.classes, texts.vocabulary)
 
 
-_OLDER: Final = (
+_NO_VOCABULARY_HINT: Final = (
     "this checkpoint has no vocabulary: restore the job's data to its original path, or give its "
     "path: --data PATH"
 )
 
 
-def _unknown(spec: JobSpec) -> str:
+def _no_vocabulary_message(spec: JobSpec) -> str:
     return f"the vocabulary of the model of {spec.id} is unknown without the job's data"
 
 

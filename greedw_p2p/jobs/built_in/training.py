@@ -13,7 +13,7 @@ from greedw_p2p.kernels.arrays import Floats, aligned_floats, padded
 from greedw_p2p.kernels.pixels import Order
 from greedw_p2p.kernels.softmax import Labels
 from greedw_p2p.models.layout import Shapes
-from greedw_p2p.models.model import Model, Score, is_there
+from greedw_p2p.models.model import Model, Score, no_wait
 from greedw_p2p.optim.optimizer import Step
 from greedw_p2p.optim.settings import OptimizerSettings
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
@@ -33,7 +33,7 @@ BatchT_co = TypeVar("BatchT_co", covariant=True)
 class Samples(Protocol[BatchT_co]):
     """A data set in its model's input format. Each call overwrites the previous batch."""
 
-    def of_round(self, round_number: int, block: Order) -> tuple[BatchT_co, Labels]:
+    def training_batch(self, round_number: int, block: Order) -> tuple[BatchT_co, Labels]:
         """Return the inputs and labels of the training samples ``block`` in a round."""
         ...
 
@@ -118,7 +118,7 @@ class TrainingJob(Generic[BatchT]):
         """Compile every kernel, or load it from the cache, with one sample each."""
         state, new_state = self._empty_state(), self._empty_state()
         gradient = aligned_floats(self._layout.gradient.elements)
-        self.compute(state, 0, 0, 1, gradient=gradient, ready=_nobody_waits)
+        self.compute(state, 0, 0, 1, gradient=gradient, ready=_ignore_bucket)
         self.apply(state, 0, gradient, new_state)
         self.evaluate(new_state, 0, min(1, self._spec.held_out))
 
@@ -137,32 +137,32 @@ class TrainingJob(Generic[BatchT]):
         *,
         gradient: Gradient,
         ready: Callable[[int], None],
-        needs: Callable[[int], None] = is_there,
+        needs: Callable[[int], None] = no_wait,
     ) -> Tally:
         """Write the sum of the gradients over ``count`` samples from position ``start`` on."""
         order = self._orders.of(self._spec.epoch_of(round_number))
         assert 0 <= start <= start + count <= len(order)
         if count == 0:
             gradient[...] = 0
-            for bucket in self._layout.gradient.sequence:
+            for bucket in self._layout.gradient.send_order:
                 ready(bucket)
             return Tally(0, 0.0, 0)
         parameters = self._rows_of(state)[0]
         scores: list[Score] = []
         for first, block in self._blocks(order[start : start + count]):
             is_last = first + len(block) == count
-            inputs, labels = self._samples.of_round(round_number, block)
+            inputs, labels = self._samples.training_batch(round_number, block)
             score = self._model.gradient(
                 parameters,
                 inputs,
                 labels,
                 gradient,
-                ready=ready if is_last else _nobody_waits,
+                ready=ready if is_last else _ignore_bucket,
                 needs=needs,
                 accumulate=first > 0,
             )
             scores.append(score)
-        return _partial(count, scores)
+        return _sum_scores(count, scores)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -179,7 +179,7 @@ class TrainingJob(Generic[BatchT]):
             self._model.score(parameters, *self._samples.held_out(block))
             for _, block in self._blocks(self._held_out_order[start : start + count])
         ]
-        return _partial(count, scores)
+        return _sum_scores(count, scores)
 
     def _blocks(self, order: Order) -> list[tuple[int, Order]]:
         """Split ``order`` into blocks that the model accepts, each with its start position."""
@@ -201,11 +201,11 @@ class TrainingJob(Generic[BatchT]):
         return aligned_floats(self._layout.state_bytes // ELEMENT_BYTES).view(np.uint8)
 
 
-def _partial(samples: int, scores: list[Score]) -> Tally:
+def _sum_scores(samples: int, scores: list[Score]) -> Tally:
     """Add up the blocks' scores, in order."""
     loss_sum = sum((score.loss_sum for score in scores), start=0.0)
     return Tally(samples, loss_sum, sum(score.correct for score in scores))
 
 
-def _nobody_waits(bucket: int) -> None:
+def _ignore_bucket(bucket: int) -> None:
     """Ignore a bucket that is not final yet or will not be sent."""

@@ -1,8 +1,8 @@
-"""Jobs that train a user program. A :class:`greedw_p2p.jobs.job.Family`.
+"""Jobs that train a user program. A :class:`greedw_p2p.jobs.job.JobFamily`.
 
-A round is split into micro-batches of ``JobSpec.grain`` samples, at boundaries that depend only on
-the round. Each micro-batch is one forward pass, with a random seed derived from its position. Batch
-normalization and dropout therefore behave the same on whichever node computes it.
+A round is split into micro-batches of ``JobSpec.micro_batch_size`` samples, at boundaries that
+depend only on the round. Each micro-batch is one forward pass, with a random seed derived from its
+position. Batch normalization and dropout therefore behave the same on whichever node computes it.
 
 For these jobs, the spec's ``data_dir`` is the path of the program file on this machine.
 """
@@ -17,26 +17,31 @@ from numpy.typing import NDArray
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.jobs.job import (
-    DataSetFacts,
-    DataUse,
+    DataOptions,
+    DataSetInfo,
     Gradient,
     JobLayout,
     StateArray,
     StateBytes,
 )
-from greedw_p2p.jobs.programs.examination import TRIED, Recipe, examine, opened
+from greedw_p2p.jobs.programs.inspection import (
+    TRIAL_SAMPLES,
+    ModelRecipe,
+    inspect_program,
+    open_checked,
+)
 from greedw_p2p.jobs.programs.program_update import ProgramUpdate
-from greedw_p2p.jobs.programs.trained import keep_model_file
-from greedw_p2p.jobs.spec import PASSED_OVER_MAX, JobSpec, Reduction
+from greedw_p2p.jobs.programs.trained import save_model_file
+from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobSpec, Reduction
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.faults import ProgramError, UnsupportedError, lacks_memory
-from greedw_p2p.programs.flat import Flat, Outgoing
-from greedw_p2p.programs.machine import HERE
-from greedw_p2p.programs.program import Batch, Program, named
+from greedw_p2p.programs.errors import ProgramError, UnsupportedError, is_out_of_memory
+from greedw_p2p.programs.flat_layout import FlatLayout, GradientWriter
+from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
+from greedw_p2p.programs.program import Batch, Program, format_samples
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
 from greedw_p2p.programs.seeding import seed_of
-from greedw_p2p.programs.settings import ProgramUse
-from greedw_p2p.programs.trainee import Scored, Trainee
+from greedw_p2p.programs.settings import ProgramOptions
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Tally
 
@@ -56,14 +61,14 @@ def state_arrays(spec: JobSpec) -> tuple[StateArray, ...]:
     )
 
 
-def open_data(kind: str, data_dir: str, use: DataUse | None) -> DataSetFacts:
+def open_data(kind: str, data_dir: str, use: DataOptions | None) -> DataSetInfo:
     """Import the program and create its data and model.
 
     Raises:
         ProgramError: the program has an error, or something it needs is missing on this machine.
     """
     del kind
-    return examine(data_dir, use if isinstance(use, ProgramUse) else None)
+    return inspect_program(data_dir, use if isinstance(use, ProgramOptions) else None)
 
 
 def open_job(spec: JobSpec) -> "ProgramJob":
@@ -73,39 +78,41 @@ def open_job(spec: JobSpec) -> "ProgramJob":
         ProgramError: the program has an error, or something it needs is missing on this machine.
         DataSetError: the data or the model differs from that of the machine that started the job.
     """
-    program, trainee = opened(spec)
-    keep_model_file(spec, program, trainee)
+    program, backend = open_checked(spec)
+    save_model_file(spec, program, backend)
     # Clipping, or a write to a trained parameter, makes one bucket depend on others.
-    is_written = bool(Flat.of(trainee.buffers, trainee.trained).written)
-    is_early = spec.reduction == Reduction.FLOAT32 and not (spec.optimizer.clip_norm or is_written)
-    return (EarlyProgramJob if is_early else ProgramJob)(spec, program, trainee)
+    is_written = bool(FlatLayout.from_arrays(backend.buffers, backend.trained).written_slices)
+    can_speculate = spec.reduction == Reduction.FLOAT32 and not (
+        spec.optimizer.clip_norm or is_written
+    )
+    return (SpeculativeProgramJob if can_speculate else ProgramJob)(spec, program, backend)
 
 
 class ProgramJob:
     """Trains a user program. Implements :class:`greedw_p2p.jobs.job.Job`.
 
-    The state is the model's vector, laid out by ``Flat``, followed by optimizer vectors of the same
-    length. The reduced vector has the same layout. For a buffer, it holds each micro-batch's change
-    to the buffer, weighted by sample count.
+    The state is the model's vector, laid out by ``FlatLayout``, followed by optimizer vectors of
+    the same length. The reduced vector has the same layout. For a buffer, it holds each
+    micro-batch's change to the buffer, weighted by sample count.
 
     If a sample cannot be computed, the round is treated as non-finite: it is skipped, and its tally
     gives the reason.
     """
 
-    def __init__(self, spec: JobSpec, program: Program, trainee: Trainee) -> None:
+    def __init__(self, spec: JobSpec, program: Program, backend: ModelBackend) -> None:
         """Use a model that has passed its trial run."""
-        self._spec, self._program, self._trainee = spec, program, trainee
-        self._flat = Flat.of(trainee.buffers, trainee.trained)
+        self._spec, self._program, self._backend = spec, program, backend
+        self._flat = FlatLayout.from_arrays(backend.buffers, backend.trained)
         self._update = ProgramUpdate(spec, self._flat)
-        orders = EpochOrders if Recipe.of(spec).is_from_0_2 else EpochOrders.of_program
+        orders = EpochOrders if ModelRecipe.from_spec(spec).is_from_0_2 else EpochOrders.of_program
         self._orders = orders(spec.seed, spec.samples)
-        self._share = ProgramShare(spec)
-        self._reader = HERE.make_reader(self._read)
+        self._share = ShareTracker(spec)
+        self._reader = PROGRAM_HOST.make_reader(self._read)
         self.layout: Final = JobLayout(
             BucketLayout(self._flat.buckets), _rows(spec) * ELEMENT_BYTES * self._flat.elements
         )
-        self._faulty_round, self._faults_in_row = -1, 0
-        self._has_fitted = False
+        self._faulty_round, self._consecutive_faults = -1, 0
+        self._has_fit_in_memory = False
         """Whether a full micro-batch has ever been computed, which shows that one fits in memory.
         """
 
@@ -115,16 +122,18 @@ class ProgramJob:
         return self._flat.buffer_elements
 
     @property
-    def not_gradients(self) -> tuple[NDArray[np.intp], ...]:
+    def non_gradient_indices(self) -> tuple[NDArray[np.intp], ...]:
         """For each bucket, the indices that hold counts, weights or buffer changes."""
         flat = self._flat
-        found = [own - flat.slice_of(bucket).start for bucket, own in enumerate(flat.figures_of)]
+        found = [
+            own - flat.slice_of(bucket).start for bucket, own in enumerate(flat.metadata_indices)
+        ]
         return (np.arange(flat.buffer_elements), *found[1:]) if flat.buffer_elements else (*found,)
 
     @property
-    def parameters(self) -> int:
+    def parameter_count(self) -> int:
         """Number of trainable parameters."""
-        trained = (place for place in self._flat.places if place.settings is not None)
+        trained = (place for place in self._flat.locations if place.settings is not None)
         return sum(place.stop - place.start for place in trained)
 
     def warm(self) -> None:
@@ -135,19 +144,25 @@ class ProgramJob:
         """
         self._update.warm()
         spec = self._spec
-        self._trainee.use(self._trainee.initial, 0)
+        self._backend.bind_state(self._backend.initial, 0)
         for number in sorted({0, spec.rounds_per_epoch - 1}):
             start, stop = spec.batch_range(number)
-            if few := (stop - start) % spec.grain:
-                self._rehearse(MicroBatch(0, stop - few, stop))
+            if size := (stop - start) % spec.micro_batch_size:
+                self._try_short_batch(MicroBatch(0, stop - size, stop))
         if spec.held_out:
-            few = min(max(TRIED, min(Recipe.of(spec).first_batch, spec.grain)), spec.held_out)
-            self._trainee.score(self._read(MicroBatch(HELD_OUT, 0, few)), few, 0)
+            size = min(
+                max(
+                    TRIAL_SAMPLES,
+                    min(ModelRecipe.from_spec(spec).first_batch, spec.micro_batch_size),
+                ),
+                spec.held_out,
+            )
+            self._backend.score(self._read(MicroBatch(HELD_OUT, 0, size)), size, 0)
 
-    def _rehearse(self, part: MicroBatch) -> None:
+    def _try_short_batch(self, part: MicroBatch) -> None:
         """Run a trial on the short micro-batch at the end of a round."""
         try:
-            self._trainee.rehearse(self._read(part), self._seed(0, part.start))
+            self._backend.dry_run(self._read(part), self._seed(0, part.start))
         except ProgramError as error:
             raise ProgramError(
                 f"a round ends with a micro-batch of size {part.stop - part.start}, which fails: "
@@ -162,7 +177,7 @@ class ProgramJob:
         """Write the model's initial values and zero the optimizer state."""
         rows = self._rows_of(state)
         rows[...] = 0
-        for view, values in zip(self._flat.views(rows[0]), self._trainee.initial, strict=True):
+        for view, values in zip(self._flat.views(rows[0]), self._backend.initial, strict=True):
             view[...] = values
 
     def compute(
@@ -182,46 +197,52 @@ class ProgramJob:
         self,
         state: StateBytes,
         round_number: int,
-        places: range,
+        positions: range,
         gradient: Gradient,
         ready: Callable[[int], None],
         needs: Callable[[int], None] | None = None,
     ) -> Tally:
-        calls = _Calls(ready, needs)
-        out = Outgoing(self._flat, gradient, calls.ready)
-        if not places:
-            out.give_up()
+        callbacks = _WorkerCallbacks(ready, needs)
+        out = GradientWriter(self._flat, gradient, callbacks.ready)
+        if not positions:
+            out.abort()
             return Tally(0, 0.0, 0)
         arrays = self._flat.views(self._rows_of(state)[0])
         try:
-            self._trainee.use(arrays, round_number, calls.needs_of(self._flat))
-            return self._sum(round_number, places, out, calls)
+            self._backend.bind_state(arrays, round_number, callbacks.array_waiter(self._flat))
+            return self._sum(round_number, positions, out, callbacks)
         except ProgramError as fault:
-            calls.check()
-            self._blame(round_number, fault)
-            out.give_up()
-            return Tally(len(places), math.nan, 0, fault=_summary(fault))
+            callbacks.reraise()
+            self._record_fault(round_number, fault)
+            out.abort()
+            return Tally(len(positions), math.nan, 0, fault=_summary(fault))
 
-    def _sum(self, round_number: int, places: range, out: Outgoing, calls: "_Calls") -> Tally:
+    def _sum(
+        self,
+        round_number: int,
+        positions: range,
+        out: GradientWriter,
+        callbacks: "_WorkerCallbacks",
+    ) -> Tally:
         """Run the micro-batches through the model and return the sum of their losses."""
-        loss_sum, weight, parts = 0.0, 0.0, self._share.cut(round_number, places)
-        self._share.note(round_number, places)
-        batches = self._reader.batches(parts, self._share.following())
+        loss_sum, weight, parts = 0.0, 0.0, self._share.split(round_number, positions)
+        self._share.record(round_number, positions)
+        batches = self._reader.batches(parts, self._share.upcoming())
         round_samples = len(range(*self._spec.batch_range(round_number)))
         for part, batch in zip(parts, batches, strict=True):
             out.is_last = part is parts[-1]
             seed, count = self._seed(round_number, part.start), part.stop - part.start
             try:
-                scored = self._trainee.gradient(batch, count, seed, out, round_samples)
+                scored = self._backend.gradient(batch, count, seed, out, round_samples)
             except UnsupportedError:
                 raise
             except ProgramError as error:
-                what = named(self._numbers(part))
-                raise ProgramError(f"{what}: {error}", hint=error.hint) from error
-            calls.check()
+                context = format_samples(self._numbers(part))
+                raise ProgramError(f"{context}: {error}", hint=error.hint) from error
+            callbacks.reraise()
             loss_sum, weight = loss_sum + scored.loss_sum, weight + scored.weight
-            self._has_fitted |= count == self._spec.grain
-        return Tally(len(places), loss_sum, 0, weight)
+            self._has_fit_in_memory |= count == self._spec.micro_batch_size
+        return Tally(len(positions), loss_sum, 0, weight)
 
     def apply(
         self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
@@ -235,42 +256,46 @@ class ProgramJob:
         Raises:
             ProgramError: the program fails on a held-out sample.
         """
-        self._trainee.use(self._flat.views(self._rows_of(state)[0]), 0)
+        self._backend.bind_state(self._flat.views(self._rows_of(state)[0]), 0)
         total, stop = Tally(0, 0.0, 0), start + count
         parts = [
-            MicroBatch(HELD_OUT, first, min(first + self._spec.grain, stop))
-            for first in range(start, stop, self._spec.grain)
+            MicroBatch(HELD_OUT, first, min(first + self._spec.micro_batch_size, stop))
+            for first in range(start, stop, self._spec.micro_batch_size)
         ]
-        batches, skipped = self._reader.batches(parts, self._share.following()), list[int]()
+        batches, skipped = self._reader.batches(parts, self._share.upcoming()), list[int]()
         for part in parts:
             numbers = self._numbers(part)
             try:
-                scored = loss = self._trainee.score(
+                scored = loss = self._backend.score(
                     next(batches), len(numbers), self._seed(-1, part.start)
                 )
                 if not math.isfinite(scored.loss_sum):
-                    loss = self._finite_part(numbers, skipped)
+                    loss = self._score_finite_samples(numbers, skipped)
             except ProgramError as error:
-                what = f"held-out {named(numbers)} cannot be scored"
-                raise ProgramError(f"{what}: {error}", hint=error.hint) from error
+                context = f"held-out {format_samples(numbers)} cannot be scored"
+                raise ProgramError(f"{context}: {error}", hint=error.hint) from error
             total = total.plus(Tally(len(numbers), loss.loss_sum, scored.correct, loss.weight))
         verb = "has" if len(skipped) == 1 else "have"
-        fault = f"held-out {named(skipped)} {verb} a loss that is not finite" if skipped else ""
+        fault = (
+            f"held-out {format_samples(skipped)} {verb} a loss that is not finite"
+            if skipped
+            else ""
+        )
         return total.plus(Tally(0, 0.0, 0, 0.0, len(skipped), fault))
 
-    def _finite_part(self, numbers: Sequence[int], skipped: list[int]) -> Scored:
+    def _score_finite_samples(self, numbers: Sequence[int], skipped: list[int]) -> BatchScore:
         """Evaluate the samples whose loss is finite, and add the others to ``skipped``."""
 
-        def score(some: Sequence[int]) -> Scored:
+        def score(some: Sequence[int]) -> BatchScore:
             seed = self._seed(-1, numbers[0])
-            return self._trainee.score(self._batch_of(some, HELD_OUT), len(some), seed)
+            return self._backend.score(self._batch_of(some, HELD_OUT), len(some), seed)
 
         # Each sample is duplicated, because some models fail on a batch of one.
-        sound = [number for number in numbers if math.isfinite(score([number] * 2).loss_sum)]
-        scored = score(sound) if sound else Scored(math.nan)
+        finite = [number for number in numbers if math.isfinite(score([number] * 2).loss_sum)]
+        scored = score(finite) if finite else BatchScore(math.nan)
         if not math.isfinite(scored.loss_sum):
-            sound, scored = [], Scored(0.0)
-        skipped += sorted(set(numbers) - set(sound))
+            finite, scored = [], BatchScore(0.0)
+        skipped += sorted(set(numbers) - set(finite))
         return scored
 
     def _read(self, part: MicroBatch) -> Batch:
@@ -279,39 +304,41 @@ class ProgramJob:
     def _batch_of(self, numbers: Sequence[int], epoch: int) -> Batch:
         """Read samples and collate them into a batch."""
         program, is_held_out = self._program, epoch == HELD_OUT
-        data, of = (program.held_out, "held-out") if is_held_out else (program.train, "training")
-        samples = program.samples(data, numbers, self._spec.seed, max(epoch, 0), of)
-        collate = program.collate or self._trainee.collate
-        with program.blamed(f"collate() of {named(numbers)}"):
+        data, split = (program.held_out, "held-out") if is_held_out else (program.train, "training")
+        samples = program.samples(data, numbers, self._spec.seed, max(epoch, 0), split)
+        collate = program.collate or self._backend.collate
+        with program.wrap_errors(f"collate() of {format_samples(numbers)}"):
             return collate(samples)
 
     def _numbers(self, part: MicroBatch) -> Sequence[int]:
-        places = range(part.start, part.stop)
-        return places if part.epoch == HELD_OUT else self._orders.at(part.epoch, places)
+        positions = range(part.start, part.stop)
+        return positions if part.epoch == HELD_OUT else self._orders.at(part.epoch, positions)
 
-    def _seed(self, round_number: int, place: int) -> int:
+    def _seed(self, round_number: int, position: int) -> int:
         """Return a micro-batch's random seed, which is the same on every node."""
-        return seed_of(self._spec.seed, round_number, place)
+        return seed_of(self._spec.seed, round_number, position)
 
-    def _blame(self, round_number: int, fault: ProgramError) -> None:
+    def _record_fault(self, round_number: int, fault: ProgramError) -> None:
         """Count a skipped round.
 
         Raises:
-            ProgramError: ``PASSED_OVER_MAX`` consecutive rounds failed, the first full micro-batch
-                did not fit in memory, or the program does something unsupported. This machine then
-                leaves the job and reports the error. If all machines leave, the job fails with that
-                error.
+            ProgramError: ``CONSECUTIVE_SKIPS_MAX`` consecutive rounds failed, the first full
+                micro-batch did not fit in memory, or the program does something unsupported. This
+                machine then leaves the job and reports the error. If all machines leave, the job
+                fails with that error.
         """
         if isinstance(fault, UnsupportedError):
             raise ProgramError(f"round {round_number + 1}: {fault}. {fault.hint}") from fault
-        if not self._has_fitted and lacks_memory(fault):
-            what = f"{self._spec.grain} samples at a time do not fit in memory"
+        if not self._has_fit_in_memory and is_out_of_memory(fault):
+            context = f"{self._spec.micro_batch_size} samples at a time do not fit in memory"
             hint = "try a smaller --micro-batch"
-            raise ProgramError(f"{what}: {fault}", hint=hint) from fault
+            raise ProgramError(f"{context}: {fault}", hint=hint) from fault
         last, self._faulty_round = self._faulty_round, round_number
         if round_number != last:
-            self._faults_in_row = self._faults_in_row + 1 if round_number == last + 1 else 1
-        if self._faults_in_row >= PASSED_OVER_MAX:
+            self._consecutive_faults = (
+                self._consecutive_faults + 1 if round_number == last + 1 else 1
+            )
+        if self._consecutive_faults >= CONSECUTIVE_SKIPS_MAX:
             raise ProgramError(f"round {round_number + 1}: {fault}", hint=fault.hint) from fault
 
     def _rows_of(self, state: StateBytes) -> Floats:
@@ -319,8 +346,8 @@ class ProgramJob:
         return state.view(np.float32).reshape(_rows(self._spec), -1)
 
 
-class EarlyProgramJob(ProgramJob):
-    """A program job that implements :class:`greedw_p2p.jobs.job.EarlyJob`."""
+class SpeculativeProgramJob(ProgramJob):
+    """A program job that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
 
     def apply_bucket(
         self,
@@ -346,11 +373,11 @@ class EarlyProgramJob(ProgramJob):
         needs: Callable[[int], None] | None = None,
     ) -> Tally:
         """Write the gradient sum, on a state whose buckets may still be arriving."""
-        places = range(start, start + count)
-        return self._compute(state, round_number, places, gradient, ready, needs)
+        positions = range(start, start + count)
+        return self._compute(state, round_number, positions, gradient, ready, needs)
 
 
-class _Calls:
+class _WorkerCallbacks:
     """Worker callbacks that are invoked from inside user code.
 
     An exception from a callback is recorded, so that it aborts the computation even if the user
@@ -365,20 +392,20 @@ class _Calls:
         """Report that a bucket is final."""
         self._call(self._ready, bucket)
 
-    def needs_of(self, flat: Flat) -> Callable[[int], None] | None:
+    def array_waiter(self, flat: FlatLayout) -> Callable[[int], None] | None:
         """Return a callback that waits for an array by index, or None if all are available."""
         needs = self._needs
         if needs is None:
             return None
-        return lambda number: self._call(needs, flat.places[number].bucket)
+        return lambda number: self._call(needs, flat.locations[number].bucket)
 
-    def check(self) -> None:
+    def reraise(self) -> None:
         """Re-raise the recorded exception, if any."""
         if self._raised is not None:
             raise self._raised
 
     def _call(self, function: Callable[[int], None], bucket: int) -> None:
-        self.check()
+        self.reraise()
         try:
             function(bucket)
         except BaseException as error:
@@ -401,43 +428,48 @@ def _summary(error: ProgramError) -> str:
 
 # A worker does not know its next share until the round starts. Shares rarely move, so it prefetches
 # the same range of the next round.
-class ProgramShare:
+class ShareTracker:
     """Tracks the part of each round that this machine has computed, to guide prefetching."""
 
     def __init__(self, spec: JobSpec) -> None:
         """Start with no round recorded."""
         self._spec = spec
         self._round = -1
-        self._now = self._before = range(0)
+        self._current = self._previous = range(0)
         """The share's positions in the latest and the previous round, relative to the round's
         start."""
 
-    def cut(self, round_number: int, places: range) -> list[MicroBatch]:
+    def split(self, round_number: int, positions: range) -> list[MicroBatch]:
         """Split a range of positions in a round into micro-batches."""
-        epoch, grain = self._spec.epoch_of(round_number), self._spec.grain
+        epoch, grain = self._spec.epoch_of(round_number), self._spec.micro_batch_size
         return [
-            MicroBatch(epoch, first, min(first + grain, places.stop)) for first in places[::grain]
+            MicroBatch(epoch, first, min(first + grain, positions.stop))
+            for first in positions[::grain]
         ]
 
-    def note(self, round_number: int, places: range) -> None:
+    def record(self, round_number: int, positions: range) -> None:
         """Record that these positions of a round are being computed."""
         begin = self._spec.batch_range(round_number)[0]
-        start, stop = places.start - begin, places.stop - begin
+        start, stop = positions.start - begin, positions.stop - begin
         if round_number != self._round:
-            self._round, self._before, self._now = round_number, self._now, range(start, stop)
+            self._round, self._previous, self._current = (
+                round_number,
+                self._current,
+                range(start, stop),
+            )
         else:
-            self._now = range(min(self._now.start, start), max(self._now.stop, stop))
+            self._current = range(min(self._current.start, start), max(self._current.stop, stop))
 
-    def following(self) -> Iterator[MicroBatch]:
+    def upcoming(self) -> Iterator[MicroBatch]:
         """Yield the micro-batches to prefetch: the expected rest of this share, then the next."""
-        share = self._now
-        if self._before.start == share.start and self._before.stop > share.stop:
-            share = self._before
-        rest = self._places(self._round, range(self._now.stop, share.stop))
-        return chain(rest, self._places(self._round + 1, share))
+        share = self._current
+        if self._previous.start == share.start and self._previous.stop > share.stop:
+            share = self._previous
+        rest = self._micro_batches_of(self._round, range(self._current.stop, share.stop))
+        return chain(rest, self._micro_batches_of(self._round + 1, share))
 
-    def _places(self, round_number: int, share: range) -> Iterator[MicroBatch]:
+    def _micro_batches_of(self, round_number: int, share: range) -> Iterator[MicroBatch]:
         if 0 <= round_number < self._spec.rounds:
             start, stop = self._spec.batch_range(round_number)
-            places = range(start + share.start, min(start + share.stop, stop))
-            yield from self.cut(round_number, places)
+            positions = range(start + share.start, min(start + share.stop, stop))
+            yield from self.split(round_number, positions)

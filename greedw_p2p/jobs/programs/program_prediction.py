@@ -14,34 +14,34 @@ from pathlib import Path
 from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.programs.examination import check_data
+from greedw_p2p.jobs.programs.inspection import check_data
 from greedw_p2p.jobs.programs.trained import TrainedProgram
-from greedw_p2p.programs.batches import moved, stacked
-from greedw_p2p.programs.faults import ProgramError
-from greedw_p2p.programs.given import is_mapping, is_row
-from greedw_p2p.programs.machine import HERE
-from greedw_p2p.programs.outputs import entries_of
-from greedw_p2p.programs.program import Batch, Program, named
+from greedw_p2p.programs.batches import stack_samples, to_device
+from greedw_p2p.programs.errors import ProgramError
+from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.outputs import split_by_sample
+from greedw_p2p.programs.program import Batch, Program, format_samples
+from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
-_LATER: Final = "to use a modified program, run greedw predict --program FILE"
+_PROGRAM_OPTION_HINT: Final = "to use a modified program, run greedw predict --program FILE"
 
 
 @dataclass(frozen=True, slots=True)
-class _Trained:
+class _LoadedModel:
     """A program's model, as its framework's own object, with the trained values loaded."""
 
     model: Any
     collate: Callable[[list[Any]], Batch]
-    still: Callable[[], AbstractContextManager[object]]
+    no_grad: Callable[[], AbstractContextManager[object]]
     """Returns a context in which gradients are not tracked."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Question:
+class _Predictor:
     """The function to call with a model and a batch, with its name and hint for errors."""
 
     function: Callable[[Any, Batch], Any]
-    what: str
+    name: str
     hint: str = ""
 
 
@@ -67,19 +67,26 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
         check_data(spec, program)
     except DataSetError as error:
         cause = str(error).partition("\n")[0]
-        HERE.warn(f"a vocabulary or class list made from the data may not be the job's: {cause}")
-    trained = _trained(job, program)
-    size = spec.grain if spec.local is None else spec.local.together
-    ask = _question(program, trained.model)
-    for samples, of in _samples(program, files):
+        PROGRAM_HOST.warn(
+            f"a vocabulary or class list made from the data may not be the job's: {cause}"
+        )
+    trained = _load_model(job, program)
+    size = spec.micro_batch_size if spec.local is None else spec.local.micro_batch_size
+    predictor = _choose_predictor(program, trained.model)
+    for samples, split in _samples(program, files):
         for first in range(0, len(samples), size):
             numbers = range(first, min(first + size, len(samples)))
-            read = program.samples(samples, numbers, spec.seed, 0, of)
-            place = f"{named(numbers)} of the {of} data"
-            with program.blamed(f"collate() of {place}"):
+            read = program.samples(samples, numbers, spec.seed, 0, split)
+            place = f"{format_samples(numbers)} of the {split} data"
+            with program.wrap_errors(f"collate() of {place}"):
                 batch = trained.collate(read)
-            with program.blamed(f"{ask.what} of {place}", ask.hint), trained.still():
-                entries = entries_of(ask.function(trained.model, batch), len(numbers), ask.what)
+            with (
+                program.wrap_errors(f"{predictor.name} of {place}", predictor.hint),
+                trained.no_grad(),
+            ):
+                entries = split_by_sample(
+                    predictor.function(trained.model, batch), len(numbers), predictor.name
+                )
             yield entries
 
 
@@ -97,11 +104,14 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
         raise ProgramError(
             f"{program.name} defines no function read(), which is needed to read samples from a "
             "file",
-            hint=f"define read(path): it returns a list of samples, as data() does; {_LATER}",
+            hint=(
+                "define read(path): it returns a list of samples, as data() does; "
+                f"{_PROGRAM_OPTION_HINT}"
+            ),
         )
     for file in files:
         name = Path(file).name
-        with program.blamed(f"read() of {name}"):
+        with program.wrap_errors(f"read() of {name}"):
             samples = read(file)
         if isinstance(samples, str) or not (
             hasattr(samples, "__len__") and hasattr(samples, "__getitem__")
@@ -113,30 +123,36 @@ def _samples(program: Program, files: Sequence[str]) -> Iterator[tuple[Sequence[
         yield samples, name
 
 
-def _question(program: Program, model: Any) -> _Question:  # noqa: ANN401
+def _choose_predictor(program: Program, model: Any) -> _Predictor:  # noqa: ANN401
     own = program.function("predict")
     if own is not None:
-        return _Question(own, "predict()")
+        return _Predictor(own, "predict()")
     if is_mapping(model):
         raise ProgramError(
             f"{program.name} defines no function predict()",
-            hint=f"define predict(model, batch): an array with an entry for each sample; {_LATER}",
+            hint=(
+                "define predict(model, batch): an array with an entry for each sample; "
+                f"{_PROGRAM_OPTION_HINT}"
+            ),
         )
-    hint = f"define predict(model, batch) if the model must be called differently; {_LATER}"
-    return _Question(_outputs, "model(inputs)", hint)
+    hint = (
+        "define predict(model, batch) if the model must be called differently; "
+        f"{_PROGRAM_OPTION_HINT}"
+    )
+    return _Predictor(_call_model, "model(inputs)", hint)
 
 
-def _outputs(model: Any, batch: Batch) -> Any:  # noqa: ANN401
+def _call_model(model: Any, batch: Batch) -> Any:  # noqa: ANN401
     """Call a model on a batch's inputs, which are its first item if it also has labels."""
-    return model(batch[0] if is_row(batch) else batch)
+    return model(batch[0] if is_list_or_tuple(batch) else batch)
 
 
-def _trained(job: TrainedProgram, program: Program) -> _Trained:
+def _load_model(job: TrainedProgram, program: Program) -> _LoadedModel:
     if not job.file.is_torch:
-        return _Trained(job.model(program), program.collate or stacked, nullcontext)
+        return _LoadedModel(job.model(program), program.collate or stack_samples, nullcontext)
     from greedw_p2p.programs.pytorch.tensors import device_of, torch  # noqa: PLC0415
 
-    device = device_of(HERE.device)
+    device = device_of(PROGRAM_HOST.device)
     collate = program.collate or torch.utils.data.default_collate
     model = job.model(program, device)
-    return _Trained(model, lambda samples: moved(collate(samples), device), torch.no_grad)
+    return _LoadedModel(model, lambda samples: to_device(collate(samples), device), torch.no_grad)

@@ -9,10 +9,10 @@ import numpy as np
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
-from greedw_p2p.optim.optimizer import Optimizer, Step, clipping
+from greedw_p2p.optim.optimizer import Optimizer, Step, clip_factor
 from greedw_p2p.optim.settings import ADAPTIVE
 from greedw_p2p.programs import buffers
-from greedw_p2p.programs.flat import ArrayPlace, Flat, OwnSettings
+from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout, GroupSettings
 
 
 class ProgramUpdate:
@@ -21,11 +21,13 @@ class ProgramUpdate:
     States have shape (rows, elements): the model's vector, then the optimizer vectors.
     """
 
-    def __init__(self, spec: JobSpec, flat: Flat) -> None:
+    def __init__(self, spec: JobSpec, flat: FlatLayout) -> None:
         """Create one optimizer for each distinct set of parameter group settings."""
         self._spec, self._flat = spec, flat
-        kinds = {place.settings for place in flat.places if place.settings is not None}
-        self._optimizers: Final = {kind: _optimizer(spec, kind) for kind in kinds}
+        distinct_settings = {
+            place.settings for place in flat.locations if place.settings is not None
+        }
+        self._optimizers: Final = {kind: _optimizer(spec, kind) for kind in distinct_settings}
         self.rows: Final = 1 + len(spec.optimizer.slots)
         """Number of vectors in a state."""
 
@@ -45,28 +47,28 @@ class ProgramUpdate:
         """Compile the kernels, or load them from the cache."""
         rows = self.rows
         states, gradient = aligned_floats(2, rows, ALIGNED_FLOATS), aligned_floats(ALIGNED_FLOATS)
-        clipping(gradient, 1.0)
-        _optimizer(self._spec, OwnSettings()).apply(states[0], gradient, states[1], Step(1, 1.0))
+        clip_factor(gradient, 1.0)
+        _optimizer(self._spec, GroupSettings()).apply(states[0], gradient, states[1], Step(1, 1.0))
 
     def apply(self, state: Floats, result: Gradient, new_state: Floats, round_number: int) -> None:
         """Write the state after a round whose mean is ``result``."""
         buckets = range(len(self._flat.buckets))
-        if self._flat.written:  # the step starts from the values that the program wrote
+        if self._flat.written_slices:  # the step starts from the values that the program wrote
             state = state.copy()
-            for change, array in self._flat.written:
+            for change, array in self._flat.written_slices:
                 state[0, array] += result[change]
         clipped = self._clipped(result) if self._spec.optimizer.clip_norm else None
         for bucket in buckets:
-            gradient = self._weighed(result, bucket) if clipped is None else clipped
+            gradient = self._weighted_gradient(result, bucket) if clipped is None else clipped
             self._write(state, result, gradient, new_state, round_number, bucket)
-        for change, _ in self._flat.written:
+        for change, _ in self._flat.written_slices:
             new_state[0, change] = 0
 
     def apply_bucket(
         self, state: Floats, result: Gradient, new_state: Floats, round_number: int, bucket: int
     ) -> None:
         """Write one bucket of the new state. Not valid with gradient clipping."""
-        gradient = self._weighed(result, bucket)
+        gradient = self._weighted_gradient(result, bucket)
         self._write(state, result, gradient, new_state, round_number, bucket)
 
     def _write(
@@ -79,67 +81,67 @@ class ProgramUpdate:
         bucket: int,
     ) -> None:
         """Write one bucket of the new state. ``gradient`` is derived from ``result``."""
-        places, whole = self._flat.of_bucket[bucket], self._flat.slice_of(bucket)
+        places, whole = self._flat.bucket_arrays[bucket], self._flat.slice_of(bucket)
         if places[0].settings is None:
             new_state[:, whole] = state[:, whole]
-            new_state[0, whole] = buffers.changed(state[0, whole], result[whole])
+            new_state[0, whole] = buffers.apply_change(state[0, whole], result[whole])
             return
 
-        def alike(place: ArrayPlace) -> tuple[OwnSettings | None, bool, int]:
+        def group_key(place: ArrayLocation) -> tuple[GroupSettings | None, bool, int]:
             steps = int(state[1, place.stop]) if self._counts_steps else round_number
             return place.settings, bool(result[place.stop] != 0), steps
 
-        for (settings, is_used, steps), together in groupby(places, alike):
-            run = list(together)
-            where = slice(run[0].start, run[-1].end)
+        for (settings, is_used, steps), group in groupby(places, group_key):
+            run = list(group)
+            span = slice(run[0].start, run[-1].end)
             if is_used and settings is not None:
-                step = Step(steps + 1, _rate(self._spec, settings, round_number))
-                self._optimizers[settings].apply_part(state, gradient, new_state, step, where)
+                step = Step(steps + 1, _learning_rate(self._spec, settings, round_number))
+                self._optimizers[settings].apply_part(state, gradient, new_state, step, span)
             else:  # no sample had a gradient for these arrays
-                new_state[:, where] = state[:, where]
-        new_state[:, self._flat.figures_of[bucket]] = 0
+                new_state[:, span] = state[:, span]
+        new_state[:, self._flat.metadata_indices[bucket]] = 0
         if self._counts_steps:
-            counters = self._flat.figures_of[bucket][: len(places)]
+            counters = self._flat.metadata_indices[bucket][: len(places)]
             new_state[1, counters] = state[1, counters] + (result[counters] != 0)
 
-    def _weighed(self, result: Gradient, bucket: int) -> Gradient:
+    def _weighted_gradient(self, result: Gradient, bucket: int) -> Gradient:
         """Return a vector with a bucket's mean gradient, divided by the loss weight if any."""
         weight = np.float32(0)
-        if self._flat.of_bucket[bucket][0].settings is not None:
-            weight = result[self._flat.weight_of(bucket)]
+        if self._flat.bucket_arrays[bucket][0].settings is not None:
+            weight = result[self._flat.weight_index(bucket)]
         if weight == 0:
             return result
-        where = self._flat.slice_of(bucket)
-        np.divide(result[where], weight, out=self._prepared[where])
+        span = self._flat.slice_of(bucket)
+        np.divide(result[span], weight, out=self._prepared[span])
         return self._prepared
 
     def _clipped(self, result: Gradient) -> Gradient:
         """Return the mean gradient, clipped by the norm over the trained parameters only."""
         prepared = self._prepared
-        for bucket, places in enumerate(self._flat.of_bucket):
-            where = self._flat.slice_of(bucket)
-            prepared[where] = self._weighed(result, bucket)[where]
+        for bucket, places in enumerate(self._flat.bucket_arrays):
+            span = self._flat.slice_of(bucket)
+            prepared[span] = self._weighted_gradient(result, bucket)[span]
             if places[0].settings is None:
-                prepared[where] = 0
+                prepared[span] = 0
             else:
-                prepared[self._flat.figures_of[bucket]] = 0
-        factor = clipping(prepared, self._spec.optimizer.clip_norm)
+                prepared[self._flat.metadata_indices[bucket]] = 0
+        factor = clip_factor(prepared, self._spec.optimizer.clip_norm)
         if factor != 1:
             prepared *= np.float32(factor)
         return prepared
 
 
-def _optimizer(spec: JobSpec, own: OwnSettings) -> Optimizer:
+def _optimizer(spec: JobSpec, group_settings: GroupSettings) -> Optimizer:
     settings = msgspec.structs.replace(spec.optimizer, clip_norm=0.0)
-    if own.weight_decay is not None:
-        settings = msgspec.structs.replace(settings, weight_decay=own.weight_decay)
+    if group_settings.weight_decay is not None:
+        settings = msgspec.structs.replace(settings, weight_decay=group_settings.weight_decay)
     return Optimizer(settings, spec.momentum)
 
 
-def _rate(spec: JobSpec, own: OwnSettings, round_number: int) -> float:
+def _learning_rate(spec: JobSpec, group_settings: GroupSettings, round_number: int) -> float:
     """Return an array's learning rate in a round. The schedule also scales group rates."""
     rate = spec.learning_rate_of(round_number)
-    if own.learning_rate is not None:
+    if group_settings.learning_rate is not None:
         factor = 1.0 if spec.program is None else spec.program.group_rate_factor
-        rate *= factor * own.learning_rate / spec.learning_rate
+        rate *= factor * group_settings.learning_rate / spec.learning_rate
     return rate

@@ -13,36 +13,41 @@ import numpy as np
 
 from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.jobs.job import StateBytes
-from greedw_p2p.jobs.programs.examination import DIGEST, Recipe, first_samples, made
+from greedw_p2p.jobs.programs.inspection import (
+    DIGEST_LAYOUT,
+    ModelRecipe,
+    build_model,
+    first_samples,
+)
 from greedw_p2p.jobs.spec import JobSpec
-from greedw_p2p.programs.batches import moved
-from greedw_p2p.programs.flat import Flat
-from greedw_p2p.programs.given import is_mapping
-from greedw_p2p.programs.launch import Launch
-from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.batches import to_device
+from greedw_p2p.programs.flat_layout import FlatLayout
+from greedw_p2p.programs.launch import LaunchSettings
+from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.numpy_trainee import numpy_model_file, trained_arrays
+from greedw_p2p.programs.numpy_backend import numpy_model_file, trained_arrays
 from greedw_p2p.programs.program import Program, load
-from greedw_p2p.programs.settings import MODELS_FOLDER
-from greedw_p2p.programs.trainee import Trainee
+from greedw_p2p.programs.settings import MODELS_DIRECTORY
+from greedw_p2p.programs.type_guards import is_mapping
 from greedw_p2p.record import pack, unpack
 
 _CHECKSUM_BYTES: Final = 4
 
 
-def model_file_of(program: Program, trainee: Trainee) -> ModelFile:
+def model_file_of(program: Program, backend: ModelBackend) -> ModelFile:
     """Return the model file for a model that has passed its trial run."""
-    places = Flat.of(trainee.buffers, trainee.trained).places
+    places = FlatLayout.from_arrays(backend.buffers, backend.trained).locations
     variables = {n: os.fsencode(os.environ[n]) for n in program.launch.inherited(os.environ)}
-    return msgspec.structs.replace(trainee.model_file(places), variables=variables)
+    return msgspec.structs.replace(backend.model_file(places), variables=variables)
 
 
-def keep_model_file(spec: JobSpec, program: Program, trainee: Trainee) -> None:
+def save_model_file(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
     """Write a job's model file if its program is stored in a state directory."""
     path = _path_of(spec)
     if path is None or _read(path) is not None:
         return
-    content = pack(model_file_of(program, trainee))
+    content = pack(model_file_of(program, backend))
     try:
         path.parent.mkdir(mode=0o700, exist_ok=True)
         with path.open("wb") as file:
@@ -50,13 +55,13 @@ def keep_model_file(spec: JobSpec, program: Program, trainee: Trainee) -> None:
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
-        HERE.warn(f"will need the training data for export: {path}: {error.strerror}")
+        PROGRAM_HOST.warn(f"will need the training data for export: {path}: {error.strerror}")
 
 
 def _path_of(spec: JobSpec) -> Path | None:
-    folder = Path(spec.data_dir).parent.parent
-    is_kept = spec.program is not None and folder.name == spec.program.digest.hex()
-    return folder / MODELS_FOLDER / spec.id if is_kept else None
+    directory = Path(spec.data_dir).parent.parent
+    is_stored = spec.program is not None and directory.name == spec.program.digest.hex()
+    return directory / MODELS_DIRECTORY / spec.id if is_stored else None
 
 
 def _read(path: Path | None) -> ModelFile | None:
@@ -67,14 +72,14 @@ def _read(path: Path | None) -> ModelFile | None:
     return None
 
 
-def described_without_data(program: Program, model: Any, checksum: int) -> ModelFile | None:  # noqa: ANN401
+def model_file_without_data(program: Program, model: Any, checksum: int) -> ModelFile | None:  # noqa: ANN401
     """Return the model file of a version 0.2.0 job, or None if ``checksum`` differs."""
     if not is_mapping(model):
-        from greedw_p2p.programs.pytorch.saving import described_as_0_2  # noqa: PLC0415
+        from greedw_p2p.programs.pytorch.saving import describe_model_0_2  # noqa: PLC0415
 
-        return described_as_0_2(program, model, checksum)
-    flat = Flat.of((), trained_arrays(program, model))
-    return numpy_model_file(flat.places) if flat.checksum == checksum else None
+        return describe_model_0_2(program, model, checksum)
+    flat = FlatLayout.from_arrays((), trained_arrays(program, model))
+    return numpy_model_file(flat.locations) if flat.checksum == checksum else None
 
 
 class TrainedProgram:
@@ -104,30 +109,33 @@ class TrainedProgram:
 
         self._prepare = prepare
         self._variables: dict[str, bytes] = {}
-        self.file: Final = _read(_path_of(spec)) or self._described_again()
+        self.file: Final = _read(_path_of(spec)) or self._rebuild_model_file()
         self._variables = self.file.variables
 
-    def _described_again(self) -> ModelFile:
+    def _rebuild_model_file(self) -> ModelFile:
         """Rebuild the model file of a job never opened on this machine, or opened by 0.2.0."""
         self._prepare()
-        recipe, checksum = Recipe.of(self.spec), DIGEST.unpack(self.spec.data_digest)[0]
+        recipe, checksum = (
+            ModelRecipe.from_spec(self.spec),
+            DIGEST_LAYOUT.unpack(self.spec.data_digest)[0],
+        )
         try:
-            program, trainee = made(recipe)
+            program, backend = build_model(recipe)
         except DataSetError:
             if not recipe.is_from_0_2:
                 raise
             program = self.program()
-            if found := described_without_data(program, program.model(recipe.seed), checksum):
+            if found := model_file_without_data(program, program.model(recipe.seed), checksum):
                 return found
             raise
         finally:
             load.cache_clear()
-        if Flat.of(trainee.buffers, trainee.trained).checksum != checksum:
+        if FlatLayout.from_arrays(backend.buffers, backend.trained).checksum != checksum:
             raise DataSetError(
                 f"model() in {program.name} has different arrays than when the job was started",
                 hint="restore the data and the packages that it was trained with",
             )
-        return model_file_of(program, trainee)
+        return model_file_of(program, backend)
 
     def program(self, path: str = "", seed: int = 0) -> Program:
         """Import the job's program, or a modified one, with the job's arguments and variables.
@@ -139,7 +147,7 @@ class TrainedProgram:
         """
         self._prepare()
         gc.collect()  # an earlier model has reference cycles, and two may not fit in memory
-        launch = Launch.read(Path(self.spec.data_dir).parent)
+        launch = LaunchSettings.read(Path(self.spec.data_dir).parent)
         for name in launch.mentioned:
             os.environ.pop(name, None)
         launch = msgspec.structs.replace(launch, variables=self._variables | launch.variables)
@@ -166,11 +174,14 @@ class TrainedProgram:
         from greedw_p2p.programs.pytorch.saving import restore  # noqa: PLC0415
         from greedw_p2p.programs.pytorch.tensors import torch  # noqa: PLC0415
 
-        recipe, model = Recipe.of(self.spec), model.to(device)
+        recipe, model = ModelRecipe.from_spec(self.spec), model.to(device)
         if recipe.first_batch and len(program.train) >= recipe.first_batch:
-            with suppress(DataSetError), program.blamed("loss()"):  # sets the flags, as in training
+            with (
+                suppress(DataSetError),
+                program.wrap_errors("loss()"),
+            ):  # sets the flags, as in training
                 collate = program.collate or torch.utils.data.default_collate
-                program.loss(model, moved(collate(first_samples(program, recipe)), device))
+                program.loss(model, to_device(collate(first_samples(program, recipe)), device))
         restore(program, model, self.file, self.rows[0], self.rounds)
         return model.to(device).eval()
 
@@ -181,13 +192,13 @@ class TrainedProgram:
         try:
             return self._state_dict_by_program()
         except DataSetError as error:
-            HERE.warn(
+            PROGRAM_HOST.warn(
                 "the file has all trained values, but lacks extra state or large frozen parameters"
                 f" that only the program can make; load it with strict=False. {error}"
             )
             return self._stored()
 
-    def outside_model(self) -> dict[str, Any]:
+    def external_parameters(self) -> dict[str, Any]:
         """Return the trained parameters that are not in the model, such as those of the loss."""
         inside = set(self.file.keys.values())
         outside = (t.name for t in self.file.tensors if t.is_trained and t.name not in inside)
@@ -196,12 +207,12 @@ class TrainedProgram:
     def _stored(self, keys: dict[str, str] | None = None) -> dict[str, Any]:
         by_name = {tensor.name: tensor for tensor in self.file.tensors if tensor.is_stored}
         pairs = (self.file.keys if keys is None else keys).items()
-        wanted = {key: by_name[name] for key, name in pairs if name in by_name}
+        requested = {key: by_name[name] for key, name in pairs if name in by_name}
         if not self.file.is_torch:
-            return {key: stored.in_row(self.rows[0]).copy() for key, stored in wanted.items()}
+            return {key: stored.in_row(self.rows[0]).copy() for key, stored in requested.items()}
         from greedw_p2p.programs.pytorch.saving import tensor_of  # noqa: PLC0415
 
-        return {k: tensor_of(stored, self.rows[0], self.rounds) for k, stored in wanted.items()}
+        return {k: tensor_of(stored, self.rows[0], self.rounds) for k, stored in requested.items()}
 
     def _state_dict_by_program(self) -> dict[str, Any]:
         """Run the program to get the full ``state_dict``.
@@ -209,25 +220,27 @@ class TrainedProgram:
         Large frozen parameters that ``model()`` loads, and that therefore do not depend on the
         seed, are omitted.
         """
-        from greedw_p2p.programs.pytorch.saving import loaded_alike, signatures  # noqa: PLC0415
+        from greedw_p2p.programs.pytorch.saving import matching_keys, signatures  # noqa: PLC0415
 
         missing = {t.name for t in self.file.tensors if not t.is_stored}
         keys = [key for key, name in self.file.keys.items() if name in missing]
-        others: dict[str, float] = {}
+        other_seed_signatures: dict[str, float] = {}
         if keys:
             program = self.program(seed=1)
-            with program.blamed("state_dict()"):
-                others = signatures(program.model(self.spec.seed + 1), keys)
+            with program.wrap_errors("state_dict()"):
+                other_seed_signatures = signatures(program.model(self.spec.seed + 1), keys)
         program = self.program()
         model = self.model(program)
-        with program.blamed("state_dict()"):
+        with program.wrap_errors("state_dict()"):
             found: dict[str, Any] = dict(model.state_dict())
-            loaded = loaded_alike(model, others)
+            loaded = matching_keys(model, other_seed_signatures)
         if self.data_error is not None and not found.keys() <= self.file.keys.keys():
             cause = str(self.data_error).partition("\n")[0]
-            HERE.warn(f"extra state that the program makes from its data may be wrong: {cause}")
+            PROGRAM_HOST.warn(
+                f"extra state that the program makes from its data may be wrong: {cause}"
+            )
         if loaded:
-            HERE.warn(
+            PROGRAM_HOST.warn(
                 f"{len(loaded):,} frozen parameters that model() loads are left out; load the file"
                 " with strict=False"
             )

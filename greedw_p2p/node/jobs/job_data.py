@@ -6,10 +6,10 @@ Rules:
    daemon downloads and verifies the data, and reports the outcome.
 2. A failed source is retried after a pause, once all sources have failed. A source that delivered
    the wrong data is never retried.
-3. This node refuses a job that has not started if no bytes arrive for ``GIVEN_UP_US``. For a
+3. This node refuses a job that has not started if no bytes arrive for ``STALL_TIMEOUT_US``. For a
    running job, it keeps trying until the job ends.
 4. Each node reports its progress to the members. If the others are a quorum, a job waits only
-   ``PATIENCE_US`` and then starts without the node, which catches up like a joining node.
+   ``DATA_WAIT_US`` and then starts without the node, which catches up like a joining node.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,233 +27,247 @@ from greedw_p2p.node.events import (
     DataNotFetched,
     DataSettled,
 )
-from greedw_p2p.node.peers.reach import nearest_first
-from greedw_p2p.sizes import shown_size
-from greedw_p2p.wire.messages import DataLacking
+from greedw_p2p.node.peers.reachability import nearest_first
+from greedw_p2p.sizes import format_size
+from greedw_p2p.wire.messages import DataFetchStatus
 
-PATIENCE_US: Final = 5_000_000
+DATA_WAIT_US: Final = 5_000_000
 """Time that a job's start waits for data. It is less than a joining node needs to catch up."""
 
-AGAIN_US: Final = 2_000_000
+RETRY_US: Final = 2_000_000
 """Pause after all possible sources have failed."""
 
-GIVEN_UP_US: Final = 20_000_000
+STALL_TIMEOUT_US: Final = 20_000_000
 """Time without progress after which a job that has not started is refused for lack of data."""
 
-TELL_US: Final = 4 * TICK_US
-FORGET_US: Final = 5 * TELL_US
+REPORT_INTERVAL_US: Final = 4 * TICK_US
+REPORT_TTL_US: Final = 5 * REPORT_INTERVAL_US
 """Interval of a node's progress reports, and the time after which a report expires."""
 
 
 @dataclass(slots=True)
-class _Search:
+class _Download:
     """State of this node's download of one job's data."""
 
     hint: NodeId
-    began_us: int
-    moved_us: int
+    started_us: int
+    last_progress_us: int
     holder: NodeId | None = None
     failed: set[NodeId] = field(default_factory=set[NodeId])
     wrong: set[NodeId] = field(default_factory=set[NodeId])
     has_hint_failed: bool = False
-    why: str = ""
-    came: int = 0
+    failure_reason: str = ""
+    received_bytes: int = 0
     nbytes: int = 0
-    again_us: int = 0
-    told_us: int = 0
+    retry_us: int = 0
+    reported_us: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class _Lack:
+class _MissingDataReport:
     """A node's newest report that it lacks data."""
 
-    message: DataLacking
-    heard_us: int
+    message: DataFetchStatus
+    received_us: int
 
 
-class JobData:
+class JobDataFetcher:
     """Fetches missing job data, and tracks which other nodes are fetching it."""
 
-    def __init__(self, context: Context, runs: Callable[[JobId], bool]) -> None:
+    def __init__(self, context: Context, is_running: Callable[[JobId], bool]) -> None:
         """Initialize the tracker.
 
-        ``runs`` returns whether a job is in the log and has not ended.
+        ``is_running`` returns whether a job is in the log and has not ended.
         """
         self._context = context
-        self._runs = runs
-        self._searches: dict[JobId, _Search] = {}
-        self._lacks: dict[JobId, dict[MemberId, _Lack]] = {}
+        self._is_running = is_running
+        self._downloads: dict[JobId, _Download] = {}
+        self._reports: dict[JobId, dict[MemberId, _MissingDataReport]] = {}
 
     # -- events ---------------------------------------------------------------------------------
 
     def handle(self, event: DataEvent) -> None:
         """Handle the daemon's report about missing data."""
-        search = self._searches.get(event.job)
+        download = self._downloads.get(event.job)
         match event:
             case DataMissing():
                 self._begin(event)
-            case _ if search is None:
+            case _ if download is None:
                 pass  # the download was aborted in the meantime
             case DataComing(came=came, nbytes=nbytes):
-                if came != search.came:
-                    search.moved_us = self._context.now_us
-                is_news = nbytes != search.nbytes
-                search.came, search.nbytes = came, nbytes
-                if is_news:
-                    self._tell(event.job, search)
+                if came != download.received_bytes:
+                    download.last_progress_us = self._context.now_us
+                has_size_changed = nbytes != download.nbytes
+                download.received_bytes, download.nbytes = came, nbytes
+                if has_size_changed:
+                    self._report_progress(event.job, download)
             case DataNotFetched():
-                self._fail(search, event)
+                self._fail(download, event)
             case DataSettled(job):
-                self._end(job, search)
+                self._end(job, download)
 
     def tick(self) -> None:
         """Retry or abort downloads, report progress, and expire the reports of other nodes."""
         now_us = self._context.now_us
-        for job in sorted(self._searches):
-            search = self._searches[job]
-            if search.holder is None and now_us >= search.again_us:
-                search.failed.clear()
-                self._seek(job, search)
-            if job in self._searches and now_us - search.told_us >= TELL_US:
-                self._tell(job, search)
-        for job, lacks in tuple(self._lacks.items()):
-            for member in [m for m, lack in lacks.items() if now_us - lack.heard_us > FORGET_US]:
-                del lacks[member]
-            if not lacks:
-                del self._lacks[job]
+        for job in sorted(self._downloads):
+            download = self._downloads[job]
+            if download.holder is None and now_us >= download.retry_us:
+                download.failed.clear()
+                self._try_next_source(job, download)
+            if job in self._downloads and now_us - download.reported_us >= REPORT_INTERVAL_US:
+                self._report_progress(job, download)
+        for job, reports in tuple(self._reports.items()):
+            for member in [
+                m for m, report in reports.items() if now_us - report.received_us > REPORT_TTL_US
+            ]:
+                del reports[member]
+            if not reports:
+                del self._reports[job]
 
-    def on_lacking(self, sender: MemberId, message: DataLacking) -> None:
+    def on_lacking(self, sender: MemberId, message: DataFetchStatus) -> None:
         """Record that a node lacks a job's data, or has stopped fetching it."""
-        lacks = self._lacks.setdefault(message.job, {})
-        before = lacks.pop(sender, None)
-        if not message.lacks:
+        reports = self._reports.setdefault(message.job, {})
+        before = reports.pop(sender, None)
+        if not message.is_missing:
             return
-        lacks[sender] = _Lack(message, self._context.now_us)
-        is_news = before is None or not before.message.nbytes
-        if is_news and message.nbytes and sender != self._context.id:
-            self._context.out.note(
+        reports[sender] = _MissingDataReport(message, self._context.now_us)
+        is_first_report = before is None or not before.message.nbytes
+        if is_first_report and message.nbytes and sender != self._context.id:
+            self._context.out.log(
                 Severity.INFO,
                 "member lacks data",
                 peer=self._context.name_of(sender.node),
                 job=message.job,
-                size=shown_size(message.nbytes),
+                size=format_size(message.nbytes),
             )
 
     # -- queries --------------------------------------------------------------------------------
 
     def is_lacking(self, job: JobId, member: MemberId) -> bool:
         """Return whether a member is fetching a job's data."""
-        return member in self._lacks.get(job, {})
+        return member in self._reports.get(job, {})
 
-    def is_coming(self, job: JobId) -> bool:
+    def is_being_fetched(self, job: JobId) -> bool:
         """Return whether any node is fetching a job's data."""
-        return bool(self._lacks.get(job))
+        return bool(self._reports.get(job))
 
-    def text_of(self, job: JobId) -> str:
+    def describe_progress(self, job: JobId) -> str:
         """Describe which nodes lack a job's data and their progress; empty if none does."""
-        lacks = self._lacks.get(job, {})
-        if not lacks:
+        reports = self._reports.get(job, {})
+        if not reports:
             return ""
-        names = listed(sorted(self._context.name_of(member.node) for member in lacks))
-        who = "1 machine lacks" if len(lacks) == 1 else f"{len(lacks)} machines lack"
-        nbytes = sum(lack.message.nbytes for lack in lacks.values())
+        names = listed(sorted(self._context.name_of(member.node) for member in reports))
+        subject = "1 machine lacks" if len(reports) == 1 else f"{len(reports)} machines lack"
+        nbytes = sum(report.message.nbytes for report in reports.values())
         if not nbytes:
-            return f"{who} the data: {names}"
-        percent = 100 * sum(lack.message.came for lack in lacks.values()) // nbytes
-        size = shown_size(max(lack.message.nbytes for lack in lacks.values()))
-        return f"{who} the data: sending {size} to {names}, {percent} % done"
+            return f"{subject} the data: {names}"
+        percent = 100 * sum(report.message.received_bytes for report in reports.values()) // nbytes
+        size = format_size(max(report.message.nbytes for report in reports.values()))
+        return f"{subject} the data: sending {size} to {names}, {percent} % done"
 
     # -- internals ------------------------------------------------------------------------------
 
     def _begin(self, event: DataMissing) -> None:
-        context, is_new = self._context, event.job not in self._searches
+        context, is_new = self._context, event.job not in self._downloads
         if is_new:
-            self._searches[event.job] = _Search(event.holder, context.now_us, context.now_us)
-        search = self._searches[event.job]
-        self._seek(event.job, search)
+            self._downloads[event.job] = _Download(event.holder, context.now_us, context.now_us)
+        download = self._downloads[event.job]
+        self._try_next_source(event.job, download)
         if is_new:
-            told = {"job": event.job, "reason": event.reason, "asked": self._asked(search)}
-            context.out.note(Severity.INFO, "data missing here", **told)
-        if event.job in self._searches:
-            self._tell(event.job, search)
+            fields = {
+                "job": event.job,
+                "reason": event.reason,
+                "asked": self._source_name(download),
+            }
+            context.out.log(Severity.INFO, "data missing here", **fields)
+        if event.job in self._downloads:
+            self._report_progress(event.job, download)
 
-    def _seek(self, job: JobId, search: _Search) -> None:
+    def _try_next_source(self, job: JobId, download: _Download) -> None:
         """Fetch from the next candidate source. If none is left, abort or schedule a retry."""
         context = self._context
-        holders = self._holders(job, search)
-        search.holder = holders[0].node if holders else None
-        if search.holder is not None:
-            context.out.emit(FetchData(job, search.holder))
-        elif self._is_in_vain(search) and not self._runs(job):
-            context.out.emit(FetchData(job, None, search.why or "no other member is connected"))
-            self._end(job, search)
+        holders = self._holders(job, download)
+        download.holder = holders[0].node if holders else None
+        if download.holder is not None:
+            context.out.emit(FetchData(job, download.holder))
+        elif self._should_abort(download) and not self._is_running(job):
+            context.out.emit(
+                FetchData(job, None, download.failure_reason or "no other member is connected")
+            )
+            self._end(job, download)
         else:
-            search.again_us = context.now_us + AGAIN_US
+            download.retry_us = context.now_us + RETRY_US
 
-    def _is_in_vain(self, search: _Search) -> bool:
+    def _should_abort(self, download: _Download) -> bool:
         """Return whether to abort: after the timeout, or immediately if no source is known."""
-        is_over = self._context.now_us - search.moved_us >= GIVEN_UP_US
-        return is_over or search.hint == self._context.me.node
+        has_timed_out = self._context.now_us - download.last_progress_us >= STALL_TIMEOUT_US
+        return has_timed_out or download.hint == self._context.me.node
 
-    def _holders(self, job: JobId, search: _Search) -> Sequence[MemberId]:
+    def _holders(self, job: JobId, download: _Download) -> Sequence[MemberId]:
         """Return the candidate sources: first those known to have the data, then the others."""
         context = self._context
         likely: list[MemberId] = []
         others: list[MemberId] = []
         for peer in context.peers.all():
             member = peer.member.id
-            is_out = member.node in search.failed | search.wrong or self.is_lacking(job, member)
-            if is_out or not context.peers.is_reachable(member):
+            is_excluded = member.node in download.failed | download.wrong or self.is_lacking(
+                job, member
+            )
+            if is_excluded or not context.peers.is_reachable(member):
                 continue
-            computes = peer.heartbeat is not None and peer.heartbeat.capable and self._runs(job)
-            (likely if computes or member.node == search.hint else others).append(member)
+            computes = (
+                peer.heartbeat is not None and peer.heartbeat.capable and self._is_running(job)
+            )
+            (likely if computes or member.node == download.hint else others).append(member)
         links, me = context.links, context.me.node
         return [*nearest_first(links, me, likely), *nearest_first(links, me, others)]
 
-    def _fail(self, search: _Search, event: DataNotFetched) -> None:
+    def _fail(self, download: _Download, event: DataNotFetched) -> None:
         """Record a failed source and try the next one."""
-        if event.holder != search.holder:
+        if event.holder != download.holder:
             return
-        (search.wrong if event.is_wrong else search.failed).add(event.holder)
+        (download.wrong if event.is_wrong else download.failed).add(event.holder)
         name = self._context.name_of(event.holder)
-        if not search.why or event.holder == search.hint or event.is_wrong:
-            search.why = f"{name}: {event.reason}"  # other sources may never have had the data
-        self._seek(event.job, search)
+        if not download.failure_reason or event.holder == download.hint or event.is_wrong:
+            download.failure_reason = (
+                f"{name}: {event.reason}"  # other sources may never have had the data
+            )
+        self._try_next_source(event.job, download)
         # Other sources may never have had the data. The expected source is retried repeatedly, but
         # its failure is logged only once.
-        is_news = event.holder == search.hint and not search.has_hint_failed
-        search.has_hint_failed |= is_news
-        if event.is_wrong or search.came or is_news:
-            self._context.out.note(
+        is_first_failure = event.holder == download.hint and not download.has_hint_failed
+        download.has_hint_failed |= is_first_failure
+        if event.is_wrong or download.received_bytes or is_first_failure:
+            self._context.out.log(
                 Severity.WARNING,
                 "data not fetched",
                 peer=name,
                 job=event.job,
                 reason=event.reason,
-                asked=self._asked(search),
+                asked=self._source_name(download),
             )
 
-    def _asked(self, search: _Search) -> str:
-        return "" if search.holder is None else self._context.name_of(search.holder)
+    def _source_name(self, download: _Download) -> str:
+        return "" if download.holder is None else self._context.name_of(download.holder)
 
-    def _end(self, job: JobId, search: _Search) -> None:
-        del self._searches[job]
-        self._send(DataLacking(job, search.came, search.nbytes, lacks=False))
-        if search.holder is not None and search.came == search.nbytes > 0:
-            self._context.out.note(
+    def _end(self, job: JobId, download: _Download) -> None:
+        del self._downloads[job]
+        self._send(DataFetchStatus(job, download.received_bytes, download.nbytes, is_missing=False))
+        if download.holder is not None and download.received_bytes == download.nbytes > 0:
+            self._context.out.log(
                 Severity.INFO,
                 "data fetched",
                 job=job,
-                source=self._context.name_of(search.holder),
-                size=shown_size(search.nbytes),
-                seconds=(self._context.now_us - search.began_us) / 1e6,
+                source=self._context.name_of(download.holder),
+                size=format_size(download.nbytes),
+                seconds=(self._context.now_us - download.started_us) / 1e6,
             )
 
-    def _tell(self, job: JobId, search: _Search) -> None:
-        search.told_us = self._context.now_us
-        self._send(DataLacking(job, search.came, search.nbytes, lacks=True))
+    def _report_progress(self, job: JobId, download: _Download) -> None:
+        download.reported_us = self._context.now_us
+        self._send(DataFetchStatus(job, download.received_bytes, download.nbytes, is_missing=True))
 
-    def _send(self, message: DataLacking) -> None:
+    def _send(self, message: DataFetchStatus) -> None:
         """Send a message to all members, including this node."""
         me, config = self._context.id, self._context.config
         members = () if config is None else config.ids

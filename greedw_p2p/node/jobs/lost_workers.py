@@ -22,95 +22,99 @@ class LostWorkers:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._mine: tuple[JobId, str] | None = None
-        self._told: dict[JobId, dict[MemberId, str]] = {}
+        self._own_failure: tuple[JobId, str] | None = None
+        self._reported: dict[JobId, dict[MemberId, str]] = {}
 
-    def lose(self, job: JobId, why: str) -> None:
+    def record_failure(self, job: JobId, reason: str) -> None:
         """Record that the job's worker has failed permanently, and notify the leader."""
         # Every message that quotes the reason already says that the worker has failed.
-        why = why.removeprefix(f"worker of job {job} failed: ")[:4000]
-        self._mine = (job, why)
-        why = str(Fault.parse(why))
+        reason = reason.removeprefix(f"worker of job {job} failed: ")[:4000]
+        self._own_failure = (job, reason)
+        reason = str(Fault.parse(reason))
         self._context.lost_job = job
-        self._context.why_lost = why
-        self._context.out.note(Severity.ERROR, "worker failed", job=job, reason=why)
+        self._context.lost_job_reason = reason
+        self._context.out.log(Severity.ERROR, "worker failed", job=job, reason=reason)
         self.tick()
 
-    def may_load(self, job: JobId) -> None:
+    def retry_load(self, job: JobId) -> None:
         """Retry a job that failed to load on this node, because the cause has been resolved."""
         context = self._context
         running = self._running()
         if running is None or running.spec.id != job or context.lost_job != job:
             return
-        if context.leaves_out(context.me.node):
+        if context.job_excludes(context.me.node):
             return
-        self._mine = None
-        context.lost_job, context.why_lost = None, ""
-        context.lack_state()
-        context.out.note(Severity.INFO, "job is loaded after all", job=job)
+        self._own_failure = None
+        context.lost_job, context.lost_job_reason = None, ""
+        context.drop_state()
+        context.out.log(Severity.INFO, "job is loaded after all", job=job)
 
     def tick(self) -> None:
         """Resend this node's worker failure to the leader."""
         context, running = self._context, self._running()
-        if self._mine is None or context.leader is None or not context.is_member:
+        if self._own_failure is None or context.leader is None or not context.is_member:
             return
-        job, reason = self._mine
+        job, reason = self._own_failure
         if running is not None and running.spec.id == job:
             propose = Propose(0, RequestKind.FAIL_JOB, job, None, StateDigest(b""), reason)
             context.out.send(context.leader, propose)
 
-    def on_told(self, sender: MemberId, message: Propose) -> None:
+    def on_failure_report(self, sender: MemberId, message: Propose) -> None:
         """Record a member's worker failure, and log it once."""
         running = self._running()
         if running is None or running.spec.id != message.job:
             return
-        told = self._told.setdefault(message.job, {})
-        if sender not in told and sender != self._context.id:
+        reported = self._reported.setdefault(message.job, {})
+        if sender not in reported and sender != self._context.id:
             name = self._context.name_of(sender.node)
             reason = str(Fault.parse(message.reason))
-            self._context.out.note(
+            self._context.out.log(
                 Severity.WARNING, "member cannot compute", peer=name, reason=reason
             )
-        told[sender] = message.reason
+        reported[sender] = message.reason
 
     def all(self) -> dict[MemberId, str]:
         """Return the members that are excluded from the running job or failed, with reasons."""
         running, config = self._running(), self._context.config
         if running is None or config is None:
             return {}
-        left_out = {
+        excluded = {
             member: f"{self._context.name_of(member.node)} is left out (--without)"
             for member in config.ids
-            if member.node in running.spec.without
+            if member.node in running.spec.excluded_nodes
         }
-        told = self._told.get(running.spec.id, {})
-        return left_out | {m: why for m, why in told.items() if not self._computes_again(m)}
+        reported = self._reported.get(running.spec.id, {})
+        return excluded | {
+            m: reason for m, reason in reported.items() if not self._computes_again(m)
+        }
 
     def faults(self) -> tuple[Fault, ...]:
         """Return the distinct errors of the members whose worker has failed."""
         context = self._context
         members = () if context.config is None else context.config.ids
         named = sorted(
-            (context.name_of(member.node), why)
-            for member, why in self.all().items()
-            if member in members and not context.leaves_out(member.node)
+            (context.name_of(member.node), reason)
+            for member, reason in self.all().items()
+            if member in members and not context.job_excludes(member.node)
         )
-        return grouped(Fault.parse(why, name) for name, why in named)
+        return grouped(Fault.parse(reason, name) for name, reason in named)
 
     def summary(self, job: JobState) -> str:
         """Return why members do not compute the job: each error once, then the excluded members."""
-        left_out = (why for m, why in self.all().items() if self._context.leaves_out(m.node))
-        return "\n".join((*map(str, job.with_earlier_machines(self.faults())), *left_out))
+        excluded = (
+            reason for m, reason in self.all().items() if self._context.job_excludes(m.node)
+        )
+        return "\n".join((*map(str, job.with_earlier_machines(self.faults())), *excluded))
 
     def committed(self, job: JobState, *, begins: bool) -> None:
         """Record that a job starts without this node, or discard the failures of an ended job."""
         context = self._context
-        if begins and context.leaves_out(context.me.node):
-            context.lost_job, context.why_lost = job.spec.id, WHY
+        if begins and context.job_excludes(context.me.node):
+            context.lost_job, context.lost_job_reason = job.spec.id, EXCLUDED_REASON
         if self._running() is None:
-            self._told.pop(job.spec.id, None)
-            if self._mine is not None and self._mine[0] == job.spec.id:
-                self._mine = None
+            self._reported.pop(job.spec.id, None)
+            if self._own_failure is not None and self._own_failure[0] == job.spec.id:
+                self._own_failure = None
 
     def _computes_again(self, member: MemberId) -> bool:
         """Return whether a member that reported a failure is able to compute again."""
@@ -124,19 +128,22 @@ class LostWorkers:
         return None if ledger is None else ledger.running_job
 
 
-WHY: Final = "it was started without this machine (--without)"
+EXCLUDED_REASON: Final = "it was started without this machine (--without)"
 
 
-def too_few_left(
+def exclusion_error(
     config: Config, without: Collection[NodeId], name_of: Callable[[NodeId], str]
 ) -> str:
     """Return why a job cannot exclude the given nodes; empty if the rest are a quorum."""
-    left = [member for member in config.ids if member.node not in without]
-    if config.is_quorum(left):
+    remaining = [member for member in config.ids if member.node not in without]
+    if config.is_quorum(remaining):
         return ""
     total, needed = len(config.members), len(config.members) // 2 + 1
     named = " and ".join(name_of(node) for node in config.nodes if node in without)
     text = (
-        f"without {named}, {len(left)} of {total} members would be left, and a job needs {needed}"
+        f"without {named}, {len(remaining)} of {total} members would be left, and a job needs "
+        f"{needed}"
     )
-    return text if 2 * len(left) != total else f"{text}, or half with {name_of(config.nodes[0])}"
+    return (
+        text if 2 * len(remaining) != total else f"{text}, or half with {name_of(config.nodes[0])}"
+    )

@@ -11,20 +11,20 @@ from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.jobs.job_data import listed
-from greedw_p2p.node.jobs.lost_workers import too_few_left
+from greedw_p2p.node.jobs.lost_workers import exclusion_error
 
-TOGETHER_US: Final = 2_000_000
+ANSWER_WAIT_US: Final = 2_000_000
 """Time that the leader waits for the other members' answers after the first refusal."""
 
-LOADING_US: Final = 60_000_000
+LOADING_WAIT_US: Final = 60_000_000
 """Time that the leader waits for members that are loading a user's program or data. A member
 without program permission refuses immediately, but a missing file is detected only after PyTorch
 has been imported."""
 
-_AROUND_CHARS: Final = 100
+_OVERHEAD_CHARS: Final = 100
 """Characters reserved for the text around each reason, excluding the names."""
 
-_UNPACKED: Final = re.compile(r"/[^\s'\"]*/programs/[0-9a-f]{32}/files/")
+_PROGRAM_DIRECTORY: Final = re.compile(r"/[^\s'\"]*/programs/[0-9a-f]{32}/files/")
 """Directory of a program's files. It is in the state directory, so it differs between members."""
 
 
@@ -46,26 +46,28 @@ class Refusals:
             self._since_us = now_us
         self.reasons[member] = reason
 
-    def are_due(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
+    def should_decline(self, awaited: Sequence[MemberId], now_us: int, *, is_loading: bool) -> bool:
         """Return whether to decline the job now.
 
         ``is_loading`` means that an awaited member is still loading the job.
         """
-        is_over = now_us - self._since_us >= (LOADING_US if is_loading else TOGETHER_US)
-        return bool(self.reasons) and (is_over or not awaited)
+        has_timed_out = now_us - self._since_us >= (
+            LOADING_WAIT_US if is_loading else ANSWER_WAIT_US
+        )
+        return bool(self.reasons) and (has_timed_out or not awaited)
 
     def text(
         self, context: Context, spec: JobSpec, origin: MemberId, awaited: Sequence[MemberId]
     ) -> str:
         """Return the refusal for the job's user; the ``awaited`` members have not answered."""
         groups = _grouped(sorted((context.name_of(m.node), r) for m, r in self.reasons.items()))
-        ending = _way_out(context, spec, origin, self.reasons)
+        ending = _exclusion_hint(context, spec, origin, self.reasons)
         if awaited and needs_all_answers(spec):
             names = listed(sorted(context.name_of(member.node) for member in awaited))
             ending = f"\nNot checked (no answer in time): {names}{ending}"
         room = (TEXT_CHARS_MAX - len(ending)) // len(groups)
         lines = [
-            f"{names} cannot run it: {reason[: max(room - len(names) - _AROUND_CHARS, 0)]}"
+            f"{names} cannot run it: {reason[: max(room - len(names) - _OVERHEAD_CHARS, 0)]}"
             for names, reason in groups
         ]
         return ("\n".join(lines) + ending)[:TEXT_CHARS_MAX]
@@ -73,7 +75,7 @@ class Refusals:
 
 def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     """Merge (name, reason) pairs that differ only in the member's name or directory."""
-    plain = [_UNPACKED.sub("", reason) for _, reason in reasons]
+    plain = [_PROGRAM_DIRECTORY.sub("", reason) for _, reason in reasons]
     groups: dict[str, list[tuple[str, str]]] = {}
     for (name, reason), text in zip(reasons, plain, strict=True):
         # A name may also be an ordinary word, such as "a". A text that several members share cannot
@@ -87,15 +89,15 @@ def _grouped(reasons: Sequence[tuple[str, str]]) -> list[tuple[str, str]]:
     ]
 
 
-def _way_out(
+def _exclusion_hint(
     context: Context, spec: JobSpec, origin: MemberId, refused: Collection[MemberId]
 ) -> str:
     """Return a hint to train without the refusing members, if the job allows that."""
     config = context.config
-    can_be_told = spec.kind in {*training_kinds(), PROGRAM} and origin not in refused
-    without = {*spec.without, *(member.node for member in refused)}
-    if config is None or not can_be_told or too_few_left(config, without, str):
+    supports_exclusion = spec.kind in {*training_kinds(), PROGRAM} and origin not in refused
+    without = {*spec.excluded_nodes, *(member.node for member in refused)}
+    if config is None or not supports_exclusion or exclusion_error(config, without, str):
         return ""
     names = sorted(context.name_of(member.node) for member in refused)
-    whom = "it" if len(names) == 1 else "them"
-    return f"\nOr train without {whom}: {' '.join(f'--without {name}' for name in names)}"
+    pronoun = "it" if len(names) == 1 else "them"
+    return f"\nOr train without {pronoun}: {' '.join(f'--without {name}' for name in names)}"

@@ -5,10 +5,10 @@ would delay all others, because only the shares of later rounds adapt. The proto
 
 1. Each node periodically checks its worker's progress. If it will be late by at least a fifth of
    the round, it redistributes its unstarted units with the planner's rule, and notifies each node
-   that would get some (``FellBehind``).
-2. A notified node holds its own share open, requests the units (``TakeUnits``), and receives those
-   that are still unstarted (``UnitsCeded``). The straggler first removes them from its own worker,
-   so a unit is never started on both nodes.
+   that would get some (``StragglerNotice``).
+2. A notified node holds its own share open, requests the units (``StealRequest``), and receives
+   those that are still unstarted (``StealGrant``). The straggler first removes them from its own
+   worker, so a unit is never started on both nodes.
 3. No consensus is involved, and correctness does not depend on this protocol. The partial sums list
    the units that each node computed, and a round is accepted only if it covers every unit exactly
    once.
@@ -24,24 +24,24 @@ from typing import Final, Protocol
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.plan.shares.allocation import makespan_ns, split
-from greedw_p2p.plan.shares.division import Division
+from greedw_p2p.plan.shares.stealable_blocks import StealableBlocks
 from greedw_p2p.reduction.parts import UnitRun
-from greedw_p2p.wire.messages import FellBehind, StealingMessage, TakeUnits, UnitsCeded
+from greedw_p2p.wire.messages import StealGrant, StealingMessage, StealRequest, StragglerNotice
 
-LATE_PARTS: Final = 5
+LATENESS_DIVISOR: Final = 5
 """A node cedes units if it will be late by a fifth of the round time. Less may be noise."""
 
-LAGGING_PARTS: Final = 10
+LAG_DIVISOR: Final = 10
 """The node must also be a tenth of the round time behind already, because one slow block does not
 predict the next. Ceding must save at least a tenth of the round time."""
 
-SILENT_PARTS: Final = 4
+NOTICE_INTERVAL_DIVISOR: Final = 4
 """A straggler repeats its notice after a quarter of the round time at the earliest."""
 
-ASKING_US: Final = 2_000
+STEAL_LATENCY_US: Final = 2_000
 """Delay until another node starts the first stolen unit: the notice, the request and the reply."""
 
-ANSWER_US: Final = 1_000_000
+REPLY_TIMEOUT_US: Final = 1_000_000
 """Timeout for a reply. The connection is up, or the attempt would have been aborted."""
 
 
@@ -49,20 +49,20 @@ ANSWER_US: Final = 1_000_000
 class ShareProgress:
     """A worker's progress in its share, of which ``left`` units are unstarted.
 
-    The worker started the share at ``opened_us``. After ``done`` units, at ``began_us``, it started
-    the current block of ``block`` units. ``unit_ns`` is the time per unit in the previous block,
-    and 0 during the first block.
+    The worker started the share at ``opened_us``. After ``done`` units, at ``block_started_us``, it
+    started the current block of ``block`` units. ``unit_ns`` is the time per unit in the previous
+    block, and 0 during the first block.
     """
 
     left: int
     done: int
     block: int
     opened_us: int
-    began_us: int
+    block_started_us: int
     unit_ns: int
 
 
-class OpenShare(Protocol):
+class StealableShare(Protocol):
     """This node's share of units, which its worker consumes block by block.
 
     Every call is non-blocking and atomic with respect to the worker. Units are counted from the
@@ -91,7 +91,7 @@ class OpenShare(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class SendStealingMessage:
     """Action: send a message to a participant."""
 
     to: MemberId
@@ -99,165 +99,196 @@ class Tell:
 
 
 @dataclass(frozen=True, slots=True)
-class BreakOff:
+class AbortStealingAttempt:
     """Action: abort the attempt, because the owner of some units is unknown."""
 
     peer: NodeId
     reason: str
 
 
-Action = Tell | BreakOff
+Action = SendStealingMessage | AbortStealingAttempt
 
 
-class Stealing:
+class WorkStealing:
     """One node's side of work stealing between the participants of an attempt."""
 
     def __init__(
-        self, me: MemberId, order: BeginAttempt, division: Division, share: OpenShare
+        self,
+        me: MemberId,
+        attempt_spec: BeginAttempt,
+        blocks: StealableBlocks,
+        share: StealableShare,
     ) -> None:
         self._me = me.node
-        self._order = order
-        self._division = division
+        self._attempt_spec = attempt_spec
+        self._blocks = blocks
         self._share = share
-        self._late_us = 0
+        self._stolen_work_us = 0
         """Extra time that this node needs for the units that it has stolen."""
 
-        self._silent_until_us = 0
-        """Earliest time of the next ``FellBehind``; the nodes that could help have the last one."""
+        self._next_notice_us = 0
+        """Earliest time of the next ``StragglerNotice``; the nodes that could help have the last
+        one."""
 
-        self._portions: dict[NodeId, int] = {}
+        self._offers: dict[NodeId, int] = {}
         """Number of units offered to each node that has not requested them yet."""
 
-        self._asked: tuple[MemberId, int] | None = None
+        self._pending_request: tuple[MemberId, int] | None = None
         """The node from which units were requested, and the deadline for its reply."""
 
-        self._questions = 0
+        self._request_count = 0
         self._answered: dict[NodeId, int] = {}
         """Number of the newest answered request of each node."""
 
     @property
-    def look_every_us(self) -> int:
-        """Interval at which ``look`` must be called."""
-        return self._division.due_us // 16
+    def poll_interval_us(self) -> int:
+        """Interval at which ``poll`` must be called."""
+        return self._blocks.makespan_us // 16
 
     def end(self) -> None:
         """Release this node's share unchanged, because the attempt has ended."""
-        if self._asked is not None:
-            self._asked = None
+        if self._pending_request is not None:
+            self._pending_request = None
             self._share.release()
 
-    def look(self, now_us: int) -> list[Action]:
+    def poll(self, now_us: int) -> list[Action]:
         """Check whether the worker is late, or a reply is overdue."""
-        if self._asked is not None:
-            peer, until_us = self._asked
+        if self._pending_request is not None:
+            peer, until_us = self._pending_request
             if now_us < until_us:
                 return []
-            self._asked = peer, now_us + ANSWER_US
-            return [BreakOff(peer.node, "it did not report which units it ceded")]
+            self._pending_request = peer, now_us + REPLY_TIMEOUT_US
+            return [AbortStealingAttempt(peer.node, "it did not report which units it ceded")]
         progress = self._share.progress()
-        if progress is None or not progress.left or now_us < self._silent_until_us:
+        if progress is None or not progress.left or now_us < self._next_notice_us:
             return []
-        if not self._falls_behind(progress, now_us):
+        if not self._is_straggling(progress, now_us):
             return []
-        self._silent_until_us = now_us + self._division.due_us // SILENT_PARTS
+        self._next_notice_us = now_us + self._blocks.makespan_us // NOTICE_INTERVAL_DIVISOR
         return self._offer(progress, now_us)
 
     def on_message(self, sender: MemberId, message: StealingMessage, now_us: int) -> list[Action]:
         """Handle a participant's message. Messages of other attempts are ignored."""
-        order = self._order
-        attempt = (order.lineage, order.index, order.ballot)
-        told = (message.lineage, message.index, message.ballot)
-        if told != attempt or sender not in order.participants:
+        attempt_spec = self._attempt_spec
+        attempt = (attempt_spec.lineage, attempt_spec.index, attempt_spec.ballot)
+        message_attempt = (message.lineage, message.index, message.ballot)
+        if message_attempt != attempt or sender not in attempt_spec.participants:
             return []
         match message:
-            case FellBehind(ends_in_us=ends_in_us):
-                return self._ask(sender, now_us + ends_in_us, now_us)
-            case TakeUnits(number=number):
+            case StragglerNotice(ends_in_us=ends_in_us):
+                return self._request_units(sender, now_us + ends_in_us, now_us)
+            case StealRequest(number=number):
                 if number <= self._answered.get(sender.node, 0):
                     return []
                 self._answered[sender.node] = number
                 ceded = self._cede(sender)
-                return [Tell(sender, UnitsCeded(*attempt, number, ceded.start, ceded.units))]
-            case UnitsCeded(number=number, start=start, units=units):
-                if self._asked is None or (self._asked[0], self._questions) != (sender, number):
+                return [
+                    SendStealingMessage(
+                        sender, StealGrant(*attempt, number, ceded.start, ceded.units)
+                    )
+                ]
+            case StealGrant(number=number, start=start, units=units):
+                if self._pending_request is None or (
+                    self._pending_request[0],
+                    self._request_count,
+                ) != (sender, number):
                     return []
                 return self._take(sender, UnitRun(start, units))
 
-    def _pace_ns(self, progress: ShareProgress, now_us: int) -> int:
+    def _current_unit_ns(self, progress: ShareProgress, now_us: int) -> int:
         """Return the time per unit: that of the previous block, or more if this block is slower."""
-        before = progress.unit_ns or self._division.paces[self._me][1]
-        return max(before, (now_us - progress.began_us) * 1000 // progress.block)
+        before = progress.unit_ns or self._blocks.timings[self._me][1]
+        return max(before, (now_us - progress.block_started_us) * 1000 // progress.block)
 
     def _ends_us(self, progress: ShareProgress, now_us: int) -> tuple[int, int]:
         """Return the predicted end times of the current block and of the whole share."""
-        pace_ns = self._pace_ns(progress, now_us)
-        block_us = max(progress.began_us + progress.block * pace_ns // 1000, now_us)
-        return block_us, block_us + progress.left * pace_ns // 1000
+        current_unit_ns = self._current_unit_ns(progress, now_us)
+        block_us = max(progress.block_started_us + progress.block * current_unit_ns // 1000, now_us)
+        return block_us, block_us + progress.left * current_unit_ns // 1000
 
-    def _falls_behind(self, progress: ShareProgress, now_us: int) -> bool:
-        division = self._division
-        fixed_ns, unit_ns = division.paces[self._me]
+    def _is_straggling(self, progress: ShareProgress, now_us: int) -> bool:
+        blocks = self._blocks
+        fixed_ns, unit_ns = blocks.timings[self._me]
         planned_us = (fixed_ns + (progress.done + progress.block) * unit_ns) // 1000
         block_us, ends_us = self._ends_us(progress, now_us)
-        began_us = progress.opened_us - division.opens_us
-        due_us = began_us + division.due_us + self._late_us
+        started_us = progress.opened_us - blocks.compute_start_us
+        due_us = started_us + blocks.makespan_us + self._stolen_work_us
         return (
-            block_us - began_us - planned_us >= division.due_us // LAGGING_PARTS
-            and ends_us - due_us >= division.due_us // LATE_PARTS
+            block_us - started_us - planned_us >= blocks.makespan_us // LAG_DIVISOR
+            and ends_us - due_us >= blocks.makespan_us // LATENESS_DIVISOR
         )
 
     def _offer(self, progress: ShareProgress, now_us: int) -> list[Action]:
         """Redistribute the unstarted units, and notify the nodes that would get some."""
-        division = self._division
-        nodes = tuple(division.paces)
+        blocks = self._blocks
+        nodes = tuple(blocks.timings)
         block_us, ends_us = self._ends_us(progress, now_us)
-        pace_ns = self._pace_ns(progress, now_us)
-        began_us = progress.opened_us - division.opens_us
+        current_unit_ns = self._current_unit_ns(progress, now_us)
+        started_us = progress.opened_us - blocks.compute_start_us
         paces: list[tuple[int, int]] = []
         for node in nodes:
-            unit_ns = division.paces[node][1]
-            free_us = max(began_us + division.ends_us[node] - now_us, 0) + ASKING_US
+            unit_ns = blocks.timings[node][1]
+            free_us = max(started_us + blocks.ends_us[node] - now_us, 0) + STEAL_LATENCY_US
             if node == self._me:
-                free_us, unit_ns = block_us - now_us, pace_ns
-            paces.append((free_us * 1000, unit_ns * division.block))
-        shares = split(paces, -(-progress.left // division.block))
+                free_us, unit_ns = block_us - now_us, current_unit_ns
+            paces.append((free_us * 1000, unit_ns * blocks.block_units))
+        shares = split(paces, -(-progress.left // blocks.block_units))
         gain_us = ends_us - now_us - makespan_ns(paces, shares) // 1000
-        if gain_us < division.due_us // LAGGING_PARTS:
+        if gain_us < blocks.makespan_us // LAG_DIVISOR:
             return []
         given = {node: n for node, n in zip(nodes, shares, strict=True) if n and node != self._me}
-        self._portions = {node: count * division.block for node, count in given.items()}
-        order = self._order
-        notice = FellBehind(order.lineage, order.index, order.ballot, ends_us - now_us)
-        return [Tell(member, notice) for member in order.participants if member.node in given]
+        self._offers = {node: count * blocks.block_units for node, count in given.items()}
+        attempt_spec = self._attempt_spec
+        notice = StragglerNotice(
+            attempt_spec.lineage, attempt_spec.index, attempt_spec.ballot, ends_us - now_us
+        )
+        return [
+            SendStealingMessage(member, notice)
+            for member in attempt_spec.participants
+            if member.node in given
+        ]
 
-    def _ask(self, sender: MemberId, ends_us: int, now_us: int) -> list[Action]:
+    def _request_units(self, sender: MemberId, ends_us: int, now_us: int) -> list[Action]:
         """Request units if this node will finish earlier and its share can still grow."""
-        if self._asked is not None:
+        if self._pending_request is not None:
             return []
         progress = self._share.progress()
         if progress is None or self._ends_us(progress, now_us)[1] >= ends_us:
             return []
         if not self._share.hold():
             return []
-        self._asked = sender, now_us + ANSWER_US
-        self._questions += 1
-        order = self._order
-        return [Tell(sender, TakeUnits(order.lineage, order.index, order.ballot, self._questions))]
+        self._pending_request = sender, now_us + REPLY_TIMEOUT_US
+        self._request_count += 1
+        attempt_spec = self._attempt_spec
+        return [
+            SendStealingMessage(
+                sender,
+                StealRequest(
+                    attempt_spec.lineage,
+                    attempt_spec.index,
+                    attempt_spec.ballot,
+                    self._request_count,
+                ),
+            )
+        ]
 
     def _cede(self, sender: MemberId) -> UnitRun:
         """Remove the units that were offered to the sender from this node's share."""
-        portion = self._portions.pop(sender.node, 0)
-        ceded = self._share.cede(portion) if portion else None
+        offered = self._offers.pop(sender.node, 0)
+        ceded = self._share.cede(offered) if offered else None
         return UnitRun(0, 0) if ceded is None else ceded
 
     def _take(self, sender: MemberId, run: UnitRun) -> list[Action]:
         """Add the stolen units to this node's share, and release the share."""
-        total, grain = self._order.stop - self._order.start, self._division.grain
-        fits = not run.start % grain and run.start + run.units <= total
+        total, micro_batch_size = (
+            self._attempt_spec.stop - self._attempt_spec.start,
+            self._blocks.micro_batch_size,
+        )
+        fits = not run.start % micro_batch_size and run.start + run.units <= total
         if run.units and not (fits and self._share.add(run)):
             reason = f"it ceded an invalid range of {run.units} units starting at {run.start}"
-            return [BreakOff(sender.node, reason)]
-        self._asked = None
+            return [AbortStealingAttempt(sender.node, reason)]
+        self._pending_request = None
         self._share.release()
-        self._late_us += run.units * self._division.paces[self._me][1] // 1000
+        self._stolen_work_us += run.units * self._blocks.timings[self._me][1] // 1000
         return []

@@ -16,14 +16,14 @@ from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.membership.peers import Peer
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply, Severity, Stopped
+from greedw_p2p.node.lineage_state import is_quorum_visible, known_record
 from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.node.standing import known_record, quorum_is_in_sight
 from greedw_p2p.wire.messages import RequestFault
 
-LEAVE_WITHIN_US = 15_000_000
+LEAVE_TIMEOUT_US = 15_000_000
 """Time that a user's leave request waits for a working leader before it is aborted."""
 
-OUTSIDE_TICKS = 4
+NON_MEMBER_LEAVE_TICKS = 4
 """Number of ticks for which a non-member announces its leave before it stops."""
 
 
@@ -34,9 +34,9 @@ class Departure:
         self._context = context
         self._is_saving = is_saving
         self._request: int | None = None
-        self._begun_us = 0
+        self._started_us = 0
         self._deadline_us = 0
-        self._round_over_us: int | None = None
+        self._round_ended_us: int | None = None
         self._removed_at: EntryIndex | None = None
         self._stopped = False
 
@@ -48,18 +48,18 @@ class Departure:
             return
         self._request = request if self._request is None else self._request
         if not context.leaving:
-            self._begun_us, self._round_over_us = context.now_us, None
-        self._deadline_us = context.now_us + LEAVE_WITHIN_US
+            self._started_us, self._round_ended_us = context.now_us, None
+        self._deadline_us = context.now_us + LEAVE_TIMEOUT_US
         context.leaving = True
-        context.out.note(Severity.INFO, "leaving")
+        context.out.log(Severity.INFO, "leaving")
 
     def stuck_us(self, now_us: int) -> int:
         """Return the time that the leave has waited, excluding the wait for the current round."""
         ledger = self._context.ledger
         if ledger is None or ledger.running_job is None:
-            return now_us - self._begun_us
-        could_us = self._deadline_us - LEAVE_WITHIN_US
-        return now_us - min(could_us, self._round_over_us or could_us)
+            return now_us - self._started_us
+        last_progress_us = self._deadline_us - LEAVE_TIMEOUT_US
+        return now_us - min(last_progress_us, self._round_ended_us or last_progress_us)
 
     def tick(self) -> None:
         """Stop the node if that is safe, or abort a leave request that has timed out."""
@@ -71,61 +71,63 @@ class Departure:
         elif self._removed_at is not None:
             # Keep serving the removal entry to the remaining members. If they stay unreachable
             # until the deadline, they must get it from another node.
-            if self._hears_who_stays():
-                self._deadline_us = context.now_us + LEAVE_WITHIN_US
+            if self._reaches_remaining_members():
+                self._deadline_us = context.now_us + LEAVE_TIMEOUT_US
             elif context.now_us >= self._deadline_us:
                 self._stop()
-        elif context.leader_will_act and self._hears_who_stays():
+        elif context.can_serve_requests and self._reaches_remaining_members():
             # The removal follows once the current round has ended and the others have the job's
             # state.
-            self._deadline_us = context.now_us + LEAVE_WITHIN_US
+            self._deadline_us = context.now_us + LEAVE_TIMEOUT_US
         elif self._request is not None and context.now_us >= self._deadline_us:
-            self._give_up(self._request)
+            self._abort(self._request)
 
     def committed(self, entry: Entry) -> None:
         """Record the end of the current round, and the entry that removes this node."""
         context = self._context
-        if context.leaving and self._round_over_us is None:
-            self._round_over_us = context.now_us
+        if context.leaving and self._round_ended_us is None:
+            self._round_ended_us = context.now_us
         if context.id in entry.config:
             # A new lineage may continue from before the removal.
             self._removed_at = None
         elif context.leaving and self._removed_at is None:
             self._removed_at = entry.index
-            self._deadline_us = context.now_us + LEAVE_WITHIN_US
+            self._deadline_us = context.now_us + LEAVE_TIMEOUT_US
 
     def _may_stop(self) -> bool:
         context = self._context
         ledger = context.ledger
         if ledger is None:
-            return not self._is_needed()
+            return not self._is_needed_for_recovery()
         if self._removed_at is None:
             if context.is_member:
                 # The cluster stops with its only member, so that member's state must be saved
                 # first.
                 is_last = len(ledger.config.members) == 1
-                is_awaited = bool(self._newcomers()) or self._is_awaited(ledger)
+                is_awaited = bool(self._newcomers()) or self._has_lagging_leaver(ledger)
                 return is_last and not self._is_saving() and not is_awaited
             # An entry that admits this node may be in flight. Stopping now would leave a dead
             # member in the config.
-            waited = context.now_us >= self._begun_us + OUTSIDE_TICKS * TICK_US
-            return waited and not self._is_needed()
+            waited = context.now_us >= self._started_us + NON_MEMBER_LEAVE_TICKS * TICK_US
+            return waited and not self._is_needed_for_recovery()
         if ledger.index > self._removed_at:
             return True
         # All members may leave together, so the final heartbeat of a stopped peer counts too. That
         # peer may not have known the entry: a node that is admitted while partitioned, and never
         # learns of it, simply stops.
-        told = [(peer.member.id, peer.heartbeat or peer.farewell) for peer in context.peers.all()]
+        heartbeats = [
+            (peer.member.id, peer.heartbeat or peer.leave_heartbeat) for peer in context.peers.all()
+        ]
         return ledger.config.is_quorum(
-            member for member, last in told if last and last.committed >= self._removed_at
+            member for member, last in heartbeats if last and last.committed >= self._removed_at
         )
 
-    def _is_awaited(self, ledger: Ledger) -> bool:
+    def _has_lagging_leaver(self, ledger: Ledger) -> bool:
         """Return whether another leaving node still needs its removal entry from this node.
 
         No other node has that entry. The wait is limited to the timeout of a user's request.
         """
-        return self._context.now_us < self._begun_us + LEAVE_WITHIN_US and any(
+        return self._context.now_us < self._started_us + LEAVE_TIMEOUT_US and any(
             peer.heartbeat is not None
             and peer.heartbeat.leaving
             and peer.committed < ledger.index
@@ -143,18 +145,22 @@ class Departure:
         return [
             peer
             for peer in self._context.peers.all()
-            if (peer.heartbeat is not None and peer.heartbeat.wants_in and not peer.silent)
+            if (
+                peer.heartbeat is not None
+                and peer.heartbeat.requests_admission
+                and not peer.is_suspected
+            )
             and (config is None or peer.member.id not in config)
         ]
 
-    def _is_needed(self) -> bool:
+    def _is_needed_for_recovery(self) -> bool:
         """Return whether the others may need proof that this node's old incarnation is dead."""
         context = self._context
         record = known_record(context)
-        named = record.config is not None and record.config.find(context.me.node) is not None
-        return named and not quorum_is_in_sight(context)
+        is_in_config = record.config is not None and record.config.find(context.me.node) is not None
+        return is_in_config and not is_quorum_visible(context)
 
-    def _hears_who_stays(self) -> bool:
+    def _reaches_remaining_members(self) -> bool:
         """Return whether enough other nodes are reachable to continue without this node."""
         context = self._context
         config = context.config
@@ -171,14 +177,14 @@ class Departure:
                 and context.peers.is_reachable(peer.member.id)
                 for peer in newcomers
             )
-        stays = config.changed(removed=(context.id,))
-        return stays.is_quorum(m for m in stays.ids if context.peers.is_reachable(m))
+        remaining = config.changed(removed=(context.id,))
+        return remaining.is_quorum(m for m in remaining.ids if context.peers.is_reachable(m))
 
-    def _give_up(self, request: int) -> None:
+    def _abort(self, request: int) -> None:
         """Abort the leave, because no leader can remove this node or the others need it."""
         context = self._context
         leader = "unknown" if context.leader is None else context.name_of(context.leader.node)
-        seconds = LEAVE_WITHIN_US // 1_000_000
+        seconds = LEAVE_TIMEOUT_US // 1_000_000
         if not context.is_member:
             error = (
                 "this node has restarted, and the other members are not a quorum without it. "
@@ -186,13 +192,13 @@ class Departure:
                 "lists the missing members"
             )
         else:
-            error = self._why_member_stays(leader, seconds)
+            error = self._abort_reason(leader, seconds)
         context.leaving = False
-        context.out.note(Severity.WARNING, "leave given up", reason=error)
+        context.out.log(Severity.WARNING, "leave given up", reason=error)
         context.out.emit(Reply(request, error, fault=RequestFault.UNREACHABLE))
         self._request = None
 
-    def _why_member_stays(self, leader: str, seconds: int) -> str:
+    def _abort_reason(self, leader: str, seconds: int) -> str:
         context = self._context
         if context.config is not None and context.config.ids == (context.id,):
             names = ", ".join(context.name_of(peer.member.node) for peer in self._newcomers())
@@ -207,7 +213,7 @@ class Departure:
                 f"{seconds} s; remove lost members with greedw evict first. This node stays a "
                 "member"
             )
-            if context.leader_acts
+            if context.leader_has_quorum
             else (
                 f"the leader ({leader}) has been unreachable or without a quorum for {seconds} s; "
                 "this node stays a member"

@@ -24,10 +24,10 @@ from greedw_p2p.node.effects import Reply, Severity
 from greedw_p2p.node.events import EvictMember
 from greedw_p2p.wire.messages import Evict, RequestFault
 
-ANSWER_WITHIN_US = 15_000_000
+REQUEST_TIMEOUT_US = 15_000_000
 """Time that a request waits for a quorum to detect the loss, and for a working leader."""
 
-WANTED_TICKS = 8
+REQUEST_TTL_TICKS = 8
 """Lifetime of a request at the leader. The requesting node repeats it every tick."""
 
 
@@ -40,7 +40,7 @@ class _Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class EvictionRefusal:
     """The reason why a member cannot be evicted."""
 
     reason: str
@@ -53,60 +53,71 @@ class Evictions:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._requests: dict[int, _Request] = {}
-        self._wanted_until_us: dict[MemberId, int] = {}
-        self._unheard_since_us: dict[MemberId, int] = {}
+        self._requested_until_us: dict[MemberId, int] = {}
+        self._unreachable_since_us: dict[MemberId, int] = {}
 
     def request(self, event: EvictMember) -> None:
         """Accept an operator's request, or reply with the reason for refusing it."""
-        member = self.find(event.who)
+        member = self.find(event.name_or_id)
         if isinstance(member, Member) and self._context.peers.is_reachable(member.id):
-            member = Refusal(f"{event.who} is alive and reachable; run greedw leave there")
-        if isinstance(member, Refusal):
+            member = EvictionRefusal(
+                f"{event.name_or_id} is alive and reachable; run greedw leave there"
+            )
+        if isinstance(member, EvictionRefusal):
             self._context.out.emit(Reply(event.request, member.reason, fault=member.fault))
             return
-        deadline_us = self._context.now_us + ANSWER_WITHIN_US
+        deadline_us = self._context.now_us + REQUEST_TIMEOUT_US
         self._requests[event.request] = _Request(member, deadline_us)
-        self._context.out.note(
+        self._context.out.log(
             Severity.WARNING, "eviction asked for", member=self._context.name_of(member.node)
         )
-        self._repeat()
+        self._resend_requests()
 
     def on_evict(self, message: Evict) -> None:
-        """Record an eviction request for ``WANTED_TICKS``."""
-        self._wanted_until_us[message.member] = self._context.now_us + WANTED_TICKS * TICK_US
+        """Record an eviction request for ``REQUEST_TTL_TICKS``."""
+        self._requested_until_us[message.member] = (
+            self._context.now_us + REQUEST_TTL_TICKS * TICK_US
+        )
 
     def tick(self) -> None:
         """Track unreachable members, resend pending requests, and fail those that timed out."""
         context = self._context
-        self._unheard_since_us = {
-            member: self._unheard_since_us.get(member, context.now_us) for member in self._unheard()
+        self._unreachable_since_us = {
+            member: self._unreachable_since_us.get(member, context.now_us)
+            for member in self._unreachable_members()
         }
-        self._wanted_until_us = {
+        self._requested_until_us = {
             member: until_us
-            for member, until_us in self._wanted_until_us.items()
+            for member, until_us in self._requested_until_us.items()
             if until_us > context.now_us
         }
-        self._repeat()
+        self._resend_requests()
         for request in sorted(self._requests):
             pending = self._requests[request]
-            if pending.member.id in self._unheard_since_us and context.leader_will_act:
-                pending.deadline_us = context.now_us + ANSWER_WITHIN_US
+            if pending.member.id in self._unreachable_since_us and context.can_serve_requests:
+                pending.deadline_us = context.now_us + REQUEST_TIMEOUT_US
             elif context.now_us >= pending.deadline_us:
                 del self._requests[request]
                 context.out.emit(
-                    Reply(request, self._why_not(pending.member), fault=RequestFault.UNREACHABLE)
+                    Reply(
+                        request,
+                        self._timeout_reason(pending.member),
+                        fault=RequestFault.UNREACHABLE,
+                    )
                 )
 
-    def due(self) -> tuple[MemberId, ...]:
+    def removable(self) -> tuple[MemberId, ...]:
         """Return the members that an entry may remove now.
 
         They are unreachable from a quorum, and their eviction was requested or is overdue.
         """
         now_us = self._context.now_us
-        overdue = [m for m, t in self._unheard_since_us.items() if now_us - t >= EVICT_AFTER_US]
-        if not overdue and not self._wanted_until_us:
+        overdue = [m for m, t in self._unreachable_since_us.items() if now_us - t >= EVICT_AFTER_US]
+        if not overdue and not self._requested_until_us:
             return ()
-        return tuple(m for m in self._unheard() if m in overdue or m in self._wanted_until_us)
+        return tuple(
+            m for m in self._unreachable_members() if m in overdue or m in self._requested_until_us
+        )
 
     def committed(self, entry: Entry) -> None:
         """Complete the requests whose member is not in the entry's config."""
@@ -115,23 +126,23 @@ class Evictions:
                 del self._requests[request]
                 self._context.out.emit(Reply(request))
 
-    def _unheard(self) -> tuple[MemberId, ...]:
+    def _unreachable_members(self) -> tuple[MemberId, ...]:
         """Return the members that are unreachable from a quorum that includes this node."""
         config = self._context.config
         if config is None or not self._context.is_member:
             return ()
         return tuple(m for m in config.ids if self._context.peers.is_gone(m, config))
 
-    def _repeat(self) -> None:
+    def _resend_requests(self) -> None:
         """Send pending requests to the leader, and record them in case this node takes over."""
         context, leader = self._context, self._context.leader
         for request in sorted(self._requests):
             message = Evict(self._requests[request].member.id)
             self.on_evict(message)
             if leader is not None:
-                context.out.send_all(context.successors or (leader,), message)
+                context.out.send_all(context.takeover_candidates or (leader,), message)
 
-    def find(self, who: str) -> Member | Refusal:
+    def find(self, who: str) -> Member | EvictionRefusal:
         """Return the member with the given name or id, or the reason why it cannot be evicted.
 
         The member may be alive, but the reachable members must be a quorum without it.
@@ -139,7 +150,7 @@ class Evictions:
         context = self._context
         config = context.config
         if config is None or not context.is_member:
-            return Refusal("this node is not a member")
+            return EvictionRefusal("this node is not a member")
         found = [
             member
             for member in config.members
@@ -147,17 +158,17 @@ class Evictions:
         ]
         if len(found) != 1:
             names = ", ".join(context.name_of(member.node) for member in config.members)
-            return Refusal(
+            return EvictionRefusal(
                 f"no member is called {who}; the members are {names}", RequestFault.USAGE
             )
         member = found[0]
         if member.id == context.id:
-            return Refusal(
+            return EvictionRefusal(
                 "a node cannot evict itself; use greedw leave instead", RequestFault.USAGE
             )
-        heard = [m for m in config.ids if m != member.id and context.peers.is_reachable(m)]
-        if not config.is_quorum(heard):
-            return Refusal(
+        reachable = [m for m in config.ids if m != member.id and context.peers.is_reachable(m)]
+        if not config.is_quorum(reachable):
+            return EvictionRefusal(
                 f"{who} cannot be evicted: without it, this node does not reach a quorum"
             )
         return member
@@ -167,7 +178,7 @@ class Evictions:
         member = self.find(who)
         return (member.node,) if isinstance(member, Member) else ()
 
-    def outsider(self, who: str) -> NodeId | None:
+    def find_non_member(self, who: str) -> NodeId | None:
         """Return the non-member with the given name or id: a removed or a joining node.
 
         A node that is not in the roster can only be identified by its id.
@@ -176,22 +187,22 @@ class Evictions:
         members = () if context.config is None else context.config.nodes
         if who in members or who in map(context.name_of, members) or who == context.me.node:
             return None
-        others = (context.roster.rumour_of(node) for node in context.roster.least_alive_first())
-        named = [
-            rumour.member.node
-            for rumour in others
-            if rumour is not None
-            and rumour.member.node not in members
-            and who in (rumour.member.node, rumour.member.name, context.name_of(rumour.member.node))
+        others = (context.roster.update_of(node) for node in context.roster.least_alive_first())
+        matches = [
+            update.member.node
+            for update in others
+            if update is not None
+            and update.member.node not in members
+            and who in (update.member.node, update.member.name, context.name_of(update.member.node))
         ]
-        if len(named) == 1:
-            return named[0]
-        return NodeId(who) if not named and is_node_id(who) else None
+        if len(matches) == 1:
+            return matches[0]
+        return NodeId(who) if not matches and is_node_id(who) else None
 
-    def _why_not(self, member: Member) -> str:
+    def _timeout_reason(self, member: Member) -> str:
         context = self._context
         name = context.name_of(member.node)
-        if not context.hears_quorum:
+        if not context.reaches_quorum:
             return f"{name} cannot be evicted: this node does not reach a quorum of the members"
         return (
             f"{name} was not evicted within 15 s: other members still reach it, or do not respond"

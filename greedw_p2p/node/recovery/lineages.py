@@ -8,8 +8,8 @@ Rules:
    discards all that it computed after the successor's starting point. It keeps its in-memory state
    if the successor starts from exactly that state.
 3. A node follows a successor that an operator forced only if it has seen no live quorum of the old
-   lineage for ``QUIET_TICKS``. Otherwise the two lineages stay separate, and both sides report the
-   divergence.
+   lineage for ``NO_QUORUM_TICKS``. Otherwise the two lineages stay separate, and both sides report
+   the divergence.
 4. After a lineage change, no message of the old lineage is sent, either to a peer or to this node.
 """
 
@@ -20,24 +20,24 @@ from greedw_p2p.ids import NO_STATE, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.log.durable import Ancestor, Ancestors, Durable, Succession
 from greedw_p2p.membership.heartbeat import Heartbeat
-from greedw_p2p.node.agreement.voting import Voting
+from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import CancelAttempt, Severity, UnloadJob
-from greedw_p2p.node.standing import known_record, quorum_is_in_sight, state_in_memory
+from greedw_p2p.node.lineage_state import is_quorum_visible, known_record, state_in_memory
 from greedw_p2p.wire.messages import ControlMessage, NewLineage
 
-QUIET_TICKS = 10
+NO_QUORUM_TICKS = 10
 """Time without a visible quorum of the old lineage before a forced successor is followed.
 Connections come up one by one, so a live quorum may still be missing one."""
 
-STRANGER_TICKS = 40
+UNKNOWN_LINEAGE_TICKS = 40
 """Time that a peer may use an unknown lineage before it is reported as diverged."""
 
 _UPGRADE = "after a planned upgrade"
-_THERE = "an operator forced a recovery on the other side"
-_HERE = "an operator forced a recovery on this side"
-_STRANGE = "neither history replaced the other"
-_APART = (
+_FORCED_REMOTELY = "an operator forced a recovery on the other side"
+_FORCED_LOCALLY = "an operator forced a recovery on this side"
+_UNRELATED = "neither history replaced the other"
+_DIVERGED_ADVICE = (
     "both continue separately until you run greedw leave and greedw join on the machines of one "
     "of them"
 )
@@ -50,7 +50,7 @@ def recovery_reason(context: Context, *, forced: bool) -> str:
     return _UPGRADE if context.follows_upgrade else "a quorum of the members has restarted"
 
 
-class Lineages:
+class LineageTracker:
     """Follows successor lineages, notifies peers of them, and reports diverged peers."""
 
     def __init__(
@@ -58,44 +58,46 @@ class Lineages:
         context: Context,
         voting: Voting,
         *,
-        forget_held: Callable[[], None],
-        greet: Callable[[], None],
+        discard_buffered: Callable[[], None],
+        announce: Callable[[], None],
     ) -> None:
         self._context = context
         self._voting = voting
-        self._forget_held = forget_held
-        self._greet = greet
+        self._discard_buffered = discard_buffered
+        self._announce = announce
         self._quorum_seen_us = context.now_us
-        self._beginning: Succession | None = None
+        self._succession: Succession | None = None
         self._answered_us: dict[NodeId, int] = {}
-        self._strange_since_us: dict[NodeId, int] = {}
+        self._unknown_since_us: dict[NodeId, int] = {}
 
     def tick(self) -> None:
         """Record when a quorum was last visible, and prune the records of diverged peers."""
         context = self._context
         if context.is_member:
             context.follows_upgrade = False
-        if quorum_is_in_sight(context):
+        if is_quorum_visible(context):
             self._quorum_seen_us = context.now_us
-        for known in (self._answered_us, self._strange_since_us):
-            for node in [n for n in known if not self._is_elsewhere(n)]:
+        for known in (self._answered_us, self._unknown_since_us):
+            for node in [n for n in known if not self._is_in_other_lineage(n)]:
                 del known[node]
-        apart = context.apart
-        context.apart = {node: apart[node] for node in sorted(apart) if self._is_elsewhere(node)}
+        diverged = context.diverged_nodes
+        context.diverged_nodes = {
+            node: diverged[node] for node in sorted(diverged) if self._is_in_other_lineage(node)
+        }
 
     def on_message(self, sender: MemberId, lineage: LineageId, message: ControlMessage) -> None:
         """Handle a message from another lineage."""
         context = self._context
-        context.peers.heard_elsewhere(sender, context.now_us)
+        context.peers.record_other_lineage(sender, context.now_us)
         if isinstance(message, NewLineage):
             self._on_new_lineage(sender, message)
         elif any(ancestor.lineage == lineage for ancestor in context.durable.ancestors):
-            self._answer(sender, lineage)
-            self._tell_of_a_living_ancestor(sender, lineage, message)
+            self._send_new_lineage(sender, lineage)
+            self._report_live_ancestor(sender, lineage, message)
         else:
-            self._tell_of_a_stranger(sender, lineage)
+            self._report_unknown_lineage(sender, lineage)
 
-    def succeed(self, value: Succession, *, forced: bool) -> None:
+    def follow_chosen(self, value: Succession, *, forced: bool) -> None:
         """Follow the chosen successor, and announce it to all connected peers."""
         context = self._context
         ancestors = (*context.durable.ancestors, Ancestor(context.lineage, forced))
@@ -103,7 +105,7 @@ class Lineages:
         self._begin(value, ancestors)
         for peer in context.peers.all():
             if peer.connected:
-                self._answer(peer.member.id, old)
+                self._send_new_lineage(peer.member.id, old)
 
     def _on_new_lineage(self, sender: MemberId, message: NewLineage) -> None:
         context = self._context
@@ -115,8 +117,8 @@ class Lineages:
             return
         since = replaced.index(context.lineage)
         forced = any(ancestor.forced for ancestor in message.ancestors[since:])
-        if forced and not self._may_follow_by_force():
-            self._stay_apart(sender)
+        if forced and not self._may_follow_forced():
+            self._report_forced_successor(sender)
             return
         value = message.succession or self._accepted(message.new)
         if value is not None and value.old == context.lineage and value.new == message.new:
@@ -124,10 +126,10 @@ class Lineages:
         else:
             self._follow(message)
 
-    def _may_follow_by_force(self) -> bool:
-        if quorum_is_in_sight(self._context):
+    def _may_follow_forced(self) -> bool:
+        if is_quorum_visible(self._context):
             return False
-        return self._context.now_us - self._quorum_seen_us >= QUIET_TICKS * TICK_US
+        return self._context.now_us - self._quorum_seen_us >= NO_QUORUM_TICKS * TICK_US
 
     def _accepted(self, lineage: LineageId) -> Succession | None:
         """Return the successor that this node accepted, if it starts ``lineage``."""
@@ -139,42 +141,42 @@ class Lineages:
         context = self._context
         genesis = value.genesis
         base = state_in_memory(context)
-        keeps = (
+        keeps_state = (
             base is not None
             and base.entry.id() == genesis.entry.previous
             and base.state == genesis.entry.state
         )
-        shown = context.shown_state
+        reported = context.reported_state
         job = genesis.entry.job
-        durable = context.durable.succeeded(value.new, genesis.index, value.config, ancestors)
-        before = self._named_members()
+        durable = context.durable.with_lineage(value.new, genesis.index, value.config, ancestors)
+        before = self._member_names()
         self._leave(durable, keep_job=None if job is None else job.spec.id)
-        self._beginning = value
+        self._succession = value
         self._voting.adopt(genesis.entry, genesis.view)
         assert context.ledger is not None, "the lineage has started"
         context.ledger.trail = genesis.trail
-        if keeps:
-            context.state, context.shown_state = genesis.entry.state, shown
+        if keeps_state:
+            context.state, context.reported_state = genesis.entry.state, reported
             context.lacks_state = False
-        self._arrived(durable, "lineage begun")
-        self._note_left_out(before, value.config)
+        self._announce_switch(durable, "lineage begun")
+        self._log_dropped_members(before, value.config)
 
     def _follow(self, message: NewLineage) -> None:
         """Switch to a lineage without its first entry; peers supply its log later."""
-        durable = self._context.durable.succeeded(
+        durable = self._context.durable.with_lineage(
             message.new, message.index, message.config, message.ancestors
         )
-        before = self._named_members()
+        before = self._member_names()
         self._leave(durable, keep_job=None)
-        self._beginning = None
-        self._arrived(durable, "lineage followed")
-        self._note_left_out(before, message.config)
+        self._succession = None
+        self._announce_switch(durable, "lineage followed")
+        self._log_dropped_members(before, message.config)
 
     def _leave(self, durable: Durable, *, keep_job: JobId | None) -> None:
         """Discard the old lineage's votes, messages and state, but keep ``keep_job`` loaded."""
         context = self._context
-        context.out.forget_messages()
-        self._forget_held()
+        context.out.discard_messages()
+        self._discard_buffered()
         opened = self._voting.open
         if opened is not None and opened.attempt is not None:
             context.out.emit(CancelAttempt(opened.index, opened.attempt.ballot))
@@ -184,21 +186,21 @@ class Lineages:
         self._voting.open = None
         context.ledger = None
         context.state = NO_STATE
-        context.shown_state = NO_STATE
+        context.reported_state = NO_STATE
         context.lacks_state = context.awaits_state = False
         context.lineage = durable.lineage
         context.write(durable)
         context.peers.lineage_changed()
-        context.outlook = None
+        context.stall_reason = None
         self._quorum_seen_us = context.now_us
 
-    def _arrived(self, durable: Durable, event: str) -> None:
+    def _announce_switch(self, durable: Durable, event: str) -> None:
         """Announce and log the new lineage; peers count only nodes known to be in it."""
         config = durable.config
         forced = bool(durable.ancestors) and durable.ancestors[-1].forced
         reason = recovery_reason(self._context, forced=forced)
-        self._greet()
-        self._context.out.note(
+        self._announce()
+        self._context.out.log(
             Severity.INFO if reason == _UPGRADE else Severity.WARNING,
             event,
             lineage=durable.lineage,
@@ -209,19 +211,19 @@ class Lineages:
             reason=reason,
         )
 
-    def _named_members(self) -> dict[NodeId, str]:
+    def _member_names(self) -> dict[NodeId, str]:
         """Return the members' names, which are unavailable later for the dropped members."""
         config = known_record(self._context).config
         return {} if config is None else {n: self._context.name_of(n) for n in config.nodes}
 
-    def _note_left_out(self, before: dict[NodeId, str], after: Config) -> None:
+    def _log_dropped_members(self, before: dict[NodeId, str], after: Config) -> None:
         """Log the members that the new lineage drops; they may rejoin as new members."""
-        gone = [before[node] for node in sorted(before) if node not in after.nodes]
-        if gone:
-            named = ", ".join(sorted(gone))
-            self._context.out.note(Severity.WARNING, "members left out", members=named)
+        dropped = [before[node] for node in sorted(before) if node not in after.nodes]
+        if dropped:
+            named = ", ".join(sorted(dropped))
+            self._context.out.log(Severity.WARNING, "members left out", members=named)
 
-    def _answer(self, to: MemberId, old: LineageId) -> None:
+    def _send_new_lineage(self, to: MemberId, old: LineageId) -> None:
         """Send a peer the lineage that replaced ``old``, at most once per tick."""
         context = self._context
         durable, ledger = context.durable, context.ledger
@@ -234,12 +236,12 @@ class Lineages:
         if config is None:
             return
         self._answered_us[to.node] = context.now_us
-        beginning = self._beginning
-        stands_there = (
-            beginning is not None
+        succession = self._succession
+        is_at_genesis = (
+            succession is not None
             and ledger is not None
-            and beginning.old == old
-            and ledger.index == beginning.genesis.index
+            and succession.old == old
+            and ledger.index == succession.genesis.index
         )
         context.out.send(
             to,
@@ -249,52 +251,52 @@ class Lineages:
                 index,
                 config,
                 durable.ancestors,
-                beginning if stands_there else None,
+                succession if is_at_genesis else None,
             ),
         )
 
-    def _tell_of_a_living_ancestor(
+    def _report_live_ancestor(
         self, sender: MemberId, lineage: LineageId, message: ControlMessage
     ) -> None:
-        if not isinstance(message, Heartbeat) or not message.hears_quorum:
+        if not isinstance(message, Heartbeat) or not message.reaches_quorum:
             return
-        if self._context.durable.followed_by_force(lineage):
-            self._tell_once(
+        if self._context.durable.was_forced_since(lineage):
+            self._report_divergence(
                 sender,
                 "old history lives",
-                _HERE,
+                _FORCED_LOCALLY,
                 "the peer reaches a quorum of the history that an operator abandoned on this "
-                f"side; {_APART}",
+                f"side; {_DIVERGED_ADVICE}",
             )
 
-    def _stay_apart(self, sender: MemberId) -> None:
-        if quorum_is_in_sight(self._context):
-            self._tell_once(
+    def _report_forced_successor(self, sender: MemberId) -> None:
+        if is_quorum_visible(self._context):
+            self._report_divergence(
                 sender,
                 "history forced apart",
-                _THERE,
+                _FORCED_REMOTELY,
                 "an operator forced a new history on the peer's side, but a quorum of this "
-                f"history is still running; {_APART}",
+                f"history is still running; {_DIVERGED_ADVICE}",
             )
 
-    def _tell_of_a_stranger(self, sender: MemberId, lineage: LineageId) -> None:
+    def _report_unknown_lineage(self, sender: MemberId, lineage: LineageId) -> None:
         now_us = self._context.now_us
-        since_us = self._strange_since_us.setdefault(sender.node, now_us)
-        if now_us - since_us >= STRANGER_TICKS * TICK_US:
-            self._tell_once(
+        since_us = self._unknown_since_us.setdefault(sender.node, now_us)
+        if now_us - since_us >= UNKNOWN_LINEAGE_TICKS * TICK_US:
+            self._report_divergence(
                 sender,
                 "other history met",
-                _STRANGE,
+                _UNRELATED,
                 f"the peer follows lineage {lineage}, which is neither a successor nor an "
-                f"ancestor of this one; {_APART}",
+                f"ancestor of this one; {_DIVERGED_ADVICE}",
             )
 
-    def _tell_once(self, peer: MemberId, event: str, cause: str, reason: str) -> None:
-        if peer.node not in self._context.apart:
-            self._context.apart[peer.node] = cause
+    def _report_divergence(self, peer: MemberId, event: str, cause: str, reason: str) -> None:
+        if peer.node not in self._context.diverged_nodes:
+            self._context.diverged_nodes[peer.node] = cause
             name = self._context.name_of(peer.node)
-            self._context.out.note(Severity.ERROR, event, peer=name, reason=reason)
+            self._context.out.log(Severity.ERROR, event, peer=name, reason=reason)
 
-    def _is_elsewhere(self, node: NodeId) -> bool:
+    def _is_in_other_lineage(self, node: NodeId) -> bool:
         peer = self._context.peers.find(node)
-        return peer is not None and peer.connected and peer.elsewhere
+        return peer is not None and peer.connected and peer.is_in_other_lineage

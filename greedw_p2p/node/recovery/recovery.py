@@ -25,24 +25,24 @@ from greedw_p2p.ids import EntryIndex, LineageId, MemberId, NodeId
 from greedw_p2p.jobs.spec import JobPhase
 from greedw_p2p.limits import RECOVER_AFTER_US, TICK_US
 from greedw_p2p.log.durable import Succession
-from greedw_p2p.log.succession import Lives, needed_configs, qualifies
-from greedw_p2p.node.agreement.voting import Voting
+from greedw_p2p.log.succession import Incarnations, qualifies, required_configs
+from greedw_p2p.node.consensus.voting import Voting
 from greedw_p2p.node.context import Context
 from greedw_p2p.node.effects import Reply
 from greedw_p2p.node.events import CheckpointEnded, Recover
-from greedw_p2p.node.noted.outlook import Outlook, look_ahead
-from greedw_p2p.node.peers.versions import what_to_upgrade, who_differs
-from greedw_p2p.node.recovery.choosing import Choosing
-from greedw_p2p.node.recovery.consent import SuccessionAcceptor
-from greedw_p2p.node.recovery.lineages import Lineages
-from greedw_p2p.node.recovery.rebirth import Rebirth
-from greedw_p2p.node.standing import (
+from greedw_p2p.node.lineage_state import (
+    is_quorum_visible,
     known_record,
     lineage_peers,
     newest_state,
-    quorum_is_in_sight,
     round_trip_us,
 )
+from greedw_p2p.node.peers.versions import describe_mismatch, upgrade_advice
+from greedw_p2p.node.recovery.acceptor import RecoveryAcceptor
+from greedw_p2p.node.recovery.lineages import LineageTracker
+from greedw_p2p.node.recovery.proposer import RecoveryProposer
+from greedw_p2p.node.recovery.reincarnation import Reincarnation
+from greedw_p2p.node.stats.stall_reason import StallReason, diagnose_stall
 from greedw_p2p.wire import messages as m
 
 RecoveryMessage = (
@@ -52,13 +52,13 @@ RecoveryMessage = (
 SETTLE_TICKS = 10
 """Wait before a recovery if all required nodes are reachable."""
 
-ROUND_TRIPS = 20
-AGAIN_US = 3_000_000
+WAIT_ROUND_TRIPS_MIN = 20
+RETRY_US = 3_000_000
 DOUBLINGS_MAX = 4
 STAGGER_TICKS = 2
 """Delay between consecutive nodes, in config order, that could start a recovery."""
 
-LONG_SHOT_US = 60_000_000
+UNLIKELY_RETRY_US = 60_000_000
 """Retry interval if too few nodes are reachable according to the local record, which may be stale.
 """
 
@@ -76,125 +76,131 @@ class Recovery:
         context: Context,
         voting: Voting,
         *,
-        forget_held: Callable[[], None],
-        greet: Callable[[], None],
+        discard_buffered: Callable[[], None],
+        announce: Callable[[], None],
     ) -> None:
         self._context = context
-        self._rebirth = Rebirth(context, voting)
-        self._consent = SuccessionAcceptor(context, self._rebirth)
-        self._choosing = Choosing(context, self._rebirth, on_chosen=self._chosen)
-        self._lineages = Lineages(context, voting, forget_held=forget_held, greet=greet)
-        self._heard: dict[NodeId, int] = {}
-        self._grown_to = EntryIndex(0)
+        self._reincarnation = Reincarnation(context, voting)
+        self._acceptor = RecoveryAcceptor(context, self._reincarnation)
+        self._proposer = RecoveryProposer(context, self._reincarnation, on_chosen=self._on_chosen)
+        self._lineages = LineageTracker(
+            context, voting, discard_buffered=discard_buffered, announce=announce
+        )
+        self._seen_incarnations: dict[NodeId, int] = {}
+        self._highest_index = EntryIndex(0)
         self._changed_us = context.now_us
         self._next_us = 0
-        self._long_shot_us = 0
+        self._unlikely_retry_us = 0
 
     def tick(self) -> None:
         """Check whether to start a recovery ballot or to end this incarnation."""
         self._lineages.tick()
-        self._rebirth.tick()
-        self._consent.tick()
-        self._watch()
-        if quorum_is_in_sight(self._context):
-            self._choosing.drop("a quorum is reachable")
-            self._choosing.needed = ()
-            self._context.outlook = None
+        self._reincarnation.tick()
+        self._acceptor.tick()
+        self._track_activity()
+        if is_quorum_visible(self._context):
+            self._proposer.abort("a quorum is reachable")
+            self._proposer.required_configs = ()
+            self._context.stall_reason = None
             return
-        configs = needed_configs([known_record(self._context)])
-        if self._choosing.is_running:
-            self._choosing.tick()
-        elif configs and self._is_due(configs):
+        configs = required_configs([known_record(self._context)])
+        if self._proposer.is_running:
+            self._proposer.tick()
+        elif configs and self._should_start(configs):
             self._begin()
-        self._context.outlook = self._outlook(self._choosing.needed or configs) if configs else None
+        self._context.stall_reason = (
+            self._stall_reason(self._proposer.required_configs or configs) if configs else None
+        )
 
     def restart(self, after: EntryIndex) -> None:
         """Schedule a restart after an entry, so that the upgraded code resumes from that entry."""
-        self._rebirth.restart(after)
+        self._reincarnation.restart(after)
 
     def advance(self) -> None:
         """End this incarnation if a scheduled restart has been reached."""
-        self._rebirth.advance()
+        self._reincarnation.advance()
 
     @property
-    def rests(self) -> bool:
+    def is_restarting(self) -> bool:
         """Whether this node takes part in no further entry, because it is about to restart."""
-        return self._rebirth.rests
+        return self._reincarnation.is_restarting
 
     def request(self, event: Recover) -> None:
         """Handle an operator's request to abandon the quorum, or to preview the effects."""
         context = self._context
-        refusal = self._refusal()
+        refusal = self._refusal_reason()
         if refusal:
             context.out.emit(Reply(event.request, refusal, fault=m.RequestFault.BUSY))
             return
-        self._choosing.begin(forced=True, request=event.request, is_confirmed=event.is_confirmed)
+        self._proposer.begin(forced=True, request=event.request, is_confirmed=event.is_confirmed)
 
     def on_message(self, sender: MemberId, message: RecoveryMessage) -> None:
         """Dispatch a recovery message to the proposer and the acceptor."""
         match message:
             case m.RecoveryPrepare(ballot):
-                self._choosing.saw(ballot)
-                self._consent.on_prepare(sender, message)
+                self._proposer.record_ballot(ballot)
+                self._acceptor.on_prepare(sender, message)
             case m.RecoveryPromise():
-                self._choosing.on_promise(sender, message)
+                self._proposer.on_promise(sender, message)
             case m.RecoveryAccept(ballot):
-                self._choosing.saw(ballot)
-                self._consent.on_accept(sender, message)
+                self._proposer.record_ballot(ballot)
+                self._acceptor.on_accept(sender, message)
             case m.RecoveryAck():
-                self._choosing.on_ack(sender, message)
+                self._proposer.on_ack(sender, message)
             case m.RecoveryNack():
-                self._choosing.on_nack(message)
+                self._proposer.on_nack(message)
 
-    def other_lineage(
+    def on_other_lineage(
         self, sender: MemberId, lineage: LineageId, message: m.ControlMessage
     ) -> None:
         """Answer a message from another lineage, or follow that lineage if it is a successor."""
         before = self._context.lineage
         self._lineages.on_message(sender, lineage, message)
         if self._context.lineage != before:
-            self._choosing.drop("a successor was chosen")
-            self._choosing.needed = ()
+            self._proposer.abort("a successor was chosen")
+            self._proposer.required_configs = ()
 
     def checkpoint_ended(self, event: CheckpointEnded) -> None:
         """Resume the steps that were waiting for a checkpoint write."""
-        self._consent.checkpoint_ended(event)
-        self._rebirth.checkpoint_ended(event)
+        self._acceptor.checkpoint_ended(event)
+        self._reincarnation.checkpoint_ended(event)
 
     # -- scheduling ------------------------------------------------------------------------------
 
-    def _watch(self) -> None:
+    def _track_activity(self) -> None:
         """Record signs that the lineage is advancing: new entries and new peer incarnations."""
         context = self._context
         peers = lineage_peers(context)
-        lives = {peer.member.node: int(peer.member.incarnation) for peer in peers}
-        grown = max([peer.committed for peer in peers], default=EntryIndex(0))
+        incarnations = {peer.member.node: int(peer.member.incarnation) for peer in peers}
+        highest = max([peer.committed for peer in peers], default=EntryIndex(0))
         if context.ledger is not None:
-            grown = max(grown, context.ledger.index)
-        if grown > self._grown_to or any(self._heard.get(n) != lives[n] for n in sorted(lives)):
+            highest = max(highest, context.ledger.index)
+        if highest > self._highest_index or any(
+            self._seen_incarnations.get(n) != incarnations[n] for n in sorted(incarnations)
+        ):
             self._changed_us = context.now_us
-        self._grown_to = max(self._grown_to, grown)
-        self._heard |= lives
+        self._highest_index = max(self._highest_index, highest)
+        self._seen_incarnations |= incarnations
 
-    def _is_due(self, configs: tuple[Config, ...]) -> bool:
+    def _should_start(self, configs: tuple[Config, ...]) -> bool:
         """Return whether this node should start a recovery ballot."""
         context = self._context
         if context.leaving or context.now_us < self._next_us:
             return False
-        if context.is_member and not self._rebirth.may_end:
+        if context.is_member and not self._reincarnation.may_end:
             return False
-        others_us = self._consent.others_us
+        others_us = self._acceptor.last_peer_prepare_us
         if others_us is not None and context.now_us - others_us < HOLD_OFF_TICKS * TICK_US:
             return False
-        if not self._is_possible(configs) and context.now_us < self._long_shot_us:
+        if not self._is_possible(configs) and context.now_us < self._unlikely_retry_us:
             return False
         return context.now_us - self._changed_us >= self._wait_us(configs)
 
     def _is_possible(self, configs: tuple[Config, ...]) -> bool:
         """Return whether enough required nodes are reachable, if the local record is current."""
-        lives = self._lives_here()
+        incarnations = self._reachable_incarnations()
         return all(
-            config.is_quorum(m for m in config.ids if lives.get(m.node, 0) >= m.incarnation)
+            config.is_quorum(m for m in config.ids if incarnations.get(m.node, 0) >= m.incarnation)
             for config in configs
         )
 
@@ -202,75 +208,82 @@ class Recovery:
         """Return the time without changes that must pass before a recovery (rule 2)."""
         context = self._context
         named = {node for config in configs for node in config.nodes}
-        here = {context.me.node, *(peer.member.node for peer in lineage_peers(context))}
-        here |= context.other_versions.keys()  # waiting is useless: they cannot contribute a state
+        present = {context.me.node, *(peer.member.node for peer in lineage_peers(context))}
+        present |= (
+            context.other_versions.keys()
+        )  # waiting is useless: they cannot contribute a state
         if named == {context.me.node}:
             return 0
-        is_settled = named <= here or context.is_member
+        is_settled = named <= present or context.is_member
         least_us = SETTLE_TICKS * TICK_US if is_settled else RECOVER_AFTER_US
         nodes = configs[0].nodes
         rank = nodes.index(context.me.node) if context.me.node in nodes else len(nodes)
-        return max(least_us, ROUND_TRIPS * round_trip_us(context)) + rank * STAGGER_TICKS * TICK_US
+        return (
+            max(least_us, WAIT_ROUND_TRIPS_MIN * round_trip_us(context))
+            + rank * STAGGER_TICKS * TICK_US
+        )
 
     def _begin(self) -> None:
         context = self._context
-        failures = min(self._choosing.failures, DOUBLINGS_MAX)
-        pause_us = AGAIN_US << failures
+        failures = min(self._proposer.failures, DOUBLINGS_MAX)
+        pause_us = RETRY_US << failures
         self._next_us = context.now_us + pause_us + context.rng.randrange(pause_us)
-        self._long_shot_us = context.now_us + LONG_SHOT_US
-        self._choosing.begin()
+        self._unlikely_retry_us = context.now_us + UNLIKELY_RETRY_US
+        self._proposer.begin()
 
-    def _chosen(self, value: Succession, forced: bool) -> None:  # noqa: FBT001 - a callback
-        self._lineages.succeed(value, forced=forced or value.forced)
+    def _on_chosen(self, value: Succession, forced: bool) -> None:  # noqa: FBT001 - a callback
+        self._lineages.follow_chosen(value, forced=forced or value.forced)
 
     # -- diagnostics -------------------------------------------------------------------------------
 
-    def _refusal(self) -> str:
+    def _refusal_reason(self) -> str:
         """Return why a forced recovery is unnecessary or forbidden, or "" if it is allowed."""
         context = self._context
-        if quorum_is_in_sight(context):
+        if is_quorum_visible(context):
             return (
                 "a quorum of the members is reachable, so no recovery is needed: wait, or remove "
                 "a lost member with greedw evict"
             )
         if context.other_versions:
             return (
-                f"{who_differs(context)}: they are running, so they must not be dropped; "
-                f"{what_to_upgrade(context)}"
+                f"{describe_mismatch(context)}: they are running, so they must not be dropped; "
+                f"{upgrade_advice(context)}"
             )
-        configs = needed_configs([known_record(context)])
+        configs = required_configs([known_record(context)])
         if not configs:
             return (
                 "this node knows no member of its cluster: recover on a machine that was a "
                 "member, or wait until a member is reachable"
             )
-        if self._choosing.is_running:
+        if self._proposer.is_running:
             return "the reachable nodes are already recovering: wait a few seconds"
-        if qualifies(self._choosing.needed or configs, self._lives_here()):
+        if qualifies(self._proposer.required_configs or configs, self._reachable_incarnations()):
             return (
                 "enough members have restarted for the cluster to recover automatically: wait "
                 "until it does (greedw status)"
             )
         return ""
 
-    def _lives_here(self) -> Lives:
+    def _reachable_incarnations(self) -> Incarnations:
         """Return the incarnations of this node and of the reachable peers in its lineage."""
-        here = {peer.member.node: peer.member.incarnation for peer in lineage_peers(self._context)}
-        return {**here, self._context.me.node: self._context.me.incarnation}
+        present = {
+            peer.member.node: peer.member.incarnation for peer in lineage_peers(self._context)
+        }
+        return {**present, self._context.me.node: self._context.me.incarnation}
 
-    def _outlook(self, configs: tuple[Config, ...]) -> Outlook:
+    def _stall_reason(self, configs: tuple[Config, ...]) -> StallReason:
         """Return the stall reason."""
         context = self._context
         base = newest_state(context)
         job = None if base is None else base.entry.job
         runs = job is not None and job.phase is JobPhase.RUNNING
-        lives = self._lives_here()
+        incarnations = self._reachable_incarnations()
         # Do not report a ballot as progress if it will fail for lack of the same members.
-        is_hopeful = self._choosing.is_running and not self._choosing.needed
-        return look_ahead(
+        may_succeed = self._proposer.is_running and not self._proposer.required_configs
+        return diagnose_stall(
             configs,
             reachable=[i for i in configs[0].ids if context.peers.is_reachable(i)],
-            lives=lives,
-            is_choosing=is_hopeful or qualifies(configs, lives),
+            incarnations=incarnations,
+            is_recovering=may_succeed or qualifies(configs, incarnations),
             round_number=job.next_round if job is not None and runs else None,
         )

@@ -10,7 +10,7 @@ SPLIT_SITES_MAX: Final = 6
 """Maximum number of sites for which all bipartitions are checked (31 for 6 sites). Their number
 grows exponentially, so with more sites each is only checked against the rest."""
 
-_RATE_UNIT: Final = 1 << 62
+_BANDWIDTH_SCALE: Final = 1 << 62
 """Fixed-point scale of bandwidths: this value is 1 MiB per ns. It is large enough to resolve the
 slowest link."""
 
@@ -29,8 +29,8 @@ def bound_ns_per_mib(network: Network) -> int:
     carried = 2 * (count - 1)
     return max(
         *network.cost,
-        carried * _RATE_UNIT // sum(_RATE_UNIT // cost for cost in network.upload),
-        carried * _RATE_UNIT // sum(_RATE_UNIT // cost for cost in network.download),
+        carried * _BANDWIDTH_SCALE // sum(_BANDWIDTH_SCALE // cost for cost in network.upload),
+        carried * _BANDWIDTH_SCALE // sum(_BANDWIDTH_SCALE // cost for cost in network.download),
         forwarding_ns_per_mib(network, network.upload),
         forwarding_ns_per_mib(network, network.download),
         crossing_ns_per_mib(network.cuts),
@@ -43,33 +43,33 @@ def forwarding_ns_per_mib(network: Network, costs: Sequence[int]) -> int:
     The other nodes form groups that cannot connect to each other. Each group sends the whole
     gradient to the open nodes once and receives the whole result from them.
     """
-    if not network.has_shut_pairs or not network.open_nodes:
+    if not network.has_unreachable_pairs or not network.open_nodes:
         return 0
-    served = network.closed_groups * _RATE_UNIT
-    return served // sum(_RATE_UNIT // costs[node] for node in network.open_nodes)
+    served = network.relayed_groups * _BANDWIDTH_SCALE
+    return served // sum(_BANDWIDTH_SCALE // costs[node] for node in network.open_nodes)
 
 
 def crossing_ns_per_mib(cuts: Cuts) -> int:
     """Return the ns per MiB across the slowest bipartition of sites; 0 if none is slow."""
     if cuts.count < 2:
         return 0
-    everyone = (1 << cuts.count) - 1
-    groups: Iterable[int] = range(1, everyone, 2)
+    all_sites = (1 << cuts.count) - 1
+    groups: Iterable[int] = range(1, all_sites, 2)
     if cuts.count > SPLIT_SITES_MAX:
         groups = [1 << site for site in range(cuts.count)]
     return max(
-        max(_way_ns_per_mib(cuts, group), _way_ns_per_mib(cuts, everyone ^ group))
+        max(_outbound_ns_per_mib(cuts, group), _outbound_ns_per_mib(cuts, all_sites ^ group))
         for group in groups
     )
 
 
-def _way_ns_per_mib(cuts: Cuts, group: int) -> int:
+def _outbound_ns_per_mib(cuts: Cuts, group: int) -> int:
     """Return the combined ns per MiB of the cuts leaving ``group``, a bit mask of sites."""
-    rates = 0
+    bandwidth = 0
     for source in range(cuts.count):
         for target in range(cuts.count):
             if group >> source & 1 and not group >> target & 1:
                 if not cuts.costs[source][target]:
                     return 0
-                rates += _RATE_UNIT // cuts.costs[source][target]
-    return _RATE_UNIT // rates
+                bandwidth += _BANDWIDTH_SCALE // cuts.costs[source][target]
+    return _BANDWIDTH_SCALE // bandwidth

@@ -30,18 +30,18 @@ class Pairs(NamedTuple):
     """Measured costs of directed node pairs, as parallel arrays; nodes are given by rank.
 
     ``ns_per_mib`` is the cost from ``source`` to ``target``, and ``since`` is the entry that set
-    it. ``is_held`` marks costs measured on real transfers whose bottleneck was this link.
+    it. ``is_bottleneck`` marks costs measured on real transfers whose bottleneck was this link.
     """
 
     source: Row
     target: Row
     ns_per_mib: Row
     since: Row
-    is_held: NDArray[np.bool_]
+    is_bottleneck: NDArray[np.bool_]
 
 
-_NOTHING: Final = np.zeros(0, dtype=np.int64)
-NO_PAIRS: Final = Pairs(_NOTHING, _NOTHING, _NOTHING, _NOTHING, _NOTHING.astype(np.bool_))
+_EMPTY: Final = np.zeros(0, dtype=np.int64)
+NO_PAIRS: Final = Pairs(_EMPTY, _EMPTY, _EMPTY, _EMPTY, _EMPTY.astype(np.bool_))
 
 
 @dataclass(frozen=True, eq=False)
@@ -64,11 +64,11 @@ class Cuts:
     def members(self) -> tuple[tuple[int, ...], ...]:
         """The nodes of each site."""
         return tuple(
-            tuple(node for node, site in enumerate(self.site_of) if site == wanted)
-            for wanted in range(self.count)
+            tuple(node for node, site in enumerate(self.site_of) if site == site_index)
+            for site_index in range(self.count)
         )
 
-    def both_ways(self, one: int, other: int) -> int:
+    def worst_direction(self, one: int, other: int) -> int:
         """Return the cost of the slower direction of the cut between two sites."""
         return max(self.costs[one][other], self.costs[other][one])
 
@@ -78,7 +78,7 @@ def one_site(count: int) -> Cuts:
     return Cuts((0,) * count, ((0,),))
 
 
-def cuts_of(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> tuple[Matrix, Cuts]:
+def find_cuts(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> tuple[Matrix, Cuts]:
     """Return the symmetric matrix of slow-pair costs, and the sites with their cuts.
 
     Args:
@@ -99,7 +99,7 @@ def cuts_of(pairs: Pairs, upload: Sequence[int], download: Sequence[int]) -> tup
     joined[source, target] = joined[target, source] = True
     site_of = components(joined & (slow_pair == 0))
     sites = np.array(site_of)
-    costs = _costs_of(pairs, sites)
+    costs = _cut_costs(pairs, sites)
     crossing = np.maximum(costs, costs.T)[np.ix_(sites, sites)]
     slow_pair = np.where(sites[:, None] == sites[None, :], slow_pair, crossing)
     rows = cast("list[list[int]]", costs.tolist())
@@ -116,18 +116,18 @@ def components(joined: Mask) -> list[int]:
             continue
         reached = np.zeros(count, dtype=np.bool_)
         reached[first] = True
-        ahead = [first]
-        while ahead:
-            near = joined[ahead].any(axis=0) & ~reached
+        frontier = [first]
+        while frontier:
+            near = joined[frontier].any(axis=0) & ~reached
             reached |= near
-            ahead = np.flatnonzero(near).tolist()
+            frontier = np.flatnonzero(near).tolist()
         for node in np.flatnonzero(reached).tolist():
             site_of[node] = sites
         sites += 1
     return site_of
 
 
-def _costs_of(pairs: Pairs, sites: Row) -> Matrix:
+def _cut_costs(pairs: Pairs, sites: Row) -> Matrix:
     """Return each cut's cost: the lowest measured since it last limited a real transfer.
 
     Concurrent probes across a cut each get only part of its bandwidth, so a slower measurement
@@ -137,11 +137,15 @@ def _costs_of(pairs: Pairs, sites: Row) -> Matrix:
     one, other = sites[pairs.source], sites[pairs.target]
     crosses = one != other
     cut = (one * count + other)[crosses]
-    told, entry, held = pairs.ns_per_mib[crosses], pairs.since[crosses], pairs.is_held[crosses]
-    last_held = np.full(count * count, -1, dtype=np.int64)
-    np.maximum.at(last_held, cut[held], entry[held])
-    counts = entry >= last_held[cut]
+    measured, entry, is_bottleneck_sample = (
+        pairs.ns_per_mib[crosses],
+        pairs.since[crosses],
+        pairs.is_bottleneck[crosses],
+    )
+    last_bottleneck = np.full(count * count, -1, dtype=np.int64)
+    np.maximum.at(last_bottleneck, cut[is_bottleneck_sample], entry[is_bottleneck_sample])
+    is_current = entry >= last_bottleneck[cut]
     costs = np.full(count * count, _UNKNOWN, dtype=np.int64)
-    np.minimum.at(costs, cut[counts], told[counts])
+    np.minimum.at(costs, cut[is_current], measured[is_current])
     square = np.where(costs == _UNKNOWN, 0, costs).reshape(count, count)
     return np.where(square == 0, square.T, square)

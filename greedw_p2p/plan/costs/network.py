@@ -20,7 +20,7 @@ from greedw_p2p.links.scale import (
     cost_ns_per_mib,
     latency_us,
 )
-from greedw_p2p.plan.costs.cuts import NO_PAIRS, Cuts, Mask, Matrix, Pairs, components, cuts_of
+from greedw_p2p.plan.costs.cuts import NO_PAIRS, Cuts, Mask, Matrix, Pairs, components, find_cuts
 from greedw_p2p.view import View
 
 HOP_US: Final = 50
@@ -57,10 +57,10 @@ class Network:
     holds the slower direction. ``cuts`` identifies the slow pairs that share a link between two
     sites.
 
-    ``shut`` is the symmetric mask of pairs that cannot connect. The remaining pairs always connect
-    all nodes, so a spanning tree exists. If the measurements allow no spanning tree, ``groups``
-    lists the two or more connected components and no pair is marked unreachable; participant
-    selection then determines at run time which nodes take part in a round.
+    ``unreachable`` is the symmetric mask of pairs that cannot connect. The remaining pairs always
+    connect all nodes, so a spanning tree exists. If the measurements allow no spanning tree,
+    ``groups`` lists the two or more connected components and no pair is marked unreachable;
+    participant selection then determines at run time which nodes take part in a round.
     """
 
     nodes: tuple[NodeId, ...]
@@ -70,7 +70,7 @@ class Network:
     hop_us: Matrix
     slow_pair: Matrix
     cuts: Cuts
-    shut: Mask
+    unreachable: Mask
     groups: tuple[tuple[int, ...], ...]
 
     @classmethod
@@ -86,14 +86,14 @@ class Network:
                 recent.
         """
         ranked = tuple(sorted(nodes))
-        measured = _Measured(ranked, tuple(links), since)
+        measured = _LinkArrays(ranked, tuple(links), since)
         upload, download = measured.capacities()
         pairs = measured.pairs
         if max(*upload, *download, pairs.ns_per_mib.max(initial=0)) <= FAST_NS_PER_MIB:
             upload = download = (CPU_NS_PER_MIB,) * len(ranked)
             pairs = NO_PAIRS
-        slow_pair, cuts = cuts_of(pairs, upload, download)
-        shut, groups = measured.shut()
+        slow_pair, cuts = find_cuts(pairs, upload, download)
+        unreachable, groups = measured.unreachable()
         return cls(
             ranked,
             upload,
@@ -102,7 +102,7 @@ class Network:
             measured.hop_us(),
             slow_pair,
             cuts,
-            shut,
+            unreachable,
             groups,
         )
 
@@ -110,7 +110,7 @@ class Network:
         return len(self.nodes)
 
     @property
-    def is_fast(self) -> bool:
+    def is_cpu_bound(self) -> bool:
         """Whether the CPU, not a link, is the bottleneck at every node."""
         return max(self.cost) <= FAST_NS_PER_MIB and not self.has_slow_pairs
 
@@ -120,26 +120,26 @@ class Network:
         return bool(self.slow_pair.any())
 
     @cached_property
-    def has_shut_pairs(self) -> bool:
+    def has_unreachable_pairs(self) -> bool:
         """Whether any pair cannot connect."""
-        return bool(self.shut.any())
+        return bool(self.unreachable.any())
 
     @cached_property
     def open_nodes(self) -> tuple[int, ...]:
         """The open nodes: those that can connect to every other node."""
-        return tuple(np.flatnonzero(~self.shut.any(axis=1)).tolist())
+        return tuple(np.flatnonzero(~self.unreachable.any(axis=1)).tolist())
 
     @cached_property
-    def closed_groups(self) -> int:
+    def relayed_groups(self) -> int:
         """The number of connected components that remain without the open nodes."""
-        closed = self.shut.any(axis=1)
-        return max(components(~self.shut[np.ix_(closed, closed)]), default=-1) + 1
+        closed = self.unreachable.any(axis=1)
+        return max(components(~self.unreachable[np.ix_(closed, closed)]), default=-1) + 1
 
     @cached_property
-    def leaders(self) -> tuple[int, ...]:
+    def eligible_leaders(self) -> tuple[int, ...]:
         """The nodes with the fewest unreachable peers; a leader must reach the participants."""
-        missed = self.shut.sum(axis=1)
-        return tuple(np.flatnonzero(missed == missed.min()).tolist())
+        unreachable_counts = self.unreachable.sum(axis=1)
+        return tuple(np.flatnonzero(unreachable_counts == unreachable_counts.min()).tolist())
 
     @cached_property
     def hop_rows(self) -> list[list[int]]:
@@ -152,45 +152,45 @@ class Network:
         return cast("list[list[int]]", self.slow_pair.tolist())
 
     @cached_property
-    def reach_us(self) -> list[int]:
+    def total_hop_us(self) -> list[int]:
         """Each node's summed hop time to all others; smallest for central nodes."""
         return cast("list[int]", self.hop_us.sum(axis=1).tolist())
 
 
-_KEY: Final = "network"
+_CACHE_KEY: Final = "network"
 
 
 def network_of(view: View) -> Network:
     """Return the network of a view's members, cached on the view."""
-    found = view.derived.get(_KEY)
+    found = view.derived.get(_CACHE_KEY)
     if found is None:
-        found = view.derived[_KEY] = Network.of(view.members, view.links, view.since)
+        found = view.derived[_CACHE_KEY] = Network.of(view.members, view.links, view.since)
     assert isinstance(found, Network)
     return found
 
 
-def shut_members(view: View) -> dict[NodeId, frozenset[NodeId]]:
+def unreachable_peers(view: View) -> dict[NodeId, frozenset[NodeId]]:
     """Return each member's unreachable peers, as assumed by plans over all members."""
-    members, shut = view.members, network_of(view).shut
+    members, unreachable = view.members, network_of(view).unreachable
     return {
         node: frozenset(members[other] for other in np.flatnonzero(row).tolist())
-        for node, row in zip(members, shut, strict=True)
+        for node, row in zip(members, unreachable, strict=True)
     }
 
 
-def is_shut(view: View, one: NodeId, other: NodeId) -> bool:
+def is_unreachable(view: View, one: NodeId, other: NodeId) -> bool:
     """Return whether either node reports that the pair cannot connect."""
-    words = (view.link_of.get(pair) for pair in ((one, other), (other, one)))
-    return one != other and any(word is not None and word.is_shut for word in words)
+    cells = (view.link_of.get(pair) for pair in ((one, other), (other, one)))
+    return one != other and any(cell is not None and cell.is_unreachable for cell in cells)
 
 
-def keep_network(view: View, network: Network) -> None:
+def cache_network(view: View, network: Network) -> None:
     """Cache on the view the network, already derived from it, that chose its stripes."""
     assert network.nodes == view.members
-    view.derived[_KEY] = network
+    view.derived[_CACHE_KEY] = network
 
 
-class _Measured:
+class _LinkArrays:
     """The link cells among a set of nodes, as arrays indexed by rank."""
 
     def __init__(
@@ -203,18 +203,20 @@ class _Measured:
         target = np.array([rank.get(cell.writer, -1) for cell in links], dtype=np.int64)
         pairs = np.flatnonzero((source >= 0) & (target >= 0) & (source != target))
         source, target = source[pairs], target[pairs]
-        is_shut = np.array([cell.is_shut for cell in links], dtype=np.bool_)[pairs]
-        self._shut = source[is_shut], target[is_shut]
+        is_unreachable = np.array([cell.is_unreachable for cell in links], dtype=np.bool_)[pairs]
+        self._unreachable = source[is_unreachable], target[is_unreachable]
         cost = np.array([cell.cost for cell in links], dtype=np.int64)[pairs]
         entry = np.array(since or (0,) * len(links), dtype=np.int64)[pairs]
-        held = np.array([cell.source is Source.TRAFFIC for cell in links], dtype=np.bool_)[pairs]
-        known = (cost != CODE_UNKNOWN) & ~is_shut
+        is_bottleneck = np.array([cell.source is Source.TRAFFIC for cell in links], dtype=np.bool_)[
+            pairs
+        ]
+        known = (cost != CODE_UNKNOWN) & ~is_unreachable
         self.pairs = Pairs(
-            source[known], target[known], _COSTS[cost[known]], entry[known], held[known]
+            source[known], target[known], _COSTS[cost[known]], entry[known], is_bottleneck[known]
         )
         latency = np.array([cell.latency for cell in links], dtype=np.int64)[pairs]
         self._latencies = source, target, latency
-        self._words = [
+        self._node_cells = [
             (rank[cell.writer], cell)
             for cell in links
             if cell.writer == cell.peer and cell.writer in rank
@@ -226,42 +228,44 @@ class _Measured:
         best_received = np.full(self._count, _UNKNOWN)
         np.minimum.at(best_sent, self.pairs.source, self.pairs.ns_per_mib)
         np.minimum.at(best_received, self.pairs.target, self.pairs.ns_per_mib)
-        sent = [(node, cell.sent_cost, cell.sent_source) for node, cell in self._words]
-        received = [(node, cell.cost, cell.source) for node, cell in self._words]
-        upload = _told(sent, best_sent.tolist())
-        download = _told(received, best_received.tolist())
+        sent = [(node, cell.sent_cost, cell.sent_source) for node, cell in self._node_cells]
+        received = [(node, cell.cost, cell.source) for node, cell in self._node_cells]
+        upload = _node_costs(sent, best_sent.tolist())
+        download = _node_costs(received, best_received.tolist())
         return upload, download
 
-    def shut(self) -> tuple[Mask, tuple[tuple[int, ...], ...]]:
+    def unreachable(self) -> tuple[Mask, tuple[tuple[int, ...], ...]]:
         """Return the mask of unreachable pairs and the connected components."""
-        shut: Mask = np.zeros((self._count, self._count), dtype=np.bool_)
-        everybody = (tuple(range(self._count)),)
-        source, target = self._shut
-        shut[source, target] = shut[target, source] = True
-        if not shut.any():
-            return shut, everybody
-        group_of = np.array(components(~shut))
+        unreachable: Mask = np.zeros((self._count, self._count), dtype=np.bool_)
+        one_group = (tuple(range(self._count)),)
+        source, target = self._unreachable
+        unreachable[source, target] = unreachable[target, source] = True
+        if not unreachable.any():
+            return unreachable, one_group
+        group_of = np.array(components(~unreachable))
         if not group_of.any():
-            return shut, everybody
+            return unreachable, one_group
         groups = [np.flatnonzero(group_of == group) for group in range(int(group_of.max()) + 1)]
-        return np.zeros_like(shut), tuple(tuple(group.tolist()) for group in groups)
+        return np.zeros_like(unreachable), tuple(tuple(group.tolist()) for group in groups)
 
     def hop_us(self) -> Matrix:
         """Return each hop's round-trip time; an unmeasured link gets the lowest known latency."""
         source, target, latency = self._latencies
         known = latency != CODE_UNKNOWN
-        told = _LATENCIES[latency[known]]
-        default = told.min(initial=_UNKNOWN)
+        reported = _LATENCIES[latency[known]]
+        default = reported.min(initial=_UNKNOWN)
         if default == _UNKNOWN:
             default = latency_us(LATENCY_CODE_DEFAULT)
         one_way = np.full((self._count, self._count), default, dtype=np.int64)
-        one_way[source[known], target[known]] = told
+        one_way[source[known], target[known]] = reported
         hop: Matrix = one_way + one_way.T + HOP_US
         np.fill_diagonal(hop, 0)
         return hop
 
 
-def _told(words: Iterable[tuple[int, int, Source]], best_pairs: list[int]) -> tuple[int, ...]:
+def _node_costs(
+    reports: Iterable[tuple[int, int, Source]], best_pairs: list[int]
+) -> tuple[int, ...]:
     """Return each node's self-reported cost, else its best pair's cost, else a default.
 
     An ``AT_LEAST`` report means that the bottleneck was elsewhere, so a faster pair of that node
@@ -270,10 +274,10 @@ def _told(words: Iterable[tuple[int, int, Source]], best_pairs: list[int]) -> tu
     before it has been measured.
     """
     costs = list(best_pairs)
-    for node, code, source in words:
+    for node, code, source in reports:
         if code != CODE_UNKNOWN:
-            told = cost_ns_per_mib(code)
-            costs[node] = min(told, costs[node]) if source is Source.AT_LEAST else told
+            reported = cost_ns_per_mib(code)
+            costs[node] = min(reported, costs[node]) if source is Source.AT_LEAST else reported
     default = min(costs)
     if default == _UNKNOWN:
         default = COST_NS_PER_MIB_FASTEST

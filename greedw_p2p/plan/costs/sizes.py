@@ -9,7 +9,7 @@ from typing import Final
 
 from greedw_p2p.limits import CHUNK_BYTES_MAX, KIB, MIB
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import depth_in_hops
+from greedw_p2p.plan.costs.rooted_trees import depth_in_hops
 from greedw_p2p.view import Stripe
 
 CHUNK_BYTES: Final = (16 * KIB, 256 * KIB), (32 * KIB, 512 * KIB), (64 * KIB, 512 * KIB)
@@ -27,7 +27,7 @@ matters."""
 SMALL_BYTES_MAX: Final = 1 * MIB
 """Largest gradient, in bytes, of the small size class."""
 
-MIDDLING_BYTES_MAX: Final = 20 * MIB
+MEDIUM_BYTES_MAX: Final = 20 * MIB
 """Largest gradient, in bytes, of the medium size class."""
 
 WINDOW_NS: Final = 300_000_000
@@ -52,12 +52,12 @@ SEND_BUFFER_NS: Final = 12_000_000
 hold the same time at its total bandwidth; 10 to 20 ms measured best."""
 
 SEND_BUFFER_BYTES_MAX: Final = 128 * KIB
-"""Cap in bytes on the queued part of a send buffer, except as allowed by ``TURN_NS``."""
+"""Cap in bytes on the queued part of a send buffer, except as allowed by ``LOOP_ITERATION_NS``."""
 
-TURN_NS: Final = 4_000_000
+LOOP_ITERATION_NS: Final = 4_000_000
 """Time until a busy event loop runs again: 4 ms. A fast flow may buffer this much, even beyond
-``SEND_BUFFER_BYTES_MAX``. Without that allowance, links measured slightly too slow for ``is_fast``
-took nearly twice as long."""
+``SEND_BUFFER_BYTES_MAX``. Without that allowance, links measured slightly too slow for
+``is_cpu_bound`` took nearly twice as long."""
 
 SEND_BUFFER_BYTES_FAST: Final = 512 * KIB, 1 * MIB, 2 * MIB
 """Send buffer in bytes on a CPU-bound network, per gradient size class. Data that the kernel
@@ -68,18 +68,20 @@ SEND_BUFFER_BYTES_FAR_MAX: Final = 8 * MIB
 """Maximum send buffer in bytes, including the bandwidth-delay product of a long path: 1 Gbit/s at
 64 ms."""
 
-assert all(least % 64 == 0 and most <= CHUNK_BYTES_MAX for least, most in CHUNK_BYTES)
+assert all(
+    min_bytes % 64 == 0 and max_bytes <= CHUNK_BYTES_MAX for min_bytes, max_bytes in CHUNK_BYTES
+)
 
 
 def chunk_bytes_of(network: Network, gradient_bytes: int) -> int:
     """Return the chunk size in bytes for all stripes; the maximum on a CPU-bound network."""
-    size, most = CHUNK_BYTES[_size_class(gradient_bytes)]
-    if network.is_fast:
-        return most
+    size, max_bytes = CHUNK_BYTES[_size_class(gradient_bytes)]
+    if network.is_cpu_bound:
+        return max_bytes
     # Plans avoid a slow pair within a site, but must cross the cuts between sites.
     slowest = max(*network.cost, *map(max, network.cuts.costs), 1)
-    wanted = CHUNK_NS[_size_class(gradient_bytes)] * MIB // slowest
-    while size < min(wanted, most):
+    target = CHUNK_NS[_size_class(gradient_bytes)] * MIB // slowest
+    while size < min(target, max_bytes):
         size *= 2
     return size
 
@@ -98,10 +100,10 @@ def window_chunks_of(
     hops = [depth_in_hops(s.up.parents) + depth_in_hops(s.down.parents) for s in stripes]
     ns = WINDOW_NS + 2_000 * sum(max(row) for row in network.hop_rows) // len(network) * max(hops)
     nbytes = ns * MIB // load_ns_per_mib if load_ns_per_mib else WINDOW_BYTES_MAX
-    if network.is_fast:
+    if network.is_cpu_bound:
         nbytes = max(nbytes, WINDOW_BYTES_MIN_FAST)
-    each = min(nbytes, WINDOW_BYTES_MAX) // (len(stripes) * chunk_bytes)
-    return max(each, WINDOW_CHUNKS_MIN, WINDOW_CHUNKS_PER_HOP * max(hops))
+    per_stripe = min(nbytes, WINDOW_BYTES_MAX) // (len(stripes) * chunk_bytes)
+    return max(per_stripe, WINDOW_CHUNKS_MIN, WINDOW_CHUNKS_PER_HOP * max(hops))
 
 
 def send_buffers_of(
@@ -118,7 +120,7 @@ def send_buffers_of(
     at least one chunk.
     """
     fast_bytes = SEND_BUFFER_BYTES_FAST[_size_class(gradient_bytes)]
-    if network.is_fast:
+    if network.is_cpu_bound:
         return (max(fast_bytes, chunk_bytes),) * len(network)
     if not load_ns_per_mib:
         return (chunk_bytes,) * len(network)  # a single node has no connections
@@ -127,8 +129,10 @@ def send_buffers_of(
     part_ns = load_ns_per_mib * total // weight
 
     def buffer(round_trip_us: int) -> int:
-        most = max(SEND_BUFFER_BYTES_MAX, min(TURN_NS * MIB // load_ns_per_mib, fast_bytes))
-        queued = min(SEND_BUFFER_NS * MIB // part_ns, most)
+        max_bytes = max(
+            SEND_BUFFER_BYTES_MAX, min(LOOP_ITERATION_NS * MIB // load_ns_per_mib, fast_bytes)
+        )
+        queued = min(SEND_BUFFER_NS * MIB // part_ns, max_bytes)
         in_flight = round_trip_us * 1_000 * MIB // part_ns
         return max(min(queued + in_flight, SEND_BUFFER_BYTES_FAR_MAX), chunk_bytes)
 
@@ -137,7 +141,7 @@ def send_buffers_of(
 
 def _size_class(gradient_bytes: int) -> int:
     """Return 0 for a small gradient, 1 for a medium one and 2 for a large one."""
-    return (gradient_bytes > SMALL_BYTES_MAX) + (gradient_bytes > MIDDLING_BYTES_MAX)
+    return (gradient_bytes > SMALL_BYTES_MAX) + (gradient_bytes > MEDIUM_BYTES_MAX)
 
 
 def _longest_hops_us(network: Network, stripes: Sequence[Stripe]) -> list[int]:

@@ -28,13 +28,13 @@ from greedw_p2p.view import Speed, View
 PAUSED: Final = (0, 0)
 """The timing that marks a node paused by its CPU throttle."""
 
-SPLITS_KEPT: Final = 16
+SPLIT_CACHE_SIZE: Final = 16
 """Number of allocations in the LRU caches. Every attempt needs the shares, but they rarely change.
 """
 
 
 def allocate(
-    nodes: Sequence[NodeId], units: int, speeds: Iterable[Speed], most_percent: int = 100
+    nodes: Sequence[NodeId], units: int, speeds: Iterable[Speed], max_share_percent: int = 100
 ) -> tuple[Quota, ...]:
     """Split ``units`` among ``nodes``; the quotas are sorted by node and add up exactly.
 
@@ -45,10 +45,11 @@ def allocate(
         nodes: the participants, in any order; at least one.
         units: the size of the round, >= 0.
         speeds: the known speeds; a node without one gets the median.
-        most_percent: cap on one node's share, in percent of ``units``, if there are enough nodes.
+        max_share_percent: cap on one node's share, in percent of ``units``, if there are enough
+            nodes.
     """
-    paces = paces_of(sorted(nodes), speeds)
-    shares = split(paces, units, most_percent)
+    timings = timings_of(sorted(nodes), speeds)
+    shares = split(timings, units, max_share_percent)
     return tuple(Quota(node, share) for node, share in zip(sorted(nodes), shares, strict=True))
 
 
@@ -62,152 +63,176 @@ def spans_of(quotas: Iterable[Quota]) -> tuple[NodeUnits, ...]:
     return tuple(spans)
 
 
-def spans_after(
-    lists: Sequence[Sequence[NodeId]],
+def spans_for_attempt(
+    participant_lists: Sequence[Sequence[NodeId]],
     units: int,
     speeds: Sequence[Speed],
-    grain: int = 1,
-    most_percent: int = 100,
+    micro_batch_size: int = 1,
+    max_share_percent: int = 100,
 ) -> tuple[NodeUnits, ...]:
     """Return an attempt's unit ranges, sorted by start; they cover ``units`` exactly.
 
     Args:
-        lists: the participants of each attempt so far, ending with this attempt. Each list is a
-            subset of the previous one.
+        participant_lists: the participants of each attempt so far, ending with this attempt. Each
+            list is a subset of the previous one.
         units: the size of the round.
         speeds: the known speeds, as for ``allocate``.
-        grain: the micro-batch size; every range starts at a multiple of it.
-        most_percent: cap on one node's share in the first attempt, as for ``allocate``.
+        micro_batch_size: the micro-batch size; every range starts at a multiple of it.
+        max_share_percent: cap on one node's share in the first attempt, as for ``allocate``.
     """
-    return _spans_after(tuple(map(tuple, lists)), units, tuple(speeds), grain, most_percent)
+    return _spans_for_attempt(
+        tuple(map(tuple, participant_lists)),
+        units,
+        tuple(speeds),
+        micro_batch_size,
+        max_share_percent,
+    )
 
 
-@lru_cache(SPLITS_KEPT)
-def _spans_after(
-    lists: tuple[tuple[NodeId, ...], ...],
+@lru_cache(SPLIT_CACHE_SIZE)
+def _spans_for_attempt(
+    participant_lists: tuple[tuple[NodeId, ...], ...],
     units: int,
     known: tuple[Speed, ...],
-    grain: int,
-    most_percent: int,
+    micro_batch_size: int,
+    max_share_percent: int,
 ) -> tuple[NodeUnits, ...]:
-    first, *later = lists
-    speeds = of_grains(known, grain)
-    spans = spans_of(allocate(first, grains_of(units, grain), speeds, most_percent))
-    for staying in later:
-        spans = _without_the_lost(spans, sorted(staying), speeds)
-    return spans if grain == 1 else tuple(_ground(span, units, grain) for span in spans)
+    first, *later = participant_lists
+    speeds = per_micro_batch(known, micro_batch_size)
+    spans = spans_of(
+        allocate(first, count_micro_batches(units, micro_batch_size), speeds, max_share_percent)
+    )
+    for remaining_nodes in later:
+        spans = _reallocate_lost(spans, sorted(remaining_nodes), speeds)
+    return (
+        spans
+        if micro_batch_size == 1
+        else tuple(_to_unit_range(span, units, micro_batch_size) for span in spans)
+    )
 
 
-def grains_of(units: int, grain: int) -> int:
+def count_micro_batches(units: int, micro_batch_size: int) -> int:
     """Return the number of micro-batches in ``units``; the last one may be smaller."""
-    return -(-units // grain)
+    return -(-units // micro_batch_size)
 
 
-def of_grains(speeds: Sequence[Speed], grain: int) -> Sequence[Speed]:
+def per_micro_batch(speeds: Sequence[Speed], micro_batch_size: int) -> Sequence[Speed]:
     """Return the speeds with ``unit_ns`` scaled to a whole micro-batch."""
-    if grain == 1:
+    if micro_batch_size == 1:
         return speeds
-    return [msgspec.structs.replace(speed, unit_ns=speed.unit_ns * grain) for speed in speeds]
+    return [
+        msgspec.structs.replace(speed, unit_ns=speed.unit_ns * micro_batch_size) for speed in speeds
+    ]
 
 
-def _ground(span: NodeUnits, units: int, grain: int) -> NodeUnits:
+def _to_unit_range(span: NodeUnits, units: int, micro_batch_size: int) -> NodeUnits:
     """Convert a range of micro-batches to a range of work units, clipped to ``units``."""
-    start, stop = (min(at * grain, units) for at in (span.start, span.start + span.units))
+    start, stop = (
+        min(at * micro_batch_size, units) for at in (span.start, span.start + span.units)
+    )
     return NodeUnits(start, stop - start, span.node)
 
 
-def _without_the_lost(
-    spans: Sequence[NodeUnits], staying: Sequence[NodeId], speeds: Iterable[Speed]
+def _reallocate_lost(
+    spans: Sequence[NodeUnits], remaining_nodes: Sequence[NodeId], speeds: Iterable[Speed]
 ) -> tuple[NodeUnits, ...]:
     """Reallocate the ranges of dropped nodes among the remaining nodes, by speed."""
-    present = frozenset(staying)
+    present = frozenset(remaining_nodes)
     kept = [span for span in spans if span.node in present]
     lost = deque((span.start, span.units) for span in spans if span.node not in present)
-    shares = split(paces_of(staying, speeds), sum(units for _, units in lost))
-    for node, share in zip(staying, shares, strict=True):
-        wanted = share
-        while wanted:
+    shares = split(timings_of(remaining_nodes, speeds), sum(units for _, units in lost))
+    for node, share in zip(remaining_nodes, shares, strict=True):
+        needed = share
+        while needed:
             start, units = lost.popleft()
-            taken = min(wanted, units)
+            taken = min(needed, units)
             if taken:
                 kept.append(NodeUnits(start, taken, node))
             if taken < units:
                 lost.appendleft((start + taken, units - taken))
-            wanted -= taken
+            needed -= taken
     return tuple(sorted(kept, key=lambda span: (span.start, span.units, span.node)))
 
 
-def paces_of(nodes: Sequence[NodeId], speeds: Iterable[Speed]) -> list[tuple[int, int]]:
+def timings_of(nodes: Sequence[NodeId], speeds: Iterable[Speed]) -> list[tuple[int, int]]:
     """Return each node's (fixed_ns, unit_ns); a node of unknown speed gets the median.
 
     The timings include the CPU throttle, and a paused node gets ``PAUSED``. If all nodes are
     paused, the throttle is ignored: the work must still be assigned, and each host slows it down
     locally.
     """
-    told = {speed.node: speed for speed in speeds}
+    by_node = {speed.node: speed for speed in speeds}
     known = {
-        node: (told[node].fixed_ns, max(told[node].unit_ns, 1)) for node in nodes if node in told
+        node: (by_node[node].fixed_ns, max(by_node[node].unit_ns, 1))
+        for node in nodes
+        if node in by_node
     }
     present = sorted(known.values())
     fixed = sorted(fixed for fixed, _ in present)
     unit = sorted(unit for _, unit in present)
     middle = len(present) // 2
     default = (fixed[middle], unit[middle]) if present else (0, 1)
-    paces = [known.get(node, default) for node in nodes]
-    allowed = [told[node].allowed_percent if node in told else 100 for node in nodes]
+    timings = [known.get(node, default) for node in nodes]
+    allowed = [by_node[node].allowed_percent if node in by_node else 100 for node in nodes]
     if not any(allowed):
-        return paces
-    return [_slowed(pace, percent) for pace, percent in zip(paces, allowed, strict=True)]
+        return timings
+    return [_throttled(timing, percent) for timing, percent in zip(timings, allowed, strict=True)]
 
 
-def _slowed(pace: tuple[int, int], percent: int) -> tuple[int, int]:
-    fixed, unit = pace
+def _throttled(timing: tuple[int, int], percent: int) -> tuple[int, int]:
+    fixed, unit = timing
     return (fixed * 100 // percent, unit * 100 // percent) if percent else PAUSED
 
 
-def split(paces: Sequence[tuple[int, int]], units: int, most_percent: int = 100) -> list[int]:
+def split(
+    timings: Sequence[tuple[int, int]], units: int, max_share_percent: int = 100
+) -> list[int]:
     """Split ``units`` among nodes with the given timings; ties go to the earlier node.
 
-    No node gets more than ``most_percent`` of the units or an equal share, whichever is larger. The
-    excess is split among the other nodes by the same rule.
+    No node gets more than ``max_share_percent`` of the units or an equal share, whichever is
+    larger. The excess is split among the other nodes by the same rule.
     """
-    shares = [0] * len(paces)
-    ranks = [rank for rank, pace in enumerate(paces) if pace != PAUSED]
-    most = max(-(-units * most_percent // 100), -(-units // len(ranks)))
+    shares = [0] * len(timings)
+    ranks = [rank for rank, timing in enumerate(timings) if timing != PAUSED]
+    max_share = max(-(-units * max_share_percent // 100), -(-units // len(ranks)))
     while True:
-        found = _split(tuple(paces[rank] for rank in ranks), units)
-        full = {rank for rank, share in zip(ranks, found, strict=True) if share > most}
+        found = _split(tuple(timings[rank] for rank in ranks), units)
+        full = {rank for rank, share in zip(ranks, found, strict=True) if share > max_share}
         for rank, share in zip(ranks, found, strict=True):
-            shares[rank] = min(share, most)
+            shares[rank] = min(share, max_share)
         if not full:
             return shares
-        units -= most * len(full)
+        units -= max_share * len(full)
         ranks = [rank for rank in ranks if rank not in full]
 
 
-@lru_cache(SPLITS_KEPT)
-def _split(paces: tuple[tuple[int, int], ...], units: int) -> tuple[int, ...]:
-    count = len(paces)
+@lru_cache(SPLIT_CACHE_SIZE)
+def _split(timings: tuple[tuple[int, int], ...], units: int) -> tuple[int, ...]:
+    count = len(timings)
     if units < count:
-        first_done = sorted((fixed + unit, index) for index, (fixed, unit) in enumerate(paces))
+        first_done = sorted((fixed + unit, index) for index, (fixed, unit) in enumerate(timings))
         chosen = {index for _, index in first_done[:units]}
         return tuple(1 if index in chosen else 0 for index in range(count))
-    shares = _proportional_start(paces, units)
+    shares = _proportional_start(timings, units)
     heap = [
-        (fixed + (shares[index] + 1) * unit, index) for index, (fixed, unit) in enumerate(paces)
+        (fixed + (shares[index] + 1) * unit, index) for index, (fixed, unit) in enumerate(timings)
     ]
     heapify(heap)
     for _ in range(units - sum(shares)):
         finish, index = heap[0]
         shares[index] += 1
-        heapreplace(heap, (finish + paces[index][1], index))
+        heapreplace(heap, (finish + timings[index][1], index))
     return tuple(shares)
 
 
-def makespan_ns(paces: Sequence[tuple[int, int]], shares: Sequence[int]) -> int:
+def makespan_ns(timings: Sequence[tuple[int, int]], shares: Sequence[int]) -> int:
     """Return the finish time of the last node that has work; 0 if none has any."""
     return max(
-        (fixed + share * unit for (fixed, unit), share in zip(paces, shares, strict=True) if share),
+        (
+            fixed + share * unit
+            for (fixed, unit), share in zip(timings, shares, strict=True)
+            if share
+        ),
         default=0,
     )
 
@@ -216,13 +241,15 @@ def compute_ns(view: View, units: int) -> int:
     """Return the compute makespan of a round of the view's members; 0 without speeds."""
     if not view.speeds or not units:
         return 0
-    grain = view.traffic.grain
-    paces = paces_of(view.members, of_grains(view.speeds, grain))
-    shares = split(paces, grains_of(units, grain), view.traffic.most_percent)
-    return makespan_ns(paces, shares)
+    micro_batch_size = view.traffic.micro_batch_size
+    timings = timings_of(view.members, per_micro_batch(view.speeds, micro_batch_size))
+    shares = split(
+        timings, count_micro_batches(units, micro_batch_size), view.traffic.max_share_percent
+    )
+    return makespan_ns(timings, shares)
 
 
-def _proportional_start(paces: Sequence[tuple[int, int]], units: int) -> list[int]:
+def _proportional_start(timings: Sequence[tuple[int, int]], units: int) -> list[int]:
     """Return initial shares that the greedy rule is sure to reach, leaving it few units.
 
     The shares are the units that each node finishes by a deadline at which at most ``units`` are
@@ -232,13 +259,13 @@ def _proportional_start(paces: Sequence[tuple[int, int]], units: int) -> list[in
     """
 
     def finished(time_ns: int) -> list[int]:
-        return [max((time_ns - fixed) // unit, 1) for fixed, unit in paces]
+        return [max((time_ns - fixed) // unit, 1) for fixed, unit in timings]
 
-    each = units // len(paces)
-    low = min(fixed + each * unit for fixed, unit in paces)
-    high = max(fixed + (each + 1) * unit for fixed, unit in paces)
+    each = units // len(timings)
+    low = min(fixed + each * unit for fixed, unit in timings)
+    high = max(fixed + (each + 1) * unit for fixed, unit in timings)
     shares = finished(low)
-    while low < high and units - sum(shares) > 2 * len(paces):
+    while low < high and units - sum(shares) > 2 * len(timings):
         middle = (low + high + 1) // 2
         tried = finished(middle)
         if sum(tried) <= units:

@@ -12,16 +12,16 @@ import numpy as np
 
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import Parents, centre_of, rerooted
-from greedw_p2p.plan.trees.growth import FORBIDDEN_US, SHUT_US
-from greedw_p2p.plan.trees.rings import chain_stripes, ring_stripes, shard_places
+from greedw_p2p.plan.costs.rooted_trees import Parents, centre_of, rerooted
+from greedw_p2p.plan.trees.growth import FORBIDDEN_US, UNREACHABLE_PENALTY_US
+from greedw_p2p.plan.trees.rings import chain_stripes, ring_stripes, shard_positions
 from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.view import Stripe
 
 
 def star_stripes(network: Network) -> tuple[Stripe, ...]:
     """Return a star around the node with the best links, like a parameter server."""
-    reach = network.reach_us
+    reach = network.total_hop_us
     hubs = network.open_nodes or range(len(network))
     hub = min(hubs, key=lambda node: (network.cost[node], reach[node], node))
     star = _star(len(network), hub)
@@ -31,7 +31,7 @@ def star_stripes(network: Network) -> tuple[Stripe, ...]:
 def sharded_star_stripes(network: Network) -> tuple[Stripe, ...]:
     """Return one star per open node, up to ``SHARDS_MAX``, each for a gradient shard."""
     hubs = network.open_nodes or range(len(network))
-    stars = [_star(len(network), hubs[place]) for place in shard_places(len(hubs))]
+    stars = [_star(len(network), hubs[place]) for place in shard_positions(len(hubs))]
     return even_stripes([(star, star) for star in stars])
 
 
@@ -40,7 +40,7 @@ def mst_stripes(network: Network) -> tuple[Stripe, ...]:
 
     Source: R. C. Prim, BSTJ 36 (1957).
     """
-    steps = network.hop_us + np.where(network.shut, SHUT_US, 0)
+    steps = network.hop_us + np.where(network.unreachable, UNREACHABLE_PENALTY_US, 0)
     nearest = steps[0].copy()
     parents = np.zeros_like(nearest)
     nearest[0] = FORBIDDEN_US

@@ -7,18 +7,18 @@ from typing import Final
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import Parents, bottleneck_ns_per_mib
+from greedw_p2p.plan.costs.rooted_trees import Parents, bottleneck_ns_per_mib
 from greedw_p2p.plan.trees.baselines import BASELINES
-from greedw_p2p.plan.trees.growth import grow_from, roomiest_root
+from greedw_p2p.plan.trees.growth import grow_from, highest_cap_root
 from greedw_p2p.plan.trees.rings import SHARDS_MAX
 from greedw_p2p.plan.trees.stripes import even_stripes, separate_trees, striped_trees
-from greedw_p2p.plan.trees.tree import build_tree, caps_within, spare_ends
+from greedw_p2p.plan.trees.tree import build_tree, caps_within, optimal_degrees
 from greedw_p2p.view import Stripe
 
-TREES: Final = 2, 4, 8
+TREE_COUNTS: Final = 2, 4, 8
 """Numbers of striped trees to try."""
 
-FLATTER: Final = 1, 2, 4, 1 << 20
+FLAT_LOAD_FACTORS: Final = 1, 2, 4, 1 << 20
 """Hub load limits for flat trees, as multiples of the greedy tree's bottleneck. Flat trees suit
 small messages; the last value yields a star."""
 
@@ -54,13 +54,13 @@ def _single_trees(network: Network) -> Iterator[tuple[str, Parents, Parents]]:
         found = striped_trees(network, network.cost, 1, load_floor=floor)
         for other in found or ():
             yield "tree of sites", other, other
-    if _is_lopsided(network):
+    if _is_asymmetric(network):
         for up, down in separate_trees(network, 1, load_floor=floor) or ():
             yield "trees up and down", up, down
     load = bottleneck_ns_per_mib(tree, network)
-    for times in FLATTER:
+    for times in FLAT_LOAD_FACTORS:
         caps = caps_within(network.cost, load * times)
-        flat = grow_from(network, caps, roomiest_root(network, caps))
+        flat = grow_from(network, caps, highest_cap_root(network, caps))
         if flat is not None:
             yield "flat tree", flat, flat
 
@@ -69,25 +69,25 @@ def striped_candidates(network: Network, count: int) -> Iterator[Candidate]:
     """Yield ``count`` striped trees, and separate up and down trees if those may help."""
     floor = bound_ns_per_mib(network)
     trees = striped_trees(network, network.cost, count, load_floor=floor)
-    if trees is not None and not (network.has_shut_pairs and len(set(trees)) == 1):
+    if trees is not None and not (network.has_unreachable_pairs and len(set(trees)) == 1):
         # If one node must be the hub, all trees are identical and striping gains nothing.
         yield Candidate(f"{count} trees", even_stripes([(tree, tree) for tree in trees]))
-    if _is_lopsided(network):
+    if _is_asymmetric(network):
         pairs = separate_trees(network, count, load_floor=floor)
-        if pairs is not None and not (network.has_shut_pairs and len(set(pairs)) == 1):
+        if pairs is not None and not (network.has_unreachable_pairs and len(set(pairs)) == 1):
             yield Candidate(f"{count} trees up and down", even_stripes(pairs))
 
 
 def baseline_candidate(network: Network, style: PlanStyle) -> Candidate | None:
     """Return the baseline of a style; None if it needs an unreachable pair."""
     stripes = BASELINES[style](network)
-    return None if uses_shut_pairs(stripes, network) else Candidate(style.value, stripes)
+    return None if uses_unreachable_pairs(stripes, network) else Candidate(style.value, stripes)
 
 
-def uses_shut_pairs(stripes: Iterable[Stripe], network: Network) -> bool:
+def uses_unreachable_pairs(stripes: Iterable[Stripe], network: Network) -> bool:
     """Return whether any tree has an edge between two nodes that cannot connect."""
-    return network.has_shut_pairs and any(
-        network.shut[node, parent]
+    return network.has_unreachable_pairs and any(
+        network.unreachable[node, parent]
         for stripe in stripes
         for tree in (stripe.up, stripe.down)
         for node, parent in enumerate(tree.parents)
@@ -109,14 +109,14 @@ def baseline_floor_ns_per_mib(network: Network, style: PlanStyle) -> int:
             return worst
 
 
-def _is_lopsided(network: Network) -> bool:
+def _is_asymmetric(network: Network) -> bool:
     """Return whether separate up and down trees would clearly relieve the busiest node."""
     if network.upload == network.download:
         return False
-    together = _least_load(network.cost)
-    apart = max(_least_load(network.upload), _least_load(network.download))
-    return (together - apart) * 100 > SEPARATE_PERCENT * together
+    same_tree_load = _min_bottleneck(network.cost)
+    separate_load = max(_min_bottleneck(network.upload), _min_bottleneck(network.download))
+    return (same_tree_load - separate_load) * 100 > SEPARATE_PERCENT * same_tree_load
 
 
-def _least_load(costs: tuple[int, ...]) -> int:
-    return max(end * cost for end, cost in zip(spare_ends(costs), costs, strict=True))
+def _min_bottleneck(costs: tuple[int, ...]) -> int:
+    return max(end * cost for end, cost in zip(optimal_degrees(costs), costs, strict=True))

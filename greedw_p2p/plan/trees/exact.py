@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias
 
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import Parents
+from greedw_p2p.plan.costs.rooted_trees import Parents
 
 EXACT_NODES_MAX: Final = 6
 """Maximum number of nodes for the exact search, which blocks the daemon's event loop. Six nodes
@@ -32,7 +32,7 @@ def _splits(members: int) -> Iterator[int]:
 def _allowed(network: Network, budget: int) -> list[int]:
     """Return, for each node, the bit mask of its permitted neighbors within the budget."""
     count = len(network)
-    barred = ((network.slow_pair > budget) | network.shut).tolist()
+    barred = ((network.slow_pair > budget) | network.unreachable).tolist()
     return [
         sum(1 << other for other in range(count) if other != node and not barred[node][other])
         for node in range(count)
@@ -76,7 +76,7 @@ _Choice: TypeAlias = tuple[int, int]
 """The subtree that is split off (a bit mask) and its root."""
 
 
-class _Search:
+class _SubsetSearch:
     """Memoized best value and choice for each (subset, root, maximum children)."""
 
     def __init__(self, network: Network, caps: Sequence[int], budget: int) -> None:
@@ -85,7 +85,7 @@ class _Search:
         self._allowed = _allowed(network, budget)
         self._hop = network.hop_rows
         self._slow = [[int(cost > 0) for cost in row] for row in network.slow_rows]
-        self._memory: dict[tuple[int, int, int], tuple[_Value, _Choice] | None] = {}
+        self._memo: dict[tuple[int, int, int], tuple[_Value, _Choice] | None] = {}
 
     def best(self, members: int, root: int, children: int) -> _Value | None:
         """Return the value of the best tree over ``members``; None if none exists."""
@@ -94,9 +94,9 @@ class _Search:
         if not children:
             return None
         key = (members, root, children)
-        if key not in self._memory:
-            self._memory[key] = self._search(members, root, children)
-        found = self._memory[key]
+        if key not in self._memo:
+            self._memo[key] = self._search(members, root, children)
+        found = self._memo[key]
         return None if found is None else found[0]
 
     def _search(self, members: int, root: int, children: int) -> tuple[_Value, _Choice] | None:
@@ -108,7 +108,7 @@ class _Search:
             for head in range(self._count):
                 if not subtree & self._allowed[root] & (1 << head):
                     continue
-                below = self.best(subtree, head, self._room(subtree, self._caps[head] - 1))
+                below = self.best(subtree, head, self._child_limit(subtree, self._caps[head] - 1))
                 if below is not None:
                     value = (
                         rest[0] + below[0] + self._slow[root][head],
@@ -117,16 +117,16 @@ class _Search:
                     found.append((value, (subtree, head)))
         return min(found, default=None)
 
-    def _room(self, members: int, children: int) -> int:
+    def _child_limit(self, members: int, children: int) -> int:
         """Clamp a child limit to the subset's size, so that equivalent states share a memo."""
         return min(children, members.bit_count() - 1)
 
     def tree(self) -> Parents | None:
         """Return the best tree over all nodes and all roots; None if none exists."""
-        everyone = (1 << self._count) - 1
+        all_nodes = (1 << self._count) - 1
         roots: list[tuple[_Value, int]] = []
         for root in range(self._count):
-            value = self.best(everyone, root, self._room(everyone, self._caps[root]))
+            value = self.best(all_nodes, root, self._child_limit(all_nodes, self._caps[root]))
             if value is not None:
                 roots.append((value, root))
         if not roots:
@@ -134,20 +134,22 @@ class _Search:
         parents = [0] * self._count
         _, root = min(roots)
         parents[root] = root
-        self._write(parents, everyone, root, self._room(everyone, self._caps[root]))
+        self._reconstruct(parents, all_nodes, root, self._child_limit(all_nodes, self._caps[root]))
         return tuple(parents)
 
-    def _write(self, parents: list[int], members: int, root: int, children: int) -> None:
+    def _reconstruct(self, parents: list[int], members: int, root: int, children: int) -> None:
         while members != 1 << root:
-            found = self._memory[members, root, children]
+            found = self._memo[members, root, children]
             assert found is not None, "only feasible trees are reconstructed"
             subtree, head = found[1]
             parents[head] = root
-            self._write(parents, subtree, head, self._room(subtree, self._caps[head] - 1))
+            self._reconstruct(
+                parents, subtree, head, self._child_limit(subtree, self._caps[head] - 1)
+            )
             members ^= subtree
             children -= 1
 
 
 def best_tree(network: Network, caps: Sequence[int], budget: int) -> Parents | None:
     """Return the best tree within ``caps`` and ``budget``: fewest slow pairs, then depth."""
-    return _Search(network, caps, budget).tree()
+    return _SubsetSearch(network, caps, budget).tree()

@@ -12,7 +12,7 @@ import numpy as np
 
 from greedw_p2p.plan.costs.cuts import Matrix, Row
 from greedw_p2p.plan.costs.network import Network, Rows
-from greedw_p2p.plan.costs.rooted import Parents, eccentricities, slow_edges
+from greedw_p2p.plan.costs.rooted_trees import Parents, count_slow_edges, eccentricities
 
 ATTACHED_NODES_MAX: Final = 100
 """Total number of nodes that ``grow`` attaches over all the roots it tries, so that a plan takes a
@@ -26,19 +26,19 @@ COMPILED_NODES_MIN: Final = 33
 """Minimum number of nodes for using the compiled loops. Below it, plain Python takes at most 1 ms,
 and small clusters avoid loading the compiler."""
 
-FEW_PLACES: Final = 16
+EAGER_PARENTS_MAX: Final = 16
 """Maximum number of nodes with free slots for which a new parent is searched eagerly rather than
 lazily. It affects only the running time."""
 
-SLOW_US: Final = 1 << 44
+SLOW_PAIR_PENALTY_US: Final = 1 << 44
 """Depth penalty in microseconds for using a slow pair, so that slow pairs are used last. It exceeds
 1,000 hops of the highest encodable latency."""
 
-STRANDED_US: Final = 1 << 47
+STRANDED_PENALTY_US: Final = 1 << 47
 """Depth penalty in microseconds for taking a site's last free slot while other nodes of the site
 are unattached. Those nodes would have to cross the cut again."""
 
-SHUT_US: Final = 1 << 49
+UNREACHABLE_PENALTY_US: Final = 1 << 49
 """Penalty in microseconds for an unreachable pair, in algorithms that must visit every node. Such a
 pair is chosen last, but before an already visited node (``FORBIDDEN_US``)."""
 
@@ -58,15 +58,18 @@ def grow(network: Network, caps: Sequence[int], budget: int) -> Parents | None:
     unattached. The search is a heuristic, so None does not prove that no tree exists.
     """
     return min(
-        _grown(network, caps, budget, ATTACHED_NODES_MAX),
-        key=lambda tree: (slow_edges(tree, network), min(eccentricities(tree, network.hop_rows))),
+        _grow_from_roots(network, caps, budget, ATTACHED_NODES_MAX),
+        key=lambda tree: (
+            count_slow_edges(tree, network),
+            min(eccentricities(tree, network.hop_rows)),
+        ),
         default=None,
     )
 
 
 def grow_any(network: Network, caps: Sequence[int], budget: int) -> Parents | None:
     """Return the first tree found, or None; a cheap test of whether a budget suffices."""
-    return next(_grown(network, caps, budget, ATTACHED_NODES_MAX_ANY), None)
+    return next(_grow_from_roots(network, caps, budget, ATTACHED_NODES_MAX_ANY), None)
 
 
 def grow_from(
@@ -100,9 +103,9 @@ def grow_from(
     return tuple(found) or None
 
 
-def roomiest_root(network: Network, caps: Sequence[int]) -> int:
+def highest_cap_root(network: Network, caps: Sequence[int]) -> int:
     """Return the node with the highest degree cap; ties go to the most central node."""
-    reach = network.reach_us
+    reach = network.total_hop_us
     return min(range(len(network)), key=lambda node: (-caps[node], reach[node], node))
 
 
@@ -113,11 +116,13 @@ def warm() -> None:
 
 
 def _penalties(network: Network, budget: int, joined: JoinedSites | None) -> Matrix:
-    closed_pairs: Matrix = np.where(network.shut, FORBIDDEN_US, 0)
+    closed_pairs: Matrix = np.where(network.unreachable, FORBIDDEN_US, 0)
     if not network.has_slow_pairs:
         return closed_pairs
     slow, cuts = network.slow_pair, network.cuts
-    penalty: Matrix = np.where(slow > budget, FORBIDDEN_US, np.where(slow > 0, SLOW_US, 0))
+    penalty: Matrix = np.where(
+        slow > budget, FORBIDDEN_US, np.where(slow > 0, SLOW_PAIR_PENALTY_US, 0)
+    )
     penalty += closed_pairs
     if joined is not None:
         closed = ~np.eye(cuts.count, dtype=np.bool_)
@@ -127,7 +132,7 @@ def _penalties(network: Network, budget: int, joined: JoinedSites | None) -> Mat
     return penalty
 
 
-def _grown(
+def _grow_from_roots(
     network: Network, caps: Sequence[int], budget: int, attached_max: int
 ) -> Iterator[Parents]:
     for root in _roots(network, caps)[: max(attached_max // len(network), 1)]:
@@ -138,10 +143,10 @@ def _grown(
 
 def _roots(network: Network, caps: Sequence[int]) -> list[int]:
     """Return the roots to try: the highest cap first, then non-leaf nodes by centrality."""
-    reach = network.reach_us
-    roomiest = roomiest_root(network, caps)
+    reach = network.total_hop_us
+    highest_cap = highest_cap_root(network, caps)
     central = sorted(range(len(network)), key=lambda node: (caps[node] < 2, reach[node], node))
-    return [roomiest, *(node for node in central if node != roomiest)]
+    return [highest_cap, *(node for node in central if node != highest_cap)]
 
 
 def attach_all_reference(  # noqa: PLR0915 - one loop, which must be compiled as a whole
@@ -166,21 +171,21 @@ def attach_all_reference(  # noqa: PLR0915 - one loop, which must be compiled as
         return parents
     key = [FORBIDDEN_US] * count
     depth = [0] * count
-    room = [0] * count
-    outside_of_site = [0] * sites
-    places_of_site = [0] * sites
+    free_slots = [0] * count
+    unattached_of_site = [0] * sites
+    slots_of_site = [0] * sites
     for node in range(count):
-        outside_of_site[site_of[node]] += 1
-    outside = [node for node in range(count) if node != root]
-    opened = [root]
-    places, node = caps[root], root
-    room[root] = caps[root]
-    places_of_site[site_of[root]] = caps[root]
-    outside_of_site[site_of[root]] -= 1
+        unattached_of_site[site_of[node]] += 1
+    unattached = [node for node in range(count) if node != root]
+    open_parents = [root]
+    total_slots, node = caps[root], root
+    free_slots[root] = caps[root]
+    slots_of_site[site_of[root]] = caps[root]
+    unattached_of_site[site_of[root]] -= 1
     while True:
         # Relax the keys of all unattached nodes through the newly attached node.
-        if room[node] > 0:
-            for other in outside:
+        if free_slots[node] > 0:
+            for other in unattached:
                 offer = depth[node] + steps[node][other]
                 if offer < key[other] or (offer == key[other] and node < parents[other]):
                     key[other] = offer
@@ -191,53 +196,57 @@ def attach_all_reference(  # noqa: PLR0915 - one loop, which must be compiled as
         again = True
         while again:
             node, nearest, again = -1, FORBIDDEN_US, False
-            for other in outside:
-                if key[other] > nearest or (places + caps[other] - 2 < 1 and len(outside) > 1):
+            for other in unattached:
+                if key[other] > nearest or (
+                    total_slots + caps[other] - 2 < 1 and len(unattached) > 1
+                ):
                     continue
-                is_taken = room[parents[other]] == 0
-                if is_taken and len(opened) <= FEW_PLACES:
+                is_parent_full = free_slots[parents[other]] == 0
+                if is_parent_full and len(open_parents) <= EAGER_PARENTS_MAX:
                     key[other] = FORBIDDEN_US
-                    for place in opened:
-                        offer = depth[place] + steps[other][place]
-                        if offer < key[other] or (offer == key[other] and place < parents[other]):
+                    for candidate in open_parents:
+                        offer = depth[candidate] + steps[other][candidate]
+                        if offer < key[other] or (
+                            offer == key[other] and candidate < parents[other]
+                        ):
                             key[other] = offer
-                            parents[other] = place
-                    is_taken = False
+                            parents[other] = candidate
+                    is_parent_full = False
                 reached, site = key[other], site_of[other]
-                if outside_of_site[site] > 1 and not is_taken:
-                    left = places_of_site[site] + caps[other] - 1
+                if unattached_of_site[site] > 1 and not is_parent_full:
+                    left = slots_of_site[site] + caps[other] - 1
                     if site_of[parents[other]] == site:
                         left -= 1
                     if left < 1:
-                        reached += STRANDED_US
+                        reached += STRANDED_PENALTY_US
                 if reached < nearest or (
                     node >= 0 and reached == nearest and caps[other] > caps[node]
                 ):
-                    node, nearest, again = other, reached, is_taken
+                    node, nearest, again = other, reached, is_parent_full
             if again:
                 key[node] = FORBIDDEN_US
-                for place in opened:
-                    offer = depth[place] + steps[node][place]
-                    if offer < key[node] or (offer == key[node] and place < parents[node]):
+                for candidate in open_parents:
+                    offer = depth[candidate] + steps[node][candidate]
+                    if offer < key[node] or (offer == key[node] and candidate < parents[node]):
                         key[node] = offer
-                        parents[node] = place
+                        parents[node] = candidate
         if node < 0:
             return parents[:0]
-        outside.remove(node)
+        unattached.remove(node)
         parent = parents[node]
         depth[node] = depth[parent] + hop_us[parent][node]
-        room[parent] -= 1
-        room[node] = caps[node] - 1
-        places += caps[node] - 2
-        places_of_site[site_of[parent]] -= 1
-        places_of_site[site_of[node]] += room[node]
-        outside_of_site[site_of[node]] -= 1
-        if len(outside) == 0:
+        free_slots[parent] -= 1
+        free_slots[node] = caps[node] - 1
+        total_slots += caps[node] - 2
+        slots_of_site[site_of[parent]] -= 1
+        slots_of_site[site_of[node]] += free_slots[node]
+        unattached_of_site[site_of[node]] -= 1
+        if len(unattached) == 0:
             return parents
-        if room[parent] == 0:
-            opened.remove(parent)
-        if room[node] > 0:
-            opened.append(node)
+        if free_slots[parent] == 0:
+            open_parents.remove(parent)
+        if free_slots[node] > 0:
+            open_parents.append(node)
 
 
 _AttachAll: TypeAlias = Callable[[Matrix, Matrix, Row, Row, int, int], list[int]]

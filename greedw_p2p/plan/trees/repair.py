@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from greedw_p2p.plan.costs.cuts import Matrix
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import Parents, distances, neighbours, parents_from
+from greedw_p2p.plan.costs.rooted_trees import Parents, distances, neighbours, parents_from
 
 REPAIR_NODES_MAX: Final = 128
 """Maximum number of nodes for a repair. Larger trees stay as grown, because an exchange examines
@@ -53,19 +53,19 @@ class _Repair:
         self._hop_rows = network.hop_rows
         self._steps = STEPS_MAX
         self._slow: NDArray[np.bool_] = network.slow_pair > 0
-        self._forbidden: NDArray[np.bool_] = (network.slow_pair > budget) | network.shut
+        self._forbidden: NDArray[np.bool_] = (network.slow_pair > budget) | network.unreachable
         self._caps = np.array(caps, dtype=np.int64)
 
     def improve(self) -> bool:
         """Apply the best improving exchange within the work budget; False if there is none."""
         path = self._longest_path()
         slow = self._slow_edges()
-        now = (len(slow), int(sum(self._hop[a, b] for a, b in path)))
+        current = (len(slow), int(sum(self._hop[a, b] for a, b in path)))
         for edges in (slow, path):
             tried = edges[: self._steps // len(self.adjacent)]
             self._steps -= len(tried) * len(self.adjacent)
-            best = min((self._best_exchange(edge, now[0]) for edge in tried), default=None)
-            if best is not None and best[0] < now:
+            best = min((self._best_exchange(edge, current[0]) for edge in tried), default=None)
+            if best is not None and best[0] < current:
                 _, (a, b), (x, y) = best
                 self._cut(a, b)
                 self._join(x, y)
@@ -101,13 +101,15 @@ class _Repair:
             self._half(a),
             self._half(b),
         )
-        room = np.array([len(others) for others in self.adjacent]) < self._caps
+        has_free_slot = np.array([len(others) for others in self.adjacent]) < self._caps
         pairs = np.ix_(near, far)
         longest = near_reach[:, None] + self._hop[pairs] + far_reach[None, :]
         longest = np.maximum(longest, max(near_longest, far_longest))
         slow = self._slow[pairs]
         key = longest + (slow.astype(np.int64) << 50)
-        blocked = self._forbidden[pairs] | ~room[near][:, None] | ~room[far][None, :]
+        blocked = (
+            self._forbidden[pairs] | ~has_free_slot[near][:, None] | ~has_free_slot[far][None, :]
+        )
         key = np.where(blocked, _IMPOSSIBLE, key)
         row, column = divmod(int(key.argmin()), len(far))
         self._join(a, b)

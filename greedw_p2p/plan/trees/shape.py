@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from enum import StrEnum
 
-from greedw_p2p.plan.costs.rooted import Parents, degrees
+from greedw_p2p.plan.costs.rooted_trees import Parents, degrees
 from greedw_p2p.view import Stripe
 
 
-class Form(StrEnum):
+class TreeShape(StrEnum):
     """The topology of a plan's trees."""
 
     TREE = "tree"
@@ -18,7 +18,7 @@ class Form(StrEnum):
     """The trees have different topologies."""
 
 
-def form_of(stripes: Sequence[Stripe]) -> Form:
+def shape_of(stripes: Sequence[Stripe]) -> TreeShape:
     """Return the topology that all stripes have in common.
 
     The stripes of a ring are chains along one cycle: each node sends to the same successor in both
@@ -26,27 +26,27 @@ def form_of(stripes: Sequence[Stripe]) -> Form:
     classified as a tree.
     """
     if len(stripes) > 1 and _is_ring(stripes):
-        return Form.RING
+        return TreeShape.RING
     trees = [tree.parents for stripe in stripes for tree in (stripe.up, stripe.down)]
-    forms = sorted({_form(parents) for parents in trees})
-    return forms[0] if len(forms) == 1 else Form.MIXED
+    shapes = sorted({_shape(parents) for parents in trees})
+    return shapes[0] if len(shapes) == 1 else TreeShape.MIXED
 
 
-def in_words(form: Form, stripes: int) -> str:
+def describe_shape(shape: TreeShape, stripes: int) -> str:
     """Describe a plan's topology, such as "one tree", "8 ring stripes" or "4 stars"."""
-    if form is Form.RING:
+    if shape is TreeShape.RING:
         return f"{stripes} ring stripes"
-    if form is Form.MIXED:
+    if shape is TreeShape.MIXED:
         return f"{stripes} trees" if stripes > 1 else "one tree up, another down"
-    return f"{stripes} {form}s" if stripes > 1 else f"one {form}"
+    return f"{stripes} {shape}s" if stripes > 1 else f"one {shape}"
 
 
-def _form(parents: Parents) -> Form:
+def _shape(parents: Parents) -> TreeShape:
     count = len(parents)
-    most = max(degrees(parents))
-    if count <= 3 or 2 < most < count - 1:
-        return Form.TREE
-    return Form.CHAIN if most == 2 else Form.STAR
+    max_degree = max(degrees(parents))
+    if count <= 3 or 2 < max_degree < count - 1:
+        return TreeShape.TREE
+    return TreeShape.CHAIN if max_degree == 2 else TreeShape.STAR
 
 
 def _is_ring(stripes: Sequence[Stripe]) -> bool:

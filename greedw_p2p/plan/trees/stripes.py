@@ -16,11 +16,11 @@ from typing import Final
 
 from greedw_p2p.plan.costs.cuts import Cuts
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import Parents, degrees, rerooted, total_eccentricities
-from greedw_p2p.plan.trees.growth import JoinedSites, grow_from, roomiest_root
+from greedw_p2p.plan.costs.rooted_trees import Parents, degrees, rerooted, total_eccentricities
+from greedw_p2p.plan.trees.growth import JoinedSites, grow_from, highest_cap_root
 from greedw_p2p.view import Stripe, Tree
 
-HUB_PERCENT: Final = 50
+HUB_LOAD_PERCENT: Final = 50
 """Limit on a hub's load, in percent of the bottleneck's load, when the bottleneck is elsewhere.
 Deeper trees with idle hubs measured faster than flat trees with saturated hubs."""
 
@@ -44,20 +44,21 @@ def striped_trees(
         costs: each node's cost per tree edge, in ns per MiB.
         count: the number of trees, at least 1.
         load_floor: a lower bound on the all-reduce in ns per MiB. To get flatter trees, a node may
-            exceed its assigned degree while its load stays within ``HUB_PERCENT`` of this bound.
+            exceed its assigned degree while its load stays within ``HUB_LOAD_PERCENT`` of this
+            bound.
     """
     joined = _joined_sites(network, count)
-    ends = shared_ends(costs, network.cuts, count, joined)
+    ends = allocate_degrees(costs, network.cuts, count, joined)
     worst = max(load_floor, max(end * cost for end, cost in zip(ends, costs, strict=True)) // count)
     caps = [
-        max(end, worst * count * HUB_PERCENT // 100 // cost)
+        max(end, worst * count * HUB_LOAD_PERCENT // 100 // cost)
         for end, cost in zip(ends, costs, strict=True)
     ]
     trees: list[Parents] = []
     for left, sites in zip(range(count - 1, -1, -1), joined, strict=True):
         # Reserve one edge at every node for each remaining tree.
-        now = [max(cap - left, 1) for cap in caps]
-        tree = grow_from(network, now, roomiest_root(network, now), joined=sites)
+        tree_caps = [max(cap - left, 1) for cap in caps]
+        tree = grow_from(network, tree_caps, highest_cap_root(network, tree_caps), joined=sites)
         if tree is None:
             return None
         trees.append(tree)
@@ -78,16 +79,16 @@ def separate_trees(
     downs = striped_trees(network, network.upload, count, load_floor=load_floor)
     if ups is None or downs is None:
         return None
-    return tuple(_from_one_root(up, down, network) for up, down in zip(ups, downs, strict=True))
+    return tuple(_with_common_root(up, down, network) for up, down in zip(ups, downs, strict=True))
 
 
-def _from_one_root(up: Parents, down: Parents, network: Network) -> tuple[Parents, Parents]:
+def _with_common_root(up: Parents, down: Parents, network: Network) -> tuple[Parents, Parents]:
     depth = total_eccentricities(up, down, network.hop_rows)
     root = depth.index(min(depth))
     return rerooted(up, root), rerooted(down, root)
 
 
-def shared_ends(
+def allocate_degrees(
     costs: Sequence[int], cuts: Cuts, count: int, joined: Sequence[JoinedSites]
 ) -> list[int]:
     """Return each node's total degree over all trees; ties go to the lower rank.
@@ -130,13 +131,13 @@ def _joined_sites(network: Network, count: int) -> list[list[tuple[int, int]]]:
     carried: dict[tuple[int, int], int] = {
         (one, other): 0 for one in range(cuts.count) for other in range(one + 1, cuts.count)
     }
-    hops = {(one, other): _least_hop_us(network, one, other) for one, other in carried}
+    hops = {(one, other): _min_hop_us(network, one, other) for one, other in carried}
     trees: list[list[tuple[int, int]]] = []
     for _ in range(count):
         group = list(range(cuts.count))
         tree: list[tuple[int, int]] = []
         ranked = sorted(
-            (cuts.both_ways(*pair) * (uses + 1), uses, hops[pair], pair)
+            (cuts.worst_direction(*pair) * (uses + 1), uses, hops[pair], pair)
             for pair, uses in carried.items()
         )
         for _, _, _, (one, other) in ranked:
@@ -149,6 +150,6 @@ def _joined_sites(network: Network, count: int) -> list[list[tuple[int, int]]]:
     return trees
 
 
-def _least_hop_us(network: Network, one: int, other: int) -> int:
+def _min_hop_us(network: Network, one: int, other: int) -> int:
     hop, members = network.hop_rows, network.cuts.members
     return min(hop[a][b] for a in members[one] for b in members[other])

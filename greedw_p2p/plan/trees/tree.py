@@ -23,7 +23,7 @@ import numpy as np
 
 from greedw_p2p.plan.costs.bounds import forwarding_ns_per_mib
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import Parents, bottleneck_ns_per_mib, centre_of, rerooted
+from greedw_p2p.plan.costs.rooted_trees import Parents, bottleneck_ns_per_mib, centre_of, rerooted
 from greedw_p2p.plan.trees.exact import EXACT_NODES_MAX, best_tree, is_feasible
 from greedw_p2p.plan.trees.growth import grow, grow_any
 from greedw_p2p.plan.trees.repair import repaired
@@ -34,10 +34,10 @@ def build_tree(network: Network) -> Parents:
     count = len(network)
     if count <= 2:
         return (0,) * count
-    ends = spare_ends(network.cost)
+    ends = optimal_degrees(network.cost)
     forwarded = forwarding_ns_per_mib(network, network.cost)
     bound = max(_load(network.cost, ends), spanning_bottleneck(network), forwarded)
-    budget, fallback = _least_budget(network, bound)
+    budget, fallback = _min_budget(network, bound)
     hub_load = max(
         (e * cost for e, cost in zip(ends, network.cost, strict=True) if e > 1), default=0
     )
@@ -46,7 +46,7 @@ def build_tree(network: Network) -> Parents:
     return rerooted(tree, centre_of(tree, network.hop_rows))
 
 
-def spare_ends(costs: Sequence[int]) -> list[int]:
+def optimal_degrees(costs: Sequence[int]) -> list[int]:
     """Return the tree degrees that minimize max(degree x cost); ties go to the lower rank."""
     degree = [1] * len(costs)
     heap = [(2 * cost, index) for index, cost in enumerate(costs)]
@@ -65,20 +65,20 @@ def spanning_bottleneck(network: Network) -> int:
     """
     if not network.has_slow_pairs:
         return 0
-    slow = np.where(network.shut, _BEYOND, network.slow_pair)
+    slow = np.where(network.unreachable, _INFINITE_COST, network.slow_pair)
     reach = slow[0].copy()
     inside = np.zeros(len(network), dtype=np.bool_)
     inside[0] = True
     worst = 0
     for _ in range(len(network) - 1):
-        node = int(np.where(inside, _BEYOND, reach).argmin())
+        node = int(np.where(inside, _INFINITE_COST, reach).argmin())
         worst = max(worst, int(reach[node]))
         inside[node] = True
         reach = np.minimum(reach, slow[node])
     return worst
 
 
-_BEYOND: Final = 1 << 62
+_INFINITE_COST: Final = 1 << 62
 """Sentinel above every real cost, for unreachable pairs and for nodes already in the tree."""
 
 
@@ -91,26 +91,26 @@ def _load(costs: Sequence[int], degree: Sequence[int]) -> int:
     return max(ends * cost for ends, cost in zip(degree, costs, strict=True))
 
 
-def _least_budget(network: Network, bound: int) -> tuple[int, Parents | None]:
+def _min_budget(network: Network, bound: int) -> tuple[int, Parents | None]:
     """Return the lowest bottleneck for which a tree is found, and the tree if one was grown.
 
     ``bound`` is a proven lower bound, which is nearly always reached.
     """
-    if not network.has_slow_pairs and not network.has_shut_pairs:
+    if not network.has_slow_pairs and not network.has_unreachable_pairs:
         return bound, None
-    tree = _grown(network, bound)
+    tree = _grow_within(network, bound)
     if tree is not None:
         return bound, tree
     if len(network) <= EXACT_NODES_MAX:
-        return _least_exact(network, bound), None
+        return _min_budget_exact(network, bound), None
     low = high = bound
     while tree is None:
         low, high = high, 2 * high
-        tree = _grown(network, high)
+        tree = _grow_within(network, high)
     # Quantized costs are 9 % apart, so searching more finely than 3 % gains almost nothing.
     while high - low > max(high // 32, 1):
         middle = (low + high) // 2
-        better = _grown(network, middle)
+        better = _grow_within(network, middle)
         if better is None:
             low = middle
         else:
@@ -118,7 +118,7 @@ def _least_budget(network: Network, bound: int) -> tuple[int, Parents | None]:
     return bottleneck_ns_per_mib(tree, network), tree
 
 
-def _least_exact(network: Network, bound: int) -> int:
+def _min_budget_exact(network: Network, bound: int) -> int:
     """Return the lowest bottleneck of any tree, by bisection over all possible values."""
     loads = {ends * cost for cost in network.cost for ends in range(1, len(network))}
     values = loads | {int(cost) for cost in network.slow_pair.flat}
@@ -134,7 +134,7 @@ def _least_exact(network: Network, bound: int) -> int:
     return candidates[low]
 
 
-def _grown(network: Network, budget: int) -> Parents | None:
+def _grow_within(network: Network, budget: int) -> Parents | None:
     return grow_any(network, caps_within(network.cost, budget), budget)
 
 

@@ -12,25 +12,32 @@ from functools import partial
 from typing import Any
 
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.errors import ProgramError
 from greedw_p2p.programs.pytorch.fixed_draws import is_compiled
 from greedw_p2p.programs.pytorch.loss import leaves_of
-from greedw_p2p.programs.pytorch.tensors import Module, Slot, Tensor, flattened, intercepting, torch
+from greedw_p2p.programs.pytorch.tensors import (
+    Module,
+    Tensor,
+    TensorSlot,
+    flatten_arguments,
+    intercepting,
+    torch,
+)
 
 
 class ParameterFetcher:
     """Fetches parameters by copying, so that a program's writes cannot reach the state."""
 
     def __init__(
-        self, model: Module, slots: Sequence[Slot], fetched: Callable[[Slot], None]
+        self, model: Module, slots: Sequence[TensorSlot], on_fetched: Callable[[TensorSlot], None]
     ) -> None:
-        """Install the hooks. ``fetched`` is called after each parameter is copied."""
-        self._slots, self._fetched = slots, fetched
+        """Install the hooks. ``on_fetched`` is called after each parameter is copied."""
+        self._slots, self._on_fetched = slots, on_fetched
         self._numbers = {id(slot.tensor): number for number, slot in enumerate(slots)}
         self._arrays: Sequence[Floats] = ()
         self._needs: Callable[[int], None] | None = None
         self._stale: set[int] = set()
-        self._first: list[int] = []
+        self._eager: list[int] = []
         """The parameters that are fetched before the loss is called."""
 
         if is_compiled(model):  # its submodules call no hooks
@@ -39,7 +46,7 @@ class ParameterFetcher:
         for module in model.modules():
             own = [self._numbers.get(id(p), -1) for p in module.parameters(recurse=False)]
             if max(own, default=-1) >= 0:
-                module.register_forward_pre_hook(partial(self._enter, own))
+                module.register_forward_pre_hook(partial(self._forward_pre_hook, own))
 
     def use(self, arrays: Sequence[Floats], needs: Callable[[int], None] | None) -> None:
         """Switch to these arrays. ``needs(number)`` waits for one; None if all are available."""
@@ -50,32 +57,32 @@ class ParameterFetcher:
 
     def before_loss(self) -> None:
         """Fetch the parameters that no module hook fetches in time."""
-        for number in self._first if self._stale else ():
+        for number in self._eager if self._stale else ():
             self._fetch(number)
 
     def fetch_all_first(self) -> bool:
         """Always fetch all parameters before the loss. Return whether this changes anything."""
-        before, self._first = len(self._first), list(range(len(self._slots)))
+        before, self._eager = len(self._eager), list(range(len(self._slots)))
         return before < len(self._slots)
 
-    def was_too_late(self, loss: Tensor) -> bool:
+    def used_stale_parameter(self, loss: Tensor) -> bool:
         """Return whether a loss used a stale parameter, and fetch such ones early in future."""
         if not self._stale:
             return False
         used = (self._numbers.get(id(leaf)) for leaf in leaves_of(loss))
         late = sorted(self._stale.intersection(used))
-        self._first += late
+        self._eager += late
         return bool(late)
 
-    def learn(self, arrays: Sequence[Floats], forward: Callable[[], Tensor]) -> None:
+    def find_early_reads(self, arrays: Sequence[Floats], forward: Callable[[], Tensor]) -> None:
         """Compute a loss, and find the parameters that are read before their module is called."""
-        if len(self._first) == len(self._slots):
+        if len(self._eager) == len(self._slots):
             return
         self.use(arrays, lambda _: None)
         early: set[int] = set()
 
         def watch(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
-            read = (self._numbers.get(id(value)) for value in flattened((args, kwargs)))
+            read = (self._numbers.get(id(value)) for value in flatten_arguments((args, kwargs)))
             early.update(self._stale.intersection(read))
             return function(*args, **kwargs)
 
@@ -85,10 +92,10 @@ class ParameterFetcher:
         except ProgramError:  # torch.func does not allow a hook to write a parameter
             self.fetch_all_first()
             return
-        self.was_too_late(loss)
-        self._first = sorted({*self._first, *early})
+        self.used_stale_parameter(loss)
+        self._eager = sorted({*self._eager, *early})
 
-    def _enter(self, own: list[int], _module: Module, _arguments: object) -> None:
+    def _forward_pre_hook(self, own: list[int], _module: Module, _arguments: object) -> None:
         if self._stale:
             for number in own:
                 self._fetch(number)
@@ -100,4 +107,4 @@ class ParameterFetcher:
             self._needs(number)
         self._stale.remove(number)
         self._slots[number].set(torch.from_numpy(self._arrays[number]))
-        self._fetched(self._slots[number])
+        self._on_fetched(self._slots[number])

@@ -21,7 +21,7 @@ _RANDOM_FUNCTIONS: Final = {
 
 
 @dataclass(slots=True)
-class Recording:
+class DrawRecording:
     """The random draws for a group of samples. ``is_usable`` is cleared if a replay differs."""
 
     samples: int = 0
@@ -32,7 +32,7 @@ class Recording:
 class FixedDraws:
     """Fixes the random draws of one loss call, and records which features the call uses."""
 
-    def __init__(self, model: Module, recording: Recording, part: range | None) -> None:
+    def __init__(self, model: Module, recording: DrawRecording, part: range | None) -> None:
         """Replay the draws for ``part`` of the recorded samples, or record them if None."""
         self._model, self._recording, self._part = model, recording, part
         self._drawn = 0
@@ -44,7 +44,9 @@ class FixedDraws:
     def active(self) -> Generator[None]:
         """Return a context in which the draws are fixed."""
         # Scripted modules and fused kernels make no calls that could be intercepted.
-        layers = [part for part in self._model.modules() if part.training and self._is_off(part)]
+        layers = [
+            part for part in self._model.modules() if part.training and self._must_disable(part)
+        ]
         with ExitStack() as stack:
             for part in layers:
                 part.training = False
@@ -53,7 +55,7 @@ class FixedDraws:
                 yield
         self._recording.is_usable &= self._drawn == len(self._recording.draws)
 
-    def _is_off(self, part: Module) -> bool:
+    def _must_disable(self, part: Module) -> bool:
         names = [k.__name__ for k in type(part).__mro__ if k.__module__.startswith("torch.nn.")]  # pyright: ignore[reportUnknownArgumentType]
         names.append(getattr(part, "original_name", ""))
         is_batch_norm = any("BatchNorm" in name for name in names)
@@ -87,10 +89,10 @@ class FixedDraws:
             result.copy_(torch.arange(len(result)))
         elif name in _RANDOM_FUNCTIONS:
             bounds = [value for value in args if type(value) is int] if "int" in name else []
-            self._fix((name, bounds, kwargs.get("high")), result.detach())
+            self._record_or_replay((name, bounds, kwargs.get("high")), result.detach())
         return result
 
-    def _fix(self, call: object, result: Tensor) -> None:
+    def _record_or_replay(self, call: object, result: Tensor) -> None:
         """Record a draw, or replace it by the recorded one."""
         recording, part, self._drawn = self._recording, self._part, self._drawn + 1
         if part is None:

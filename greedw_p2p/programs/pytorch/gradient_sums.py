@@ -18,9 +18,9 @@ from typing import Final
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.programs.pytorch.tensors import Tensor, torch
 
-_FIRST_SCALE: Final = 2.0**14
+_INITIAL_SCALE: Final = 2.0**14
 _SCALE_MAX: Final = 2.0**24
-_GROWS_AFTER: Final = 1000
+_GROWTH_INTERVAL: Final = 1000
 """Consecutive micro-batches without an overflow after which the loss scale is doubled."""
 
 
@@ -33,8 +33,8 @@ class GradientSums:
         self._factors = [1.0] * len(parameters)
         """Each sum's pending scale factor, which is applied when the sum is copied out."""
 
-        self._scale = _FIRST_SCALE
-        self._in_row = 0
+        self._scale = _INITIAL_SCALE
+        self._batches_since_rescale = 0
 
     def clear(self) -> None:
         """Reset the sums for a new share."""
@@ -67,27 +67,27 @@ class GradientSums:
                 self.add(number, factor)
 
     def add_scaled(
-        self, loss: Tensor, backward: Callable[[Tensor], None], again: Callable[[], Tensor]
+        self, loss: Tensor, backward: Callable[[Tensor], None], recompute: Callable[[], Tensor]
     ) -> None:
         """Add the gradients of a loss that was computed in float16.
 
         Args:
             loss: the sum over a micro-batch.
             backward: runs the backward pass on its argument.
-            again: recomputes the loss.
+            recompute: recomputes the loss.
         """
         while True:
             backward(loss * self._scale)
             # A non-finite loss has no finite gradient at any scale, so its round is skipped.
             if self._are_finite() or self._scale <= 1 or not math.isfinite(float(loss.detach())):
                 break
-            self._scale, self._in_row = self._scale / 2, 0
-            loss = again()
+            self._scale, self._batches_since_rescale = self._scale / 2, 0
+            loss = recompute()
             self.discard()
         self.add_all(1 / self._scale)
-        self._in_row += 1
-        if self._in_row >= _GROWS_AFTER and self._scale < _SCALE_MAX:
-            self._scale, self._in_row = self._scale * 2, 0
+        self._batches_since_rescale += 1
+        if self._batches_since_rescale >= _GROWTH_INTERVAL and self._scale < _SCALE_MAX:
+            self._scale, self._batches_since_rescale = self._scale * 2, 0
 
     def pop(self, number: int) -> Callable[[Floats], object] | None:
         """Release a parameter's sum; return a function that writes it, or None if there is none."""
@@ -101,5 +101,5 @@ class GradientSums:
         return math.isfinite(float(sum(sums)))
 
 
-def _write(total: Tensor, factor: float, place: Floats) -> None:
-    torch.mul(total.to_dense().cpu(), factor, out=torch.from_numpy(place))
+def _write(total: Tensor, factor: float, target: Floats) -> None:
+    torch.mul(total.to_dense().cpu(), factor, out=torch.from_numpy(target))

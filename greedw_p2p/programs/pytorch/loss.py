@@ -4,12 +4,12 @@ import math
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
-from greedw_p2p.programs.batches import copied
-from greedw_p2p.programs.faults import LossError, ProgramError
-from greedw_p2p.programs.given import is_row
-from greedw_p2p.programs.program import Batch, Program, right_of
+from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.errors import LossError, ProgramError
+from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.pytorch.tensors import Module, Tensor, torch
 from greedw_p2p.programs.settings import LossKind, Precision
+from greedw_p2p.programs.type_guards import is_list_or_tuple
 
 
 class LossFunction:
@@ -25,7 +25,7 @@ class LossFunction:
         """Whether the loss returns two numbers."""
 
         self.second_has_gradient = False
-        self.values = 0
+        self.value_count = 0
         """Number of values that the loss returns; 0 before its first call."""
 
     def __call__(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
@@ -37,15 +37,15 @@ class LossFunction:
         name = self._program.name
         self._program.seed(seed)
         # Pass a copy, because the loss may modify its batch and may be called on it again.
-        with self._program.blamed("loss()"), self._autocast():
-            found = self._program.loss(self._model, copied(batch))
-        values: list[Any] = list(found) if is_row(found) and found else [found]
-        if self.values and len(values) != self.values:
+        with self._program.wrap_errors("loss()"), self._autocast():
+            found = self._program.loss(self._model, copy_batch(batch))
+        value_count: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
+        if self.value_count and len(value_count) != self.value_count:
             raise ProgramError(
                 f"loss() in {name} returned a weight for some batches only",
                 hint="return (sum, weight) for all of them, or always the mean",
             )
-        self.values, loss = len(values), values[0]
+        self.value_count, loss = len(value_count), value_count[0]
         if not isinstance(loss, torch.Tensor) or not loss.is_floating_point():
             raise ProgramError(
                 f"loss() in {name} returned {type(loss).__name__}, not a number that PyTorch"
@@ -57,9 +57,9 @@ class LossFunction:
                 f"loss() in {name} returned {loss.numel()} numbers, shape {tuple(loss.shape)}",
                 hint="return their mean, or (sum, weight)",
             )
-        second = _number(values[1]) if len(values) == 2 else None
+        second = _number(value_count[1]) if len(value_count) == 2 else None
         self.returns_pair = second is not None
-        self.second_has_gradient = bool(getattr(values[-1], "requires_grad", False))
+        self.second_has_gradient = bool(getattr(value_count[-1], "requires_grad", False))
         if self.kind is LossKind.WEIGHTED and (second is None or not 0 <= second < math.inf):
             raise ProgramError(f"loss() in {name} returned the weight {second}")
         return loss, second
@@ -81,7 +81,7 @@ class LossFunction:
 
     def backward(self, loss: Tensor) -> None:
         """Compute the gradients of a loss."""
-        with self._program.blamed("the gradient of loss()"):
+        with self._program.wrap_errors("the gradient of loss()"):
             if loss.requires_grad:
                 loss.backward()
 
@@ -89,8 +89,8 @@ class LossFunction:
         """Return the number of correct predictions, or 0 if ``correct()`` is not defined."""
         if self._program.correct is None:
             return 0
-        with self._program.blamed("correct()"), self._autocast():
-            return right_of(self._program, self._program.correct(self._model, batch), samples)
+        with self._program.wrap_errors("correct()"), self._autocast():
+            return correct_count(self._program, self._program.correct(self._model, batch), samples)
 
     def _autocast(self) -> AbstractContextManager[object]:
         if self.precision is Precision.FLOAT32:
@@ -110,12 +110,12 @@ def _number(value: Any) -> float | None:  # noqa: ANN401
 def leaves_of(loss: Tensor) -> list[Tensor]:
     """Return the leaf tensors of a loss's autograd graph."""
     found: list[Tensor] = []
-    waiting, seen = [loss.grad_fn], {None, loss.grad_fn}
-    while waiting and waiting[-1] is not None:
-        node = waiting.pop()
+    pending, seen = [loss.grad_fn], {None, loss.grad_fn}
+    while pending and pending[-1] is not None:
+        node = pending.pop()
         if hasattr(node, "variable"):
             found.append(node.variable)
         following = {after for after, _ in node.next_functions} - seen
         seen |= following
-        waiting += following
+        pending += following
     return found

@@ -9,11 +9,11 @@ with trainable parameters.
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 
-from greedw_p2p.programs.faults import listing
+from greedw_p2p.programs.errors import format_names
 from greedw_p2p.programs.pytorch.tensors import Module
 
 
-class Modes:
+class ModuleModes:
     """Sets each submodule's mode for training, and restores it after an evaluation."""
 
     def __init__(self, model: Module, *, keeps_evaluation: bool = True) -> None:
@@ -38,13 +38,15 @@ class Modes:
         notes: list[str] = []
         if self._switched:
             notes.append(
-                f"model() leaves {_named(self._switched)} in evaluation mode, as from_pretrained"
+                f"model() leaves {_format_modules(self._switched)} in evaluation mode, as "
+                "from_pretrained"
                 " does; it is trained in training mode. To keep a frozen part in evaluation mode,"
                 " call train() on the model and then eval() on the part"
             )
         if self._kept:
             notes.append(
-                f"model() leaves {_named(self._kept)} in evaluation mode, which is kept while"
+                f"model() leaves {_format_modules(self._kept)} in evaluation mode, which is kept "
+                "while"
                 " training. If that is not intended, call train() at the end of model()"
             )
         return notes
@@ -79,14 +81,18 @@ def _is_pretrained(part: Module) -> bool:
 
 def _outermost(model: Module, parts: Iterable[Module]) -> list[str]:
     """Return the names of the ``parts`` that are not nested in another of them."""
-    wanted, names = set(parts), list[str]()
+    selected, names = set(parts), list[str]()
     for name, part in model.named_modules():
-        if part in wanted and not (names and name.startswith(f"{names[-1]}." if names[-1] else "")):
+        if part in selected and not (
+            names and name.startswith(f"{names[-1]}." if names[-1] else "")
+        ):
             names.append(name)
     return names
 
 
-def _named(names: list[str]) -> str:
+def _format_modules(names: list[str]) -> str:
     return (
-        "the model" if names == [""] else f"the submodule{'s' * (len(names) > 1)} {listing(names)}"
+        "the model"
+        if names == [""]
+        else f"the submodule{'s' * (len(names) > 1)} {format_names(names)}"
     )

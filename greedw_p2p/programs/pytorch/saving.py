@@ -7,56 +7,56 @@ from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.flat import ArrayPlace, Flat, OwnSettings, TrainedArray
+from greedw_p2p.programs.flat_layout import ArrayLocation, FlatLayout, GroupSettings, TrainedArray
+from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE
 from greedw_p2p.programs.model_file import CONSTANT_BYTES_MAX, ModelFile, StoredTensor
 from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.pytorch.replicated_tensors import BATCH_COUNTER, is_statistic
 from greedw_p2p.programs.pytorch.tensors import (
     Module,
     Role,
-    Slot,
     Tensor,
+    TensorSlot,
     projection,
     slots_of,
     torch,
 )
 from greedw_p2p.programs.pytorch.trial import listed_parameters
 from greedw_p2p.programs.pytorch.variables import variables_of
-from greedw_p2p.programs.pytorch.written import BATCH_COUNTER, is_statistic
-from greedw_p2p.programs.trainee import FROZEN_TOLERANCE
 
-_CHANGED: Final = (
+_CHANGED_HINT: Final = (
     "the program has changed since the job started, or something that model() reads has changed"
 )
 
 
-def described(
+def describe_model(
     model: Module,
-    slots: Sequence[Slot],
-    places: Mapping[Slot, ArrayPlace],
-    round_counters: Collection[Slot],
+    slots: Sequence[TensorSlot],
+    locations: Mapping[TensorSlot, ArrayLocation],
+    round_counters: Collection[TensorSlot],
     set_once: Mapping[str, object],
 ) -> ModelFile:
-    """Build a model's ``ModelFile``. ``places`` locates its tensors in the state."""
+    """Build a model's ``ModelFile``. ``locations`` locates its tensors in the state."""
     keys, is_plain = _keys(model, slots)
     kept = [
         s
         for s in slots
-        if s in places or s.name in set_once or (s.is_in_model and s.role is not Role.ATTRIBUTE)
+        if s in locations or s.name in set_once or (s.is_in_model and s.role is not Role.ATTRIBUTE)
     ]
-    constant = [s for s in kept if s not in places and s not in round_counters and s.is_dense]
-    included: set[Slot] = set()
+    constant = [s for s in kept if s not in locations and s not in round_counters and s.is_dense]
+    included: set[TensorSlot] = set()
     for role in Role:
-        alike = [slot for slot in constant if slot.role is role]
-        if sum(slot.storage.nbytes for slot in alike) <= CONSTANT_BYTES_MAX:
-            included.update(alike)
+        same_role = [slot for slot in constant if slot.role is role]
+        if sum(slot.storage.nbytes for slot in same_role) <= CONSTANT_BYTES_MAX:
+            included.update(same_role)
     tensors = tuple(
         StoredTensor(
             slot.name,
             str(slot.tensor.dtype).removeprefix("torch."),
             tuple(slot.storage.shape),
-            places[slot].start if slot in places else None,
+            locations[slot].start if slot in locations else None,
             _bytes_of(slot.storage) if slot in included else None,
-            slot in places and places[slot].settings is not None,
+            slot in locations and locations[slot].settings is not None,
             slot in round_counters,
         )
         for slot in kept
@@ -64,10 +64,10 @@ def described(
     needs_program = not is_plain or not all(tensor.is_stored for tensor in tensors)
     flags = {n: v for n, v in set_once.items() if isinstance(v, int | float) and abs(v) < 2**63}
     flags = {name: float(v) if isinstance(v, float) else v for name, v in flags.items()}
-    return ModelFile(True, tensors, keys, needs_program, _frozen(slots, tensors), flags)  # noqa: FBT003
+    return ModelFile(True, tensors, keys, needs_program, _frozen_projection(slots, tensors), flags)  # noqa: FBT003
 
 
-def described_as_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
+def describe_model_0_2(program: Program, model: Module, checksum: int) -> ModelFile | None:
     """Describe a model in the layout of version 0.2.0, without calling it on any samples.
 
     Only a call would show which buffers change, so the usual sets of buffers are tried against the
@@ -77,21 +77,25 @@ def described_as_0_2(program: Program, model: Module, checksum: int) -> ModelFil
     own = [slot for slot in slots if slot.is_in_model]
     trained = [s for s in reversed(own) if s.role is Role.PARAMETER and s.tensor.requires_grad]
     arrays = [
-        TrainedArray(s.name, tuple(s.tensor.shape), settings.get(id(s.tensor), OwnSettings()))
+        TrainedArray(s.name, tuple(s.tensor.shape), settings.get(id(s.tensor), GroupSettings()))
         for s in trained
     ]
     floats = [slot for slot in own if slot.role is Role.BUFFER and slot.tensor.is_floating_point()]
     for buffers in (list(filter(is_statistic, floats)), floats):
-        flat = Flat.of(tuple((s.name, tuple(s.tensor.shape)) for s in buffers), arrays)
+        flat = FlatLayout.from_arrays(
+            tuple((s.name, tuple(s.tensor.shape)) for s in buffers), arrays
+        )
         if flat.checksum == checksum:
-            places = dict(zip((*buffers, *trained), flat.places, strict=True))
-            return described(model, slots, places, [s for s in own if s.key == BATCH_COUNTER], {})
+            locations = dict(zip((*buffers, *trained), flat.locations, strict=True))
+            return describe_model(
+                model, slots, locations, [s for s in own if s.key == BATCH_COUNTER], {}
+            )
     return None
 
 
-def _keys(model: Module, slots: Sequence[Slot]) -> tuple[dict[str, str], bool]:
+def _keys(model: Module, slots: Sequence[TensorSlot]) -> tuple[dict[str, str], bool]:
     """Map ``state_dict`` keys to tensor names, and return whether all keys were mapped."""
-    names = {id(s.now): s.name for s in reversed(slots) if s.role is not Role.ATTRIBUTE}
+    names = {id(s.current): s.name for s in reversed(slots) if s.role is not Role.ATTRIBUTE}
     entries: dict[str, object] = {}
     with suppress(Exception):  # user code; export calls it again
         entries = model.state_dict(keep_vars=True)
@@ -103,7 +107,7 @@ def _keys(model: Module, slots: Sequence[Slot]) -> tuple[dict[str, str], bool]:
     return keys | {name: name for name in own if name not in listed}, False
 
 
-def _frozen(slots: Sequence[Slot], tensors: Sequence[StoredTensor]) -> float:
+def _frozen_projection(slots: Sequence[TensorSlot], tensors: Sequence[StoredTensor]) -> float:
     missing = {tensor.name for tensor in tensors if not tensor.is_stored}
     compared = (slot for slot in slots if slot.name in missing and slot.is_dense)
     return projection(slot.tensor for slot in compared if not slot.tensor.is_complex())
@@ -162,19 +166,21 @@ def restore(program: Program, model: Module, file: ModelFile, row: Floats, round
     by_name = {slot.name: slot for slot in slots}
     for stored in file.tensors:
         slot = by_name.pop(stored.name, None)
-        is_alike = slot is not None and tuple(slot.tensor.shape) == stored.shape
-        if slot is None or (slot.role is Role.PARAMETER and not is_alike):
-            raise _other_arrays(program, stored.name)
+        has_same_shape = slot is not None and tuple(slot.tensor.shape) == stored.shape
+        if slot is None or (slot.role is Role.PARAMETER and not has_same_shape):
+            raise _mismatch_error(program, stored.name)
         if stored.is_stored:
             values = tensor_of(stored, row, rounds).to(slot.tensor.device)
-            if is_alike and slot.tensor.is_contiguous():
+            if has_same_shape and slot.tensor.is_contiguous():
                 slot.set(values)
             else:
                 slot.tensor.data = values
     for slot in by_name.values():
         if slot.is_in_model and slot.role is Role.PARAMETER:
-            raise _other_arrays(program, slot.name)
-    if not math.isclose(_frozen(slots, file.tensors), file.frozen, abs_tol=FROZEN_TOLERANCE):
+            raise _mismatch_error(program, slot.name)
+    if not math.isclose(
+        _frozen_projection(slots, file.tensors), file.frozen, abs_tol=FROZEN_TOLERANCE
+    ):
         raise DataSetError(
             f"the frozen parameters of {program.name} are not those that the job was trained with",
             hint="load them from the same file or the same revision",
@@ -186,10 +192,10 @@ def _may_create(stored: StoredTensor, owner: object, key: str) -> bool:
     return not stored.is_trained or hasattr(owner, key)
 
 
-def _other_arrays(program: Program, name: str) -> DataSetError:
+def _mismatch_error(program: Program, name: str) -> DataSetError:
     return DataSetError(
         f"model() in {program.name} has different arrays than the job's, such as {name}",
-        hint=_CHANGED,
+        hint=_CHANGED_HINT,
     )
 
 
@@ -200,6 +206,6 @@ def signatures(model: Module, keys: Collection[str]) -> dict[str, float]:
     return {key: projection([entries[key]]) for key in parameters}
 
 
-def loaded_alike(model: Module, others: Mapping[str, float]) -> set[str]:
+def matching_keys(model: Module, others: Mapping[str, float]) -> set[str]:
     """Return the keys of the parameters whose ``signatures`` equal those in ``others``."""
     return {key for key, found in signatures(model, others).items() if found == others[key]}

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.kernels.arrays import Floats
-from greedw_p2p.programs.given import is_mapping, is_row
 from greedw_p2p.programs.program import Program
 from greedw_p2p.programs.pytorch.variables import torch as torch
 from greedw_p2p.programs.pytorch.variables import variables_of
+from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 
 Tensor = Any
 Module = Any
@@ -31,7 +31,7 @@ class Role(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Slot:
+class TensorSlot:
     """A tensor and the attribute that holds it. The program may replace it or its ``data``."""
 
     name: str
@@ -46,7 +46,7 @@ class Slot:
         self.storage = self.tensor.data
 
     @property
-    def now(self) -> Tensor:
+    def current(self) -> Tensor:
         """The tensor that the attribute currently holds."""
         return self.tensor if self.owner is None else getattr(self.owner, self.key, None)
 
@@ -58,29 +58,29 @@ class Slot:
         return bool(is_plain and not tensor.is_quantized and not tensor.is_meta)
 
     @property
-    def is_in_place(self) -> bool:
+    def is_original(self) -> bool:
         """Whether the attribute holds the original tensor and storage, with no graph attached."""
         tensor = self.tensor
-        return self.now is tensor and tensor.grad_fn is None and tensor.is_set_to(self.storage)
+        return self.current is tensor and tensor.grad_fn is None and tensor.is_set_to(self.storage)
 
     @property
-    def has_its_shape(self) -> bool:
+    def has_original_shape(self) -> bool:
         """Whether the attribute still holds a tensor of the original shape."""
-        now = self.now
-        return isinstance(now, torch.Tensor) and bool(now.shape == self.storage.shape)
+        current = self.current
+        return isinstance(current, torch.Tensor) and bool(current.shape == self.storage.shape)
 
-    def mark(self) -> tuple[int, int, int]:
+    def version_stamp(self) -> tuple[int, int, int]:
         """Return a version stamp that changes with each write, except one through ``data``."""
-        now = self.now
-        if now is not self.tensor:
-            return id(now), -1, 0
-        version = 0 if now.is_inference() else now._version  # noqa: SLF001
-        return id(now), version, now.data_ptr() if self.is_dense else 0
+        current = self.current
+        if current is not self.tensor:
+            return id(current), -1, 0
+        version = 0 if current.is_inference() else current._version  # noqa: SLF001
+        return id(current), version, current.data_ptr() if self.is_dense else 0
 
     def set(self, values: Tensor) -> None:
         """Restore the original tensor and copy ``values`` into it."""
         tensor = self.tensor
-        if self.now is not tensor:
+        if self.current is not tensor:
             setattr(self.owner, self.key, tensor)
         if tensor.grad_fn is not None:  # updated in place from a tensor that requires grad
             tensor.detach_()
@@ -89,7 +89,7 @@ class Slot:
         self.storage.copy_(values)  # bumps no version, which a tensor's slices share
 
 
-def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[Slot]:
+def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> list[TensorSlot]:
     """Return a program's tensors, the model's first. ``listed`` are those of ``param_groups()``."""
     found, shapes = (
         list(_module_slots(model, "")),
@@ -101,9 +101,9 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
         if issubclass(kind, torch.nn.Module):
             found += _module_slots(value, variable.name)
         elif issubclass(kind, torch.Tensor) and value.requires_grad and value.is_leaf:
-            found.append(Slot(variable.name, Role.PARAMETER, *where, is_in_model=False))
+            found.append(TensorSlot(variable.name, Role.PARAMETER, *where, is_in_model=False))
         elif kind in {torch.Tensor, torch.nn.Parameter} and not value.requires_grad:
-            found.append(Slot(variable.name, Role.ATTRIBUTE, *where, variable.is_in_model))
+            found.append(TensorSlot(variable.name, Role.ATTRIBUTE, *where, variable.is_in_model))
     found = [
         slot
         for slot in found
@@ -112,10 +112,10 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
         or slot.tensor.shape in shapes
     ]
     found += (
-        Slot(f"param_groups.{number}", Role.PARAMETER, None, "", tensor, is_in_model=False)
+        TensorSlot(f"param_groups.{number}", Role.PARAMETER, None, "", tensor, is_in_model=False)
         for number, tensor in enumerate(listed)
     )
-    by_name: dict[str, Slot] = {}
+    by_name: dict[str, TensorSlot] = {}
     seen: set[int] = set()
     for slot in sorted(found, key=lambda slot: slot.role is Role.ATTRIBUTE):
         # A buffer that two modules of the model share can be replaced in either.
@@ -127,7 +127,7 @@ def slots_of(program: Program, model: Module, listed: Iterable[Tensor] = ()) -> 
     return list(by_name.values())
 
 
-def _module_slots(root: Module, prefix: str) -> Iterator[Slot]:
+def _module_slots(root: Module, prefix: str) -> Iterator[TensorSlot]:
     for path, module in root.named_modules(prefix=prefix):
         caches = getattr(module, "_non_persistent_buffers_set", ())
         named = [(Role.PARAMETER, key, p) for key, p in module.named_parameters(recurse=False)]
@@ -138,7 +138,7 @@ def _module_slots(root: Module, prefix: str) -> Iterator[Slot]:
         for role, key, tensor in named:
             if role is not Role.ATTRIBUTE or not tensor.requires_grad:
                 name = f"{path}.{key}" if path else key
-                yield Slot(name, role, module, key, tensor, is_in_model=not prefix)
+                yield TensorSlot(name, role, module, key, tensor, is_in_model=not prefix)
 
 
 def floats_of(tensor: Tensor) -> Floats:
@@ -166,30 +166,30 @@ def projection(tensors: Iterable[Tensor]) -> float:
     return total / math.sqrt(squares) if squares else 0.0
 
 
-def flattened(value: object) -> Iterator[object]:
+def flatten_arguments(value: object) -> Iterator[object]:
     """Yield the leaves of a call's nested arguments."""
     if is_mapping(value):
         value = list(value.values())
-    if is_row(value):
-        yield from (one for part in value for one in flattened(part))
+    if is_list_or_tuple(value):
+        yield from (one for part in value for one in flatten_arguments(part))
     else:
         yield value
 
 
-def device_of(wanted: str) -> Any:  # noqa: ANN401
+def device_of(requested: str) -> Any:  # noqa: ANN401
     """Return a device by name. ``auto`` selects the first GPU, or the CPU if there is none.
 
     Raises:
         DataSetError: this machine has no such device.
     """
-    if wanted == "auto":
-        wanted = "cuda" if torch.cuda.is_available() else "cpu"
+    if requested == "auto":
+        requested = "cuda" if torch.cuda.is_available() else "cpu"
     try:
-        device = torch.device(wanted)
+        device = torch.device(requested)
         torch.zeros(1, device=device)
     except (RuntimeError, AssertionError, NotImplementedError) as error:
         raise DataSetError(
-            f"PyTorch cannot compute on {wanted!r} here: {str(error).splitlines()[0]}",
+            f"PyTorch cannot compute on {requested!r} here: {str(error).splitlines()[0]}",
             hint="set the device to auto, or to cpu",
         ) from error
     return device

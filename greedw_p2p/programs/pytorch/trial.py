@@ -4,38 +4,38 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from greedw_p2p.programs.batches import moved
-from greedw_p2p.programs.faults import LossError, ProgramError, listing
-from greedw_p2p.programs.flat import OwnSettings, TrainedArray
-from greedw_p2p.programs.groups import check_listed, own_settings
-from greedw_p2p.programs.machine import HERE
+from greedw_p2p.programs.batches import to_device
+from greedw_p2p.programs.errors import LossError, ProgramError, format_names
+from greedw_p2p.programs.flat_layout import GroupSettings, TrainedArray
+from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.model_backend import NOT_REPEATABLE
+from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.pytorch.first_calls import first_calls
 from greedw_p2p.programs.pytorch.fixed_draws import uncompiled
 from greedw_p2p.programs.pytorch.loss import LossFunction, leaves_of
-from greedw_p2p.programs.pytorch.modes import Modes
+from greedw_p2p.programs.pytorch.modes import ModuleModes
+from greedw_p2p.programs.pytorch.replicated_tensors import (
+    BATCH_COUNTER,
+    replicated_slots,
+    replicated_slots_0_2,
+)
 from greedw_p2p.programs.pytorch.tensors import (
     Module,
     Role,
-    Slot,
     Tensor,
+    TensorSlot,
     device_of,
     projection,
     slots_of,
     torch,
 )
-from greedw_p2p.programs.pytorch.written import (
-    BATCH_COUNTER,
-    carried_slots,
-    carried_slots_of_0_2,
-)
+from greedw_p2p.programs.pytorch.write_detection import detect_writes
 from greedw_p2p.programs.settings import Precision
-from greedw_p2p.programs.trainee import NOT_REPEATABLE
 
 
 def listed_parameters(
     program: Program, model: Module
-) -> tuple[list[Tensor], dict[object, OwnSettings] | None]:
+) -> tuple[list[Tensor], dict[object, GroupSettings] | None]:
     """Return the tensors in ``param_groups()``, and their settings by id (None if no groups).
 
     Raises:
@@ -53,11 +53,11 @@ def listed_parameters(
         tensors.append(member)
         return id(member)
 
-    settings = own_settings(program, model, key_of)
+    settings = group_settings(program, model, key_of)
     return tensors, None if settings is None else dict(settings.items())
 
 
-class TriedModel:
+class ModelTrial:
     """A model after its trial run, on its device and with its initial values."""
 
     def __init__(
@@ -76,23 +76,23 @@ class TriedModel:
             DataSetError: this machine does not have the configured device.
         """
         self._program, self._seed = program, seed
-        self.device: Final = device_of(HERE.device)
+        self.device: Final = device_of(PROGRAM_HOST.device)
         self.model: Final = model.to(self.device)
-        self.modes: Final = Modes(self.model, keeps_evaluation=not is_from_0_2)
+        self.modes: Final = ModuleModes(self.model, keeps_evaluation=not is_from_0_2)
         self.loss: Final = LossFunction(program, self.model, self.device, precision)
-        with program.blamed("collate()"):
+        with program.wrap_errors("collate()"):
             collate = program.collate or torch.utils.data.default_collate
-            self.batch = moved(collate(samples), self.device)
+            self.batch = to_device(collate(samples), self.device)
         is_own_lazy = self._materialise()
         listed, self._settings = listed_parameters(program, self.model)
         for tensor in listed:  # the loss's own parameters are not in the model
             tensor.data = tensor.data.to(self.device)
         self._is_from_0_2, self._used = is_from_0_2, dict[int, Tensor]()
-        self._slots_now = partial(slots_of, program, self.model, listed)
-        self._trained_of(self._slots_now())
+        self._collect_slots = partial(slots_of, program, self.model, listed)
+        self._trained_of(self._collect_slots())
         with uncompiled():
-            self.writes: Final = first_calls(
-                program, self.model, self._slots_now, self._call, len(samples)
+            self.writes: Final = detect_writes(
+                program, self.model, self._collect_slots, self._call, len(samples)
             )
         self.writes.initialises |= is_own_lazy
         self.modes.record()
@@ -103,14 +103,14 @@ class TriedModel:
         self.round_counters: Final = counters if is_from_0_2 else []
         """Buffers that are set to the number of rounds."""
 
-        self.carried: Final = (
-            carried_slots_of_0_2(self.writes)
+        self.replicated: Final = (
+            replicated_slots_0_2(self.writes)
             if is_from_0_2
-            else carried_slots(self.writes, self.trained)
+            else replicated_slots(self.writes, self.trained)
         )
-        self.guarded: Final = self._guarded()
-        self.frozen: Final = projection(slot.tensor for slot in self._compared())
-        outside = (slot for slot in (*self.trained, *self.carried) if not slot.is_in_model)
+        self.guarded: Final = self._find_guarded()
+        self.frozen: Final = projection(slot.tensor for slot in self._find_compared())
+        outside = (slot for slot in (*self.trained, *self.replicated) if not slot.is_in_model)
         is_global = any(value is model for _, _, value in program.variables())
         self.has_global_state: Final = is_global or any(outside) or self.writes.initialises
         self.notes: Final = self._notes()
@@ -138,13 +138,13 @@ class TriedModel:
         leaves = {
             id(leaf): leaf for leaf in leaves_of(loss) if isinstance(leaf, torch.nn.Parameter)
         }
-        known = (slot.tensor for slot in self._slots_now() if slot.role is Role.PARAMETER)
+        known = (slot.tensor for slot in self._collect_slots() if slot.role is Role.PARAMETER)
         for tensor in (*known, *leaves.values()):
             if tensor.grad is not None:
                 self._used[id(tensor)], tensor.grad = tensor, None
         return float(loss.detach())
 
-    def _trained_of(self, slots: list[Slot]) -> list[Slot]:
+    def _trained_of(self, slots: list[TensorSlot]) -> list[TensorSlot]:
         """Return the trained parameters, in about the order of the backward pass."""
         listed = () if self._is_from_0_2 else self._settings or ()
         found = [
@@ -174,16 +174,16 @@ class TriedModel:
                 )
         return found
 
-    def _array_of(self, slot: Slot) -> TrainedArray:
+    def _array_of(self, slot: TensorSlot) -> TrainedArray:
         shape = tuple(slot.tensor.shape)
         if self._settings is None:
             return TrainedArray(slot.name, shape)
         check_listed(self._program, slot.name, is_listed=id(slot.tensor) in self._settings)
         return TrainedArray(slot.name, shape, self._settings[id(slot.tensor)])
 
-    def _guarded(self) -> list[Slot]:
+    def _find_guarded(self) -> list[TensorSlot]:
         """Return the tensors that must not be written, excluding views of tensors that change."""
-        changing = {*self.carried, *self.round_counters}
+        changing = {*self.replicated, *self.round_counters}
         memory = {s.storage.untyped_storage().data_ptr() for s in (*changing, *self.trained)}
         trained = set(self.trained)
         return [
@@ -195,7 +195,7 @@ class TriedModel:
             or slot.storage.untyped_storage().data_ptr() not in memory
         ]
 
-    def _compared(self) -> list[Slot]:
+    def _find_compared(self) -> list[TensorSlot]:
         """Return the tensors that each machine creates itself, and that must match on all."""
         if self._is_from_0_2:
             parameters = (s for s in self.slots if s.role is Role.PARAMETER and s.is_in_model)
@@ -213,22 +213,24 @@ class TriedModel:
             notes.append(f"loss() does not use {len(unused)} parameters, such as {unused[0]}")
         names = {id(slot.tensor): slot.name for slot in self.slots}
         others = self._used.keys() - {id(slot.tensor) for slot in trained}
-        if strays := [
+        if untrained := [
             names.get(key, f"a parameter of shape {tuple(tensor.shape)}")
             for key, tensor in self._used.items()
             if key in others
         ]:
             notes.append(
-                f"loss() has a gradient for {listing(strays)}, which is not trained: it is neither"
+                f"loss() has a gradient for {format_names(untrained)}, which is not trained: it "
+                "is neither"
                 " in the model nor in param_groups(). Add it to one of them, or freeze it"
             )
         if doubles := [slot.name for slot in self.trained if slot.tensor.dtype == torch.float64]:
             notes.append(
-                f"{listing(doubles)}: float64 parameters are stored and updated as float32"
+                f"{format_names(doubles)}: float64 parameters are stored and updated as float32"
             )
-        if self.writes.not_kept:
+        if self.writes.unreplicated:
             notes.append(
-                f"loss() changes the variable {listing(self.writes.not_kept)}. Each machine"
+                f"loss() changes the variable {format_names(self.writes.unreplicated)}. Each "
+                "machine"
                 " has its own, it changes once per micro-batch, and checkpoints lack it. If"
                 " training depends on it, keep it in a buffer: register_buffer()"
             )

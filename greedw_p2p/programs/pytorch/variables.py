@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import torch as _torch  # pyright: ignore[reportMissingImports]
 
-from greedw_p2p.programs.given import attributes_of, is_mapping
 from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.type_guards import attributes_of, is_mapping
 
 torch: Any = _torch
 """Typed as ``Any`` because PyTorch need not be installed where greedw is type-checked."""
@@ -61,9 +61,9 @@ def variables_of(program: Program, model: Any) -> list[Variable]:  # noqa: ANN40
     seen = {id(model), id(program.train), id(program.held_out)}
     first = [*_attributes(program, "", model, is_own=True)]
     first += (Variable(n, owner, n, v, is_own=True) for owner, n, v in program.variables())
-    waiting = deque((variable, 1) for variable in first)
-    while waiting:
-        variable, depth = waiting.popleft()
+    pending = deque((variable, 1) for variable in first)
+    while pending:
+        variable, depth = pending.popleft()
         name, value = variable.name, variable.value
         while name in found:
             name = f"program.{name}"
@@ -73,7 +73,7 @@ def variables_of(program: Program, model: Any) -> list[Variable]:  # noqa: ANN40
         if id(value) not in seen and depth < _DEPTH_MAX and len(seen) < _CONTAINERS_MAX:
             inside = list(_attributes(program, name, value, is_own=variable.is_own))
             seen |= {id(value)} if inside else set()
-            waiting.extend((inner, depth + 1) for inner in inside)
+            pending.extend((inner, depth + 1) for inner in inside)
     return list(found.values())
 
 

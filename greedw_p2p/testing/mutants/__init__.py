@@ -5,25 +5,25 @@ code. A mutant is killed when it makes an otherwise passing run fail. A mutant t
 seeds of the budget reveals a gap in the oracle or in the injected faults.
 """
 
-from greedw_p2p.testing.mutants.keeping import KEEPING
+from greedw_p2p.testing.mutants.acceptors import ACCEPTORS
+from greedw_p2p.testing.mutants.durability import DURABILITY
+from greedw_p2p.testing.mutants.executor import EXECUTOR
 from greedw_p2p.testing.mutants.mutant import Mutant as Mutant
 from greedw_p2p.testing.mutants.programs import PROGRAMS
-from greedw_p2p.testing.mutants.proposing import PROPOSING
+from greedw_p2p.testing.mutants.proposers import PROPOSERS
+from greedw_p2p.testing.mutants.recovery import RECOVERY
 from greedw_p2p.testing.mutants.rounds import ROUNDS
 from greedw_p2p.testing.mutants.stealing import STEALING
-from greedw_p2p.testing.mutants.succeeding import SUCCEEDING
-from greedw_p2p.testing.mutants.voting import VOTING
-from greedw_p2p.testing.mutants.working import WORKING
 
 MUTANTS: tuple[Mutant, ...] = (
-    *VOTING,
-    *PROPOSING,
+    *ACCEPTORS,
+    *PROPOSERS,
     *ROUNDS,
     *STEALING,
-    *WORKING,
+    *EXECUTOR,
     *PROGRAMS,
-    *SUCCEEDING,
-    *KEEPING,
+    *RECOVERY,
+    *DURABILITY,
 )
 """All mutants: acceptors, proposers, rounds, work stealing, the executor, programs, recovery and
 durability."""

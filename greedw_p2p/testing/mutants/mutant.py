@@ -15,32 +15,32 @@ Patch = Callable[[], AbstractContextManager[None]]
 class Mutant:
     """One deliberate bug.
 
-    ``what`` describes the wrong behavior. ``apply`` returns a context manager in which the bug is
-    active. Runs cycle through ``profiles``, whose faults can expose the bug.
+    ``description`` describes the wrong behavior. ``apply`` returns a context manager in which the
+    bug is active. Runs cycle through ``profiles``, whose faults can expose the bug.
     """
 
     name: str
-    what: str
+    description: str
     apply: Patch
     profiles: tuple[str, ...] = ("mixed", "power", "leave")
 
 
-def replaced(owner: object, name: str, by: object) -> Patch:
-    """Return a patch that replaces an attribute of a class or module with ``by``."""
+def patch_attribute(owner: object, name: str, replacement: object) -> Patch:
+    """Return a patch that replaces an attribute of a class or module with ``replacement``."""
 
     @contextmanager
     def patch() -> Generator[None]:
-        before = vars(owner)[name]
-        setattr(owner, name, by)
+        original = vars(owner)[name]
+        setattr(owner, name, replacement)
         try:
             yield
         finally:
-            setattr(owner, name, before)
+            setattr(owner, name, original)
 
     return patch
 
 
-def together(*patches: Patch) -> Patch:
+def combine_patches(*patches: Patch) -> Patch:
     """Return a patch that applies several patches, for a bug that spans several places."""
 
     @contextmanager

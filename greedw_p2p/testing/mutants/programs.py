@@ -5,75 +5,75 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.executor.job_executor import JobExecutor
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.node.agreement.leading import Leading
+from greedw_p2p.node.consensus.leading import Leading
 from greedw_p2p.node.events import AttemptFinished
 from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.node.states.replicas import Replicas
-from greedw_p2p.testing.mutants.mutant import Mutant, replaced
-from greedw_p2p.work.job_work import JobWork
+from greedw_p2p.node.state_sync.replicas import ReplicaChecker
+from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001 - mutants patch private members
 
 
-def _starts_again_what_raised(self: JobWork, reason: str, *, for_good: bool) -> None:
+def _restarts_after_exceptions(self: JobExecutor, reason: str, *, for_good: bool) -> None:
     del for_good
-    _lose_worker(self, reason, for_good=False)
+    _original_lose_worker(self, reason, is_permanent=False)
 
 
-def _counts_no_revivals(self: JobWork, reason: str, *, for_good: bool) -> None:
-    before = self._revivals_left
-    _lose_worker(self, reason, for_good=for_good)
-    self._revivals_left = before
+def _does_not_count_restarts(self: JobExecutor, reason: str, *, for_good: bool) -> None:
+    before = self._restarts_left
+    _original_lose_worker(self, reason, is_permanent=for_good)
+    self._restarts_left = before
 
 
-_lose_worker: Final = JobWork._lose_worker
+_original_lose_worker: Final = JobExecutor._on_worker_exited
 
 
-def _ends_the_job_at_once(self: Replicas, theirs: StateDigest | None) -> None:
-    _drop(self, theirs)
-    assert self._dropped is not None, "the replica has just discarded its state"
-    job, times, _ = self._dropped
+def _abandons_job_after_one_mismatch(self: ReplicaChecker, theirs: StateDigest | None) -> None:
+    _original_drop(self, theirs)
+    assert self._discarded is not None, "the replica has just discarded its state"
+    job, times, _ = self._discarded
     if times == 1:
         self._end_job(job, "its state differed")
 
 
-_drop: Final = Replicas.drop
+_original_drop: Final = ReplicaChecker.discard_state
 
 
-def _applies_anything(self: Leading, entry: OpenEntry, event: AttemptFinished) -> None:
+def _applies_non_finite_round(self: Leading, entry: OpenEntry, event: AttemptFinished) -> None:
     if not math.isfinite(event.outcome.loss_sum):
         outcome = msgspec.structs.replace(event.outcome, loss_sum=0.0)
         event = msgspec.structs.replace(event, outcome=outcome)
-    _propose_result(self, entry, event)
+    _original_propose_result(self, entry, event)
 
 
-_propose_result: Final = Leading._propose_result
+_original_propose_result: Final = Leading._propose_result
 
 PROGRAMS: Final = (
     Mutant(
         "faulty-round-applied",
         "a round is applied although one of its samples raised an exception",
-        replaced(Leading, "_propose_result", _applies_anything),
+        patch_attribute(Leading, "_propose_result", _applies_non_finite_round),
         profiles=("programs",),
     ),
     Mutant(
         "raised-and-started-again",
         "a worker is restarted after its program has raised too many exceptions",
-        replaced(JobWork, "_lose_worker", _starts_again_what_raised),
+        patch_attribute(JobExecutor, "_on_worker_exited", _restarts_after_exceptions),
         profiles=("programs",),
     ),
     Mutant(
         "crashes-for-ever",
         "a worker whose program crashes is restarted without limit",
-        replaced(JobWork, "_lose_worker", _counts_no_revivals),
+        patch_attribute(JobExecutor, "_on_worker_exited", _does_not_count_restarts),
         profiles=("programs",),
     ),
     Mutant(
         "given-up-at-once",
         "a node abandons a job after its first replica mismatch",
-        replaced(Replicas, "drop", _ends_the_job_at_once),
+        patch_attribute(ReplicaChecker, "discard_state", _abandons_job_after_one_mismatch),
         profiles=("bad-memory",),
     ),
 )

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from greedw_cli.cluster.members import asked, warn_if_overruled
-from greedw_daemon.configuration.consent import write_consent
+from greedw_cli.cluster.members import prompt_program_permission, warn_if_overruled
+from greedw_daemon.configuration.program_permission import write_program_permission
 
 
 class Terminal(io.StringIO):
@@ -20,7 +20,7 @@ def test_joining_on_a_terminal_asks_and_takes_silence_for_no(
 ) -> None:
     monkeypatch.setattr("sys.stderr", Terminal())
     monkeypatch.setattr("sys.stdin", Terminal(f"{typed}\n"))
-    assert asked(tmp_path, None) is answer
+    assert prompt_program_permission(tmp_path, None) is answer
 
 
 def test_nobody_is_asked_who_has_said_it_or_cannot_answer(
@@ -28,11 +28,11 @@ def test_nobody_is_asked_who_has_said_it_or_cannot_answer(
 ) -> None:
     monkeypatch.setattr("sys.stderr", Terminal())
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
-    assert asked(tmp_path, programs=False) is False
-    write_consent(tmp_path, allowed=True)
-    assert asked(tmp_path, None) is None
+    assert prompt_program_permission(tmp_path, programs=False) is False
+    write_program_permission(tmp_path, allowed=True)
+    assert prompt_program_permission(tmp_path, None) is None
     monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
-    assert asked(tmp_path / "other", None) is None
+    assert prompt_program_permission(tmp_path / "other", None) is None
 
 
 def test_owner_is_told_that_a_setting_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:

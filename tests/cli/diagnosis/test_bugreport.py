@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from greedw_cli.dashboard_address import secret_of
 from greedw_cli.diagnosis.bugreport import REMOVED, Redactor
-from greedw_cli.page_place import secret_of
-from greedw_daemon.cluster.invites import InviteBook
+from greedw_daemon.cluster.invites import InviteStore
 from greedw_daemon.cluster.setup import found_cluster
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_p2p.config import Address
@@ -49,8 +49,8 @@ def test_what_only_looks_a_little_like_an_invitation_stays() -> None:
 def test_secrets_of_the_state_directory_are_known(tmp_path: Path) -> None:
     with StateDir.open(tmp_path / "a", name="a") as directory:
         found_cluster(directory, "lab")
-        book = InviteBook(directory, random_bytes=lambda size: b"\xa7" * size)
-        book.make(ttl_s=60, uses=1, now_s=0)
+        book = InviteStore(directory, random_bytes=lambda size: b"\xa7" * size)
+        book.create(ttl_s=60, uses=1, now_s=0)
         record, (invite,) = directory.cluster(), directory.invites()
         authority, key = directory.authority(), directory.node_key().decode()
     assert record is not None

@@ -4,7 +4,7 @@ import pytest
 
 from greedw_cli.diagnosis.findings import Verdict
 from greedw_cli.diagnosis.links import link_findings, port_finding
-from greedw_daemon.network.examination import PeerExamination, PeerLink
+from greedw_daemon.network.link_check import LinkCheckResult, PeerLink
 from greedw_p2p.explain.responses import RateStatus
 
 ADDRESS = "192.0.2.14:7946"
@@ -13,7 +13,7 @@ REFUSED = "no answer within 3 s"
 
 
 def link(name: str, refusal: str | None = "") -> PeerLink:
-    answer = PeerExamination(refusal, None if refusal is None else 4)
+    answer = LinkCheckResult(refusal, None if refusal is None else 4)
     return PeerLink(name, "192.0.2.15:7946", answer, 0.4, RATE, RATE)
 
 

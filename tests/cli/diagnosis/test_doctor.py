@@ -20,14 +20,14 @@ from greedw_cli.diagnosis.links import (
     version_finding,
 )
 from greedw_cli.diagnosis.machine import (
-    ComputingCheck,
+    KernelTrialResult,
     disk_finding,
-    judge_kernels,
+    evaluate_kernels,
     kernel_findings,
 )
-from greedw_cli.diagnosis.needs import socket_finding, time_finding, worker_finding
-from greedw_daemon.network import speaking
-from greedw_daemon.network.examination import PeerExamination, PeerLink
+from greedw_cli.diagnosis.requirements import socket_finding, time_finding, worker_finding
+from greedw_daemon.network import service_detection
+from greedw_daemon.network.link_check import LinkCheckResult, PeerLink
 from greedw_p2p.errors import Exit
 from greedw_p2p.explain.responses import RateStatus
 from greedw_p2p.wire.codec import encode
@@ -38,7 +38,7 @@ MEASURED = RateStatus(940.0, "traffic", 3000)
 
 
 def link(name: str, refusal: str | None = "", ahead_ms: int | None = 4) -> PeerLink:
-    answer = PeerExamination(refusal, ahead_ms)
+    answer = LinkCheckResult(refusal, ahead_ms)
     return PeerLink(name, "192.0.2.15:7946", answer, 0.4, MEASURED, None)
 
 
@@ -112,8 +112,10 @@ def test_code_that_kills_its_process_is_a_finding_and_not_the_end() -> None:
 
 
 def test_kernels_that_cannot_be_kept_or_fused_are_warnings(tmp_path: Path) -> None:
-    slow = [found.verdict for found in judge_kernels(ComputingCheck(8, 0, "", 0, 900.0))]
-    fast = [found.verdict for found in judge_kernels(ComputingCheck(0, 8, str(tmp_path), 8, 9e4))]
+    slow = [found.verdict for found in evaluate_kernels(KernelTrialResult(8, 0, "", 0, 900.0))]
+    fast = [
+        found.verdict for found in evaluate_kernels(KernelTrialResult(0, 8, str(tmp_path), 8, 9e4))
+    ]
     assert (slow, fast) == ([Verdict.WARN] * 2, [Verdict.OK] * 2)
 
 
@@ -181,7 +183,7 @@ def test_doctor_of_an_address_exits_with_7_when_nobody_listens(greedw: Callable[
 def test_doctor_tells_a_port_that_does_not_speak_from_a_daemon(
     greedw: Callable[..., Any], busy_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(speaking, "LISTEN_S", 0.2)
+    monkeypatch.setattr(service_detection, "PROBE_TIMEOUT_S", 0.2)
     silent = greedw("doctor", f"127.0.0.1:{busy_port}")
     assert silent.code == Exit.DEGRADED
     assert "does not speak" in silent.out

@@ -102,6 +102,6 @@ def test_log_that_nobody_keeps_is_said_to_be_so(greedw: Run, tmp_path: Path) -> 
     program = [sys.executable, "-c", "input()"]
     with subprocess.Popen(program, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
         with pytest.raises(DaemonError, match=f"the daemon logs to {os.devnull}") as caught:
-            logs.command_of_running(daemon.pid)
+            logs.daemon_log_command(daemon.pid)
         daemon.kill()
     assert "greedw service install" in caught.value.hint

@@ -24,11 +24,11 @@ def test_times_of_the_stages_end_in_one_column_within_the_screen(width: int, end
 
 
 def test_stage_that_takes_long_says_why_while_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(demo_screen, "TOLD_AFTER_S", 0.01)
+    monkeypatch.setattr(demo_screen, "REPORT_AFTER_S", 0.01)
     written = io.StringIO()
     screen = DemoScreen(Console(file=written, width=80), [])
     until_s = time.monotonic() + 20
-    with screen.stage("Starting ...", why_slow="compiling") as result:
+    with screen.stage("Starting ...", slow_hint="compiling") as result:
         while "compiling ..." not in written.getvalue():
             assert time.monotonic() < until_s
         result.append("ready")

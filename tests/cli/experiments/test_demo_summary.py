@@ -10,7 +10,7 @@ from rich.console import Console
 
 from greedw_cli.experiments.demo_machines import Outage
 from greedw_cli.experiments.demo_screen import DemoOutcome, print_summary
-from greedw_cli.seen import JobSeen, NodeSeen
+from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_p2p.log.audit_report import AuditReport
 
 STATUS: dict[str, Any] = {
@@ -35,11 +35,11 @@ AUDIT: dict[str, Any] = {
 
 
 @pytest.fixture
-def summary(make_job: Callable[..., JobSeen]) -> Callable[..., str]:
+def summary(make_job: Callable[..., JobDetails]) -> Callable[..., str]:
     """Return the summary of a demo of two machines as it looks on a terminal of 80 columns."""
 
     def text(*, audit: dict[str, Any] | None = None, **changes: Any) -> str:
-        node = msgspec.convert(STATUS, NodeSeen)
+        node = msgspec.convert(STATUS, NodeDetails)
         usual: dict[str, Any] = {
             "job": make_job(state="finished", round=100, rounds=100, accuracy=0.945),
             "seconds": 30.0,

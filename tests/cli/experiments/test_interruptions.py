@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from greedw_cli.experiments.interruptions import Interrupted, Interruptions
+from greedw_cli.experiments.interruptions import Interrupted, InterruptHandler
 
 
 def send(number: signal.Signals) -> None:
@@ -15,7 +15,7 @@ def send(number: signal.Signals) -> None:
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
 )
 def test_first_signal_raises_and_names_the_exit_code(number: signal.Signals, code: int) -> None:
-    with Interruptions(hurry=lambda: None) as interruptions:
+    with InterruptHandler(on_repeat=lambda: None) as interruptions:
         with pytest.raises(Interrupted):
             send(number)
         assert interruptions.exit_code == code
@@ -24,12 +24,12 @@ def test_first_signal_raises_and_names_the_exit_code(number: signal.Signals, cod
 def test_signal_inside_a_held_block_raises_at_its_end() -> None:
     reached: list[int] = []
 
-    def block(interruptions: Interruptions) -> None:
-        with interruptions.held():
+    def block(interruptions: InterruptHandler) -> None:
+        with interruptions.deferred():
             send(signal.SIGTERM)
             reached.append(1)
 
-    with Interruptions(hurry=lambda: None) as interruptions, pytest.raises(Interrupted):
+    with InterruptHandler(on_repeat=lambda: None) as interruptions, pytest.raises(Interrupted):
         block(interruptions)
     assert reached
 
@@ -48,16 +48,16 @@ def test_exception_that_python_dropped_is_raised_again_by_the_next_held_block(
         def __del__(self) -> None:
             send(signal.SIGINT)
 
-    with Interruptions(hurry=lambda: None) as interruptions:
+    with InterruptHandler(on_repeat=lambda: None) as interruptions:
         Finalised()
         assert dropped == [Interrupted]
-        with pytest.raises(Interrupted), interruptions.held():
+        with pytest.raises(Interrupted), interruptions.deferred():
             pass
 
 
 def test_later_signals_only_hurry() -> None:
     hurried: list[int] = []
-    with Interruptions(hurry=lambda: hurried.append(1)) as interruptions:
+    with InterruptHandler(on_repeat=lambda: hurried.append(1)) as interruptions:
         with pytest.raises(Interrupted):
             send(signal.SIGINT)
         send(signal.SIGINT)
@@ -67,7 +67,7 @@ def test_later_signals_only_hurry() -> None:
 
 
 def test_signal_during_the_clean_up_is_remembered_and_does_not_raise() -> None:
-    with Interruptions(hurry=lambda: None) as interruptions:
+    with InterruptHandler(on_repeat=lambda: None) as interruptions:
         interruptions.stop_raising()
         send(signal.SIGINT)
         assert interruptions.exit_code == 130
@@ -75,7 +75,7 @@ def test_signal_during_the_clean_up_is_remembered_and_does_not_raise() -> None:
 
 def test_handlers_are_those_of_before_afterwards() -> None:
     before = [signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
-    with Interruptions(hurry=lambda: None):
+    with InterruptHandler(on_repeat=lambda: None):
         assert signal.getsignal(signal.SIGTERM) not in before
     after = [signal.getsignal(n) for n in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
     assert after == before
@@ -84,7 +84,7 @@ def test_handlers_are_those_of_before_afterwards() -> None:
 def test_hang_up_that_was_ignored_before_does_not_end_the_command() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with Interruptions(hurry=lambda: None) as interruptions:
+        with InterruptHandler(on_repeat=lambda: None) as interruptions:
             send(signal.SIGHUP)
             assert interruptions.exit_code is None
         assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN

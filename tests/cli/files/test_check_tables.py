@@ -57,7 +57,7 @@ def test_classes_with_a_single_text_are_named_by_check_and_train(
     note = f"2 classes have a single text in {file}: 'wram' (line 5), 'Total' (line 27)"
     for data in (file, tmp_path):
         assert f"note: {note}" in greedw("check", data).out.splitlines()
-        assert note in open_data("text-cnn", str(data), None).about
+        assert note in open_data("text-cnn", str(data), None).description
 
 
 def test_label_that_only_the_test_file_has_is_named_with_its_line(

@@ -5,14 +5,14 @@ import msgspec
 import pytest
 
 from greedw_cli.jobs.audit import audit_lines
-from greedw_cli.jobs.job_words import RANKING
+from greedw_cli.jobs.job_text import RANKING
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ContentDigest, EntryIndex, Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.ids import StateDigest as Digest
 from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
-from greedw_p2p.log.audit import AuditTrail, counted
+from greedw_p2p.log.audit import AuditTrail, count_rounds
 from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.log.history import JobHistory, JobRecord, Rounds
 from greedw_p2p.reduction.parts import Contribution
@@ -43,7 +43,7 @@ def record(rounds: list[int], *, done: int = 12, **changes: Any) -> JobRecord:
     )
     trail = AuditTrail(spec.id)
     for index, number in enumerate(rounds):
-        trail = counted(trail, spec, number, EntryIndex(index + 1), 250, parts)
+        trail = count_rounds(trail, spec, number, EntryIndex(index + 1), 250, parts)
     state = msgspec.structs.replace(
         JobState.started(spec, Digest(b"s")), next_round=done, phase=JobPhase.FINISHED
     )
@@ -93,7 +93,9 @@ def test_audit_of_a_resumed_job_names_the_job_before_it() -> None:
 
 
 def test_audit_names_rounds_that_this_node_did_not_see_itself() -> None:
-    told = msgspec.structs.replace(record(list(range(12))), told=(Rounds(0, 4), Rounds(6, 7)))
+    told = msgspec.structs.replace(
+        record(list(range(12))), unwitnessed=(Rounds(0, 4), Rounds(6, 7))
+    )
     (line,) = [line for line in audit_lines(audit(told, str)) if line.startswith("witness")]
     assert line.endswith(": 1 to 4, 7")
 

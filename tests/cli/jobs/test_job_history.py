@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from greedw_cli.jobs.job_history import WholeHistory, seconds_left
-from greedw_cli.observation.top import curve_lines
-from greedw_cli.seen import JobSeen
-from greedw_daemon.jobs.curves import DIRECTORY, JobCurves
+from greedw_cli.jobs.job_history import CurveHistory, seconds_left
+from greedw_cli.observation.top import sparkline_rows
+from greedw_cli.status_details import JobDetails
+from greedw_daemon.history.curves import DIRECTORY, JobCurves
 
-MakeJob = Callable[..., JobSeen]
+MakeJob = Callable[..., JobDetails]
 
 
 def write(state_dir: Path, job: str, rounds: Iterable[tuple[float, int]], suffix: str = "") -> Path:
@@ -30,26 +30,26 @@ def rounds_of(curves: JobCurves) -> list[int]:
 
 
 def test_each_round_is_read_once_though_files_are_moved_meanwhile(tmp_path: Path) -> None:
-    history = WholeHistory(tmp_path, "job-1")
-    assert history.read_on(()) == []
+    history = CurveHistory(tmp_path, "job-1")
+    assert history.update(()) == []
     now = write(tmp_path, "job-1", [(1, 1), (2, 2)])
     with now.open("a") as file:
         file.write('{"event":"round","time":3,"ro')  # still being written
-    assert rounds_of(history.read_on(())[0]) == [1, 2]
+    assert rounds_of(history.update(())[0]) == [1, 2]
     with now.open("a") as file:
         file.write('und":3,"samples":10,"loss":1}\n')
     write(tmp_path, "job-1", [(4, 4)])
     now.replace(now.with_name("job-1.old.jsonl"))
     write(tmp_path, "job-1", [(5, 5)])
-    assert rounds_of(history.read_on(())[0]) == [1, 2, 3, 4, 5]
+    assert rounds_of(history.update(())[0]) == [1, 2, 3, 4, 5]
     write(tmp_path, "job-1", [(6, 6)])
-    assert rounds_of(history.read_on(())[0]) == [1, 2, 3, 4, 5, 6]
+    assert rounds_of(history.update(())[0]) == [1, 2, 3, 4, 5, 6]
 
 
 def test_curve_begins_with_the_first_round_also_of_files_that_are_gone(tmp_path: Path) -> None:
-    history = WholeHistory(tmp_path, "job-1")
+    history = CurveHistory(tmp_path, "job-1")
     write(tmp_path, "job-1", [(1, 1)])
-    assert rounds_of(history.read_on(())[0]) == [1]
+    assert rounds_of(history.update(())[0]) == [1]
     # Nobody looked for so long that both files are others.
     thin = JobCurves()
     for number in range(1, 4):
@@ -59,7 +59,7 @@ def test_curve_begins_with_the_first_round_also_of_files_that_are_gone(tmp_path:
     # The daemon was killed after it had kept the first of these, and before it dropped the file.
     write(tmp_path, "job-1", [(3, 3), (4, 4)], suffix=".old")
     write(tmp_path, "job-1", [(5, 5)])
-    assert rounds_of(history.read_on(())[0]) == [1, 2, 3, 4, 5]
+    assert rounds_of(history.update(())[0]) == [1, 2, 3, 4, 5]
 
 
 def test_jobs_that_one_was_resumed_from_come_first_up_to_where_it_went_on(
@@ -73,7 +73,7 @@ def test_jobs_that_one_was_resumed_from_come_first_up_to_where_it_went_on(
         make_job(id="two", resumed_from="one", first_round=6),
         make_job(id="three", resumed_from="two", first_round=11),
     )
-    found = WholeHistory(tmp_path, "three").read_on(jobs)
+    found = CurveHistory(tmp_path, "three").update(jobs)
     assert [rounds_of(curves) for curves in found] == [
         [1, 2, 3, 4, 5, 6],
         [7, 8, 9, 10, 11],
@@ -117,10 +117,10 @@ def test_curves_fit_beside_their_figures_on_any_terminal(make_job: MakeJob) -> N
     for number in range(1, 200):
         curves.rounds.add(number, number, 10, 2 / number)
     for width in (20, 40, 80, 200):
-        lines = curve_lines(make_job(), [curves], width)
+        lines = sparkline_rows(make_job(), [curves], width)
         assert all(len(text) + 12 <= width for _, text in lines)
         assert len(lines) == (width >= 40)
-    ((word, text),) = curve_lines(make_job(), [curves], 80)
+    ((word, text),) = sparkline_rows(make_job(), [curves], 80)
     assert (word, text.split()[0], text.split()[-1]) == ("loss", "2.00", "0.0101")
     assert text.split()[1].startswith("█")
     assert text.split()[1].endswith("▁")

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import typer
 
-from greedw_cli.jobs.job_options import order_of
-from greedw_daemon.jobs.order import JobOrder
+from greedw_cli.jobs.job_options import build_request
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError, Exit
 
 Run = Callable[..., Any]
@@ -35,7 +35,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_a_file_says_what_options_do_and_options_win(file: Path) -> None:
-    order = order_of({"epochs": 3, "weight-decay": None, "optimizer": "adam"}, file)
+    order = build_request({"epochs": 3, "weight-decay": None, "optimizer": "adam"}, file)
     assert order == {
         "kind": "mnist-cnn",
         "data_dir": str(file.parent / "digits"),
@@ -47,7 +47,7 @@ def test_a_file_says_what_options_do_and_options_win(file: Path) -> None:
         "warmup_rounds": 100,
         "target_accuracy": 0.985,
     }
-    assert JobOrder.parse(order).epochs == 3
+    assert JobRequest.parse(order).epochs == 3
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_what_is_wrong_in_a_file_is_told_with_its_place(
     path = tmp_path / "job.toml"
     path.write_text(line, encoding="latin-1")
     with pytest.raises(typer.BadParameter) as caught:
-        order_of({"kind": "mnist-2nn"}, path)
+        build_request({"kind": "mnist-2nn"}, path)
     assert words in caught.value.message
     assert str(path) in caught.value.message + str(caught.value.param_hint)
 
@@ -91,7 +91,7 @@ def test_numbers_may_be_in_quotes_and_paths_begin_with_the_home(
         "# for the café\nkind = 'text-cnn'\nepochs = '5'\nbatch = 50.0\nlr = '1e-3'\ndata = '~/t'"
     )
     path.write_text(text, encoding=encoding)
-    assert order_of({}, path) == {
+    assert build_request({}, path) == {
         "kind": "text-cnn",
         "epochs": 5,
         "batch": 50,
@@ -103,11 +103,11 @@ def test_numbers_may_be_in_quotes_and_paths_begin_with_the_home(
 def test_texts_may_be_a_file_and_digits_may_not(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text("data = 'texts.tsv'\nstatic = true", encoding="utf-8")
     (tmp_path / "texts.tsv").touch()
-    order = order_of({"kind": "text-cnn"}, tmp_path / "job.toml")
+    order = build_request({"kind": "text-cnn"}, tmp_path / "job.toml")
     texts = str(tmp_path / "texts.tsv")
     assert order == {"kind": "text-cnn", "data_dir": texts, "static": True}
     with pytest.raises(typer.BadParameter, match="give the folder that it is in"):
-        order_of({"kind": "mnist-2nn", "data": texts}, None)
+        build_request({"kind": "mnist-2nn", "data": texts}, None)
 
 
 def test_data_may_be_where_the_path_is_no_utf_8(tmp_path: Path) -> None:
@@ -117,9 +117,9 @@ def test_data_may_be_where_the_path_is_no_utf_8(tmp_path: Path) -> None:
     (folder / "job.toml").write_text("data = 'digits'", encoding="utf-8")
     (tmp_path / "job.toml").write_text(f"data = '{url}/digits'", encoding="utf-8")
     wanted = {"kind": "mnist-2nn", "data_dir": f"{url}/digits"}
-    assert order_of({"kind": "mnist-2nn"}, folder / "job.toml") == wanted
-    assert order_of({"kind": "mnist-2nn"}, tmp_path / "job.toml") == wanted
-    assert order_of({"kind": "mnist-2nn", "data": str(folder / "digits")}, None) == wanted
+    assert build_request({"kind": "mnist-2nn"}, folder / "job.toml") == wanted
+    assert build_request({"kind": "mnist-2nn"}, tmp_path / "job.toml") == wanted
+    assert build_request({"kind": "mnist-2nn", "data": str(folder / "digits")}, None) == wanted
 
 
 def test_a_file_that_is_none_is_named(tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ def test_a_file_that_is_none_is_named(tmp_path: Path) -> None:
     large.write_bytes(b"#" * 100_000)
     for path, words in ((tmp_path, "cannot be read"), (large, "too large")):
         with pytest.raises(typer.BadParameter, match=words):
-            order_of({"kind": "mnist-2nn"}, path)
+            build_request({"kind": "mnist-2nn"}, path)
 
 
 @pytest.mark.parametrize(
@@ -151,13 +151,13 @@ def test_wrong_options_are_told_in_words(arguments: list[str], words: str, greed
 def test_program_is_named_by_its_file_which_is_beside_the_file_of_options(tmp_path: Path) -> None:
     file = tmp_path / "job.toml"
     file.write_text('kind = "tiny.py"\nmicro-batch = 4\nprecision = "bfloat16"\n', encoding="utf-8")
-    order = order_of({}, file)
+    order = build_request({}, file)
     assert order == {
         "kind": str(tmp_path / "tiny.py"),
         "micro_batch": 4,
         "precision": "bfloat16",
     }
-    assert order_of({"kind": "other.py"}, file)["kind"] == os.path.abspath("other.py")
+    assert build_request({"kind": "other.py"}, file)["kind"] == os.path.abspath("other.py")
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_program_is_named_by_its_file_which_is_beside_the_file_of_options(tmp_pa
 )
 def test_program_and_other_models_take_their_own_options(told: dict[str, Any], words: str) -> None:
     with pytest.raises(DaemonError, match=words) as refused:
-        JobOrder.parse(told)
+        JobRequest.parse(told)
     assert refused.value.exit_code == Exit.WRONG_USAGE
 
 
@@ -180,13 +180,13 @@ def test_program_and_other_models_take_their_own_options(told: dict[str, Any], w
 def test_local_steps_are_a_number_or_auto_in_the_shell_and_in_a_file(
     told: str, steps: int, tmp_path: Path
 ) -> None:
-    assert order_of({"kind": "mnist-2nn", "local-steps": told}, None)["local_steps"] == steps
+    assert build_request({"kind": "mnist-2nn", "local-steps": told}, None)["local_steps"] == steps
     file = tmp_path / "job.toml"
     file.write_text(f'kind = "mnist-2nn"\nlocal-steps = {told if steps else repr(told)}\n')
-    assert order_of({}, file)["local_steps"] == steps
+    assert build_request({}, file)["local_steps"] == steps
 
 
 @pytest.mark.parametrize("told", ["0", "-3", "many", "1.5", "9" * 30])
 def test_other_local_steps_are_refused_with_what_they_may_be(told: str) -> None:
     with pytest.raises(typer.BadParameter, match="from 1 to 1,000,000, or auto"):
-        order_of({"kind": "mnist-2nn", "local-steps": told}, None)
+        build_request({"kind": "mnist-2nn", "local-steps": told}, None)

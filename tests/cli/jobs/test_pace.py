@@ -2,44 +2,44 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_cli.jobs.pace import Pace
+from greedw_cli.jobs.throughput import ThroughputMeter
 
 
 def test_pace_is_unknown_before_two_looks_differ() -> None:
-    pace = Pace()
-    pace.look(5, 0.0)
-    pace.look(5, 1.0)
+    pace = ThroughputMeter()
+    pace.record(5, 0.0)
+    pace.record(5, 1.0)
     assert pace.seconds_left(10) is None
     assert pace.round_ms_median() is None
 
 
 def test_time_left_follows_the_present_pace_and_not_the_whole_past() -> None:
-    pace = Pace()
+    pace = ThroughputMeter()
     for second in range(100):
-        pace.look(second, float(second))
+        pace.record(second, float(second))
     for second in range(100, 130):
-        pace.look(100 + 10 * (second - 99), float(second))
+        pace.record(100 + 10 * (second - 99), float(second))
     assert pace.seconds_left(100) == pytest.approx(10, rel=0.05)
 
 
 def test_time_left_runs_down_within_a_long_round_and_waits_for_one_that_is_late() -> None:
-    pace = Pace()
+    pace = ThroughputMeter()
     for number in range(3):
-        pace.look(number, 60.0 * number)
+        pace.record(number, 60.0 * number)
     left = dict[int, float | None]()
     for second in (120, 150, 180, 300):
-        pace.look(2, float(second))
+        pace.record(2, float(second))
         left[second] = pace.seconds_left(10)
     assert left == {120: 600, 150: 570, 180: 540, 300: 540}
 
 
 def test_pause_counts_neither_as_pace_nor_as_a_round() -> None:
-    pace = Pace()
-    pace.look(0, 0.0)
-    pace.look(10, 1.0)
+    pace = ThroughputMeter()
+    pace.record(0, 0.0)
+    pace.record(10, 1.0)
     pace.pause()
-    pace.look(10, 101.0)
-    pace.look(20, 102.0)
+    pace.record(10, 101.0)
+    pace.record(20, 102.0)
     assert pace.rounds_per_second() == pytest.approx(10)
     assert pace.round_ms_median() == pytest.approx(100)
 
@@ -48,11 +48,11 @@ def test_pause_counts_neither_as_pace_nor_as_a_round() -> None:
 def test_median_lies_between_the_fastest_and_the_slowest_look(
     steps: list[tuple[int, float]],
 ) -> None:
-    pace, done, now_s = Pace(), 0, 0.0
-    pace.look(0, 0.0)
+    pace, done, now_s = ThroughputMeter(), 0, 0.0
+    pace.record(0, 0.0)
     for rounds, seconds in steps:
         done, now_s = done + rounds, now_s + seconds
-        pace.look(done, now_s)
+        pace.record(done, now_s)
     median = pace.round_ms_median()
     if done == 0:
         assert median is None

@@ -6,16 +6,16 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from greedw_cli.jobs.pace import Pace
 from greedw_cli.jobs.progress import Reporter, follow, round_bar
-from greedw_cli.seen import JobSeen
+from greedw_cli.jobs.throughput import ThroughputMeter
+from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.jobs.totals import SmoothedLoss
+from greedw_daemon.history.totals import SmoothedLoss
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import WaysStatus
+from greedw_p2p.node.status import ModeStatus
 from tests.cli.web.test_web import member
 
-Make = Callable[..., JobSeen]
+Make = Callable[..., JobDetails]
 
 
 @pytest.mark.parametrize("width", [60, 77, 100])
@@ -58,7 +58,7 @@ def test_reporter_on_a_terminal_ends_with_the_newest_line(make_job: Make) -> Non
     console = Console(file=io.StringIO(), width=80, force_terminal=True, color_system=None)
     with console.capture() as captured, Reporter(console) as reporter:
         for number in range(1, 4):
-            reporter.show(make_job(round=number), Pace(), float(number))
+            reporter.show(make_job(round=number), ThroughputMeter(), float(number))
     shown = captured.get()
     assert shown.count("\n") == 1
     assert "round 3/12,500" in shown.rpartition("\x1b[2K")[2]
@@ -67,7 +67,7 @@ def test_reporter_on_a_terminal_ends_with_the_newest_line(make_job: Make) -> Non
 class DyingDaemon:
     """Answers with a job once for each list of member states, and is gone then."""
 
-    def __init__(self, job: JobSeen, *states: list[str]) -> None:
+    def __init__(self, job: JobDetails, *states: list[str]) -> None:
         self._job = msgspec.to_builtins(job)
         self._states = list(states)
 
@@ -81,10 +81,12 @@ class DyingDaemon:
 
 
 def test_followed_job_names_its_machines_again_when_one_fails(make_job: Make) -> None:
-    job, shown = make_job(state="running", ways=WaysStatus("", "", 5.0, 9.0)), io.StringIO()
+    job, shown = make_job(state="running", ways=ModeStatus("", "", 5.0, 9.0)), io.StringIO()
     daemon = DyingDaemon(job, ["alive"] * 3, ["alive", "alive", "failed"])
     with pytest.raises(DaemonError, match="left to the other members"):
-        follow(cast("ControlClient", daemon), job.id, Reporter(Console(file=shown)), Pace())
+        follow(
+            cast("ControlClient", daemon), job.id, Reporter(Console(file=shown)), ThroughputMeter()
+        )
     assert [line for line in shown.getvalue().splitlines() if "together" in line] == [
         "All 3 train together: 9.0 ms a round.",
         "2 of 3 train together.",
@@ -104,5 +106,5 @@ def test_who_follows_a_job_hears_what_becomes_of_it_when_the_daemon_ends(
 ) -> None:
     client = cast("ControlClient", DyingDaemon(make_job(state="running"), states))
     with pytest.raises(DaemonError, match=said) as failure:
-        follow(client, make_job().id, Reporter(Console(file=io.StringIO())), Pace())
+        follow(client, make_job().id, Reporter(Console(file=io.StringIO())), ThroughputMeter())
     assert failure.value.exit_code == Exit.NOT_RUNNING

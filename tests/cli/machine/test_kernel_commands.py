@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from greedw_cli.measuring import bench_kernels
-from greedw_cli.measuring.bench_kernels import medians_in_turn
+from greedw_cli.measuring.bench_kernels import interleaved_medians
 from greedw_p2p.jobs.kinds import training_kinds
 
 Run = Callable[..., Any]
@@ -51,6 +51,6 @@ def test_bench_kernels_shows_its_own_times_where_there_is_no_pytorch(
 def test_rivals_take_turns() -> None:
     turns: list[str] = []
     many = bench_kernels.TURN_STEPS
-    medians = medians_in_turn([lambda: turns.append("a"), lambda: turns.append("b")], many + 3)
+    medians = interleaved_medians([lambda: turns.append("a"), lambda: turns.append("b")], many + 3)
     assert "".join(turns) == ("a" * many + "b" * many) * 2 + "aaabbb"
     assert len(medians) == 2

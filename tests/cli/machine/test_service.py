@@ -184,7 +184,7 @@ def test_dry_run_shows_the_unit_even_where_it_could_not_run_greedwd(
     def unseen(_: Path) -> str:
         return "is in /tmp, which it does not see"
 
-    monkeypatch.setattr(service, "why_unseen", unseen)
+    monkeypatch.setattr(service, "inaccessible_reason", unseen)
     shown = greedw("service", "install", "--dry-run")
     assert f"==> {service.SYSTEM_UNITS / service.UNIT} <==" in shown.out
     assert shown.code == 1
@@ -192,7 +192,9 @@ def test_dry_run_shows_the_unit_even_where_it_could_not_run_greedwd(
 
 
 def test_program_that_the_sandbox_hides_is_refused(tmp_path: Path) -> None:
-    assert service.why_unseen(ENV) == ""
-    assert "is in /home, which it does not see" in service.why_unseen(Path("/home/me/greedwd"))
+    assert service.inaccessible_reason(ENV) == ""
+    assert "is in /home, which it does not see" in service.inaccessible_reason(
+        Path("/home/me/greedwd")
+    )
     if tmp_path.is_relative_to("/tmp"):  # noqa: S108 - where pytest puts it on most machines
-        assert "is in /tmp" in service.why_unseen(tmp_path)
+        assert "is in /tmp" in service.inaccessible_reason(tmp_path)

@@ -17,10 +17,10 @@ from greedw_cli.measuring.bench_results import (
     as_json_object,
     result_lines,
 )
-from greedw_cli.measuring.bench_runs import Bench, BenchProgress
+from greedw_cli.measuring.bench_runs import AllReduceBench, BenchProgress
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.spec import PlanStyle
-from greedw_p2p.node.noted.measurements import NodeMeasurement, RoundMeasurement
+from greedw_p2p.node.stats.measurements import NodeMeasurement, RoundMeasurement
 from greedw_p2p.node.status import JobStatus
 
 Run = Callable[..., Any]
@@ -96,8 +96,8 @@ def daemon(make_job: Callable[..., JobStatus]) -> FakeDaemon:
     return FakeDaemon(make_job)
 
 
-def bench_of(daemon: FakeDaemon) -> Bench:
-    return Bench(daemon, BenchProgress(make_console(stderr=True)), pause=lambda _: None)
+def bench_of(daemon: FakeDaemon) -> AllReduceBench:
+    return AllReduceBench(daemon, BenchProgress(make_console(stderr=True)), pause=lambda _: None)
 
 
 def run(daemon: FakeDaemon, *plans: PlanStyle, nbytes: tuple[int, ...] = (400,)) -> list[Any]:
@@ -218,7 +218,7 @@ def test_an_interruption_ends_the_job_that_runs(daemon: FakeDaemon) -> None:
     def interrupt(_: float) -> None:
         raise KeyboardInterrupt
 
-    interrupted = Bench(daemon, BenchProgress(make_console(stderr=True)), pause=interrupt)
+    interrupted = AllReduceBench(daemon, BenchProgress(make_console(stderr=True)), pause=interrupt)
     with pytest.raises(KeyboardInterrupt):
         interrupted.run([400], [PlanStyle.AUTO], ROUNDS)
     interrupted.stop()
@@ -232,7 +232,7 @@ def test_an_interruption_while_the_job_starts_looks_for_it(daemon: FakeDaemon) -
             raise KeyboardInterrupt
         return answer
 
-    interrupted = Bench(ask, BenchProgress(make_console(stderr=True)))
+    interrupted = AllReduceBench(ask, BenchProgress(make_console(stderr=True)))
     with pytest.raises(KeyboardInterrupt):
         interrupted.run([400], [PlanStyle.AUTO], ROUNDS)
     interrupted.stop()
@@ -284,8 +284,8 @@ def test_sizes_that_are_the_same_are_measured_once(
         call = partial(daemon, timeout_s=1.0)
 
     monkeypatch.setattr(bench, "connect", lambda *_: Client)
-    monkeypatch.setattr(bench, "_ask", ask)
-    monkeypatch.setattr("greedw_cli.measuring.bench_runs.LOOK_S", 0.0)
+    monkeypatch.setattr(bench, "_call_daemon", ask)
+    monkeypatch.setattr("greedw_cli.measuring.bench_runs.POLL_S", 0.0)
     order = ["--bytes", "4kB", "--bytes", "4000", "--rounds", str(ROUNDS), "--json"]
     answer = greedw("bench", "allreduce", *order)
     assert answer.code == Exit.DONE

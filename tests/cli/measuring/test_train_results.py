@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 
 from greedw_cli.measuring.train_results import (
-    RESULTS,
-    TABLE,
-    Results,
+    CSV_FILE,
+    JSON_FILE,
     RunSettings,
+    TrainResultStore,
     TrainRun,
     Variant,
-    idle_of,
+    idle_fractions,
     result_lines,
 )
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.jobs.spec import Shares
-from greedw_p2p.node.noted.measurements import NodeMeasurement, RoundMeasurement
+from greedw_p2p.node.stats.measurements import NodeMeasurement, RoundMeasurement
 
 SETTINGS = RunSettings(nodes=2, rounds=3, batch=64, seed=1, target=None, slow_all=None)
 RING = Variant("equal", "mnist-cnn", "ring", Shares.EQUAL, stealing=False, division=True)
@@ -37,16 +37,16 @@ def test_idle_is_the_part_in_which_others_still_compute() -> None:
         return RoundMeasurement(0, 0, 0, 0, 0, 0, 0, 0, nodes)
 
     # Speeds of 1, 1, 0.5 and 0.25 with equal shares.
-    assert idle_of([measured(1, 1, 2, 4)]) == {"n0": 0.75, "n1": 0.75, "n2": 0.5, "n3": 0.0}
-    assert idle_of([measured(2, 2), measured(1, 2)]) == {"n0": 0.25, "n1": 0.0}
-    assert idle_of([measured(0, 0)]) == {"n0": 0.0, "n1": 0.0}
+    assert idle_fractions([measured(1, 1, 2, 4)]) == {"n0": 0.75, "n1": 0.75, "n2": 0.5, "n3": 0.0}
+    assert idle_fractions([measured(2, 2), measured(1, 2)]) == {"n0": 0.25, "n1": 0.0}
+    assert idle_fractions([measured(0, 0)]) == {"n0": 0.0, "n1": 0.0}
 
 
 def test_another_command_finds_what_one_has_kept(tmp_path: Path) -> None:
-    results = Results(tmp_path / "new", SETTINGS, {"cores": "2"})
+    results = TrainResultStore(tmp_path / "new", SETTINGS, {"cores": "2"})
     results.add(run_of(RING))
     results.add(run_of(STAR))
-    again = Results(tmp_path / "new", SETTINGS, {"cores": "2"})
+    again = TrainResultStore(tmp_path / "new", SETTINGS, {"cores": "2"})
     assert again.runs == {RING: run_of(RING), STAR: run_of(STAR)}
     told = json.loads(json.dumps(again.as_object([STAR])))
     assert (told["schema"], told["machine"]) == (1, {"cores": "2"})
@@ -55,16 +55,16 @@ def test_another_command_finds_what_one_has_kept(tmp_path: Path) -> None:
     assert (run["stealing"], run["division"]) == (True, False)
     assert (run["nodes"], run["rounds"], run["round_ms_median"]) == (2, 3, 20.0)
     assert (run["final_loss"], run["time_to_target_s"]) == (1.25, None)
-    rows = list(csv.DictReader(io.StringIO((tmp_path / "new" / TABLE).read_text())))
+    rows = list(csv.DictReader(io.StringIO((tmp_path / "new" / CSV_FILE).read_text())))
     assert [(row["plan"], row["idle"]) for row in rows] == [("ring", "0.25"), ("star", "0.25")]
     assert len({len(line) for line in result_lines([run_of(RING), run_of(STAR)])}) == 1
 
 
 def test_runs_of_other_settings_are_not_mixed(tmp_path: Path) -> None:
-    Results(tmp_path, SETTINGS, {}).add(run_of(RING))
+    TrainResultStore(tmp_path, SETTINGS, {}).add(run_of(RING))
     with pytest.raises(DaemonError, match="other settings") as refused:
-        Results(tmp_path, RunSettings(4, 3, 64, 1, None, None), {})
+        TrainResultStore(tmp_path, RunSettings(4, 3, 64, 1, None, None), {})
     assert '"nodes":2' in refused.value.hint
-    (tmp_path / RESULTS).write_text("{")
+    (tmp_path / JSON_FILE).write_text("{")
     with pytest.raises(DaemonError, match="cannot be used"):
-        Results(tmp_path, SETTINGS, {})
+        TrainResultStore(tmp_path, SETTINGS, {})

@@ -14,7 +14,7 @@ from PIL import Image
 
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.data.language.texts import load_texts
-from greedw_p2p.jobs.legend import Legend
+from greedw_p2p.jobs.model_labels import ModelLabels
 from tests.cli.trained_models import leave_model
 
 Run = Callable[..., Any]
@@ -52,7 +52,7 @@ def texts(tmp_path_factory: pytest.TempPathFactory, table: Path) -> Path:
     """The state directory of a node that has trained on texts which are gone now."""
     state_dir = tmp_path_factory.mktemp("texts")
     known = load_texts(str(table))
-    leave_model(state_dir, "text-cnn", 3, str(table), Legend(known.classes, known.vocabulary))
+    leave_model(state_dir, "text-cnn", 3, str(table), ModelLabels(known.classes, known.vocabulary))
     table.rename(table.with_name("moved.tsv"))
     return state_dir
 

@@ -14,9 +14,9 @@ import structlog.testing
 
 from greedw_cli.observation import event_text
 from greedw_cli.observation import events as events_command
-from greedw_cli.observation.event_text import sentence
+from greedw_cli.observation.event_text import full_text
 from greedw_daemon.control.server import ControlServer
-from greedw_daemon.events.call import answer_events
+from greedw_daemon.events.call import handle_events_call
 from greedw_daemon.events.feed import EventFeed
 from greedw_p2p.errors import Exit
 from greedw_p2p.node.effects import Severity
@@ -48,7 +48,7 @@ class Daemon:
             if name == "starting":
                 return {"text": ""}
             assert name == "events"
-            return {"schema": 1} | await answer_events(self.feed, arguments)
+            return {"schema": 1} | await handle_events_call(self.feed, arguments)
 
         server = ControlServer(self._directory, answer, abandonable={"events"})
         await server.open()
@@ -61,7 +61,7 @@ class Daemon:
         assert self._is_open.wait(WAIT_S)
 
     def note(self, event: str, **fields: str) -> None:
-        self._loop.call_soon_threadsafe(partial(self.feed.note, Severity.INFO, event, **fields))
+        self._loop.call_soon_threadsafe(partial(self.feed.record, Severity.INFO, event, **fields))
 
     def stop(self) -> None:
         if self._loop.is_closed():
@@ -75,7 +75,7 @@ class Daemon:
 def daemon(directory: Path, *, events: int = 0, keep: int = 100) -> Generator[Daemon]:
     serving = Daemon(directory, keep=keep)
     for number in range(1, events + 1):
-        serving.feed.note(Severity.INFO, "peer left", peer=f"lab-{number}")
+        serving.feed.record(Severity.INFO, "peer left", peer=f"lab-{number}")
     serving.start()
     try:
         yield serving
@@ -133,7 +133,7 @@ def test_whoever_follows_gets_every_event(
 
 
 def test_every_detail_and_plain_sentence_is_of_an_event_that_there_is() -> None:
-    assert {*event_text.DETAILS, *event_text._PLAIN} <= set(event_text._SENTENCES)
+    assert {*event_text.DETAIL_EVENTS, *event_text._BRIEF_FORMATS} <= set(event_text._FORMATS)
 
 
 def test_json_is_one_object_a_line_and_tells_what_is_missing(greedw: Run, tmp_path: Path) -> None:
@@ -161,7 +161,7 @@ def test_follow_prints_what_happens_and_bridges_a_restart_with_a_clear_break(
 
     def begin(first: str) -> None:
         serving.append(Daemon(tmp_path))
-        serving[-1].feed.note(Severity.INFO, first)
+        serving[-1].feed.record(Severity.INFO, first)
         serving[-1].start()
 
     def react(seen: dict[str, Any]) -> None:
@@ -214,7 +214,7 @@ def test_reader_that_has_seen_enough_ends_the_command_quietly(
         raise BrokenPipeError
 
     monkeypatch.setattr(events_command, "print_line", closed)
-    monkeypatch.setattr(events_command, "stop_writing", lambda: None)
+    monkeypatch.setattr(events_command, "discard_stdout", lambda: None)
     with daemon(tmp_path, events=3):
         answer = greedw("events", "--state-dir", tmp_path)
     assert (answer.code, answer.err) == (0, "")
@@ -239,7 +239,7 @@ def test_reader_that_has_seen_enough_ends_the_command_quietly(
 def test_event_is_a_sentence_or_told_with_its_fields(
     event: str, fields: dict[str, Any], text: str
 ) -> None:
-    assert sentence(event, fields) == text
+    assert full_text(event, fields) == text
 
 
 @pytest.mark.parametrize(
@@ -268,4 +268,4 @@ def test_reason_begins_with_the_cause_and_repeats_no_prefix(
     fields: dict[str, event_text.Field] = {"job": "x-1", "round": 4, "reason": reason}
     if event == "member cannot compute":
         fields["peer"] = "c"
-    assert event_text.plainly(event, fields) == expected
+    assert event_text.brief_text(event, fields) == expected

@@ -10,11 +10,11 @@ from typing import Any, cast
 
 import pytest
 
-from greedw_daemon.calls import NodeCalls
 from greedw_daemon.control.server import ControlServer
+from greedw_daemon.rpc.calls import NodeCalls
 from greedw_daemon.runtime import NodeRuntime
 from greedw_p2p.errors import Exit
-from greedw_p2p.explain.snapshot import Survey
+from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.testing.routers import view_behind_routers
 from greedw_p2p.testing.views import NBYTES, view_of
@@ -25,19 +25,19 @@ WAIT_S = 20
 ONE_SLOW = [(200.0, 200.0)] * 5 + [(20.0, 40.0)]
 
 
-def survey_of(view: View) -> Survey:
+def survey_of(view: View) -> ClusterSnapshot:
     names = {node: f"lab-{int(node, 16)}" for node in view.members}
     ages_us = {(cell.writer, cell.peer): 3_000_000 for cell in view.links}
-    return Survey(view, view.root, names, ages_us)
+    return ClusterSnapshot(view, view.root, names, ages_us)
 
 
 class Surveyed:
     """The part of a runtime that the calls about plans need."""
 
-    def __init__(self, survey: Survey) -> None:
+    def __init__(self, survey: ClusterSnapshot) -> None:
         self._survey = survey
 
-    def survey(self) -> Survey:
+    def survey(self) -> ClusterSnapshot:
         return self._survey
 
 

@@ -7,22 +7,22 @@ from rich.console import Console
 
 from greedw_cli.cluster.members import admission_lines
 from greedw_cli.observation.node_table import node_table
-from greedw_cli.observation.status import describe, verdict_of
-from greedw_cli.seen import JobSeen, NodeSeen, Totals
-from greedw_daemon.jobs.totals import SmoothedLoss, WorkTime
+from greedw_cli.observation.status import status_lines, verdict_of
+from greedw_cli.status_details import JobDetails, NodeDetails, Totals
+from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.jobs.spec import Reduction
 from greedw_p2p.node.status import (
     CheckpointStatus,
-    Concern,
     EdgeStatus,
     EventStatus,
+    HealthWarning,
     MemberStatus,
+    ModeStatus,
     NewcomerStatus,
     NodeState,
     SkipStatus,
     TopologyStatus,
-    WaysStatus,
 )
 
 
@@ -46,8 +46,8 @@ def member(name: str, **changes: Any) -> MemberStatus:
     return msgspec.structs.replace(usual, **changes)
 
 
-def job(**changes: Any) -> JobSeen:
-    usual = JobSeen(
+def job(**changes: Any) -> JobDetails:
+    usual = JobDetails(
         id="job-1",  # type: ignore[arg-type]
         kind="mnist-2nn",
         state="running",
@@ -66,8 +66,8 @@ def job(**changes: Any) -> JobSeen:
     return msgspec.structs.replace(usual, **changes)
 
 
-def node(**changes: Any) -> NodeSeen:
-    usual = NodeSeen(
+def node(**changes: Any) -> NodeDetails:
+    usual = NodeDetails(
         node="attic",  # type: ignore[arg-type]
         name="attic",
         incarnation=1,
@@ -99,8 +99,8 @@ def node(**changes: Any) -> NodeSeen:
     return msgspec.structs.replace(usual, **changes)
 
 
-def text_of(status: NodeSeen, left_s: float | None = None) -> dict[str, str]:
-    return dict(describe(status, left_s))
+def text_of(status: NodeDetails, left_s: float | None = None) -> dict[str, str]:
+    return dict(status_lines(status, left_s))
 
 
 def test_running_job_shows_progress_time_left_balance_and_tree() -> None:
@@ -125,7 +125,7 @@ def test_loss_is_the_smoothed_one_with_its_trend() -> None:
 
 
 def test_balance_tells_computing_from_sending_and_from_waiting() -> None:
-    totals = Totals(WorkTime(computing=0.21, transferring=0.69, waiting=0.1))
+    totals = Totals(TimeBreakdown(computing=0.21, transferring=0.69, waiting=0.1))
     lines = text_of(node(jobs=(job(),), totals=totals))
     assert lines["balance"].splitlines()[0] == (
         "21 % computing, 69 % sending and receiving, 10 % waiting for slower machines"
@@ -200,7 +200,7 @@ def test_who_catches_up_is_told_with_how_far_it_is() -> None:
 
 def test_copied_identity_comes_first_and_is_not_healthy() -> None:
     reason = "two processes run as node attic"
-    lines = list(describe(node(identity_conflict=reason), None))
+    lines = list(status_lines(node(identity_conflict=reason), None))
     assert lines[0][0] == "degraded"
     assert lines[1] == ("refused", reason)
     refused = node(
@@ -304,7 +304,7 @@ def test_frozen_says_how_many_are_needed() -> None:
 )
 def test_verdict_is_one_word(changes: dict[str, Any], verdict: str) -> None:
     assert verdict_of(node(**changes)) == verdict
-    assert describe(node(**changes), None)[0][0] == verdict
+    assert status_lines(node(**changes), None)[0][0] == verdict
 
 
 def test_lone_member_is_told_to_invite() -> None:
@@ -357,13 +357,13 @@ def test_paused_job_says_why_and_how_to_go_on_while_the_cluster_is_well() -> Non
 
 
 def test_a_concern_is_shown_with_its_remedy_and_the_cluster_is_not_healthy():
-    late = Concern("slow", "rounds take 50 times as long as they should", "restart greedwd")
+    late = HealthWarning("slow", "rounds take 50 times as long as they should", "restart greedwd")
     told = node(concerns=(late,))
     assert verdict_of(told) == "degraded"
-    lines = describe(told, None)
+    lines = status_lines(told, None)
     assert ("slow", late.text) in lines
     assert dict(lines)["next"] == "restart greedwd"
-    clock = Concern("clock", "word " * 40, "set the clock")
+    clock = HealthWarning("clock", "word " * 40, "set the clock")
     lines = text_of(node(concerns=(late, clock)))
     assert lines["next"] == "slow: restart greedwd\nclock: set the clock"
     assert max(map(len, lines["clock"].splitlines())) < 90
@@ -387,7 +387,7 @@ def test_work_line_counts_only_members_that_train(
     third: dict[str, Any], ways: dict[str, Any], expected: str
 ) -> None:
     members = member("attic"), member("pi-1"), member("pi-2", **third)
-    running = job(ways=msgspec.structs.replace(WaysStatus("", "", 5.0, 9.0), **ways))
+    running = job(ways=msgspec.structs.replace(ModeStatus("", "", 5.0, 9.0), **ways))
     assert text_of(node(members=members, jobs=(running,)))["work"] == expected
 
 
@@ -409,12 +409,12 @@ def test_last_event_keeps_a_cause_at_the_end_of_a_long_line() -> None:
 def test_skipped_work_is_shown_below_the_job() -> None:
     skips = (SkipStatus("E: boom", "round 5 was skipped: E: boom (on attic)"),)
     seen = job(state="finished", round=9, skips=skips, skipped_rounds=2)
-    assert [text for word, text in describe(node(jobs=(seen,)), None) if word == "warning"] == [
+    assert [text for word, text in status_lines(node(jobs=(seen,)), None) if word == "warning"] == [
         skips[0].text,
         f"skipped 2 of 9 rounds; see greedw jobs audit {seen.id}",
     ]
 
 
 def test_stopped_job_has_no_time_left_while_its_checkpoint_is_written() -> None:
-    assert " left" in describe(node(jobs=(job(),)), 600.0)[0][1]
-    assert " left" not in describe(node(jobs=(job(saving=True),)), 600.0)[0][1]
+    assert " left" in status_lines(node(jobs=(job(),)), 600.0)[0][1]
+    assert " left" not in status_lines(node(jobs=(job(saving=True),)), 600.0)[0][1]

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from greedw_cli.observation.node_table import BY_KEY, COLUMNS, ordered
+from greedw_cli.observation.node_table import BY_KEY, COLUMNS, sort_members
 from greedw_cli.observation.top import TopScreen
 from greedw_daemon.control.client import ControlClient
 from greedw_p2p.node.status import MemberStatus, NodeState, NodeStatus, TopologyStatus
@@ -62,7 +62,7 @@ def screen() -> TopScreen:
         jobs=(),
         topology=topology,
     )
-    made.show(node)
+    made.update(node)
     return made
 
 
@@ -86,7 +86,7 @@ def names(of: TopScreen) -> list[str]:
 def test_figures_are_sorted_largest_first_and_names_by_the_alphabet(
     key: str, expected: list[str]
 ) -> None:
-    assert [found.name for found in ordered(MEMBERS, BY_KEY[key])] == expected
+    assert [found.name for found in sort_members(MEMBERS, BY_KEY[key])] == expected
 
 
 def test_key_sorts_and_the_same_key_turns_the_order_round() -> None:
@@ -103,7 +103,7 @@ def test_key_sorts_and_the_same_key_turns_the_order_round() -> None:
 
 def test_what_was_seen_stays_when_the_daemon_does_not_answer_any_more() -> None:
     shown = screen()
-    shown.look_again()
+    shown.try_poll()
     told = io.StringIO()
     Console(file=told, width=150).print(shown.render(150))
     assert "no daemon runs on /nowhere" in told.getvalue()

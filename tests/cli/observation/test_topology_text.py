@@ -2,9 +2,14 @@ from typing import Any
 
 import msgspec
 
-from greedw_cli.observation.topology import drawing, expectation, marked, more_stripes
+from greedw_cli.observation.topology import (
+    draw_topology,
+    mark_unreachable,
+    more_stripes,
+    prediction_text,
+)
 from greedw_p2p.node.status import EdgeStatus, TopologyStatus
-from greedw_p2p.plan.trees.shape import Form
+from greedw_p2p.plan.trees.shape import TreeShape
 
 
 def topology(**changes: Any) -> TopologyStatus:
@@ -26,16 +31,17 @@ def topology(**changes: Any) -> TopologyStatus:
 
 
 def test_single_tree_is_drawn_alone() -> None:
-    assert drawing(topology()) == ["attic ─┬─ pi-1", "       └─ pi-2"]
+    assert draw_topology(topology()) == ["attic ─┬─ pi-1", "       └─ pi-2"]
     assert more_stripes(topology()) == ""
 
 
 def test_first_tree_is_drawn_and_the_other_stripes_are_counted() -> None:
-    assert drawing(topology(stripes=2))[-1] == "and 1 more stripe: tree"
-    ring = topology(form=Form.RING, stripes=8)
-    assert drawing(ring)[-1] == "and 7 more stripes: ring"
+    assert draw_topology(topology(stripes=2))[-1] == "and 1 more stripe: tree"
+    ring = topology(form=TreeShape.RING, stripes=8)
+    assert draw_topology(ring)[-1] == "and 7 more stripes: ring"
     assert (
-        more_stripes(topology(form=Form.MIXED, stripes=4)) == "and 3 more stripes: different trees"
+        more_stripes(topology(form=TreeShape.MIXED, stripes=4))
+        == "and 3 more stripes: different trees"
     )
 
 
@@ -44,7 +50,7 @@ def test_trees_up_and_down_are_both_drawn_where_they_differ() -> None:
         EdgeStatus("pi-1", "pi-2", 940.0, 940.0, 0.2),
         EdgeStatus("pi-2", "attic", 46.0, 46.0, 0.4),
     )
-    assert drawing(topology(down_edges=down)) == [
+    assert draw_topology(topology(down_edges=down)) == [
         "up    attic ─┬─ pi-1",
         "             └─ pi-2",
         "down  attic ─── pi-2 ─── pi-1",
@@ -53,16 +59,16 @@ def test_trees_up_and_down_are_both_drawn_where_they_differ() -> None:
 
 def test_unreachable_nodes_are_marked_in_both_trees() -> None:
     down = (EdgeStatus("pi-2", "attic", None, None, None),)
-    tree = marked(topology(down_edges=down, unreachable=("pi-2",)))
+    tree = mark_unreachable(topology(down_edges=down, unreachable=("pi-2",)))
     assert [edge.node for edge in tree.edges] == ["pi-1", "pi-2 (not reachable)"]
     assert [edge.node for edge in tree.down_edges] == ["pi-2 (not reachable)"]
 
 
 def test_nothing_is_drawn_or_expected_without_a_plan() -> None:
     none = topology(root=None, edges=(), predicted_ms=None)
-    assert drawing(none) == []
-    assert expectation(none) == ""
+    assert draw_topology(none) == []
+    assert prediction_text(none) == ""
 
 
 def test_node_that_is_alone_expects_nothing_of_links() -> None:
-    assert expectation(topology(root="attic", edges=(), predicted_ms=0.0, bound_ms=0.0)) == ""
+    assert prediction_text(topology(root="attic", edges=(), predicted_ms=0.0, bound_ms=0.0)) == ""

@@ -4,9 +4,9 @@ import json
 from collections import defaultdict
 from itertools import pairwise
 
-from greedw_cli.observation.trace import chrome_trace, in_words, summary
+from greedw_cli.observation.trace import chrome_trace, summary, summary_lines
+from greedw_daemon.events.spans import Span, SpanKind
 from greedw_daemon.network.tracing import NodeTrace
-from greedw_daemon.spans import Doing, Span
 from greedw_p2p.ids import NodeId
 
 A, B = NodeId("a" * 32), NodeId("b" * 32)
@@ -16,15 +16,15 @@ def spans_of(entry: int, at_us: int, *, sends: bool) -> tuple[Span, ...]:
     """Return a round in which A sends two chunks to B, given to the connection at one moment."""
     peer = B if sends else A
     moved = (
-        [Span(Doing.SEND_SUM, at_us + 40, 0, entry, peer, 0, part, 100) for part in (0, 1)]
+        [Span(SpanKind.SEND_SUM, at_us + 40, 0, entry, peer, 0, part, 100) for part in (0, 1)]
         if sends
-        else [Span(Doing.TAKE_SUM, at_us + 45 + 20 * part, 15, entry, peer, 0, part, 100)
+        else [Span(SpanKind.RECEIVE_SUM, at_us + 45 + 20 * part, 15, entry, peer, 0, part, 100)
               for part in (0, 1)]
     )  # fmt: skip
     return (
-        Span(Doing.ROUND, at_us, 90, entry),
-        Span(Doing.COMPUTE, at_us + 2, 68, entry),
-        Span(Doing.APPLY, at_us + 91, 5, entry),
+        Span(SpanKind.ROUND, at_us, 90, entry),
+        Span(SpanKind.COMPUTE, at_us + 2, 68, entry),
+        Span(SpanKind.APPLY, at_us + 91, 5, entry),
         *moved,
     )
 
@@ -63,16 +63,19 @@ def test_a_chunk_is_sent_until_it_has_come_and_the_worker_waits_between_its_task
 def test_the_summary_says_what_went_on_at_once() -> None:
     told = summary(NODES)
     assert told == {"rounds": 2, "round_ms": 0.1, "compute_ms": 0.068, "early": 0.5}
-    lines = in_words(NODES, told)
+    lines = summary_lines(NODES, told)
     assert lines[1].startswith("50 % of all bytes had come before")
     assert lines[-1] == "clocks agree to 0.25 ms"
 
 
 def test_who_trains_alone_is_told_with_its_rounds_and_who_fetches_the_state() -> None:
-    trained = (Span(Doing.ROUND, 100, 900, 7), Span(Doing.COMPUTE, 100, 800, 7, part=150))
-    fetched = (Span(Doing.ROUND, 950, 50, 7), Span(Doing.TAKE_RESULT, 950, 50, 7, A, nbytes=100))
+    trained = (Span(SpanKind.ROUND, 100, 900, 7), Span(SpanKind.COMPUTE, 100, 800, 7, part=150))
+    fetched = (
+        Span(SpanKind.ROUND, 950, 50, 7),
+        Span(SpanKind.RECEIVE_RESULT, 950, 50, 7, A, nbytes=100),
+    )
     nodes = (NodeTrace(A, "attic", 0, 0, 0, trained), NodeTrace(B, "lab", 0, 10, 0, fetched))
-    assert "attic has trained 150 rounds alone, and told the others 1 time" in in_words(
+    assert "attic has trained 150 rounds alone, and told the others 1 time" in summary_lines(
         nodes, summary(nodes)
     )
     events = {event["name"]: event["args"] for event in chrome_trace(nodes)["traceEvents"]}

@@ -12,23 +12,23 @@ import msgspec
 import pytest
 
 from greedw_cli.scale import Scale
-from greedw_cli.seen import JobSeen, NodeSeen
-from greedw_cli.web import network, sentences
-from greedw_cli.web.axis import Axis, Happened
-from greedw_cli.web.charts import accuracy, line_chart, speed_chart
-from greedw_cli.web.command import Page
-from greedw_cli.web.view import PageView
+from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_cli.web import network, status_text
+from greedw_cli.web.axis import Axis, TimelineEvent
+from greedw_cli.web.charts import format_accuracy, line_chart, throughput_chart
+from greedw_cli.web.command import DashboardPage
+from greedw_cli.web.view import DashboardView
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.server import ControlServer
-from greedw_daemon.events.call import answer_events
+from greedw_daemon.events.call import handle_events_call
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.jobs.curves import JobCurves
+from greedw_daemon.history.curves import JobCurves
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.status import MemberStatus, NodeState, SkipStatus, TopologyStatus, WaysStatus
+from greedw_p2p.node.status import MemberStatus, ModeStatus, NodeState, SkipStatus, TopologyStatus
 
 LIMIT_S = 20.0
-MakeJob = Callable[..., JobSeen]
+MakeJob = Callable[..., JobDetails]
 
 
 def member(name: str, **changes: Any) -> MemberStatus:
@@ -51,8 +51,8 @@ def member(name: str, **changes: Any) -> MemberStatus:
     return msgspec.structs.replace(usual, **changes)
 
 
-def node(*jobs: JobSeen, **changes: Any) -> NodeSeen:
-    usual = NodeSeen(
+def node(*jobs: JobDetails, **changes: Any) -> NodeDetails:
+    usual = NodeDetails(
         node="desk",  # type: ignore[arg-type]
         name="desk",
         incarnation=1,
@@ -76,16 +76,16 @@ def node(*jobs: JobSeen, **changes: Any) -> NodeSeen:
 
 
 def test_one_word_and_one_sentence_say_how_it_goes(make_job: MakeJob) -> None:
-    def told(*jobs: JobSeen, **changes: Any) -> tuple[str, str, str]:
-        return tuple(sentences.headline_of(node(*jobs, **changes)))  # type: ignore[return-value]
+    def told(*jobs: JobDetails, **changes: Any) -> tuple[str, str, str]:
+        return tuple(status_text.headline_of(node(*jobs, **changes)))  # type: ignore[return-value]
 
     assert told() == ("ready", "good", "3 machines are ready. Nothing runs yet.")
     assert told(make_job()) == ("healthy", "good", "mnist-2nn trains on 3 machines.")
-    ways = WaysStatus(alone="attic", fastest="attic", alone_ms=13.0, together_ms=180.0)
+    ways = ModeStatus(alone="attic", fastest="attic", alone_ms=13.0, together_ms=180.0)
     assert told(make_job(ways=ways))[2] == (
         "attic trains mnist-2nn alone: that is sooner, and the others follow with its state."
     )
-    ways = WaysStatus("", "attic", 400.0, 118.0, resting=("pi",), everybody_ms=1500.0)
+    ways = ModeStatus("", "attic", 400.0, 118.0, resting=("pi",), everybody_ms=1500.0)
     assert told(make_job(ways=ways))[2] == (
         "mnist-2nn trains on 2 machines: pi rests, as that is sooner."
     )
@@ -138,13 +138,13 @@ def test_job_that_has_ended_says_how_and_what_to_do_with_the_result(
     make_job: MakeJob, changes: dict[str, Any], sentence: str, commands: list[str]
 ) -> None:
     seen = node(make_job(**changes))
-    assert sentences.headline_of(seen).sentence == sentence
-    assert [step.command for step in sentences.steps_of(seen)] == commands
+    assert status_text.headline_of(seen).sentence == sentence
+    assert [step.command for step in status_text.next_steps(seen)] == commands
 
 
 def test_job_without_a_checkpoint_is_to_be_started_again(make_job: MakeJob) -> None:
     def commands(*, has_checkpoint: bool, **changes: Any) -> list[str]:
-        steps = sentences.steps_of(node(make_job(**changes)), has_checkpoint=has_checkpoint)
+        steps = status_text.next_steps(node(make_job(**changes)), has_checkpoint=has_checkpoint)
         return [step.command for step in steps]
 
     assert commands(state="paused", has_checkpoint=False) == ["greedw train mnist-2nn"]
@@ -157,8 +157,10 @@ def test_job_without_a_checkpoint_is_to_be_started_again(make_job: MakeJob) -> N
 
 def test_error_of_several_lines_is_no_part_of_the_sentence(make_job: MakeJob) -> None:
     seen = node(make_job(state="failed", reason='pi: TypeError\n  File "cifar.py", line 9'))
-    assert sentences.headline_of(seen).sentence == "mnist-2nn failed after round 1,062."
-    assert ("why", 'pi: TypeError\n  File "cifar.py", line 9') in sentences.trouble_of(seen, None)
+    assert status_text.headline_of(seen).sentence == "mnist-2nn failed after round 1,062."
+    assert ("why", 'pi: TypeError\n  File "cifar.py", line 9') in status_text.problems_of(
+        seen, None
+    )
 
 
 @pytest.mark.parametrize(("state", "tone"), [("running", "good"), ("finished", "warn")])
@@ -166,8 +168,8 @@ def test_skipped_work_is_shown_once(make_job: MakeJob, state: str, tone: str) ->
     skip = SkipStatus("E: boom", "round 5 was skipped: E: boom (on pi)")
     reason = skip.text if state == "running" else ""
     job = make_job(state=state, round=9, reason=reason, skips=(skip,), skipped_rounds=2)
-    assert sentences.headline_of(node(job)).tone == tone
-    assert sentences.trouble_of(node(job), None) == [
+    assert status_text.headline_of(node(job)).tone == tone
+    assert status_text.problems_of(node(job), None) == [
         ("warning", skip.text),
         ("warning", f"skipped 2 of 9 rounds; see greedw jobs audit {job.id}"),
     ]
@@ -176,27 +178,27 @@ def test_skipped_work_is_shown_once(make_job: MakeJob, state: str, tone: str) ->
 def test_error_is_quoted_exactly_and_supplies_no_command(make_job: MakeJob) -> None:
     error = "E: a; b (sample 3; on pi)"
     paused = node(make_job(state="paused", reason=f"{error}. Or continue: greedw resume J"))
-    assert sentences.headline_of(paused).sentence.endswith(error)
-    assert sentences.steps_of(paused)[0] == ("Or continue", "greedw resume J")
+    assert status_text.headline_of(paused).sentence.endswith(error)
+    assert status_text.next_steps(paused)[0] == ("Or continue", "greedw resume J")
     failed = make_job(state="failed", reason="E: try greedw resume J --lr 9")
-    assert sentences.steps_of(node(failed))[-1].command == f"greedw resume {failed.id}"
+    assert status_text.next_steps(node(failed))[-1].command == f"greedw resume {failed.id}"
 
 
 def test_job_that_has_learnt_nothing_says_so_and_is_not_good(make_job: MakeJob) -> None:
     seen = node(make_job(state="finished", accuracy=0.098, lesson="Learnt nothing: try another"))
-    assert sentences.headline_of(seen) == (
+    assert status_text.headline_of(seen) == (
         "finished",
         "warn",
         "mnist-2nn is done, but has learnt nothing: accuracy 9.8 %.",
     )
-    assert sentences.trouble_of(seen, None) == [("result", "Learnt nothing: try another")]
+    assert status_text.problems_of(seen, None) == [("result", "Learnt nothing: try another")]
 
 
 def test_cluster_without_a_job_says_how_to_add_a_machine_and_to_train() -> None:
     for members in (node().members, (member("desk"),)):
-        steps = sentences.steps_of(node(members=members))
+        steps = status_text.next_steps(node(members=members))
         assert [step.command.split()[1] for step in steps] == ["train", "train", "invite", "join"]
-    assert sentences.steps_of(node(state=NodeState.JOINING, members=())) == []
+    assert status_text.next_steps(node(state=NodeState.JOINING, members=())) == []
 
 
 @pytest.mark.parametrize(
@@ -207,7 +209,7 @@ def test_cluster_without_a_job_says_how_to_add_a_machine_and_to_train() -> None:
     ],
 )  # fmt: skip
 def test_times_have_two_units_at_most(seconds: float, text: str) -> None:
-    assert sentences.about(seconds) == text
+    assert status_text.format_duration(seconds) == text
 
 
 # -- drawing --------------------------------------------------------------------------------------
@@ -222,14 +224,16 @@ def curves_of(begin_s: int, rounds: range) -> JobCurves:
 
 def test_time_has_a_piece_for_each_job_and_none_for_the_days_between() -> None:
     axis = Axis([(1_000, 4_600), (90_000, 93_600)])
-    assert [axis.place(at) for at in (0, 1_000, 2_800, 50_000, 93_600, 99_000)] == [
+    assert [axis.position(at) for at in (0, 1_000, 2_800, 50_000, 93_600, 99_000)] == [
         0, 0, 25, 50, 100, 100,
     ]  # fmt: skip
     assert axis.joints() == [50]
     assert all(1_000 <= at <= 4_600 or 90_000 <= at <= 93_600 for _, at in axis.ticks())
     marks = axis.marks([
-        Happened(2_800, "lost a", is_loss=True), Happened(2_810, "a is back", is_loss=False),
-        Happened(50_000, "between", is_loss=True), Happened(93_600, "b came", is_loss=False),
+        TimelineEvent(2_800, "lost a", is_loss=True),
+        TimelineEvent(2_810, "a is back", is_loss=False),
+        TimelineEvent(50_000, "between", is_loss=True),
+        TimelineEvent(93_600, "b came", is_loss=False),
     ])  # fmt: skip
     assert [(mark.place, mark.told, mark.is_loss) for mark in marks] == [
         (25, "lost a; a is back", True),
@@ -250,7 +254,7 @@ def test_curves_stay_in_the_picture_and_their_ticks_are_few() -> None:
     jobs = [curves_of(1_000, range(1, 400)), curves_of(90_000, range(300, 900))]
     axis = Axis([(each.rounds.points[0].begin_s, each.end_s) for each in jobs])
     loss = line_chart("Loss", [each.rounds for each in jobs], axis, lambda value: f"{value:.3g}")
-    speed = speed_chart("Samples per second", jobs, axis, 10)
+    speed = throughput_chart("Samples per second", jobs, axis, 10)
     assert loss is not None
     assert speed is not None
     for chart in (loss, speed):
@@ -267,7 +271,9 @@ def test_accuracy_axis_stays_between_0_and_100_percent(values: tuple[float, ...]
     curves = JobCurves()
     for number, value in enumerate(values, 1):
         curves.accuracy.add(100 * number, number, 10, value)
-    chart = line_chart("Accuracy", [curves.accuracy], Axis([(0, 400)]), accuracy, is_fraction=True)
+    chart = line_chart(
+        "Accuracy", [curves.accuracy], Axis([(0, 400)]), format_accuracy, is_fraction=True
+    )
     assert chart is not None
     assert 0 <= chart.scale.low <= min(values) <= max(values) <= chart.scale.high <= 1
     assert chart.ticks
@@ -275,11 +281,13 @@ def test_accuracy_axis_stays_between_0_and_100_percent(values: tuple[float, ...]
 
 def test_only_value_so_far_is_a_dash() -> None:
     only = curves_of(1_000, range(2, 3))
-    chart = line_chart("Accuracy", [only.rounds], Axis([(1_000, 1_004)]), accuracy, newest=0.5)
+    chart = line_chart(
+        "Accuracy", [only.rounds], Axis([(1_000, 1_004)]), format_accuracy, newest=0.5
+    )
     assert chart is not None
     assert chart.path == "M494.0 50.0L506.0 50.0"
     assert chart.told == "Accuracy: 50.0 %"
-    assert line_chart("Accuracy", [JobCurves().rounds], Axis([(0, 1)]), accuracy) is None
+    assert line_chart("Accuracy", [JobCurves().rounds], Axis([(0, 1)]), format_accuracy) is None
 
 
 def test_speed_is_0_where_the_job_waited_and_goes_on_where_it_was_measured() -> None:
@@ -288,12 +296,12 @@ def test_speed_is_0_where_the_job_waited_and_goes_on_where_it_was_measured() -> 
         waited, measured = (100 * (number > 50), 100 * (number > 70))
         curves.rounds.add(number + waited + measured, number, 10, 1.0, float(measured))
     axis = Axis([(1, 300)])
-    chart = speed_chart("Samples per second", [curves], axis, 10)
+    chart = throughput_chart("Samples per second", [curves], axis, 10)
     assert chart is not None
     steps = [(float(x), float(y)) for x, y in re.findall(r"L([\d.]+) ([\d.]+)", chart.path)]
 
     def height(at_s: float) -> float:
-        return next(y for x, y in steps if x >= 10 * axis.place(at_s))
+        return next(y for x, y in steps if x >= 10 * axis.position(at_s))
 
     top = min(y for _, y in steps)
     assert min(height(99), height(139)) > 99  # of 100, which is at the bottom
@@ -304,14 +312,14 @@ def test_speed_is_0_where_the_job_waited_and_goes_on_where_it_was_measured() -> 
 @pytest.mark.parametrize("values", [[1.0], [0.0, 0.0], [-1.0, 2.0], [1e-13, 2.0], [0.97, 0.971]])
 def test_any_values_have_a_scale_with_ticks_inside(values: list[float]) -> None:
     scale = Scale.of(values)
-    assert all(0 < scale.place(value) < 100 for value in values)
+    assert all(0 < scale.position(value) < 100 for value in values)
     assert scale.ticks()
-    assert all(-1 <= scale.place(tick) <= 101 for tick in scale.ticks())
+    assert all(-1 <= scale.position(tick) <= 101 for tick in scale.ticks())
 
 
 def test_those_who_follow_one_machine_are_linked_with_that_one_alone() -> None:
-    machines = [network.Machine(name, float(name == "b"), is_here=True) for name in "abc"]
-    drawn = network.draw(machines, network.links_of_one(None, "b", ["a", "c"]))
+    machines = [network.Machine(name, float(name == "b"), is_available=True) for name in "abc"]
+    drawn = network.draw(machines, network.solo_links(None, "b", ["a", "c"]))
     assert {frozenset((link.a.name, link.b.name)) for link in drawn.links} == {
         frozenset("ab"),
         frozenset("bc"),
@@ -331,7 +339,7 @@ def daemon(directory: Path, answers: Mapping[str, Any], feed: EventFeed) -> Gene
 
     async def answer(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
         if name == "events":
-            return await answer_events(feed, arguments)
+            return await handle_events_call(feed, arguments)
         if name not in answers:
             raise DaemonError("no plan")
         return dict(answers[name])
@@ -355,7 +363,7 @@ def daemon(directory: Path, answers: Mapping[str, Any], feed: EventFeed) -> Gene
         loop.close()
 
 
-def answers_of(seen: NodeSeen, version: str = "1") -> dict[str, dict[str, Any]]:
+def answers_of(seen: NodeDetails, version: str = "1") -> dict[str, dict[str, Any]]:
     status = msgspec.to_builtins(seen) | {"version": version, "build": ""}
     return {"status": status, "burden": {"burden": None}}
 
@@ -363,7 +371,7 @@ def answers_of(seen: NodeSeen, version: str = "1") -> dict[str, dict[str, Any]]:
 @contextmanager
 def hostile_daemon(directory: Path) -> Generator[None]:
     """Answer as a daemon may whose peers have another version, and no manners."""
-    job = JobSeen(
+    job = JobDetails(
         id=f"{HOSTILE}-1",  # type: ignore[arg-type]
         kind="program", state="failed", round=1, rounds=2, epochs=1, batch=1, samples=1,
         held_out=1, loss=1.0, accuracy=None, accuracy_round=0, digests={}, reason=HOSTILE,
@@ -371,13 +379,15 @@ def hostile_daemon(directory: Path) -> Generator[None]:
     members = (member("desk"), member(HOSTILE, state="failed"))
     seen = node(job, name=HOSTILE, cluster=HOSTILE, members=members)
     feed = EventFeed()
-    feed.note(Severity.WARNING, "peer lost", peer=HOSTILE, reason=HOSTILE)
+    feed.record(Severity.WARNING, "peer lost", peer=HOSTILE, reason=HOSTILE)
     with daemon(directory, answers_of(seen, HOSTILE), feed):
         yield
 
 
 def page_of(directory: Path) -> str:
-    return Page(PageView(directory, ControlClient(directory, LIMIT_S, starting_s=0)))().decode()
+    return DashboardPage(
+        DashboardView(directory, ControlClient(directory, LIMIT_S, starting_s=0))
+    )().decode()
 
 
 def test_names_and_reasons_of_others_are_text_and_never_markup(tmp_path: Path) -> None:
@@ -389,10 +399,12 @@ def test_names_and_reasons_of_others_are_text_and_never_markup(tmp_path: Path) -
 
 def test_events_name_the_machine_and_leave_reasons_of_peers_unchanged(tmp_path: Path) -> None:
     feed = EventFeed()
-    feed.note(Severity.INFO, "caught up", entry=3)
-    feed.note(Severity.WARNING, "member cannot compute", peer="pi", reason="this machine is full")
+    feed.record(Severity.INFO, "caught up", entry=3)
+    feed.record(Severity.WARNING, "member cannot compute", peer="pi", reason="this machine is full")
     with daemon(tmp_path, answers_of(node()), feed):
-        seen = PageView(tmp_path, ControlClient(tmp_path, LIMIT_S, starting_s=0)).look()
+        seen = DashboardView(
+            tmp_path, ControlClient(tmp_path, LIMIT_S, starting_s=0)
+        ).template_context()
     assert [words for _, _, words in seen["events"]] == [
         "pi cannot compute: this machine is full",
         "desk has caught up",
@@ -402,13 +414,13 @@ def test_events_name_the_machine_and_leave_reasons_of_peers_unchanged(tmp_path: 
 def test_events_of_which_nobody_was_told_before_a_restart_are_shown_after_it(
     tmp_path: Path,
 ) -> None:
-    view = PageView(tmp_path, ControlClient(tmp_path, LIMIT_S, starting_s=0))
+    view = DashboardView(tmp_path, ControlClient(tmp_path, LIMIT_S, starting_s=0))
     for peers in (["attic", "pi"], ["tv"]):  # the page sees no more than the first of each life
         feed = EventFeed(tmp_path)
         with closing(feed), daemon(tmp_path, answers_of(node()), feed):
             for peer in peers:
-                feed.note(Severity.WARNING, "peer heard again", peer=peer)
-                seen = view.look() if peer != "pi" else {}
+                feed.record(Severity.WARNING, "peer heard again", peer=peer)
+                seen = view.template_context() if peer != "pi" else {}
     told = [words for _, _, words in seen["events"]]
     assert [name for words in told for name in ("attic", "pi", "tv") if name in words] == [
         "tv",

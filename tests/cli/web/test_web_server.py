@@ -12,9 +12,15 @@ from typing import Any
 
 import pytest
 
-from greedw_cli.page_place import resolved, secret_of, served_at, serving, whole_or_hidden
+from greedw_cli.dashboard_address import (
+    dashboard_url,
+    display_url,
+    resolve_listen,
+    secret_of,
+    serving,
+)
 from greedw_cli.web.certificate import certificate_for
-from greedw_cli.web.server import CONNECTIONS_MAX, PageServer
+from greedw_cli.web.server import CONNECTIONS_MAX, DashboardServer
 from greedw_daemon.cluster.state_dir import IDENTITY
 from greedw_p2p.errors import DaemonError
 
@@ -26,10 +32,10 @@ SECRET = "s" * 22
 
 
 @contextmanager
-def server(certificate: Path | None = None) -> Generator[PageServer]:
+def server(certificate: Path | None = None) -> Generator[DashboardServer]:
     files = {"page.css": ("text/css", b"body {}")}
-    _, place = resolved("127.0.0.1:0")
-    with PageServer(place, SECRET, lambda: b"<p>page</p>", files) as serving_it:
+    _, place = resolve_listen("127.0.0.1:0")
+    with DashboardServer(place, SECRET, lambda: b"<p>page</p>", files) as serving_it:
         if certificate is not None:
             serving_it.encrypt(certificate)
         thread = threading.Thread(target=serving_it.serve_forever, args=(0.01,))
@@ -103,15 +109,15 @@ def test_address_is_known_while_the_page_is_served_and_hidden_where_it_may_be_lo
     tmp_path: Path,
 ) -> None:
     address = f"http://127.0.0.1:9747/{SECRET}/"
-    assert served_at(tmp_path) == ""
+    assert dashboard_url(tmp_path) == ""
     with serving(tmp_path, address):
-        assert served_at(tmp_path) == address
-        assert whole_or_hidden(tmp_path, is_private=True) == address
-        assert SECRET not in whole_or_hidden(tmp_path, is_private=False)
+        assert dashboard_url(tmp_path) == address
+        assert display_url(tmp_path, is_private=True) == address
+        assert SECRET not in display_url(tmp_path, is_private=False)
         with pytest.raises(DaemonError, match="served already"), serving(tmp_path, address):
             pass
-        assert served_at(tmp_path) == address
-    assert served_at(tmp_path) == whole_or_hidden(tmp_path, is_private=False) == ""
+        assert dashboard_url(tmp_path) == address
+    assert dashboard_url(tmp_path) == display_url(tmp_path, is_private=False) == ""
 
 
 @pytest.mark.parametrize(
@@ -125,7 +131,7 @@ def test_address_is_known_while_the_page_is_served_and_hidden_where_it_may_be_lo
 def test_page_listens_on_addresses_and_names(
     listen: str, host: str, place: tuple[str, int]
 ) -> None:
-    found, (_, where) = resolved(listen)
+    found, (_, where) = resolve_listen(listen)
     assert found == host
     assert where == place or (listen.startswith("localhost") and where == ("::1", 80))
 
@@ -133,7 +139,7 @@ def test_page_listens_on_addresses_and_names(
 @pytest.mark.parametrize("listen", ["", "::1", "127.0.0.1:web", "a@b", "127.0.0.1:99999", "a/b"])
 def test_what_is_no_address_is_refused_with_an_example(listen: str) -> None:
     with pytest.raises(DaemonError, match="--listen takes an address") as refused:
-        resolved(listen)
+        resolve_listen(listen)
     assert refused.value.exit_code == 2
     assert "0.0.0.0:9747" in refused.value.hint
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.configuration.last_start import ADDRESS, remember
-from greedw_daemon.configuration.options import told_to_daemon
+from greedw_daemon.configuration.last_start import ADDRESS, save_last_start
+from greedw_daemon.configuration.options import parse_raw_settings
 from greedw_daemon.configuration.settings import read_settings
 from greedw_p2p.errors import ConfigError
 
@@ -28,10 +28,10 @@ def start(
 ) -> tuple[tuple[str, str] | None, tuple[str, str] | None]:
     """Be told settings as a daemon is, and remember them; return listen and advertise."""
     environment = {"GREEDW_STATE_DIR": str(directory)} | variables
-    told = told_to_daemon(options, environment)
+    told = parse_raw_settings(options, environment)
     read_settings(told)
     StateDir.open(directory).close()
-    remember(directory, told, environment)
+    save_last_start(directory, told, environment)
     listen, advertise = (
         None if said is None else (said.text, said.origin)
         for said in (told["listen"], told["advertise"])
@@ -72,10 +72,10 @@ def test_name_is_the_one_that_the_node_has(tmp_path: Path) -> None:
     with StateDir.open(tmp_path / "node", name="attic"):
         pass
     environment = {"GREEDW_STATE_DIR": str(tmp_path / "node")}
-    said = told_to_daemon([], environment)["name"]
+    said = parse_raw_settings([], environment)["name"]
     assert said is not None
     assert (said.text, said.origin) == ("attic", str(tmp_path / "node" / "identity.json"))
-    said = told_to_daemon(["--name", "cellar"], environment)["name"]
+    said = parse_raw_settings(["--name", "cellar"], environment)["name"]
     assert said is not None
     assert said.text == "cellar"
 
@@ -106,7 +106,7 @@ def test_directory_of_another_user_tells_nothing(tmp_path: Path) -> None:
     me = os.geteuid()
     os.seteuid(me or OTHER)  # root would read it all the same
     try:
-        told = told_to_daemon([], {"GREEDW_STATE_DIR": str(node)})
+        told = parse_raw_settings([], {"GREEDW_STATE_DIR": str(node)})
     finally:
         os.seteuid(me)
     assert [told[name] and told[name].origin for name in ("listen", "name")] == ["default", None]

@@ -10,7 +10,11 @@ import pytest
 from greedw_daemon.__main__ import DIE_WITH_PARENT
 from greedw_daemon.configuration import settings, sources
 from greedw_daemon.configuration.options import parse_settings
-from greedw_daemon.configuration.settings import all_settings, default_state_dir, told_settings
+from greedw_daemon.configuration.settings import (
+    all_settings,
+    collect_raw_settings,
+    default_state_dir,
+)
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE
 from greedw_daemon.emulation.conditions import VARIABLE as LAB_VARIABLE
 from greedw_daemon.harness.process import TAG_VARIABLE
@@ -53,7 +57,7 @@ def test_every_setting_has_an_origin(files: tuple[Path, Path]) -> None:
     user, system = files
     system.write_text("# ours\n\ninsecure = true\nname = 'attic'\n", encoding="utf-8")
     user.write_text("'name' = 'cellar'\n", encoding="utf-8")
-    told = told_settings({"listen": "::"}, {"GREEDW_LOG_LEVEL": "error"})
+    told = collect_raw_settings({"listen": "::"}, {"GREEDW_LOG_LEVEL": "error"})
     origins = {name: None if said is None else said.origin for name, said in told.items()}
     assert told.keys() == all_settings().keys()
     assert (
@@ -122,7 +126,7 @@ def test_variable_that_nobody_reads_is_told_with_the_one_that_may_be_meant() -> 
         "GREEDW_NMAE": "attic", "GREEDW_PORT_7946_TCP": "tcp://10.0.0.1", "GREEDW_EMPTY": "",
         "GREEDW_NAME": "attic", "GREEDW_CONFIG": os.devnull, "HOME": "/root",
     }  # fmt: skip
-    assert list(sources.strange_variables(list(all_settings()), environment)) == [
+    assert list(sources.unknown_variables(list(all_settings()), environment)) == [
         "there is no setting for the variable GREEDW_NMAE; did you mean GREEDW_NAME?",
         "there is no setting for the variable GREEDW_PORT_7946_TCP",
     ]
@@ -133,7 +137,7 @@ def test_variables_of_greedw_that_are_no_settings_are_known() -> None:
         CONFIG_VARIABLE, DIE_WITH_PARENT, LAB_VARIABLE, FAULT_VARIABLE, TAG_VARIABLE,
     }  # fmt: skip
     environment = dict.fromkeys(used, "1")
-    assert list(sources.strange_variables(list(all_settings()), environment)) == []
+    assert list(sources.unknown_variables(list(all_settings()), environment)) == []
 
 
 def test_home_of_another_user_has_no_say(
@@ -144,4 +148,4 @@ def test_home_of_another_user_has_no_say(
 
     monkeypatch.setattr(Path, "exists", refuse)
     del files
-    assert sources.files_read({}) == []
+    assert sources.settings_files({}) == []

@@ -1,30 +1,35 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from greedw_daemon.process.pulse import TICK_S, Pacemaker
+from greedw_daemon.process.tick_loop import TICK_S, TickScheduler
 
 
 def test_tick_in_time_has_no_lag_and_the_next_is_one_interval_later() -> None:
-    pacemaker = Pacemaker(100.0, 500.0)
-    assert pacemaker.beat(100.0, 500.0) == 0
-    assert pacemaker.due_s == 100.0 + TICK_S
-    assert pacemaker.beat(100.0 + TICK_S, 500.0 + TICK_S) == 0
+    pacemaker = TickScheduler(100.0, 500.0)
+    assert pacemaker.advance(100.0, 500.0) == 0
+    assert pacemaker.next_tick_s == 100.0 + TICK_S
+    assert pacemaker.advance(100.0 + TICK_S, 500.0 + TICK_S) == 0
 
 
 def test_stopped_process_sees_for_how_long_and_makes_up_for_no_tick() -> None:
-    pacemaker = Pacemaker(100.0, 500.0)
-    pacemaker.beat(100.0, 500.0)
-    assert pacemaker.beat(110.0 + TICK_S, 510.0 + TICK_S) == 10_000_000
-    assert pacemaker.due_s >= 110.0 + TICK_S
-    assert pacemaker.beat(pacemaker.due_s, 510.0 + TICK_S + pacemaker.due_s - 110.0 - TICK_S) == 0
+    pacemaker = TickScheduler(100.0, 500.0)
+    pacemaker.advance(100.0, 500.0)
+    assert pacemaker.advance(110.0 + TICK_S, 510.0 + TICK_S) == 10_000_000
+    assert pacemaker.next_tick_s >= 110.0 + TICK_S
+    assert (
+        pacemaker.advance(
+            pacemaker.next_tick_s, 510.0 + TICK_S + pacemaker.next_tick_s - 110.0 - TICK_S
+        )
+        == 0
+    )
 
 
 def test_suspended_machine_is_seen_although_the_loop_s_clock_stood_still() -> None:
-    pacemaker = Pacemaker(100.0, 500.0)
-    pacemaker.beat(100.0, 500.0)
-    lag_us = pacemaker.beat(100.0 + TICK_S, 500.0 + TICK_S + 3600.0)
+    pacemaker = TickScheduler(100.0, 500.0)
+    pacemaker.advance(100.0, 500.0)
+    lag_us = pacemaker.advance(100.0 + TICK_S, 500.0 + TICK_S + 3600.0)
     assert abs(lag_us - 3_600_000_000) < 10
-    assert pacemaker.beat(100.0 + 2 * TICK_S, 500.0 + 2 * TICK_S + 3600.0) < 10
+    assert pacemaker.advance(100.0 + 2 * TICK_S, 500.0 + 2 * TICK_S + 3600.0) < 10
 
 
 @given(steps=st.lists(st.tuples(st.floats(0, 100), st.floats(0, 100)), max_size=30))
@@ -32,10 +37,10 @@ def test_lag_is_never_negative_and_the_next_tick_never_in_the_past_for_long(
     steps: list[tuple[float, float]],
 ) -> None:
     now_s, boot_s = 10.0, 20.0
-    pacemaker = Pacemaker(now_s, boot_s)
+    pacemaker = TickScheduler(now_s, boot_s)
     for passed_s, asleep_s in steps:
-        before_s, now_s = now_s, max(now_s + passed_s, pacemaker.due_s)
+        before_s, now_s = now_s, max(now_s + passed_s, pacemaker.next_tick_s)
         boot_s += now_s - before_s + asleep_s
-        lag_us = pacemaker.beat(now_s, boot_s)
+        lag_us = pacemaker.advance(now_s, boot_s)
         assert lag_us >= int(asleep_s * 1e6) - 10
-        assert now_s <= pacemaker.due_s <= now_s + TICK_S + 1e-6
+        assert now_s <= pacemaker.next_tick_s <= now_s + TICK_S + 1e-6

@@ -6,7 +6,7 @@ import pytest
 
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.process.previous_run import PreviousRun, open_again, previous_run
+from greedw_daemon.process.previous_run import PreviousRun, listen_on_previous_port, previous_run
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import EntryIndex, Incarnation, LineageId
@@ -26,16 +26,16 @@ def test_first_run_has_no_previous_ports(directory):
 
 def test_only_the_start_directly_after_a_restart_event_follows_an_upgrade(directory):
     feed = EventFeed()
-    feed.note(Severity.INFO, "daemon started", listening="[::1]:4001", metrics="127.0.0.1:4002")
-    feed.note(Severity.WARNING, "daemon restarts", reason="as version 0.2.0 records it")
+    feed.record(Severity.INFO, "daemon started", listening="[::1]:4001", metrics="127.0.0.1:4002")
+    feed.record(Severity.WARNING, "daemon restarts", reason="as version 0.2.0 records it")
     assert previous_run(feed, directory) == PreviousRun(4001, 4002, ended_for_upgrade=True)
-    feed.note(Severity.INFO, "daemon started", listening="127.0.0.1:4003")
+    feed.record(Severity.INFO, "daemon started", listening="127.0.0.1:4003")
     assert previous_run(feed, directory) == PreviousRun(4003, 0, ended_for_upgrade=False)
 
 
 def test_port_comes_from_the_config_when_the_last_start_is_no_longer_recorded(directory):
     me = Member(directory.identity.node, Incarnation(1), "attic", Address("127.0.0.1", 4001))
-    directory.write_agreement(Durable(LineageId("1" * 32), EntryIndex(3), Config((me,))))
+    directory.write_consensus_state(Durable(LineageId("1" * 32), EntryIndex(3), Config((me,))))
     assert previous_run(EventFeed(), directory).port == 4001
 
 
@@ -48,4 +48,7 @@ def test_previous_port_replaces_only_port_0_and_only_if_it_is_free(configured, p
             raise DaemonError("the port is in use")
         return Address(host, port)
 
-    assert asyncio.run(open_again(listen, ("127.0.0.1", configured), previous)).port == expected
+    assert (
+        asyncio.run(listen_on_previous_port(listen, ("127.0.0.1", configured), previous)).port
+        == expected
+    )

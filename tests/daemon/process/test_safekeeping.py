@@ -11,8 +11,8 @@ import pytest
 from greedw_daemon.checkpoints import store
 from greedw_daemon.cluster.setup import found_cluster
 from greedw_daemon.cluster.state_dir import (
-    AGREEMENT,
     CLUSTER,
+    CONSENSUS_STATE,
     IDENTITY,
     INVITES,
     LOCK,
@@ -21,7 +21,7 @@ from greedw_daemon.cluster.state_dir import (
 )
 from greedw_daemon.configuration.last_start import ADDRESS
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.process.safekeeping import CHECKPOINTS, StateKeeper
+from greedw_daemon.process.state_keeper import CHECKPOINTS, StateKeeper
 from greedw_p2p.errors import StateDirInUseError
 
 Make = Callable[..., StateKeeper]
@@ -37,17 +37,17 @@ def state(tmp_path: Path) -> Iterator[StateDir]:
 
 @pytest.fixture
 def keeper(state: StateDir) -> Iterator[StateKeeper]:
-    (state.path / AGREEMENT).write_text("old")
+    (state.path / CONSENSUS_STATE).write_text("old")
 
     def write() -> bool:
         if state.cluster() is None:
             return False
-        (state.path / AGREEMENT).write_text("new")
+        (state.path / CONSENSUS_STATE).write_text("new")
         return True
 
-    keeper = StateKeeper(state.path, EventFeed(), {AGREEMENT: write})
-    keeper.look()
-    assert list(keeper.concerns()) == []
+    keeper = StateKeeper(state.path, EventFeed(), {CONSENSUS_STATE: write})
+    keeper.check()
+    assert list(keeper.health_warnings()) == []
     yield keeper
     keeper.close()
 
@@ -58,16 +58,18 @@ def contents(path: Path) -> dict[str, bytes]:
 
 def test_all_files_are_written_back_and_named(state: StateDir, keeper: StateKeeper):
     (state.path / ADDRESS).write_text("where it listens")
-    keeper.look()
+    keeper.check()
     before = contents(state.path)
     for name in before:
         (state.path / name).unlink()
-    keeper.look()
+    keeper.check()
     after = contents(state.path)
-    assert after.pop(AGREEMENT) == b"new"  # what it changed since is known to who writes it
-    assert after == {name: before[name] for name in before if name not in {AGREEMENT, "reserve"}}
+    assert after.pop(CONSENSUS_STATE) == b"new"  # what it changed since is known to who writes it
+    assert after == {
+        name: before[name] for name in before if name not in {CONSENSUS_STATE, "reserve"}
+    }
     assert all((state.path / name).stat().st_mode & 0o777 == 0o600 for name in after)
-    (concern,) = keeper.concerns()
+    (concern,) = keeper.health_warnings()
     assert NODE_KEY in concern.text
     assert "--state-dir" in concern.advice
     with pytest.raises(StateDirInUseError, match=f"process {os.getpid()}"):
@@ -77,33 +79,33 @@ def test_all_files_are_written_back_and_named(state: StateDir, keeper: StateKeep
 def test_what_the_daemon_itself_removes_stays_removed(state: StateDir, keeper: StateKeeper):
     async def leave() -> None:
         async with keeper.changing():
-            state.forget_cluster()
-            keeper.look_now_and_then()
+            state.clear_cluster()
+            keeper.periodic_check()
             assert not (state.path / CLUSTER).exists()
 
     asyncio.run(leave())
-    keeper.look_now_and_then()
+    keeper.periodic_check()
     assert not (state.path / CLUSTER).exists()
-    assert not (state.path / AGREEMENT).exists()
-    assert list(keeper.concerns()) == []
+    assert not (state.path / CONSENSUS_STATE).exists()
+    assert list(keeper.health_warnings()) == []
 
 
 def test_a_file_that_could_never_be_written_is_tried_again_and_not_called_removed(state: StateDir):
     tries = []
     keeper = StateKeeper(state.path, EventFeed(), {"history": lambda: tries.append(1) or True})
     for _ in range(2):
-        keeper.look()
+        keeper.check()
     assert len(tries) == 2
-    assert list(keeper.concerns()) == []
+    assert list(keeper.health_warnings()) == []
     keeper.close()
 
 
 def test_newest_version_of_a_file_comes_back(state: StateDir, keeper: StateKeeper):
     for _ in range(2):
         state.write_invites(())
-        keeper.look()
+        keeper.check()
     (state.path / INVITES).unlink()
-    keeper.look()
+    keeper.check()
     assert state.invites() == ()
     assert (state.path / INVITES).exists()
 
@@ -115,14 +117,14 @@ def test_file_that_cannot_be_written_back_is_named_with_the_reason_until_it_can(
     in_the_way.mkdir()
     (state.path / IDENTITY).unlink()
     for _ in range(2):
-        keeper.look()
-    (concern,) = keeper.concerns()
+        keeper.check()
+    (concern,) = keeper.health_warnings()
     assert IDENTITY in concern.text
     assert "Is a directory" in concern.text
     assert "do not restart" in concern.advice
     in_the_way.rmdir()
-    keeper.look()
-    (concern,) = keeper.concerns()
+    keeper.check()
+    (concern,) = keeper.health_warnings()
     assert "written back" in concern.text
     assert (state.path / IDENTITY).exists()
 
@@ -131,7 +133,7 @@ def test_directory_that_cannot_be_written_is_told_before_a_vote_needs_it(
     keeper: StateKeeper, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(os, "access", lambda *_, **__: False)  # root may write everywhere
-    (concern,) = keeper.concerns()
+    (concern,) = keeper.health_warnings()
     assert "cannot be written" in concern.text
     assert "vote" in concern.advice
 
@@ -139,17 +141,17 @@ def test_directory_that_cannot_be_written_is_told_before_a_vote_needs_it(
 def test_directory_that_replaced_ours_is_not_written(state: StateDir, keeper: StateKeeper):
     state.path.rename(state.path.with_name("moved"))
     state.path.mkdir()
-    keeper.look()
+    keeper.check()
     assert list(state.path.iterdir()) == []
 
 
 def test_checkpoints_that_are_gone_are_told(state: StateDir, keeper: StateKeeper):
     assert store.DIRECTORY == CHECKPOINTS
     (state.path / CHECKPOINTS).mkdir()
-    keeper.look()
+    keeper.check()
     (state.path / CHECKPOINTS).rmdir()
-    keeper.look()
-    (concern,) = keeper.concerns()
+    keeper.check()
+    (concern,) = keeper.health_warnings()
     assert CHECKPOINTS in concern.text
 
 

@@ -7,22 +7,27 @@ from typing import Any
 import pytest
 import uvloop
 
-from greedw_daemon.data_plane.sampler import SAMPLE_S, TrafficSampler
+from greedw_daemon.data_plane.sampler import SAMPLE_INTERVAL_S, TrafficSampler
 from greedw_daemon.events.feed import EventFeed
-from greedw_daemon.monitoring.switch import Metrics
-from greedw_daemon.politeness import Politeness
-from greedw_daemon.process.pulse import Pulse
+from greedw_daemon.monitoring.lazy_endpoint import Metrics
+from greedw_daemon.process.tick_loop import TickLoop
 from greedw_daemon.system import log_setup
-from greedw_daemon.system.failures import KINDS_MAX, SHOWN_S, Failures, carry_on
+from greedw_daemon.system.failures import (
+    KINDS_MAX,
+    WARNING_LIFETIME_S,
+    FailureTracker,
+    run_isolated,
+)
 from greedw_daemon.system.notify import Notifier
 from greedw_daemon.system.tasks import TaskSet
+from greedw_daemon.system.throttle import CpuThrottle
 
 WAIT_S = 10.0
 
 
-def run(test: Callable[[Failures], Coroutine[Any, Any, None]]) -> Failures:
+def run(test: Callable[[FailureTracker], Coroutine[Any, Any, None]]) -> FailureTracker:
     """Run a test in a loop whose failures are noted, as a daemon's are."""
-    failures = Failures()
+    failures = FailureTracker()
 
     async def noted() -> None:
         asyncio.get_running_loop().set_exception_handler(failures.handle)
@@ -55,16 +60,16 @@ def test_next_tick_comes_whatever_a_part_of_one_meets_and_it_is_logged_once(
     log_setup.configure(node="a", log_format="text", level="info")
     seldom = []
 
-    async def test(_: Failures):
+    async def test(_: FailureTracker):
         broken = Broken()
         metrics = Metrics(EventFeed())
         parts = {"failing": lambda: 1 // 0, "going on": lambda: seldom.append(1)}
-        pulse = Pulse(lambda: None, Politeness(broken), Notifier({}), metrics, parts)
+        pulse = TickLoop(lambda: None, CpuThrottle(broken), Notifier({}), metrics, parts)
         pulse.start()
         await broken.thrice.wait()
         pulse.close()
 
-    concerns = run(test).concerns()
+    concerns = run(test).health_warnings()
     assert seldom == [1]
     assert [concern.subject for concern in concerns] == ["internal"] * 2
     assert "looking at the load: RuntimeError('no such wish') (3 times)" in concerns[0].text
@@ -85,15 +90,15 @@ def test_sampling_goes_on_after_a_sample_that_failed():
             again.set()
         raise RuntimeError("a connection has no socket")
 
-    async def test(_: Failures):
+    async def test(_: FailureTracker):
         sampler = TrafficSampler(flows, lambda _: None)
         sampler.start()
         await again.wait()
         sampler.finish()
         sampler.close()
-        await asyncio.sleep(2 * SAMPLE_S)
+        await asyncio.sleep(2 * SAMPLE_INTERVAL_S)
 
-    (concern,) = run(test).concerns()
+    (concern,) = run(test).health_warnings()
     assert "sampling traffic" in concern.text
     assert asked == 3
 
@@ -102,7 +107,7 @@ def test_task_and_callback_that_raise_are_told_and_what_nobody_heard_is_only_log
     async def fail() -> None:
         raise ValueError("of a task")
 
-    async def test(_: Failures):
+    async def test(_: FailureTracker):
         loop = asyncio.get_running_loop()
         tasks = TaskSet()
         await asyncio.wait((tasks.start(fail(), "count beans"),))
@@ -113,29 +118,29 @@ def test_task_and_callback_that_raise_are_told_and_what_nobody_heard_is_only_log
         await asyncio.sleep(0)
         await asyncio.sleep(0)
 
-    first, second = run(test).concerns()
+    first, second = run(test).health_warnings()
     assert "task 'count beans': ValueError('of a task')" in first.text
     assert "KeyError" in second.text
 
 
 def test_concerns_are_bounded_and_end_when_nothing_failed_for_long():
     now_s = 0.0
-    failures = Failures(lambda: now_s)
+    failures = FailureTracker(lambda: now_s)
     for number in range(2 * KINDS_MAX):
         exec_error = type(f"Error{number}", (Exception,), {})()
-        failures.note("trying", exec_error)
-    assert len(failures.concerns()) == KINDS_MAX
-    now_s = SHOWN_S + 1
-    assert failures.concerns() == ()
+        failures.record("trying", exec_error)
+    assert len(failures.health_warnings()) == KINDS_MAX
+    now_s = WARNING_LIFETIME_S + 1
+    assert failures.health_warnings() == ()
 
 
 def test_carry_on_returns_and_leaves_cancellation_alone():
-    async def test(_: Failures):
+    async def test(_: FailureTracker):
         def cancelled() -> None:
             raise asyncio.CancelledError
 
-        carry_on("trying", lambda: 1 // 0)
+        run_isolated("trying", lambda: 1 // 0)
         with pytest.raises(asyncio.CancelledError):
-            carry_on("trying", cancelled)
+            run_isolated("trying", cancelled)
 
-    assert len(run(test).concerns()) == 1
+    assert len(run(test).health_warnings()) == 1

@@ -29,7 +29,7 @@ def test_each_message_reaches_the_manager(manager: tuple[socket.socket, str]) ->
     notifier.ready()
     notifier.status("healthy,\n  round 3 of 10")
     notifier.status("healthy, round 3 of 10")
-    notifier.alive()
+    notifier.feed_watchdog()
     notifier.stopping()
     got = [receiver.recv(4096).decode() for _ in range(4)]
     assert got == ["READY=1", "STATUS=healthy, round 3 of 10", "WATCHDOG=1", "STOPPING=1"]
@@ -40,7 +40,7 @@ def test_watchdog_of_another_process_is_not_fed(manager: tuple[socket.socket, st
     receiver, name = manager
     environment = {"NOTIFY_SOCKET": name, "WATCHDOG_USEC": "1000", "WATCHDOG_PID": "1"}
     notifier = Notifier(environment)
-    notifier.alive()
+    notifier.feed_watchdog()
     notifier.ready()
     assert receiver.recv(4096) == b"READY=1"
     notifier.close()
@@ -60,5 +60,5 @@ def test_manager_that_does_not_read_does_not_block(tmp_path: Path) -> None:
         receiver.bind(str(tmp_path / "notify"))
         notifier = Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "1000"})
         for _ in range(5000):
-            notifier.alive()
+            notifier.feed_watchdog()
         notifier.close()

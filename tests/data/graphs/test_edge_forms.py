@@ -277,7 +277,7 @@ def test_what_is_no_list_of_edges_is_refused_by_its_name(file: Path, text: str, 
 def test_what_was_decided_about_a_file_is_told(file: Path) -> None:
     found = facts(file, lines("{n}\t{s}\t{t}"))
     assert found.notes == ("the first column numbers the rows, and is passed over",)
-    assert found.line == "6 nodes, 8 edges, directed"
+    assert found.summary == "6 nodes, 8 edges, directed"
     found = facts(file, "person,friend\nAnna,Ben\n")
     assert found.notes == ("nodes have names; the first edge leads from 'person' to 'friend'",)
     found = facts(file, "1 2 5\n2 3 5\n3 4 5\n")

@@ -70,7 +70,7 @@ def test_last_member_that_has_the_state_does_not_leave_before_others_have_it() -
         cluster.hosts[number].load_us = 10 * SECOND_US
     restart(cluster, 1, 2)
     cluster.run_until(
-        lambda: cluster.are_members(0, 1, 2) and cluster.oracle.successions.count == 1,
+        lambda: cluster.are_members(0, 1, 2) and cluster.oracle.recovery.count == 1,
         within_us=30 * SECOND_US,
     )
     cluster.leave(0)
@@ -111,7 +111,7 @@ def test_member_without_a_worker_votes_for_a_round_while_it_has_the_state_before
     fail_worker(cluster, failed)
     other = restart_the_leader_while_a_round_is_accepted(cluster, failed)
     cluster.run_until(lambda: cluster.jobs(other)[-1].round > before + 2, within_us=60 * SECOND_US)
-    assert cluster.oracle.successions.count == 0
+    assert cluster.oracle.recovery.count == 0
 
 
 def test_member_that_can_vote_on_no_round_starts_a_new_life_where_the_others_wait_for_it() -> None:
@@ -128,7 +128,7 @@ def test_member_that_can_vote_on_no_round_starts_a_new_life_where_the_others_wai
     assert cluster.hosts[failed].member.incarnation == life, "the others may yet get the state"
     cluster.run_until(lambda: cluster.jobs(other)[-1].round > before + 2, within_us=60 * SECOND_US)
     assert cluster.hosts[failed].member.incarnation == life + 1
-    assert cluster.oracle.successions.count == 1
+    assert cluster.oracle.recovery.count == 1
     assert cluster.oracle.liveness.all_are_members()
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from greedw_p2p.node.jobs.job_data import GIVEN_UP_US, PATIENCE_US
-from greedw_p2p.node.jobs.refusals import LOADING_US
+from greedw_p2p.node.jobs.job_data import DATA_WAIT_US, STALL_TIMEOUT_US
+from greedw_p2p.node.jobs.refusals import LOADING_WAIT_US
 from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000
@@ -13,7 +13,7 @@ LONG = 100_000
 def without_data(hosts: int, seed: int, *lacking: int) -> SimCluster:
     cluster = SimCluster.formed(hosts, seed)
     for number in lacking:
-        cluster.hosts[number].data.is_here = False
+        cluster.hosts[number].data.is_present = False
     return cluster
 
 
@@ -26,9 +26,9 @@ def test_job_begins_without_the_member_whose_data_takes_long_and_takes_it_in_lat
     cluster = without_data(3, 5, 2)
     began_us = cluster.agenda.now_us
     cluster.submit(0, epochs=LONG)
-    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=PATIENCE_US * 2)
-    assert PATIENCE_US <= cluster.agenda.now_us - began_us < PATIENCE_US + SECOND_US
-    assert not cluster.hosts[2].data.is_here
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=DATA_WAIT_US * 2)
+    assert DATA_WAIT_US <= cluster.agenda.now_us - began_us < DATA_WAIT_US + SECOND_US
+    assert not cluster.hosts[2].data.is_present
     cluster.run_for(SECOND_US)
     told = "1 machine lacks the data: sending 600 MB to host-2, 0 % done"
     assert {cluster.jobs(number)[-1].reason for number in range(3)} == {told}
@@ -44,7 +44,7 @@ def test_job_waits_until_a_quorum_has_its_data_and_says_who_lacks_it_once() -> N
     told = "2 machines lack the data: sending 600 MB to host-1 and host-2, 0 % done"
     assert {cluster.jobs(number)[-1].reason for number in range(3)} == {told}
     cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=30 * SECOND_US)
-    assert sum(host.data.is_here for host in cluster.hosts) >= 2
+    assert sum(host.data.is_present for host in cluster.hosts) >= 2
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -61,8 +61,8 @@ def test_data_comes_from_another_member_when_its_holder_dies(seed: int) -> None:
 def test_job_is_refused_when_nobody_gives_its_data_and_all_who_lack_it_are_named() -> None:
     cluster = without_data(3, 5, 1, 2)
     cluster.submit(0)
-    cluster.hosts[0].data.is_here = False  # its files were removed
-    cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=2 * GIVEN_UP_US)
+    cluster.hosts[0].data.is_present = False  # its files were removed
+    cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=2 * STALL_TIMEOUT_US)
     (reply,) = cluster.hosts[0].replies
     assert reply.error == ("host-1 and host-2 cannot run it: host-0: it does not have the bytes")
     assert all(not host.workers for host in cluster.hosts[1:])
@@ -83,8 +83,8 @@ def test_member_that_cannot_run_a_job_does_not_keep_others_from_saying_so() -> N
 def test_origin_that_does_not_give_its_data_is_told_of_once() -> None:
     cluster = without_data(2, 5, 1)
     cluster.submit(0, epochs=LONG)
-    cluster.hosts[0].data.is_here = False
-    cluster.run_for(PATIENCE_US)
+    cluster.hosts[0].data.is_present = False
+    cluster.run_for(DATA_WAIT_US)
     noted = [note for note in cluster.hosts[1].notes if note.event == "data not fetched"]
     assert [note.fields["peer"] for note in noted] == ["host-0"]
 
@@ -109,11 +109,11 @@ def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -
 def test_refusal_names_a_member_that_has_not_answered_when_the_wait_is_over() -> None:
     cluster = SimCluster.formed(3, seed=3)
     cluster.hosts[1].refusal = "no data"
-    cluster.hosts[2].load_us = 2 * LOADING_US
+    cluster.hosts[2].load_us = 2 * LOADING_WAIT_US
     cluster.submit(0, data_dir="/data")
     cluster.run_for(3 * SECOND_US)
     assert cluster.jobs(0)[-1].reason == "host-1 cannot run it; waiting for host-2"
-    cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=LOADING_US)
+    cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=LOADING_WAIT_US)
     assert cluster.hosts[0].replies[0].error.splitlines()[:2] == [
         "host-1 cannot run it: no data",
         "Not checked, for lack of an answer in time: host-2",

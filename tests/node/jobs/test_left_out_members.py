@@ -30,9 +30,9 @@ def submit(cluster: SimCluster, number: int, *left_out: int, epochs: int = 2) ->
         learning_rate=0.1,
         momentum=0.9,
         seed=1,
-        without=tuple(sorted(cluster.hosts[n].node_id for n in left_out)),
+        excluded_nodes=tuple(sorted(cluster.hosts[n].node_id for n in left_out)),
     )
-    cluster.hosts[number].load_here(spec, INITIAL_STATE)
+    cluster.hosts[number].load_for_submission(spec, INITIAL_STATE)
     cluster.hosts[number].deliver(events.SubmitJob(REQUEST, spec, INITIAL_STATE))
 
 

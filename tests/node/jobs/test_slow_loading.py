@@ -3,7 +3,7 @@
 import pytest
 
 from greedw_p2p.jobs.spec import JobPhase
-from greedw_p2p.node.jobs.job_data import PATIENCE_US
+from greedw_p2p.node.jobs.job_data import DATA_WAIT_US
 from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000
@@ -42,7 +42,7 @@ def took_us(cluster, origin=0, epochs=15):
 @pytest.mark.parametrize("load_s", [4, 60])
 def test_job_takes_as_long_as_on_one_machine_plus_a_bounded_wait(origin, load_s):
     cluster = formed(100, 100, 100, load_s=load_s)
-    wait_us = min(load_s * SECOND_US, PATIENCE_US)
+    wait_us = min(load_s * SECOND_US, DATA_WAIT_US)
     assert took_us(cluster, origin) <= 1.05 * took_us(formed(100)) + wait_us
     ledger = cluster.hosts[0].node.ledger
     cluster.run_for(10 * SECOND_US)
@@ -53,9 +53,9 @@ def test_job_takes_as_long_as_on_one_machine_plus_a_bounded_wait(origin, load_s)
 
 def test_second_machine_that_is_left_to_load_takes_part_when_it_is_ready():
     one_us, both_us = (took_us(formed(*[5_000] * count), epochs=2) for count in (1, 2))
-    solo = (20 * SECOND_US - PATIENCE_US) / one_us
+    solo = (20 * SECOND_US - DATA_WAIT_US) / one_us
     late_us = took_us(formed(5_000, 5_000, load_s=20), epochs=2)
-    assert late_us <= PATIENCE_US + 1.07 * (solo * one_us + (1 - solo) * both_us)
+    assert late_us <= DATA_WAIT_US + 1.07 * (solo * one_us + (1 - solo) * both_us)
 
 
 def test_job_that_is_stopped_while_a_member_loads_it_is_unloaded_everywhere():

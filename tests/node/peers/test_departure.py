@@ -27,11 +27,11 @@ def test_member_stays_until_the_others_have_the_state_of_the_job_when_it_leaves(
     cluster.submit(0, epochs=100_000)
     cluster.run_until(lambda: cluster.job_state(1) == "running", within_us=20 * SECOND_US)
     disk = cluster.hosts[0].disk
-    cluster.run_until(lambda: disk.newest_for_sure() is not None, within_us=40 * SECOND_US)
+    cluster.run_until(lambda: disk.newest_durable_index() is not None, within_us=40 * SECOND_US)
     for number in range(2):
         cluster.lose_power(number)
     one, two = (host.node_id for host in cluster.hosts)
-    cluster.network.slowness[one, two] = cluster.network.slowness[two, one] = 50
+    cluster.network.congestion[one, two] = cluster.network.congestion[two, one] = 50
     for number in range(2):
         cluster.restart(number)
     asked: list[SimHost] = []
@@ -73,12 +73,12 @@ def test_with_the_last_member_the_cluster_ends_and_nothing_is_asked_of_who_is_le
     cluster.leave(1)
     cluster.run_until(lambda: cluster.hosts[1].stopped is not None, within_us=20 * SECOND_US)
     cluster.restart(1)  # it would come back
-    assert cluster.oracle.liveness.may_go_on(all_are_up=True)
+    assert cluster.oracle.liveness.must_make_progress(all_are_up=True)
     cluster.crash(1)
     cluster.leave(0)
     cluster.run_until(lambda: cluster.hosts[0].stopped is not None, within_us=20 * SECOND_US)
     cluster.restart(1)
-    assert not cluster.oracle.liveness.may_go_on(all_are_up=True)
+    assert not cluster.oracle.liveness.must_make_progress(all_are_up=True)
 
 
 def _with_newcomers(*, seed: int, refusal: str = "") -> SimCluster:

@@ -3,7 +3,7 @@
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.table import LinkTable
-from greedw_p2p.node.peers.reach import nearest_first
+from greedw_p2p.node.peers.reachability import nearest_first
 
 ME = NodeId("f" * 32)
 

@@ -76,7 +76,11 @@ def test_machine_that_is_no_member_any_more_can_still_be_kept_out_by_name_or_id(
     node = cluster.hosts[0].node
     assert node is not None
     evictions = node.evictions
-    assert evictions.outsider("host-2") == evictions.outsider(gone.node_id) == gone.node_id
+    assert (
+        evictions.find_non_member("host-2")
+        == evictions.find_non_member(gone.node_id)
+        == gone.node_id
+    )
 
 
 def test_only_who_is_no_member_is_kept_out_without_the_others() -> None:
@@ -85,9 +89,13 @@ def test_only_who_is_no_member_is_kept_out_without_the_others() -> None:
     assert node is not None
     evictions = node.evictions
     for member in cluster.hosts:
-        assert evictions.outsider(member.name) is evictions.outsider(member.node_id) is None
-    assert evictions.outsider("f" * 32) == "f" * 32, "who has not come yet goes by its id"
-    assert evictions.outsider("host-7") is None
+        assert (
+            evictions.find_non_member(member.name)
+            is evictions.find_non_member(member.node_id)
+            is None
+        )
+    assert evictions.find_non_member("f" * 32) == "f" * 32, "who has not come yet goes by its id"
+    assert evictions.find_non_member("host-7") is None
 
 
 def test_node_does_not_evict_itself() -> None:

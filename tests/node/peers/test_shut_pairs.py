@@ -31,7 +31,7 @@ def shut_pairs(cluster: SimCluster, number: int = 0) -> set[tuple[int, int]]:
     view = view_of(cluster, number)
     rank = {node: place for place, node in enumerate(view.members)}
     ranks = {n: rank[h.node_id] for n, h in enumerate(cluster.hosts) if h.node_id in rank}
-    shut = network_of(view).shut
+    shut = network_of(view).unreachable
     return {(a, b) for a, b in combinations(ranks, 2) if shut[ranks[a], ranks[b]]}
 
 

@@ -9,13 +9,21 @@ from hypothesis import strategies as st
 from greedw_p2p.config import Address, Member
 from greedw_p2p.ids import Incarnation, MemberId, NodeId
 from greedw_p2p.limits import SUSPECT_AFTER_TICKS, TICK_US
-from greedw_p2p.membership.rumour import Liveness, Rumour
+from greedw_p2p.membership.gossip_update import GossipUpdate, Liveness
 from greedw_p2p.node import events
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.effects import BeginAttempt, CancelAttempt, Effect, GiveUpOn, Note, Send
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.wire.messages import Broken, Gossip, Heartbeat, Ping, PingFor, Pong, PongFor
+from greedw_p2p.wire.messages import (
+    AttemptFailureReport,
+    Gossip,
+    Heartbeat,
+    IndirectPing,
+    IndirectPong,
+    Ping,
+    Pong,
+)
 
 SECOND_US = 1_000_000
 SUSPECT_US = SUSPECT_AFTER_TICKS * TICK_US
@@ -49,7 +57,7 @@ class Alone:
         return self.handle(events.Ticked(lag_us, 0, heard), TICK_US + lag_us)
 
     def hear(
-        self, sender: MemberId, message: Gossip | Ping | Pong | PingFor | PongFor
+        self, sender: MemberId, message: Gossip | Ping | Pong | IndirectPing | IndirectPong
     ) -> list[Effect]:
         return self.handle(events.MessageReceived(sender, self.node.lineage, message))
 
@@ -80,15 +88,15 @@ def test_late_peer_is_asked_directly_and_through_others_before_it_is_suspected()
     for number in range(1, SUSPECT_AFTER_TICKS + 3):
         effects = alone.tick(*nodes)
         pings = [to for to, _ in sent(effects, Ping)]
-        asked = sent(effects, PingFor)
+        asked = sent(effects, IndirectPing)
         if pings:
             questions.append(number)
             assert pings == [silent]
             assert len(asked) == 3
             assert {to for to, _ in asked} <= set(others)
-            assert {message.target for _, message in asked if isinstance(message, PingFor)} == {
-                silent
-            }
+            assert {
+                message.target for _, message in asked if isinstance(message, IndirectPing)
+            } == {silent}
         if alone.states()[alone.name(silent)] == "suspected":
             break
     assert alone.states()[alone.name(silent)] == "suspected"
@@ -109,21 +117,21 @@ def test_peer_whose_bytes_come_in_on_any_connection_is_slow_and_not_suspected() 
 def test_node_that_is_asked_about_a_third_answers_when_that_has_spoken() -> None:
     alone = Alone(3)
     asker, target = alone.others
-    effects = alone.hear(asker, PingFor(77, target))
+    effects = alone.hear(asker, IndirectPing(77, target))
     assert [to for to, _ in sent(effects, Ping)] == [target]
-    assert sent(effects, PongFor) == []
+    assert sent(effects, IndirectPong) == []
     effects = alone.hear(target, Pong(alone.now_us))
-    assert sent(effects, PongFor) == [(asker, PongFor(77, target))]
-    assert sent(alone.hear(target, Pong(alone.now_us)), PongFor) == []
+    assert sent(effects, IndirectPong) == [(asker, IndirectPong(77, target))]
+    assert sent(alone.hear(target, Pong(alone.now_us)), IndirectPong) == []
 
 
 def test_question_about_a_node_that_never_answers_is_forgotten() -> None:
     alone = Alone(3)
     asker, target = alone.others
-    alone.hear(asker, PingFor(77, target))
+    alone.hear(asker, IndirectPing(77, target))
     for _ in range(40):
         alone.tick(asker.node)
-    assert sent(alone.hear(target, Pong(alone.now_us)), PongFor) == []
+    assert sent(alone.hear(target, Pong(alone.now_us)), IndirectPong) == []
 
 
 def test_peer_that_others_reach_is_told_apart_and_its_link_named() -> None:
@@ -133,10 +141,10 @@ def test_peer_that_others_reach_is_told_apart_and_its_link_named() -> None:
     effects: list[Effect] = []
     for _ in range(SUSPECT_AFTER_TICKS):
         effects += alone.tick(*nodes)
-        for to, message in sent(effects, PingFor):
-            assert isinstance(message, PingFor)
+        for to, message in sent(effects, IndirectPing):
+            assert isinstance(message, IndirectPing)
             if alone.now_us - message.nonce < TICK_US and to in others:
-                effects += alone.hear(to, PongFor(message.nonce, far))
+                effects += alone.hear(to, IndirectPong(message.nonce, far))
     status = {m.name: m for m in alone.node.status(alone.now_us).members}[alone.name(far)]
     assert status.state == "indirect"
     assert set(status.through) <= {alone.name(other) for other in others}
@@ -144,7 +152,7 @@ def test_peer_that_others_reach_is_told_apart_and_its_link_named() -> None:
     [note] = notes(effects, "link down")
     assert note.fields["peer"] == alone.name(far)
     deaf = [m for _, m in sent(alone.tick(*nodes), Heartbeat) if isinstance(m, Heartbeat)]
-    assert all(far.node in message.deaf for message in deaf)
+    assert all(far.node in message.unreachable for message in deaf)
     alone.hear(far, Pong(alone.now_us))
     assert alone.states()[alone.name(far)] == "alive"
 
@@ -164,7 +172,9 @@ def test_node_that_stood_still_gives_up_its_attempt_and_trusts_nobody_that_does_
     assert set(alone.states().values()) == {"alive", "unknown"}
     assert not alone.node.status(alone.now_us).hears_quorum
     assert {
-        message.peer for _, message in sent(effects, Broken) if isinstance(message, Broken)
+        message.peer
+        for _, message in sent(effects, AttemptFailureReport)
+        if isinstance(message, AttemptFailureReport)
     } == {alone.host.node_id}
     one, other = alone.others
     alone.hear(one, Pong(1))  # an answer to what was said before the sleep
@@ -187,7 +197,7 @@ def test_life_that_has_a_successor_is_given_up_at_the_news_unless_it_answers() -
     old, teller = alone.others
     member = next(h.member for h in alone.cluster.hosts if h.member.id == old)
     newer = msgspec.structs.replace(member, incarnation=Incarnation(member.incarnation + 1))
-    news = Gossip((Rumour(newer, 0, Liveness.ALIVE),), (), answer=False)
+    news = Gossip((GossipUpdate(newer, 0, Liveness.ALIVE),), (), requests_reply=False)
     effects = alone.hear(teller, news)
     assert [(e.peer, e.hang_up) for e in effects if isinstance(e, GiveUpOn)] == [(old, False)]
     assert [to for to, _ in sent(effects, Ping)] == [old]
@@ -203,7 +213,7 @@ def test_life_that_answers_outlives_the_news_of_a_successor() -> None:
     old, teller = alone.others
     member = next(h.member for h in alone.cluster.hosts if h.member.id == old)
     newer = msgspec.structs.replace(member, incarnation=Incarnation(member.incarnation + 1))
-    alone.hear(teller, Gossip((Rumour(newer, 0, Liveness.ALIVE),), (), answer=False))
+    alone.hear(teller, Gossip((GossipUpdate(newer, 0, Liveness.ALIVE),), (), requests_reply=False))
     alone.hear(old, Pong(alone.now_us))
     assert alone.states()[alone.name(old)] == "alive"
     effects = alone.tick(old.node, teller.node) + alone.tick(old.node, teller.node)
@@ -217,11 +227,11 @@ def test_own_id_that_is_met_elsewhere_is_told_once() -> None:
     elsewhere = Member(mine.node, mine.incarnation, mine.name, Address("10.9.9.9", 7946))
     later = msgspec.structs.replace(mine, incarnation=Incarnation(mine.incarnation + 1))
     for copy in (elsewhere, later):
-        gossip = Gossip((Rumour(copy, 0, Liveness.ALIVE),), (), answer=False)
+        gossip = Gossip((GossipUpdate(copy, 0, Liveness.ALIVE),), (), requests_reply=False)
         [note] = notes(alone.hear(teller, gossip), "identity met elsewhere")
         assert note.fields["address"] == str(copy.address)
         assert notes(alone.hear(teller, gossip), "identity met elsewhere") == []
-    own = Gossip((Rumour(mine, 3, Liveness.SUSPECT),), (), answer=False)
+    own = Gossip((GossipUpdate(mine, 3, Liveness.SUSPECT),), (), requests_reply=False)
     assert notes(alone.hear(teller, own), "identity met elsewhere") == []
 
 

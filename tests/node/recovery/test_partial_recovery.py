@@ -23,7 +23,7 @@ def test_living_members_with_one_that_restarted_go_on_without_those_who_stay_awa
     for number in (first, third):
         cluster.restart(number)
     ended_well(cluster, range(5))
-    assert cluster.oracle.successions.count == 1
+    assert cluster.oracle.recovery.count == 1
 
 
 def test_members_that_come_back_with_their_memory_in_time_save_the_lineage() -> None:
@@ -85,7 +85,7 @@ def test_junior_of_two_freezes_and_goes_on_with_its_state_once_the_senior_restar
     cluster.run_until(lambda: round_of(cluster, junior) > before, within_us=20 * SECOND_US)
     assert cluster.hosts[junior].member.incarnation == life, "it need not give up its life"
     ended_well(cluster, [0, 1])
-    assert cluster.oracle.successions.count == 1
+    assert cluster.oracle.recovery.count == 1
 
 
 def test_junior_of_two_still_shows_how_a_job_ended_in_the_lineage_that_goes_on() -> None:
@@ -97,7 +97,7 @@ def test_junior_of_two_still_shows_how_a_job_ended_in_the_lineage_that_goes_on()
     old = lineages(cluster)
     cluster.crash(senior)
     cluster.restart(senior)
-    cluster.run_until(lambda: cluster.oracle.successions.count == 1, within_us=20 * SECOND_US)
+    cluster.run_until(lambda: cluster.oracle.recovery.count == 1, within_us=20 * SECOND_US)
     cluster.run_for(5 * SECOND_US)
     assert lineages(cluster).isdisjoint(old)
     assert cluster.jobs(junior)[-1].digests[name] == shown

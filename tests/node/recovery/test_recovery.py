@@ -102,7 +102,7 @@ def test_three_nodes_that_lost_power_go_on_whatever_the_order_of_starting(
         cluster.restart(number)
     cluster.run_until(lambda: are_members(cluster, 0, 1, 2), within_us=40 * SECOND_US)
     ended_well(cluster, range(3))
-    assert cluster.oracle.successions.count == 1
+    assert cluster.oracle.recovery.count == 1
 
 
 @pytest.mark.slow
@@ -125,7 +125,7 @@ def test_five_nodes_that_lost_power_go_on_with_however_many_suffice(seed: int) -
         cluster.restart(number)
     cluster.run_until(lambda: are_members(cluster, *range(5)), within_us=60 * SECOND_US)
     ended_well(cluster, range(5))
-    assert cluster.oracle.successions.count == 1
+    assert cluster.oracle.recovery.count == 1
 
 
 def test_two_of_five_that_restarted_wait_for_a_third() -> None:
@@ -264,7 +264,7 @@ def test_two_coordinators_that_do_not_hear_each_other_begin_one_lineage(seed: in
     cluster.loses = lambda host, send: False
     cluster.run_until(lambda: are_members(cluster, *range(5)), within_us=120 * SECOND_US)
     assert len(lineages(cluster)) == 1
-    assert cluster.oracle.successions.count == 1
+    assert cluster.oracle.recovery.count == 1
 
 
 @pytest.mark.slow

@@ -99,13 +99,13 @@ def test_a_nodes_own_word_counts_and_its_best_pair_where_it_gave_none() -> None:
     told = Network.of(NODES, cells_of([200] * 7 + [50], [200] * 8))
     assert told.upload[7] == cost_ns_per_mib(code_of(50))
     assert told.download[7] == cost_ns_per_mib(code_of(200))
-    silent = [cell for cell in cells_of([200] * 7 + [50], [200] * 8) if not cell.is_of_node]
+    silent = [cell for cell in cells_of([200] * 7 + [50], [200] * 8) if not cell.is_node_cell]
     assert Network.of(NODES, silent).upload == told.upload
     assert Network.of(NODES, silent).download == told.download
 
 
 def test_nodes_that_the_processor_limits_are_all_equal() -> None:
     network = Network.of(NODES, cells_of([3_000, 9_000, 4_000, 3_500, 5_000, 9_000, 8_000, 7_000]))
-    assert network.is_fast
+    assert network.is_cpu_bound
     assert len({*network.upload, *network.download}) == 1
-    assert not Network.of(NODES, cells_of([2_000, *[9_000] * 7])).is_fast
+    assert not Network.of(NODES, cells_of([2_000, *[9_000] * 7])).is_cpu_bound

@@ -30,7 +30,7 @@ def test_an_unmeasured_node_counts_as_the_best_one_known_not_better() -> None:
 
 def test_a_network_without_measurements_counts_as_fast_and_equal() -> None:
     network = Network.of(NODES, ())
-    assert network.is_fast
+    assert network.is_cpu_bound
     assert network.cost == (CPU_NS_PER_MIB,) * len(NODES)
     assert not network.slow_pair.any()
     assert {int(us) for us in network.hop_us.flat} == {0, 2 * latency_us(CODE_UNKNOWN) + HOP_US}

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.plan import NodeUnits
-from greedw_p2p.plan.shares.allocation import allocate, makespan_ns, spans_after, split
+from greedw_p2p.plan.shares.allocation import allocate, makespan_ns, spans_for_attempt, split
 from greedw_p2p.view import Speed
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(8))
@@ -129,7 +129,7 @@ def test_spans_cover_the_units_once_and_survivors_keep_theirs_however_participan
     speeds = drawn_speeds(data)
     before: tuple[NodeUnits, ...] | None = None
     for count in range(1, len(lists) + 1):
-        spans = spans_after(lists[:count], units, speeds)
+        spans = spans_for_attempt(lists[:count], units, speeds)
         covered = sorted(u for s in spans for u in range(s.start, s.start + s.units))
         assert covered == list(range(units))
         assert {span.node for span in spans} <= set(lists[count - 1])
@@ -146,15 +146,15 @@ def test_spans_do_not_depend_on_the_order_of_participants_and_speeds(
 ) -> None:
     speeds = drawn_speeds(data)
     shuffled = [data.draw(st.permutations(nodes)) for nodes in lists]
-    again = spans_after(shuffled, units, data.draw(st.permutations(speeds)))
-    assert again == spans_after(lists, units, speeds)
+    again = spans_for_attempt(shuffled, units, data.draw(st.permutations(speeds)))
+    assert again == spans_for_attempt(lists, units, speeds)
 
 
 def test_what_a_lost_node_had_is_shared_out_by_speed() -> None:
     speeds = [Speed(NODES[0], 1_000, 0, 0, 0), Speed(NODES[1], 3_000, 0, 0, 0)]
-    first = spans_after([NODES[:3]], 120, speeds)
+    first = spans_for_attempt([NODES[:3]], 120, speeds)
     lost = units_of(first, NODES[2])
-    then = spans_after([NODES[:3], NODES[:2]], 120, speeds)
+    then = spans_for_attempt([NODES[:3], NODES[:2]], 120, speeds)
     extra = [len(units_of(then, node) & lost) for node in NODES[:2]]
     assert sum(extra) == len(lost)
     assert abs(extra[0] - 3 * extra[1]) <= 3
@@ -173,7 +173,7 @@ def test_runs_begin_at_whole_grains_and_cover_all_units_whoever_is_lost(
     units: int, grain: int, speeds: list[Speed], lost: list[NodeId], count: int
 ) -> None:
     lists = [NODES, *(lost[number:] for number in range(1, count + 1))]
-    spans = spans_after(lists, units, speeds, grain)
+    spans = spans_for_attempt(lists, units, speeds, grain)
     reached = 0
     for span in spans:
         assert span.node in lists[-1]
@@ -186,7 +186,7 @@ def test_runs_begin_at_whole_grains_and_cover_all_units_whoever_is_lost(
 
 def test_a_node_four_times_as_fast_gets_four_times_the_grains() -> None:
     speeds = [Speed(NODES[0], 4_000, 0, 0, 0), Speed(NODES[1], 1_000, 0, 0, 0)]
-    spans = spans_after([NODES[:2]], 155, speeds, 16)
+    spans = spans_for_attempt([NODES[:2]], 155, speeds, 16)
     assert [(span.start, span.units) for span in spans] == [(0, 32), (32, 123)]
 
 

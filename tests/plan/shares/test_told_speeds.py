@@ -9,7 +9,11 @@ from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.plan.shares.told_speeds import FASTER_TIMES_MAX, implausible, told_speeds
+from greedw_p2p.plan.shares.reported_speeds import (
+    SPEED_RATIO_MAX,
+    implausible_reports,
+    reported_speeds,
+)
 from greedw_p2p.view import RoundReport, Traffic, View, ViewDelta
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(3))
@@ -41,19 +45,19 @@ def test_whatever_members_tell_the_view_can_be_sent_and_all_units_are_shared_out
 @pytest.mark.parametrize("compute_us", [0, 1, 2**62 - 1])
 def test_a_speed_that_no_machine_has_is_named_and_the_others_are_not(compute_us: int) -> None:
     reports = [report(0, 64, 64_000), report(1, 64, 50_000), report(2, 64, compute_us)]
-    assert [wrong.node for wrong in implausible(reports)] == [NODES[2]]
+    assert [wrong.node for wrong in implausible_reports(reports)] == [NODES[2]]
 
 
 def test_who_needs_longer_than_a_day_to_apply_a_result_is_named() -> None:
     reports = [report(0, 64, 64_000), report(1, 64, 50_000, apply_us=86_400_000_001)]
-    assert [wrong.node for wrong in implausible(reports)] == [NODES[1]]
+    assert [wrong.node for wrong in implausible_reports(reports)] == [NODES[1]]
 
 
 def test_who_claims_to_take_no_time_counts_as_the_fastest_machine_that_there_could_be() -> None:
-    told = told_speeds([report(0, 64, 64_000), report(1, 64, 50_000), report(2, 64, 1)])
-    assert told[NODES[2]].unit_ns == 50_000 * 1000 // 64 // FASTER_TIMES_MAX
+    told = reported_speeds([report(0, 64, 64_000), report(1, 64, 50_000), report(2, 64, 1)])
+    assert told[NODES[2]].unit_ns == 50_000 * 1000 // 64 // SPEED_RATIO_MAX
     assert told[NODES[0]].is_plausible
 
 
 def test_machines_a_hundred_times_apart_are_believed() -> None:
-    assert not implausible([report(0, 500, 50_000), report(1, 5, 50_000), report(2, 0, 0)])
+    assert not implausible_reports([report(0, 500, 50_000), report(1, 5, 50_000), report(2, 0, 0)])

@@ -1,6 +1,6 @@
 import pytest
 
-from greedw_p2p.plan.trees.shape import Form, form_of, in_words
+from greedw_p2p.plan.trees.shape import TreeShape, describe_shape, shape_of
 from greedw_p2p.view import Stripe, Tree
 
 
@@ -20,35 +20,35 @@ def ring(count: int) -> list[Stripe]:
 
 
 def test_one_tree_goes_by_its_form() -> None:
-    assert form_of([stripe((0, 0, 0, 1, 1))]) is Form.TREE
-    assert form_of([stripe((1, 1, 1, 1, 1))]) is Form.STAR
-    assert form_of([stripe((0, 0, 1, 2, 3))]) is Form.CHAIN
-    assert form_of([stripe((1, 2, 2, 2, 3))]) is Form.CHAIN  # rooted in its middle
+    assert shape_of([stripe((0, 0, 0, 1, 1))]) is TreeShape.TREE
+    assert shape_of([stripe((1, 1, 1, 1, 1))]) is TreeShape.STAR
+    assert shape_of([stripe((0, 0, 1, 2, 3))]) is TreeShape.CHAIN
+    assert shape_of([stripe((1, 2, 2, 2, 3))]) is TreeShape.CHAIN  # rooted in its middle
     for small in ((0,), (0, 0), (0, 0, 0), (0, 0, 1)):
-        assert form_of([stripe(small)]) is Form.TREE
+        assert shape_of([stripe(small)]) is TreeShape.TREE
 
 
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_rotated_chains_are_a_ring_and_stop_to_be_one_if_one_of_them_turns(count: int) -> None:
     stripes = ring(count)
-    assert form_of(stripes) is Form.RING
-    assert form_of(stripes[:1]) is not Form.RING
+    assert shape_of(stripes) is TreeShape.RING
+    assert shape_of(stripes[:1]) is not TreeShape.RING
     if count > 2:
         turned = stripe(stripes[0].down.parents, stripes[0].up.parents)
-        assert form_of([turned, *stripes[1:]]) is not Form.RING
+        assert shape_of([turned, *stripes[1:]]) is not TreeShape.RING
 
 
 def test_several_trees_have_a_form_if_it_is_the_same_one() -> None:
     stars = [stripe((root,) * 4) for root in range(4)]
-    assert form_of(stars) is Form.STAR
-    assert form_of([*stars, stripe((0, 0, 1, 2))]) is Form.MIXED
-    assert form_of([stripe((0, 0, 0, 1, 1)), stripe((4, 4, 4, 3, 4))]) is Form.TREE
-    assert form_of([stripe((0, 0, 0, 0), (0, 0, 1, 2))]) is Form.MIXED
+    assert shape_of(stars) is TreeShape.STAR
+    assert shape_of([*stars, stripe((0, 0, 1, 2))]) is TreeShape.MIXED
+    assert shape_of([stripe((0, 0, 0, 1, 1)), stripe((4, 4, 4, 3, 4))]) is TreeShape.TREE
+    assert shape_of([stripe((0, 0, 0, 0), (0, 0, 1, 2))]) is TreeShape.MIXED
 
 
 def test_form_in_words_says_how_many_stripes_there_are() -> None:
-    assert in_words(Form.TREE, 1) == "one tree"
-    assert in_words(Form.RING, 8) == "8 ring stripes"
-    assert in_words(Form.STAR, 4) == "4 stars"
-    assert in_words(Form.MIXED, 4) == "4 trees"
-    assert in_words(Form.MIXED, 1) == "one tree up, another down"
+    assert describe_shape(TreeShape.TREE, 1) == "one tree"
+    assert describe_shape(TreeShape.RING, 8) == "8 ring stripes"
+    assert describe_shape(TreeShape.STAR, 4) == "4 stars"
+    assert describe_shape(TreeShape.MIXED, 4) == "4 trees"
+    assert describe_shape(TreeShape.MIXED, 1) == "one tree up, another down"

@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from greedw_p2p.jobs.spec import PlanStyle
 from greedw_p2p.limits import MIB
-from greedw_p2p.plan.choice import options
 from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import degrees, depth_in_hops
+from greedw_p2p.plan.costs.rooted_trees import degrees, depth_in_hops
 from greedw_p2p.plan.prediction import loads_of
+from greedw_p2p.plan.stripe_selection import scored_candidates
 from greedw_p2p.plan.trees.baselines import BASELINES
 from greedw_p2p.plan.trees.stripes import even_stripes, separate_trees, striped_trees
 from greedw_p2p.view import Stripe, Traffic
@@ -114,13 +114,13 @@ networks = st.one_of(
 def test_the_best_of_all_is_predicted_no_worse_than_any_baseline_nor_better_than_the_bound(
     network: Network, nbytes: int
 ) -> None:
-    found = options(network, Traffic(nbytes))
+    found = scored_candidates(network, Traffic(nbytes))
     for option in found:
         assert_whole(option.stripes, len(network))
     best = min(option.predicted_ns for option in found)
     assert best >= bound_ns_per_mib(network) * nbytes // MIB
     for style in BASELINES:
-        (option,) = options(network, Traffic(nbytes, style))
+        (option,) = scored_candidates(network, Traffic(nbytes, style))
         assert_whole(option.stripes, len(network))
         assert best <= option.predicted_ns
 
@@ -128,8 +128,12 @@ def test_the_best_of_all_is_predicted_no_worse_than_any_baseline_nor_better_than
 @settings(max_examples=30)
 @given(network=networks, nbytes=sizes)
 def test_greedy_is_one_tree_and_striped_are_several(network: Network, nbytes: int) -> None:
-    assert all(len(o.stripes) == 1 for o in options(network, Traffic(nbytes, PlanStyle.GREEDY)))
-    assert all(len(o.stripes) >= 2 for o in options(network, Traffic(nbytes, PlanStyle.STRIPED)))
+    assert all(
+        len(o.stripes) == 1 for o in scored_candidates(network, Traffic(nbytes, PlanStyle.GREEDY))
+    )
+    assert all(
+        len(o.stripes) >= 2 for o in scored_candidates(network, Traffic(nbytes, PlanStyle.STRIPED))
+    )
 
 
 def _edges(parents: Sequence[int]) -> set[tuple[int, int]]:
@@ -137,7 +141,7 @@ def _edges(parents: Sequence[int]) -> set[tuple[int, int]]:
 
 
 def _only(network: Network, style: PlanStyle) -> tuple[Stripe, ...]:
-    (option,) = options(network, Traffic(MIDDLING, style))
+    (option,) = scored_candidates(network, Traffic(MIDDLING, style))
     return option.stripes
 
 
@@ -182,7 +186,8 @@ def test_small_messages_get_flat_trees_and_large_ones_do_not() -> None:
     network = _network([200] * 12)
     found = {
         nbytes: min(
-            options(network, Traffic(nbytes, PlanStyle.GREEDY)), key=lambda o: o.predicted_ns
+            scored_candidates(network, Traffic(nbytes, PlanStyle.GREEDY)),
+            key=lambda o: o.predicted_ns,
         ).stripes[0]
         for nbytes in (1_000, LARGE)
     }
@@ -193,7 +198,7 @@ def test_small_messages_get_flat_trees_and_large_ones_do_not() -> None:
 def test_nodes_that_send_badly_are_parents_on_the_way_up_only() -> None:
     # Half of them send well, the other half receive well: one tree for both ways is twice as slow.
     network = _network([400] * 4 + [50] * 4, [50] * 4 + [400] * 4)
-    found = options(network, Traffic(LARGE, PlanStyle.GREEDY))
+    found = scored_candidates(network, Traffic(LARGE, PlanStyle.GREEDY))
     best = min(found, key=lambda option: option.predicted_ns)
     assert best.name == "trees up and down"
     assert best.predicted_ns * 10 < found[0].predicted_ns * 6

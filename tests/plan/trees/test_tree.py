@@ -13,18 +13,18 @@ from hypothesis import strategies as st
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.costs.cuts import one_site
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.plan.costs.rooted import (
+from greedw_p2p.plan.costs.rooted_trees import (
     Parents,
     bottleneck_ns_per_mib,
+    count_slow_edges,
     degrees,
     eccentricities,
-    slow_edges,
 )
 from greedw_p2p.plan.trees import growth
 from greedw_p2p.plan.trees import tree as tree_module
 from greedw_p2p.plan.trees.growth import grow
 from greedw_p2p.plan.trees.repair import repaired
-from greedw_p2p.plan.trees.tree import build_tree, caps_within, spare_ends
+from greedw_p2p.plan.trees.tree import build_tree, caps_within, optimal_degrees
 from tests.plan.effort import lines_run
 
 Edges = tuple[tuple[int, int], ...]
@@ -185,7 +185,7 @@ def test_equal_nodes_form_the_chain_that_is_rooted_in_its_middle(count: int) -> 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.integers(1, 60), min_size=2, max_size=40))
 def test_spare_ends_cannot_be_handed_out_with_a_lesser_maximum(costs: list[int]) -> None:
-    ends = spare_ends(costs)
+    ends = optimal_degrees(costs)
     assert sum(ends) == 2 * len(costs) - 2
     load = max(end * cost for end, cost in zip(ends, costs, strict=True))
     # One less, and the most ends that fit do not suffice for a tree.
@@ -206,7 +206,7 @@ def test_grown_trees_keep_the_optimal_bottleneck_without_slow_pairs(
     network = _network(costs, hops)
     parents = build_tree(network)
     _assert_spans(parents)
-    ends = spare_ends(costs)
+    ends = optimal_degrees(costs)
     best = max(end * cost for end, cost in zip(ends, costs, strict=True))
     assert bottleneck_ns_per_mib(parents, network) == best
 
@@ -224,7 +224,7 @@ def test_grown_and_repaired_trees_keep_to_caps_and_budget(network: Network) -> N
         _assert_spans(parents)
         assert bottleneck_ns_per_mib(parents, network) <= budget
         assert all(end <= cap for end, cap in zip(degrees(parents), caps, strict=True))
-    assert slow_edges(better, network) <= slow_edges(grown, network)
+    assert count_slow_edges(better, network) <= count_slow_edges(grown, network)
     root = next(node for node, parent in enumerate(grown) if node == parent)
     assert better[root] == root
 

@@ -14,9 +14,9 @@ import uvloop
 import greedw_daemon
 import greedw_p2p
 from greedw_daemon.upgrading.installation import installation_of_process
-from greedw_daemon.worker.equipment import Equipment
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
 from tests.worker.conftest import JOB
 
@@ -51,7 +51,9 @@ def start_in(python: Path, recorder: "Recorder") -> str:
     async def main() -> None:
         memory = JobMemory()
         try:
-            worker = await Worker.start(JOB, recorder, memory, 1, Equipment(python=str(python)))
+            worker = await Worker.start(
+                JOB, recorder, memory, 1, WorkerResources(python=str(python))
+            )
             found.extend(psutil.Process(worker.pid).cmdline()[:1])
             await worker.stop()
         finally:

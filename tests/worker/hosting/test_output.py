@@ -10,8 +10,8 @@ def test_lines_are_logged_whole_and_an_endless_one_is_cut() -> None:
     with structlog.testing.capture_logs() as logged:
         output = WorkerOutput(JobId("tiny-1"))
         for part in (b"epoch 1\nlo", b"ss 0.5\n\n", b"x" * 2 * LINE_BYTES_MAX, b"y\nthe end"):
-            output.take(part)
-        output.end()
+            output.feed(part)
+        output.flush()
     texts = [line["text"] for line in logged]
     assert texts == ["epoch 1", "loss 0.5", "x" * LINE_BYTES_MAX, "the end"]
 
@@ -20,11 +20,11 @@ def test_lines_without_end_are_counted() -> None:
     now_s = 0.0
     with structlog.testing.capture_logs() as logged:
         said: list[str] = []
-        output = WorkerOutput(JobId("tiny-1"), lambda: now_s, said=said.append)
-        output.take(b"more\n" * (LINES_MAX + 5))
+        output = WorkerOutput(JobId("tiny-1"), lambda: now_s, on_line=said.append)
+        output.feed(b"more\n" * (LINES_MAX + 5))
         now_s = 60.0
-        output.take(b"again\n" * (LINES_MAX + 3))
-        output.end()
+        output.feed(b"again\n" * (LINES_MAX + 3))
+        output.flush()
     assert len(logged) == len(said) == 2 * LINES_MAX + 2
     figures = [line["lines"] for line in logged if "lines" in line]
     assert figures == [5, 3]

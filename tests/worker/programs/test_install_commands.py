@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.programs.faults import install_command
+from greedw_p2p.programs.errors import install_command
 
 UV = {"pyvenv.cfg": "home = /usr/bin\nuv = 0.9.0\n"}
 UV_PIP = "uv pip install --python PYTHON x==1"

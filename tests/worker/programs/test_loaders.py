@@ -11,23 +11,23 @@ import numpy as np
 import psutil
 import pytest
 
-from greedw_daemon.worker.programs import batch_memory, loaders
-from greedw_daemon.worker.programs.loaders import Loaders
+from greedw_daemon.worker.programs import batch_memory, loader_pool
+from greedw_daemon.worker.programs.loader_pool import LoaderPool
 from greedw_p2p.programs.reading import MicroBatch, Read
 
 SLOW_S = 0.002
 """To read a micro-batch: enough for loaders to pay."""
 
-MakeLoaders = Callable[..., Loaders]
+MakeLoaders = Callable[..., LoaderPool]
 
 
 @pytest.fixture
 def make_loaders() -> Iterator[MakeLoaders]:
     """Make loaders that end with the test."""
-    made: list[Loaders] = []
+    made: list[LoaderPool] = []
 
-    def make(read: Read, most: int = 1) -> Loaders:
-        made.append(Loaders(read, most))
+    def make(read: Read, most: int = 1) -> LoaderPool:
+        made.append(LoaderPool(read, most))
         return made[-1]
 
     before = psutil.Process().children()
@@ -48,7 +48,7 @@ def slowly(part: MicroBatch) -> tuple[int, int]:
     return part.start, os.getpid()
 
 
-def read_by_loaders(made: Loaders, rounds: int = 2) -> set[int]:
+def read_by_loaders(made: LoaderPool, rounds: int = 2) -> set[int]:
     """Read rounds until loaders read all of one; return their process ids."""
     for number in range(100):
         readers = {pid for _, pid in made.batches(parts(4 * number), parts(4 * number + 4))}
@@ -99,7 +99,7 @@ def test_worker_reads_itself_what_a_loader_owes_that_dies_or_hangs(
 ) -> None:
     made = make_loaders(slowly)
     (reader,) = read_by_loaders(made)
-    monkeypatch.setattr(loaders, "_LATE_S", 0.01)
+    monkeypatch.setattr(loader_pool, "_TIMEOUT_S_MIN", 0.01)
     os.kill(reader, number)
     found = list(made.batches(parts(1000, 40), ()))
     assert [place for place, _ in found] == list(range(1000, 1040))
@@ -150,7 +150,7 @@ def test_a_batch_comes_as_it_was_made() -> None:
         "arrays": (np.arange(6).reshape(2, 3).T, np.float32(0.5), np.array(["a", "bc"])),
         "text": ["word", b"bytes", None, Path("x")],
     }
-    found: Any = batch_memory.read(batch_memory.written(batch))
+    found: Any = batch_memory.read(batch_memory.write(batch))
     assert found["text"] == batch["text"]
     assert found["plain"].data_ptr() % 64 == 0
     for one, other in (

@@ -20,16 +20,14 @@ from collections import deque
 from contextlib import ExitStack, suppress
 from typing import Final, Protocol, Self, TypeVar
 
-from greedw_daemon.emulation.conditions import slowdown_of_process
+from greedw_daemon.emulation.conditions import current_slowdown
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.system_calls import pidfd_open
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.worker.calibration import FixedCost
-from greedw_daemon.worker.crowding import Crowding
-from greedw_daemon.worker.equipment import Equipment, threads_of
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.hosting.output import WorkerOutput
-from greedw_daemon.worker.hosting.process import ProcessEnd, spawn, unfit
+from greedw_daemon.worker.hosting.process import ProcessExit, interpreter_error, spawn
 from greedw_daemon.worker.messages import (
     PACKET_BYTES_MAX,
     DataProbed,
@@ -40,39 +38,41 @@ from greedw_daemon.worker.messages import (
     ProbeData,
     ReopenJob,
     Request,
+    SoloJobFinished,
     Started,
     StepTimed,
     TimeStep,
-    TrainedToEnd,
-    clipped,
     decode_report,
     encode,
+    truncate_text,
 )
+from greedw_daemon.worker.resources import WorkerResources, resolve_threads
+from greedw_daemon.worker.run_queue import CpuContention
 from greedw_p2p.errors import DataSetError, GreedwError, MalformedMessageError, WorkerError
+from greedw_p2p.executor.requests import Report
 from greedw_p2p.ids import JobId, StateDigest
-from greedw_p2p.jobs.job import DataSetFacts, DataUse, JobLayout
+from greedw_p2p.jobs.job import DataOptions, DataSetInfo, JobLayout
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.reduction.layout import BucketLayout
-from greedw_p2p.work.requests import Report
 
 
 class WorkerListener(Protocol):
     """Receiver of a worker's reports. All calls come from the event loop."""
 
-    def heard(self, report: Report) -> None:
+    def on_report(self, report: Report) -> None:
         """Handle a report from the worker."""
         ...
 
-    def trained_to_end(self, report: TrainedToEnd, state: memoryview) -> None:
+    def on_final_state(self, report: SoloJobFinished, state: memoryview) -> None:
         """Handle the job's final state, which the worker reached in single-node mode."""
         ...
 
-    def said(self, text: str) -> None:
+    def on_output(self, text: str) -> None:
         """Handle a line that the worker printed. The line has already been logged."""
         ...
 
-    def ended(self, reason: str, *, has_raised: bool) -> None:
+    def on_exit(self, reason: str, *, has_raised: bool) -> None:
         """Handle the worker's exit, after a crash or a kill. Called at most once, and last.
 
         ``has_raised`` means that the job's code raised an exception, which another worker would
@@ -94,8 +94,8 @@ nothing to clean up, and ignores the signals that a service manager sends to the
 REAP_TIMEOUT_S: Final = 10.0
 """Only a process that is stuck in the kernel survives SIGKILL this long. It is left to init."""
 
-LAST_BYTES_MAX: Final = 4 * KIB
-LAST_LINES_MAX: Final = 20
+STDERR_TAIL_BYTES_MAX: Final = 4 * KIB
+STDERR_TAIL_LINES_MAX: Final = 20
 """Amount of a worker's stderr that is kept to explain its exit."""
 
 _PACKETS_PER_WAKE: Final = 64
@@ -126,7 +126,7 @@ class Worker:
         listener: WorkerListener,
         memory: JobMemory,
         threads: int,
-        equipment: Equipment | None,
+        resources: WorkerResources | None,
     ) -> None:
         """Spawn the process. ``start`` also waits until it is ready.
 
@@ -148,23 +148,23 @@ class Worker:
         self._is_stopping = False
         self._is_reaped = False
         self._failure: WorkerError | None = None
-        self._last = bytearray()
-        self._given: memoryview | None = None
+        self._stderr_tail = bytearray()
+        self._attached_memory: memoryview | None = None
         """Shared memory attached to the newest packet."""
 
-        self._output = WorkerOutput(job, said=listener.said)
-        self._overdue: asyncio.TimerHandle | None = None
-        # ``opened`` undoes the earlier steps if a later one fails. ``given`` closes the child's
-        # ends.
-        with ExitStack() as opened, ExitStack() as given:
+        self._output = WorkerOutput(job, on_line=listener.on_output)
+        self._kill_timer: asyncio.TimerHandle | None = None
+        # ``opened`` undoes the earlier steps if a later one fails. ``child_ends`` closes the
+        # child's ends.
+        with ExitStack() as opened, ExitStack() as child_ends:
             self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             opened.callback(self._channel.close)
-            given.callback(theirs.close)
+            child_ends.callback(theirs.close)
             self._stderr, stderr = os.pipe()
             opened.callback(os.close, self._stderr)
-            given.callback(os.close, stderr)
+            child_ends.callback(os.close, stderr)
             descriptors = theirs.fileno(), memory.descriptor, stderr
-            self._process = spawn(*descriptors, threads, equipment)
+            self._process = spawn(*descriptors, threads, resources)
             opened.callback(self._process.wait)
             opened.callback(self._process.kill)
             self._pidfd = pidfd_open(self._process.pid)
@@ -175,7 +175,7 @@ class Worker:
         self._loop.add_reader(self._channel.fileno(), self._channel_readable)
         self._loop.add_reader(self._stderr, self._read_stderr)
         self._loop.add_reader(self._pidfd, self._reap)
-        self._crowding = Crowding(self._process.pid, slowdown_of_process)
+        self._contention = CpuContention(self._process.pid, current_slowdown)
 
     @classmethod
     async def start(
@@ -184,7 +184,7 @@ class Worker:
         listener: WorkerListener,
         memory: JobMemory,
         threads: int = 1,
-        equipment: Equipment | None = None,
+        resources: WorkerResources | None = None,
     ) -> Self:
         """Start a job's worker and wait until it is ready. Only the job's id is needed.
 
@@ -193,25 +193,27 @@ class Worker:
             listener: receiver of the worker's reports.
             memory: new memory, or that of a worker that has died.
             threads: number of compute threads; 0 means ``auto``.
-            equipment: the worker's resources, if it runs a program.
+            resources: the worker's resources, if it runs a program.
 
         Raises:
             WorkerError: if the process does not start, or would run another version.
             DataSetError: if the environment configured for programs lacks this greedw version.
         """
-        given = equipment or Equipment()
+        configured = resources or WorkerResources()
         try:
             installation = installation_of_process()
             if installation.has_changed():
-                raise WorkerError(installation.refusal())
-            worker = cls(job, listener, memory, threads_of(threads), equipment)
+                raise WorkerError(installation.refusal_message())
+            worker = cls(job, listener, memory, resolve_threads(threads), resources)
         except OSError as error:
-            if given.python is not None and error.filename == given.python:
-                raise unfit(given.python, f"cannot be run: {error.strerror}") from error
+            if configured.python is not None and error.filename == configured.python:
+                raise interpreter_error(
+                    configured.python, f"cannot be run: {error.strerror}"
+                ) from error
             raise WorkerError(f"worker of job {job} cannot be started: {error.strerror}") from error
         try:
             async with asyncio.timeout(START_TIMEOUT_S):
-                started = await worker._answer_to(None, Started)
+                started = await worker._call(None, Started)
         except TimeoutError as error:
             await worker.stop()
             raise WorkerError(
@@ -221,37 +223,37 @@ class Worker:
             worker.kill()
             raise
         except WorkerError as error:
-            if given.python is None:
+            if configured.python is None:
                 raise
             last = error.detail.strip().rpartition("\n")[2] or str(error)
-            raise unfit(given.python, f"cannot run greedw: {last}") from error
-        if given.python is not None:
+            raise interpreter_error(configured.python, f"cannot run greedw: {last}") from error
+        if configured.python is not None:
             log.info("worker started", job=job, python=started.python, greedw=started.build)
             if started.build != installation.running:
                 await worker.stop()
                 what = f"has greedw {started.build}, and this daemon runs {installation.running}"
-                raise unfit(given.python, what)
+                raise interpreter_error(configured.python, what)
         return worker
 
     # -- requests ------------------------------------------------------------------------------
 
     async def probe_data(
-        self, kind: str, data_dir: str, use: DataUse | None = None
-    ) -> DataSetFacts:
+        self, kind: str, data_dir: str, use: DataOptions | None = None
+    ) -> DataSetInfo:
         """Return the properties of the data set in a directory, including its text settings.
 
         Raises:
             DataSetError: if the data cannot be read; the worker keeps running.
             WorkerError: if the worker fails or is stopped in the meantime.
         """
-        probed = await self._answer_to(ProbeData(kind, data_dir, use), DataProbed)
-        return DataSetFacts(
+        probed = await self._call(ProbeData(kind, data_dir, use), DataProbed)
+        return DataSetInfo(
             probed.digest,
             probed.samples,
             probed.held_out,
             probed.payload_bytes,
             probed.text,
-            probed.about,
+            probed.description,
             probed.findings,
         )
 
@@ -263,7 +265,7 @@ class Worker:
                 keeps running.
             WorkerError: if the worker fails or is stopped in the meantime.
         """
-        return (await self._answer_to(TimeStep(spec), StepTimed)).step_ns
+        return (await self._call(TimeStep(spec), StepTimed)).step_ns
 
     async def prepare(self, spec: JobSpec, *, initialise: bool) -> StateDigest | None:
         """Load the job's data, compile its code, and map its memory.
@@ -280,12 +282,12 @@ class Worker:
                 keeps running.
             WorkerError: if the worker fails or is stopped in the meantime.
         """
-        opened = await self._answer_to(OpenJob(spec, initialise), JobOpened)
+        opened = await self._call(OpenJob(spec, initialise), JobOpened)
         self.memory.map(_layout_of(opened, spec))
         self.memory.fixed_cost = FixedCost(opened.fixed_units, opened.apply_units)
-        self.memory.begins_early = opened.begins_early
+        self.memory.can_speculate = opened.can_speculate
         self.memory.round_us = opened.round_us
-        self.note = opened.note
+        self.note = opened.warning
         return opened.state if initialise else None
 
     async def resume(self, spec: JobSpec, copy: int) -> None:
@@ -297,10 +299,10 @@ class Worker:
             DataSetError: if the data has disappeared; the worker keeps running.
             WorkerError: if the worker fails or is stopped in the meantime.
         """
-        opened = await self._answer_to(ReopenJob(spec, copy), JobOpened)
+        opened = await self._call(ReopenJob(spec, copy), JobOpened)
         self.memory.map(_layout_of(opened, spec))
 
-    def ask(self, request: Request) -> None:
+    def send(self, request: Request) -> None:
         """Send a request without waiting for a reply."""
         if self.has_ended:
             return
@@ -312,9 +314,9 @@ class Worker:
         except ConnectionError:
             pass  # the exit is reported when the process is reaped
 
-    def is_crowded(self) -> bool:
+    def is_contended(self) -> bool:
         """Return whether the worker has competed for its core since the last call."""
-        return self._crowding.is_crowded()
+        return self._contention.is_contended()
 
     # -- termination ---------------------------------------------------------------------------
 
@@ -340,7 +342,7 @@ class Worker:
         Callers that await a reply get a WorkerError. Closing the socket normally ends the process
         immediately; otherwise it gets SIGKILL. Canceling the wait also kills the process.
         """
-        self._give_up()
+        self._mark_stopping()
         if self._is_reaped:
             return
         with suppress(OSError):  # already disconnected
@@ -358,7 +360,7 @@ class Worker:
 
     def kill(self) -> None:
         """Kill and reap the process without the event loop, as a last resort at exit."""
-        self._give_up()
+        self._mark_stopping()
         self._process.kill()
         try:
             self._process.wait(REAP_TIMEOUT_S)
@@ -374,13 +376,13 @@ class Worker:
     def _report_survivor(self) -> None:
         log.error("worker outlived SIGKILL", pid=self.pid, after_s=REAP_TIMEOUT_S)
 
-    def _give_up(self) -> None:
+    def _mark_stopping(self) -> None:
         self._is_stopping = True
         self._fail_awaited(WorkerError(f"worker of job {self._job} was stopped"))
 
     # -- reports and output --------------------------------------------------------------------
 
-    async def _answer_to(self, request: Request | None, kind: type[ReplyT]) -> ReplyT:
+    async def _call(self, request: Request | None, kind: type[ReplyT]) -> ReplyT:
         """Send a request and return its reply. Replies arrive in the order of the requests.
 
         A starting process sends its first reply without a request.
@@ -390,7 +392,7 @@ class Worker:
         answer: asyncio.Future[Reply] = self._loop.create_future()
         self._awaited.append(answer)
         if request is not None:
-            self.ask(request)
+            self.send(request)
         reply = await answer
         assert isinstance(reply, kind)
         return reply
@@ -403,26 +405,26 @@ class Worker:
             if not packet:
                 # The worker is exiting, or has lost its socket and is unreachable, so it must exit.
                 self._loop.remove_reader(self._channel.fileno())
-                self._overdue = self._loop.call_later(HANG_UP_GRACE_S, self._process.kill)
+                self._kill_timer = self._loop.call_later(HANG_UP_GRACE_S, self._process.kill)
                 return
-            self._take(packet)
+            self._handle_packet(packet)
 
     def _receive(self) -> bytes | None:
         """Return the next packet: None if there is none yet, and empty bytes at end of stream."""
         if self._is_reaped:
             return None
         try:
-            packet, beside, _, _ = self._channel.recvmsg(
+            packet, ancillary, _, _ = self._channel.recvmsg(
                 PACKET_BYTES_MAX, _DESCRIPTOR_SPACE, _CLOSE_ON_EXEC
             )
         except BlockingIOError:
             return None
         except ConnectionError:
             return b""
-        self._given = _mapped(beside[0][2]) if beside else None
+        self._attached_memory = _map_descriptor(ancillary[0][2]) if ancillary else None
         return packet
 
-    def _take(self, packet: bytes) -> None:
+    def _handle_packet(self, packet: bytes) -> None:
         try:
             report = decode_report(packet)
         except MalformedMessageError as error:
@@ -439,15 +441,15 @@ class Worker:
                 answer = self._awaited.popleft()
                 if not answer.done():
                     answer.set_exception(DataSetError(message, hint=hint))
-            case TrainedToEnd():
-                state, self._given = self._given, None
+            case SoloJobFinished():
+                state, self._attached_memory = self._attached_memory, None
                 if state is not None:  # otherwise the host lacked a descriptor or memory for it
-                    self._listener.trained_to_end(report, state)
+                    self._listener.on_final_state(report, state)
             case Failed(message=message, detail=detail):
                 self.has_raised = True
                 self._failure = self._error(f"failed: {message}", detail)
             case _:
-                self._listener.heard(report)
+                self._listener.on_report(report)
 
     def _read_stderr(self) -> bool:
         """Log the worker's stderr and keep its tail. Reading keeps the pipe from filling.
@@ -462,9 +464,9 @@ class Worker:
         if not data:
             self._remove_reader(self._stderr)
             return False
-        self._output.take(data)
-        self._last += data
-        del self._last[:-LAST_BYTES_MAX]
+        self._output.feed(data)
+        self._stderr_tail += data
+        del self._stderr_tail[:-STDERR_TAIL_BYTES_MAX]
         return True
 
     def _reap(self) -> None:
@@ -475,27 +477,27 @@ class Worker:
             self._remove_reader(descriptor)
         try:
             while packet := self._receive():
-                self._take(packet)
+                self._handle_packet(packet)
             while self._read_stderr():
                 pass
-            self._output.end()
+            self._output.flush()
         finally:
             self._is_reaped = True
             self._descriptors.close()
-            if self._overdue is not None:
-                self._overdue.cancel()
+            if self._kill_timer is not None:
+                self._kill_timer.cancel()
             if not self._loop.is_closed() and not self._ended.done():
                 self._ended.set_result(None)
-            self._tell_end()
+            self._report_exit()
 
-    def _tell_end(self) -> None:
-        lines = self._last.decode(errors="replace").splitlines()[-LAST_LINES_MAX:]
-        ending = ProcessEnd(self._process.returncode, "\n".join(lines))
+    def _report_exit(self) -> None:
+        lines = self._stderr_tail.decode(errors="replace").splitlines()[-STDERR_TAIL_LINES_MAX:]
+        ending = ProcessExit(self._process.returncode, "\n".join(lines))
         error = self._failure or self._error(str(ending), ending.last_lines)
         if not self._is_stopping and not self._fail_awaited(error):
             self._is_stopping = True
-            told = f"{error}\n{error.detail}".strip()
-            self._listener.ended(told, has_raised=self.has_raised)
+            reason = f"{error}\n{error.detail}".strip()
+            self._listener.on_exit(reason, has_raised=self.has_raised)
 
     def _remove_reader(self, descriptor: int) -> None:
         if not self._loop.is_closed():
@@ -512,14 +514,14 @@ class Worker:
     def _error(self, what: str, detail: str) -> WorkerError:
         """Return an error whose message and detail together fit into one protocol text field."""
         message = f"worker of job {self._job} {what}"[: TEXT_CHARS_MAX // 2]
-        return WorkerError(message, detail=clipped(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
+        return WorkerError(message, detail=truncate_text(detail)[-TEXT_CHARS_MAX // 2 + 1 :])
 
 
-def _mapped(given: bytes) -> memoryview | None:
+def _map_descriptor(ancillary_data: bytes) -> memoryview | None:
     """Map the memory of a received descriptor, and close the descriptor."""
-    if not given:
+    if not ancillary_data:
         return None
-    descriptor = int.from_bytes(given[:4], sys.byteorder)
+    descriptor = int.from_bytes(ancillary_data[:4], sys.byteorder)
     try:
         return memoryview(mmap.mmap(descriptor, 0, prot=mmap.PROT_READ))
     except (OSError, ValueError):
@@ -530,4 +532,4 @@ def _mapped(given: bytes) -> memoryview | None:
 
 def _layout_of(opened: JobOpened, spec: JobSpec) -> JobLayout:
     gradient = BucketLayout(opened.buckets, opened.kind, opened.order)
-    return JobLayout(gradient, opened.state_bytes, spec.has_room)
+    return JobLayout(gradient, opened.state_bytes, spec.reserves_state_results)

@@ -1,7 +1,7 @@
 """The daemon's handle of a job's shared memory, which outlives worker processes.
 
-If a worker dies, its replacement continues with the same memory. ``greedw_p2p.work`` decides how
-the regions are used.
+If a worker dies, its replacement continues with the same memory. ``greedw_p2p.executor`` decides
+how the regions are used.
 """
 
 import os
@@ -9,10 +9,10 @@ import threading
 from typing import Final
 
 from greedw_daemon.worker.calibration import FixedCost
-from greedw_daemon.worker.shared_memory import Board, SharedMemory, create_memory, legend_behind
+from greedw_daemon.worker.shared_memory import Board, SharedMemory, create_memory, read_model_labels
 from greedw_p2p.errors import WorkerError
 from greedw_p2p.jobs.job import Gradient, JobLayout
-from greedw_p2p.jobs.legend import Guess, guess_in
+from greedw_p2p.jobs.model_labels import MajorityBaseline, baseline_from_json
 
 
 class JobMemory:
@@ -30,16 +30,16 @@ class JobMemory:
             raise WorkerError(f"cannot create the job's shared memory: {error.strerror}") from error
         self.fixed_cost = FixedCost()
 
-        self.begins_early = False
+        self.can_speculate = False
         """Whether the job can start a round speculatively on a part of the previous result."""
 
         self.round_us = 0
         """Time of a whole round on this machine, measured when the job was loaded."""
 
-        self.legend = ""
+        self.model_labels = ""
         """Labels and vocabulary of the job's data as JSON; empty if there are none."""
 
-        self.guess: Guess | None = None
+        self.baseline: MajorityBaseline | None = None
         """Majority-class baseline on the held-out samples, if known."""
 
         self._shared: SharedMemory | None = None
@@ -54,10 +54,10 @@ class JobMemory:
         """Map the memory that a worker has allocated for this layout."""
         if self._shared is None:
             self._shared = SharedMemory(self.descriptor, layout)
-            self.legend = legend_behind(self.descriptor, layout)
-            self.guess = guess_in(self.legend) if self.legend else None
+            self.model_labels = read_model_labels(self.descriptor, layout)
+            self.baseline = baseline_from_json(self.model_labels) if self.model_labels else None
             # Prefault in a background thread. Nothing waits for it, not even process exit.
-            threading.Thread(target=self._shared.touch, name="touch memory", daemon=True).start()
+            threading.Thread(target=self._shared.prefault, name="touch memory", daemon=True).start()
         assert self._shared.layout == layout, "a job's layout never changes"
 
     @property

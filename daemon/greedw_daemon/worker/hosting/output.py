@@ -8,10 +8,10 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.ids import JobId
 
 LINES_MAX: Final = 100
-"""Maximum number of lines per ``_AGAIN_S``. Further lines are only counted."""
+"""Maximum number of lines per ``_WINDOW_S``. Further lines are only counted."""
 
 LINE_BYTES_MAX: Final = 1000
-_AGAIN_S: Final = 10.0
+_WINDOW_S: Final = 10.0
 
 log = get_logger()
 
@@ -24,47 +24,47 @@ class WorkerOutput:
         job: JobId,
         clock: Callable[[], float] = time.monotonic,
         *,
-        said: Callable[[str], None] = lambda _: None,
+        on_line: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """Initialize the log. ``said`` is called with each logged line."""
+        """Initialize the log. ``on_line`` is called with each logged line."""
         self._job = job
-        self._said = said
+        self._on_line = on_line
         self._clock = clock
-        self._begun = b""
-        self._lines = self._left_out = 0
+        self._partial_line = b""
+        self._lines = self._dropped = 0
         self._since_s = clock()
 
-    def take(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Log the complete lines, each truncated to ``LINE_BYTES_MAX``."""
-        *whole, begun = (self._begun + data).split(b"\n")
-        self._begun = begun[:LINE_BYTES_MAX]
+        *whole, partial = (self._partial_line + data).split(b"\n")
+        self._partial_line = partial[:LINE_BYTES_MAX]
         for line in whole:
             self._log(line)
 
-    def end(self) -> None:
+    def flush(self) -> None:
         """Log an unterminated last line, and the number of dropped lines."""
-        if self._begun:
-            self._log(self._begun)
-            self._begun = b""
-        self._count()
+        if self._partial_line:
+            self._log(self._partial_line)
+            self._partial_line = b""
+        self._log_dropped()
 
     def _log(self, line: bytes) -> None:
         now_s = self._clock()
-        if now_s - self._since_s >= _AGAIN_S:
-            self._count()
+        if now_s - self._since_s >= _WINDOW_S:
+            self._log_dropped()
             self._since_s, self._lines = now_s, 0
         self._lines += 1
         if self._lines > LINES_MAX:
-            self._left_out += 1
+            self._dropped += 1
             return
         text = line[:LINE_BYTES_MAX].decode(errors="replace").rstrip()
         if text:
             log.info("worker says", job=self._job, text=text)
-            self._said(text)
+            self._on_line(text)
 
-    def _count(self) -> None:
+    def _log_dropped(self) -> None:
         """Log the number of dropped lines."""
-        if self._left_out:
-            log.info("worker said more", job=self._job, lines=self._left_out)
-            self._said(f"({self._left_out:,} more lines)")
-            self._left_out = 0
+        if self._dropped:
+            log.info("worker said more", job=self._job, lines=self._dropped)
+            self._on_line(f"({self._dropped:,} more lines)")
+            self._dropped = 0

@@ -13,9 +13,9 @@ from urllib.parse import unquote, urlsplit
 
 import greedw_p2p
 from greedw_daemon.upgrading.installation import DISTRIBUTION
-from greedw_daemon.worker.equipment import Equipment
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.programs.faults import install_command
+from greedw_p2p.programs.errors import install_command
 
 _THREAD_CAPS: Final = (
     "OMP_NUM_THREADS",
@@ -26,7 +26,7 @@ _THREAD_CAPS: Final = (
 """Thread limits. The libraries read them on import, before the worker could set them."""
 
 _MODULE: Final = "greedw_daemon.worker.main"
-_PATIENT: Final = {"OMP_WAIT_POLICY": "PASSIVE"}
+_PASSIVE_WAIT: Final = {"OMP_WAIT_POLICY": "PASSIVE"}
 """Makes waiting OpenMP threads yield their cores, unless the user has set a policy. By default they
 spin. On a busy machine, which is common for greedw, spinning made a small PyTorch network take four
 times the wall time and four times the CPU time."""
@@ -38,7 +38,7 @@ _SERVICE_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessEnd:
+class ProcessExit:
     """A process's exit: its ``subprocess`` return code and its last lines of output."""
 
     return_code: int
@@ -52,14 +52,14 @@ class ProcessEnd:
             name = signal.Signals(number).name
         except ValueError:  # a real-time signal
             return f"died: signal {number}"
-        said = f"died: signal {number} ({name}: {str(signal.strsignal(number)).lower()})"
+        message = f"died: signal {number} ({name}: {str(signal.strsignal(number)).lower()})"
         if number == signal.SIGKILL:
-            return f"{said}; the kernel sends it when memory runs out (see journalctl -k)"
-        return said
+            return f"{message}; the kernel sends it when memory runs out (see journalctl -k)"
+        return message
 
 
 def worker_environment(
-    threads: int, equipment: Equipment | None = None, daemon: Mapping[str, str] = os.environ
+    threads: int, resources: WorkerResources | None = None, daemon: Mapping[str, str] = os.environ
 ) -> dict[str, str]:
     """Return the environment of a worker whose BLAS and numba use at most ``threads``.
 
@@ -67,16 +67,18 @@ def worker_environment(
     may number its words by iterating over one. Output is unbuffered, because workers exit without
     flushing.
     """
-    ours = {name: v for name, v in daemon.items() if name not in _SERVICE_VARIABLES}
-    if equipment is not None and equipment.python is not None:  # as in an activated environment
-        ours["PATH"] = f"{Path(equipment.python).parent}:{ours.get('PATH', os.defpath)}"
+    environment = {name: v for name, v in daemon.items() if name not in _SERVICE_VARIABLES}
+    if resources is not None and resources.python is not None:  # as in an activated environment
+        environment["PATH"] = (
+            f"{Path(resources.python).parent}:{environment.get('PATH', os.defpath)}"
+        )
     if threads > 1:
-        ours = _PATIENT | ours
-    return ours | dict.fromkeys(_THREAD_CAPS, str(threads)) | _PYTHON
+        environment = _PASSIVE_WAIT | environment
+    return environment | dict.fromkeys(_THREAD_CAPS, str(threads)) | _PYTHON
 
 
 def spawn(
-    channel: int, memory: int, stderr: int, threads: int, program: Equipment | None
+    channel: int, memory: int, stderr: int, threads: int, program: WorkerResources | None
 ) -> subprocess.Popen[bytes]:
     """Start a new interpreter that inherits only the channel, the memory and stderr.
 
@@ -87,15 +89,15 @@ def spawn(
     group, and only the daemon may decide to stop it. ``-P`` keeps a file in the daemon's working
     directory from shadowing a greedw module.
     """
-    equipment = program or Equipment()
-    numbers = channel, memory, os.getpid(), threads, equipment.loaders
-    texts = equipment.device, equipment.python or ""
+    resources = program or WorkerResources()
+    numbers = channel, memory, os.getpid(), threads, resources.loaders
+    texts = resources.device, resources.python or ""
     return subprocess.Popen(  # noqa: S603 - greedw's own module, with the configured interpreter
-        [equipment.interpreter, "-P", "-m", _MODULE, *map(str, numbers), *texts],
+        [resources.interpreter, "-P", "-m", _MODULE, *map(str, numbers), *texts],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=stderr,
-        env=worker_environment(threads if program else 1, equipment),
+        env=worker_environment(threads if program else 1, resources),
         pass_fds=(channel, memory),
         start_new_session=True,
     )
@@ -104,19 +106,19 @@ def spawn(
 _SETTING: Final = "python"
 
 
-def unfit(python: str, what: str) -> DataSetError:
+def interpreter_error(python: str, problem: str) -> DataSetError:
     """Return the error for an interpreter that cannot run programs, with an install hint."""
     return DataSetError(
-        f"{python}, the interpreter for programs ({_SETTING}), {what}",
-        hint=f"install the daemon's greedw there: {install_command([_source()], python)}",
+        f"{python}, the interpreter for programs ({_SETTING}), {problem}",
+        hint=f"install the daemon's greedw there: {install_command([_requirement()], python)}",
     )
 
 
-def _source() -> str:
+def _requirement() -> str:
     """Return the pip requirement that installs the running greedw."""
-    folder = Path(greedw_p2p.__file__).parent.parent
-    if (folder / "pyproject.toml").is_file():  # running from a source tree
-        return str(folder)
+    directory = Path(greedw_p2p.__file__).parent.parent
+    if (directory / "pyproject.toml").is_file():  # running from a source tree
+        return str(directory)
     try:
         found = distribution(DISTRIBUTION)
     except PackageNotFoundError:  # an installation is replacing it

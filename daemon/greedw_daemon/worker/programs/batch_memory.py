@@ -26,7 +26,7 @@ _COUNT: Final = struct.Struct("<Q")
 _FLAGS: Final = mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0)
 
 
-def written(batch: Batch) -> int:
+def write(batch: Batch) -> int:
     """Write a batch to new shared memory, and return the descriptor.
 
     Raises:
@@ -35,10 +35,10 @@ def written(batch: Batch) -> int:
     buffers: list[Any] = []
     stream = io.BytesIO()
     pickler: Any = ForkingPickler(stream, 5, True, buffers.append)  # noqa: FBT003 - positional only
-    pickler.dispatch_table = copyreg.dispatch_table | _tensors_as_arrays()
+    pickler.dispatch_table = copyreg.dispatch_table | _tensor_reducers()
     pickler.dump(batch)
     parts = [stream.getbuffer(), *(buffer.raw() for buffer in buffers)]
-    starts, total = _places([part.nbytes for part in parts])
+    starts, total = _offsets([part.nbytes for part in parts])
     descriptor = memfd_create("greedw-batch", MFD_CLOEXEC)
     try:
         os.ftruncate(descriptor, total)
@@ -61,13 +61,13 @@ def read(descriptor: int) -> Batch:
         os.close(descriptor)
     (count,) = _COUNT.unpack_from(memory, 0)
     sizes = [_COUNT.unpack_from(memory, _COUNT.size * number)[0] for number in range(1, count + 1)]
-    starts, _ = _places(sizes)
+    starts, _ = _offsets(sizes)
     first, *buffers = (memory[a : a + size] for a, size in zip(starts, sizes, strict=True))
     loads: Callable[..., Batch] = cast("Any", ForkingPickler).loads
     return loads(first, buffers=buffers)
 
 
-def _places(sizes: list[int]) -> tuple[list[int], int]:
+def _offsets(sizes: list[int]) -> tuple[list[int], int]:
     """Return the start offsets of parts with these sizes, and the total size."""
     starts: list[int] = []
     end = _COUNT.size * (1 + len(sizes))
@@ -77,13 +77,13 @@ def _places(sizes: list[int]) -> tuple[list[int], int]:
     return starts, end
 
 
-def _tensors_as_arrays() -> dict[Any, Callable[[Any], Any]]:
+def _tensor_reducers() -> dict[Any, Callable[[Any], Any]]:
     """Return the pickle reducer for tensors. PyTorch's own reducer copies them several times."""
     torch: Any = sys.modules.get("torch")
-    return {} if torch is None else {torch.Tensor: _reduced}
+    return {} if torch is None else {torch.Tensor: _reduce_tensor}
 
 
-def _reduced(tensor: Any) -> Any:  # noqa: ANN401 - a tensor, and what __reduce_ex__ returns
+def _reduce_tensor(tensor: Any) -> Any:  # noqa: ANN401 - a tensor, and what __reduce_ex__ returns
     is_plain = tensor.device.type == "cpu" and not tensor.requires_grad and not tensor.is_sparse
     if is_plain and tensor.is_contiguous():
         try:

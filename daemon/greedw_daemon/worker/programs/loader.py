@@ -19,13 +19,13 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import threadpoolctl
 
-from greedw_daemon.worker.lifeline import die_with
+from greedw_daemon.worker.parent_death import die_with_parent
 from greedw_daemon.worker.programs import batch_memory
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.reading import MicroBatch, Read
 
-_WANTED: Final = struct.Struct("<qqq")
-_SAID_BYTES: Final = 1000
+_REQUEST: Final = struct.Struct("<qqq")
+_MESSAGE_BYTES: Final = 1000
 
 _OOM_SCORE: Final = "700"
 """Higher than the worker's OOM score, because the worker can continue without loaders."""
@@ -44,7 +44,7 @@ class Loader:
         Raises:
             OSError: the host has no processes, descriptors or memory left.
         """
-        self.asked: Final[deque[MicroBatch]] = deque()
+        self.pending: Final[deque[MicroBatch]] = deque()
         """Requested micro-batches that the worker has not received yet, whether read or not."""
 
         self._since_s = 0.0
@@ -62,15 +62,15 @@ class Loader:
                 self._channel.close()
                 raise
             if self._pid == 0:
-                _be_loader(theirs, read, parent)
+                _run_loader(theirs, read, parent)
 
-    def ask(self, part: MicroBatch) -> None:
+    def request(self, part: MicroBatch) -> None:
         """Queue a request for a micro-batch."""
-        if not self.asked:
+        if not self.pending:
             self._since_s = time.monotonic()
-        self.asked.append(part)
+        self.pending.append(part)
         with suppress(ConnectionError):  # the exit is detected when a reply is expected
-            self._channel.send(_WANTED.pack(*part))
+            self._channel.send(_REQUEST.pack(*part))
 
     def take(self, part: MicroBatch, timeout_s: float) -> Batch:
         """Return a requested micro-batch, discarding the earlier replies.
@@ -79,28 +79,28 @@ class Loader:
             LoaderError: the loader failed to read it, exited, or took over ``timeout_s`` for one.
         """
         try:
-            while (answer := self._answer(timeout_s))[0] != part:
-                answer[1].close()
+            while (reply := self._next_reply(timeout_s))[0] != part:
+                reply[1].close()
         except TimeoutError:
-            raise _late(timeout_s) from None
-        return answer[1].batch()
+            raise _timeout_error(timeout_s) from None
+        return reply[1].batch()
 
-    def drops_all_but(self, wanted: Collection[MicroBatch], timeout_s: float) -> bool:
+    def discard_unwanted(self, wanted: Collection[MicroBatch], timeout_s: float) -> bool:
         """Discard replies that are not wanted. Return whether only wanted requests remain.
 
         Raises:
             LoaderError: the loader exited, or took over ``timeout_s`` for a micro-batch.
         """
-        while self.asked and self.asked[0] not in wanted:
+        while self.pending and self.pending[0] not in wanted:
             try:
-                self._answer(0)[1].close()
+                self._next_reply(0)[1].close()
             except BlockingIOError:
                 if time.monotonic() - self._since_s > timeout_s:
-                    raise _late(timeout_s) from None
+                    raise _timeout_error(timeout_s) from None
                 return False
-        return all(part in wanted for part in self.asked)
+        return all(part in wanted for part in self.pending)
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the loader. It may remain a zombie until the worker exits."""
         self._channel.close()
         with suppress(ProcessLookupError):
@@ -108,32 +108,32 @@ class Loader:
         with suppress(ChildProcessError):
             os.waitpid(self._pid, os.WNOHANG)
 
-    def _answer(self, timeout_s: float) -> "tuple[MicroBatch, _Answer]":
+    def _next_reply(self, timeout_s: float) -> "tuple[MicroBatch, _Reply]":
         """Return the next reply. Raise BlockingIOError or TimeoutError if there is none yet."""
         self._channel.settimeout(timeout_s)
         try:
-            said, descriptors, _, _ = socket.recv_fds(self._channel, _SAID_BYTES, 1)
+            message, descriptors, _, _ = socket.recv_fds(self._channel, _MESSAGE_BYTES, 1)
         except ConnectionError:
-            said, descriptors = b"", []
-        if not said:
+            message, descriptors = b"", []
+        if not message:
             raise LoaderError("its process has exited")
         self._since_s = time.monotonic()
-        return self.asked.popleft(), _Answer(said.decode(errors="replace"), descriptors)
+        return self.pending.popleft(), _Reply(message.decode(errors="replace"), descriptors)
 
 
-def _late(timeout_s: float) -> LoaderError:
+def _timeout_error(timeout_s: float) -> LoaderError:
     return LoaderError(f"it took more than {timeout_s:.0f} s for a micro-batch")
 
 
-class _Answer(NamedTuple):
+class _Reply(NamedTuple):
     """A loader's reply: the descriptor of a batch's shared memory, or an error message."""
 
-    said: str
+    message: str
     descriptors: list[int]
 
     def batch(self) -> Batch:
         if not self.descriptors:
-            raise LoaderError(self.said)
+            raise LoaderError(self.message)
         return batch_memory.read(self.descriptors[0])
 
     def close(self) -> None:
@@ -144,20 +144,20 @@ class _Answer(NamedTuple):
 # -- the loader process --------------------------------------------------------------------------
 
 
-def _be_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
+def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
     """Serve requests until the worker exits or kills this process."""
     try:
-        die_with(parent)
+        die_with_parent(parent)
         gc.freeze()  # a collection would copy all pages that are shared with the worker
         with suppress(OSError):  # a sandbox may hide /proc
             Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
-        _have_own_offsets()
+        _reopen_files()
         threadpoolctl.threadpool_limits(1)
         torch: Any = sys.modules.get("torch")
         if torch is not None:
             torch.set_num_threads(1)
-        while wanted := channel.recv(_WANTED.size):
-            _read_one(channel, read, MicroBatch(*_WANTED.unpack(wanted)))
+        while packet := channel.recv(_REQUEST.size):
+            _read_one(channel, read, MicroBatch(*_REQUEST.unpack(packet)))
     except ConnectionError:
         pass
     except BaseException:  # noqa: BLE001 - the fork must not return to the worker's code
@@ -168,10 +168,10 @@ def _be_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
 
 def _read_one(channel: socket.socket, read: Read, part: MicroBatch) -> None:
     try:
-        descriptor = batch_memory.written(read(part))
+        descriptor = batch_memory.write(read(part))
     except Exception as error:  # noqa: BLE001 - the worker retries after any error
-        said = f"{type(error).__name__}: {error}".encode(errors="replace")[:_SAID_BYTES]
-        channel.send(said)
+        message = f"{type(error).__name__}: {error}".encode(errors="replace")[:_MESSAGE_BYTES]
+        channel.send(message)
         return
     try:
         socket.send_fds(channel, [b"read"], [descriptor])
@@ -179,7 +179,7 @@ def _read_one(channel: socket.socket, read: Read, part: MicroBatch) -> None:
         os.close(descriptor)
 
 
-def _have_own_offsets() -> None:
+def _reopen_files() -> None:
     """Reopen all regular files, because inherited descriptors share their file offset.
 
     Otherwise two processes that read samples from one file would get each other's bytes.
@@ -190,7 +190,7 @@ def _have_own_offsets() -> None:
             if not stat.S_ISREG(os.fstat(number).st_mode):
                 continue
             flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-            again = os.open(f"/proc/self/fd/{number}", flags | os.O_CLOEXEC)
-            os.lseek(again, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
-            os.dup2(again, number, inheritable=False)
-            os.close(again)
+            reopened = os.open(f"/proc/self/fd/{number}", flags | os.O_CLOEXEC)
+            os.lseek(reopened, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
+            os.dup2(reopened, number, inheritable=False)
+            os.close(reopened)

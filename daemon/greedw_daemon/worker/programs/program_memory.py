@@ -16,9 +16,9 @@ from greedw_daemon.worker.shared_memory import SharedMemory, available_bytes
 from greedw_p2p.jobs.job import Job
 from greedw_p2p.jobs.spec import JobSpec
 from greedw_p2p.limits import KIB, MIB
-from greedw_p2p.programs.faults import ProgramError
+from greedw_p2p.programs.errors import ProgramError
 
-_TRIED: Final = 2
+_TRIAL_SAMPLES: Final = 2
 """Number of samples in the trial: the minimum for batch normalization."""
 
 
@@ -43,25 +43,25 @@ def check_micro_batch(
     Raises:
         ProgramError: they are too large. The message has the needed and the free memory.
     """
-    together = spec.grain if spec.local is None else spec.local.together
-    whole = min(together, spec.batch, spec.samples)
-    few = min(_TRIED, whole)
+    micro_batch_size = spec.micro_batch_size if spec.local is None else spec.local.micro_batch_size
+    whole = min(micro_batch_size, spec.batch, spec.samples)
+    few = min(_TRIAL_SAMPLES, whole)
 
-    def taken_by(samples: int) -> int:
-        return _taken_by(
+    def bytes_used_by(samples: int) -> int:
+        return _peak_growth(
             lambda: job.compute(
                 memory.states[0], 0, 0, samples, gradient=memory.sums[0], ready=lambda _: None
             )
         )
 
-    taken = taken_by(few)
+    used = bytes_used_by(few)
     # Linear scaling is an upper bound, because some memory does not depend on the sample count.
-    if taken * whole <= (available := free()) * few:
+    if used * whole <= (available := free()) * few:
         return
-    needed = 2 * taken
+    needed = 2 * used
     if needed <= available and 2 * few <= whole:
-        more = taken_by(2 * few)
-        needed = more + (more - taken) * (whole - 2 * few) // few
+        more = bytes_used_by(2 * few)
+        needed = more + (more - used) * (whole - 2 * few) // few
     if needed > available:
         hint = f"use a smaller micro-batch: --micro-batch {few}"
         if spec.program and spec.program.findings and not spec.program.findings.is_splittable:
@@ -69,31 +69,32 @@ def check_micro_batch(
         raise _too_large(spec, needed, available, hint)
 
 
-def room_for(work: Callable[[], object]) -> float:
+def memory_headroom(work: Callable[[], object]) -> float:
     """Run ``work``, and return the ratio of the free memory to the memory that it used."""
-    return available_bytes() / max(_taken_by(work), 1)
+    return available_bytes() / max(_peak_growth(work), 1)
 
 
 def _too_large(spec: JobSpec, needed: int, available: int, hint: str) -> ProgramError:
     free = f"{available / MIB:,.0f} MiB are free"
     hint += (
-        "; it needs less with train --together, or if it is resumed on this machine" * spec.has_room
+        "; it needs less with train --together, or if it is resumed on this machine"
+        * spec.reserves_state_results
     )
     return ProgramError(f"it needs about {needed / MIB:,.0f} MiB of memory, and {free}", hint=hint)
 
 
-def _taken_by(work: Callable[[], object]) -> int:
+def _peak_growth(work: Callable[[], object]) -> int:
     """Return the peak memory growth during ``work``, or 0 if the kernel does not report it."""
     with suppress(AttributeError):  # glibc only; reuse of freed memory would hide the growth
         ctypes.CDLL(None).malloc_trim(0)
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # reset the peak RSS
-    before = _highest_bytes()
+    before = _peak_rss_bytes()
     work()
-    return _highest_bytes() - before
+    return _peak_rss_bytes() - before
 
 
-def _highest_bytes() -> int:
+def _peak_rss_bytes() -> int:
     with suppress(OSError):
         for line in Path("/proc/self/status").read_text(encoding="utf-8").splitlines():
             if line.startswith("VmHWM:"):

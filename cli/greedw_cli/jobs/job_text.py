@@ -1,0 +1,155 @@
+"""Text for a job's metrics and execution mode, for training and PageRank jobs."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from greedw_cli import formatting
+from greedw_cli.status_details import PARTICIPATING_STATES, JobDetails
+from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
+from greedw_p2p.node.status import MemberStatus, ModeStatus
+
+
+@dataclass(frozen=True, slots=True)
+class JobTerms:
+    """The display terms for one kind of job.
+
+    ``loss`` and ``unit`` name the metric and the work unit; ``pass_name`` names a pass over all
+    units. A job with ``ends_on_convergence`` usually converges before its last round.
+    """
+
+    loss: str
+    unit: str
+    pass_name: str
+    ends_on_convergence: bool
+
+
+TRAINING: Final = JobTerms("loss", "sample", "epoch", ends_on_convergence=False)
+RANKING: Final = JobTerms("change", "block", "round", ends_on_convergence=True)
+"""PageRank: work units are blocks of edges, and the metric is the change in ranks per round."""
+
+_ARROWS: Final = {
+    "falling": "\N{SOUTH EAST ARROW}",
+    "level": "\N{RIGHTWARDS ARROW}",
+    "rising": "\N{NORTH EAST ARROW}",
+    "": "",
+}
+
+
+def terms_of(kind: str) -> JobTerms:
+    """Return the display terms for a kind of job."""
+    return RANKING if is_pagerank(kind) else TRAINING
+
+
+def loss_text(job: JobDetails) -> str:
+    """Return the recent loss and its trend."""
+    terms = terms_of(job.kind)
+    text = f"{terms.loss} {formatting.loss(_loss_of(job))}"
+    if job.smoothed is not None:
+        return f"{text} ({job.smoothed.trend})" if job.smoothed.trend else text
+    return f"{text} in the last round" if terms is TRAINING and job.loss is not None else text
+
+
+def mode_text(estimates: ModeStatus, members: int) -> str:
+    """Describe the execution mode and compare its round time with the other modes."""
+    active_time, all_members_time = (
+        formatting.millis(estimates.together_ms),
+        formatting.millis(estimates.everybody_ms),
+    )
+    fastest = (
+        f", {formatting.millis(estimates.alone_ms)} on {estimates.fastest} alone"
+        if estimates.fastest
+        else ""
+    )
+    if estimates.alone:
+        solo_time = formatting.millis(estimates.alone_ms)
+        return (
+            f"Single-node mode on {estimates.alone}. Round time: {solo_time}, against "
+            f"{all_members_time} on all "
+            f"{members}"
+        )
+    if estimates.resting:
+        named = ", ".join(estimates.resting)
+        verb, them = ("is", "it") if len(estimates.resting) == 1 else ("are", "them")
+        without = (
+            f"Round time: {active_time} without {named if len(estimates.resting) == 1 else them}"
+        )
+        return f"{named} {verb} on standby. {without}, {all_members_time} with {them}{fastest}"
+    return f"Data-parallel mode. Round time: {active_time} on all {members}{fastest}"
+
+
+def work_text(estimates: ModeStatus, members: Sequence[MemberStatus]) -> str:
+    """Describe the execution mode and the number of members that train.
+
+    The predicted round times assume all members, so they are omitted when some cannot train.
+    """
+    available = [member.name for member in members if _can_train(member)]
+    if len(available) == len(members):
+        return mode_text(estimates, len(members))
+    if estimates.alone in available:
+        return (
+            f"Single-node mode on {estimates.alone}. Round time: "
+            f"{formatting.millis(estimates.alone_ms)}"
+        )
+    if estimates.alone:
+        return f"{estimates.alone} was training in single-node mode and is unavailable"
+    standby = [name for name in available if name in estimates.resting]
+    training = len(available) - len(standby)
+    verb = "is training" if training == 1 else "are training"
+    text = f"{training} of {len(members)} members {verb}"
+    if standby:
+        text += f"; {', '.join(standby)} {'is' if len(standby) == 1 else 'are'} on standby"
+    return text
+
+
+def _can_train(member: MemberStatus) -> bool:
+    # Plans route around a broken link, so a member that only others reach still trains.
+    is_up = member.state in PARTICIPATING_STATES or member.state == "indirect"
+    return is_up and member.can_compute and not member.left_out
+
+
+def short_loss(job: JobDetails) -> str:
+    """Return the loss in compact form, with an arrow for the trend."""
+    arrow = _ARROWS[job.smoothed.trend] if job.smoothed else ""
+    return f"{formatting.loss(_loss_of(job))} {arrow}".rstrip()
+
+
+def _loss_of(job: JobDetails) -> float | None:
+    """Return the smoothed loss, or the last round's if the daemon has no smoothed value."""
+    return job.loss if job.smoothed is None else job.smoothed.mean
+
+
+def score_text(job: JobDetails) -> str:
+    """Return the held-out accuracy or loss, with its label."""
+    return (
+        f"held-out {short_score(job)}" if reports_only_loss(job) else f"accuracy {short_score(job)}"
+    )
+
+
+def short_score(job: JobDetails) -> str:
+    """Return the held-out accuracy or loss in compact form."""
+    if reports_only_loss(job):
+        return f"loss {formatting.loss(job.held_out_loss)}"
+    return formatting.percent(job.accuracy)
+
+
+def reports_only_loss(job: JobDetails) -> bool:
+    """Return whether a program reports a loss but no accuracy, as language models do."""
+    return job.kind == PROGRAM and not job.accuracy and job.held_out_loss is not None
+
+
+def skipped_text(job: JobDetails) -> str:
+    """Describe the training work that a job skipped; empty if none."""
+    counts: list[str] = []
+    if job.skipped_rounds:
+        done = formatting.plural(job.round - job.first_round, "round")
+        counts.append(f"{job.skipped_rounds:,} of {done}")
+    if job.skipped_samples:
+        counts.append(f"local steps with {formatting.plural(job.skipped_samples, 'sample')}")
+    return f"skipped {' and '.join(counts)}; see greedw jobs audit {job.id}" if counts else ""
+
+
+def warnings_of(job: JobDetails) -> list[str]:
+    """Return a job's warnings about skipped work, except for causes that its reason names."""
+    causes = [skip.text for skip in job.skips if skip.cause not in job.reason]
+    return [*causes, *filter(None, [skipped_text(job)])]

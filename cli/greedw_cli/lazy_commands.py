@@ -1,0 +1,102 @@
+"""Lazily imported commands, so that ``greedw status`` does not load the JIT compiler."""
+
+import inspect
+from collections import UserDict
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from importlib import import_module
+from typing import Any
+
+import typer
+import typer.main
+from typer.core import TyperGroup
+
+from greedw_cli.loading import loading
+from greedw_daemon.system.terminal_text import escape_controls
+
+
+@dataclass(frozen=True, slots=True)
+class LazyCommand:
+    """A command or command group that has not been imported yet.
+
+    ``target`` is the "module:name" of its function or ``typer.Typer`` in this package. ``panel`` is
+    the heading under which the help lists it.
+    """
+
+    target: str
+    panel: str | None = None
+    is_hidden: bool = False
+
+    def load(self, name: str) -> Any:  # noqa: ANN401 - the command class varies by typer version
+        """Import the command and return it, ready to run."""
+        module, _, attribute = self.target.partition(":")
+        with loading():
+            attribute_value = getattr(import_module(f"greedw_cli.{module}"), attribute)
+        if isinstance(attribute_value, typer.Typer):
+            group = typer.main.get_group(attribute_value)
+            group.name, group.rich_help_panel = name, self.panel
+            return group
+        single = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+        single.command(
+            name,
+            help=_unwrapped_help(attribute_value),
+            hidden=self.is_hidden,
+            rich_help_panel=self.panel,
+        )(attribute_value)
+        return typer.main.get_command(single)
+
+
+def _unwrapped_help(function: object) -> str:
+    """Return a function's docstring with each paragraph on one line, for rewrapping."""
+    text = inspect.getdoc(function) or ""
+    return "\n\n".join(part.replace("\n", " ") for part in text.split("\n\n"))
+
+
+class _Commands(UserDict[str, Any]):
+    """Commands by name, each loaded when it is looked up."""
+
+    def __getitem__(self, name: str) -> Any:  # noqa: ANN401
+        command = self.data[name]
+        if isinstance(command, LazyCommand):
+            command = self.data[name] = command.load(name)
+        return command
+
+
+class LazyGroup(TyperGroup):
+    """A group that imports only the commands that are used; subclasses list them."""
+
+    lazy_commands: Mapping[str, LazyCommand] = {}
+
+    def __init__(self, **settings: Any) -> None:  # noqa: ANN401
+        """Create the group and register its lazy commands by name."""
+        super().__init__(**settings)
+        self.commands = _Commands(self.lazy_commands)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:  # noqa: ANN401
+        """Parse the group's own options."""
+        with _escaping_usage_errors():
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:  # noqa: ANN401
+        """Parse the subcommand's arguments and run it."""
+        with _escaping_usage_errors():
+            return super().invoke(ctx)
+
+
+@contextmanager
+def _escaping_usage_errors() -> Generator[None]:
+    """Escape control characters in errors that typer prints: they quote file names and values."""
+    try:
+        yield
+    except Exception as error:
+        # Duck typing: the base class of these errors is in click or in typer, by typer version.
+        if format_message := getattr(error, "format_message", None):
+            message = escape_controls(format_message())
+            vars(error)["format_message"] = lambda: message
+        raise
+
+
+def lazy_group(commands: Mapping[str, LazyCommand]) -> type[LazyGroup]:
+    """Return a group class with the given commands, listed in this order in its help."""
+    return type("_Group", (LazyGroup,), {"lazy_commands": commands})

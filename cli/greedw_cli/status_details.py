@@ -1,0 +1,148 @@
+"""The daemon's status, extended for display with smoothed losses and a learning check."""
+
+from collections.abc import Iterable, Mapping
+from math import log
+from typing import Any, Final
+
+import msgspec
+
+from greedw_cli import formatting
+from greedw_daemon.history.totals import SmoothedLoss, TimeBreakdown
+from greedw_p2p.jobs.model_labels import MajorityBaseline
+from greedw_p2p.node.status import JobStatus, MemberStatus, NodeStatus
+
+PARTICIPATING_STATES: Final = frozenset({"alive", "leaving"})
+"""States of members that participate in rounds."""
+
+
+class JobDetails(JobStatus, frozen=True, kw_only=True):
+    """A job's status; ``loss`` is from the latest round, ``smoothed`` is for display.
+
+    ``smoothed`` is None for a job that ended before the daemon started. ``about`` holds lines that
+    describe the job's data, on the node where the job was submitted.
+    """
+
+    smoothed: SmoothedLoss | None = None
+    about: tuple[str, ...] = ()
+    guess: MajorityBaseline | None = None
+    """The constant-classifier baseline; None for programs, graphs and old jobs."""
+
+    learnt: bool | None = None
+    """Whether the ended job beats the baseline; None if that cannot be determined."""
+
+    lesson: str = ""
+    """Advice for a job that does not beat the baseline."""
+
+    saving: bool = False
+    """Whether the job has ended but is shown as running until its last checkpoint is written."""
+
+    save_error: str = ""
+    """The error that prevented writing the last checkpoint on this machine."""
+
+
+class Totals(msgspec.Struct, frozen=True):
+    """The part of the daemon's totals that commands use."""
+
+    work: TimeBreakdown | None = None
+
+
+class NodeDetails(NodeStatus, frozen=True, kw_only=True):
+    """A node's status together with its daemon's totals."""
+
+    jobs: tuple[JobDetails, ...]
+    totals: Totals = Totals()
+
+
+def with_losses(status: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a status whose jobs include their smoothed loss and the learning check.
+
+    The daemon reports smoothed losses in its totals, keyed by job id.
+    """
+    losses = status.get("totals", {}).get("losses", {})
+    jobs = [job | {"smoothed": losses.get(job["id"])} for job in status["jobs"]]
+    return {**status, "jobs": [job | learning_check(job) for job in jobs]}
+
+
+def newest_job(node: NodeDetails) -> JobDetails | None:
+    """Return the running job, or else the most recent one."""
+    return node.jobs[-1] if node.jobs else None
+
+
+def unavailable_members(members: Iterable[MemberStatus]) -> list[MemberStatus]:
+    """Return the members that cannot currently participate in rounds."""
+    return [member for member in members if member.state not in PARTICIPATING_STATES]
+
+
+# Chance accuracy is that of always predicting the most frequent class. A model with no higher
+# accuracy may still have learned calibrated probabilities: its loss is then below that of any
+# constant prediction.
+ENDED: Final = frozenset({"finished", "paused", "stopped", "interrupted"})
+
+_SHORT_ROUNDS: Final = 100
+"""A job with fewer rounds may not have had time to learn. It fails the check only if its loss is at
+least that of a uniform prediction, log(classes), where training starts."""
+
+_MARGIN: Final = 0.1
+"""Required margin over chance accuracy, as a fraction of min(chance, 1 - chance)."""
+
+_FEW_SAMPLES: Final = 30
+"""With fewer held-out samples, overfitting cannot be distinguished from sampling noise."""
+
+_RISEN_FACTOR: Final = 1.1
+"""Built-in models start within this factor of the loss of a uniform prediction."""
+
+_SMALL_BATCH: Final = 8
+
+
+def beats_baseline(job: Mapping[str, Any]) -> bool | None:
+    """Return whether a job from the status beats guessing; None if undetermined.
+
+    The result is None for running jobs, programs, graphs, and jobs that had too little time.
+    """
+    guess, accuracy, loss = job.get("guess"), job["accuracy"], job.get("held_out_loss")
+    if job["state"] not in ENDED or not guess or accuracy is None or loss is None:
+        return None
+    chance, baseline_loss = guess["share"], guess["loss"]
+    if accuracy > chance + _MARGIN * min(chance, 1 - chance):
+        return True
+    smoothed = job["smoothed"]
+    is_short = job["round"] - job.get("first_round", 0) < _SHORT_ROUNDS
+    is_falling = smoothed is not None and smoothed["trend"] == "falling"
+    if loss < (log(guess["classes"]) if is_short or is_falling else baseline_loss):
+        return None
+    is_overfitted = smoothed is not None and smoothed["mean"] < baseline_loss * (1 - _MARGIN)
+    return None if is_overfitted and job["held_out"] < _FEW_SAMPLES else False
+
+
+def learning_check(job: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the extra status fields ``learnt`` and ``lesson`` (human-readable advice).
+
+    The advice is empty unless the job learned nothing.
+    """
+    learnt = beats_baseline(job)
+    return {"learnt": learnt, "lesson": _no_learning_message(job) if learnt is False else ""}
+
+
+def _no_learning_message(job: Mapping[str, Any]) -> str:
+    accuracy, share = formatting.percent(job["accuracy"]), formatting.percent(job["guess"]["share"])
+    return (
+        f"The model learned nothing: {accuracy} accuracy is no better than guessing, since "
+        f"{share} of the held-out samples are in one class.\n{_advice(job)}"
+    )
+
+
+def _advice(job: Mapping[str, Any]) -> str:
+    guess, smoothed, batch = job["guess"], job["smoothed"], job["batch"]
+    loss = smoothed["mean"] if smoothed else job["held_out_loss"]
+    if loss < guess["loss"] * (1 - _MARGIN):
+        return (
+            "Only the training loss fell (overfitting): use more training samples, or fewer "
+            "--epochs."
+        )
+    has_risen = loss > _RISEN_FACTOR * log(guess["classes"])
+    trend = "rose from the start" if has_risen else "did not fall"
+    if batch < _SMALL_BATCH:
+        return f"The loss {trend}: try a larger --batch than {batch}, or a smaller --lr."
+    if has_risen:
+        return f"The loss {trend}: try a smaller --lr."
+    return f"The loss {trend}: try an --lr that is ten times smaller or ten times larger."

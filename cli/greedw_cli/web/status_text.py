@@ -1,0 +1,233 @@
+"""The dashboard's text: headline, problems and suggested next steps."""
+
+import re
+from typing import Final, NamedTuple
+
+from greedw_cli import formatting
+from greedw_cli.jobs.job_text import loss_text, score_text, skipped_text, terms_of
+from greedw_cli.observation.status import HEALTHY, status_lines, verdict_of
+from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
+from greedw_p2p.explain.responses import BottleneckStatus
+from greedw_p2p.jobs.kinds import PROGRAM, is_pagerank
+from greedw_p2p.jobs.spec import Reduction
+
+ENDED: Final = frozenset({"finished", "stopped", "failed", "paused", "interrupted"})
+
+_TONES: Final = {
+    "healthy": "good", "ready": "good", "finished": "good",
+    "frozen": "bad", "failed": "bad", "no daemon": "bad", "no answer": "bad",
+    "stopped": "calm", "preparing": "calm", "joining": "calm", "starting": "calm", "new": "calm",
+}  # fmt: skip
+"""Color class of each headline word. Other words are shown as warnings."""
+
+_ROUTINE_LABELS: Final = frozenset(
+    {
+        "members", "outbound", "excluded", "job", "work", "balance", "tree", "checkpoint",
+        "last event", "next", "warning",
+    }
+)  # fmt: skip
+"""Labels of ``greedw status`` lines that report no problem or appear elsewhere on the page."""
+
+_LAST_CLAUSE: Final = re.compile(r"(?:(.*)[.;] )?(.*)", re.DOTALL)
+
+_REDUCTION_TEXT: Final = {
+    Reduction.FLOAT32: "",
+    Reduction.EXACT: "exact all-reduce",
+    Reduction.INT8: "int8 all-reduce",
+}
+
+
+class Headline(NamedTuple):
+    """A one-word state, its color class and a summary sentence."""
+
+    word: str
+    tone: str
+    sentence: str
+
+
+class NextStep(NamedTuple):
+    """A suggested action and its command."""
+
+    what: str
+    command: str
+
+
+def headline(word: str, sentence: str) -> Headline:
+    """Return a headline with the color class of its word."""
+    return Headline(word, _TONES.get(word, "warn"), sentence)
+
+
+def headline_of(node: NodeDetails) -> Headline:
+    """Return the headline for a node's status."""
+    verdict, job = verdict_of(node), newest_job(node)
+    if verdict in {"joining", "leaving", "left", "frozen"}:
+        return headline(verdict, _capitalize(dict(status_lines(node, None))[verdict]))
+    if verdict == "waiting":
+        reason = node.pause or (job.reason if job is not None else "")
+        return headline(verdict, _capitalize(reason or "waiting for a member to return"))
+    members, unavailable = len(node.members), len(unavailable_members(node.members))
+    machines = formatting.plural(members, "machine")
+    if job is None:
+        ready = f"{members - unavailable} of {machines}" if unavailable else machines
+        ready += " is ready" if members == 1 else " are ready"
+        return headline("ready" if verdict == HEALTHY else verdict, f"{ready}. No job is running.")
+    if job.state in ENDED:
+        # The cluster is also healthy after a job was stopped, so prefer the job's state.
+        word = job.state if verdict in {HEALTHY, job.state} else verdict
+        ended = headline(word, _ended_text(job))
+        has_warnings = bool(job.lesson or job.skips)
+        return ended._replace(tone="warn") if has_warnings and ended.tone == "good" else ended
+    if job.state == "preparing":
+        activity = "the machines are loading data and compiling kernels"
+        return headline("preparing", f"{display_name(job)} is starting: {activity}.")
+    return headline(verdict, _running_text(node, job, members - unavailable, machines))
+
+
+def _running_text(node: NodeDetails, job: JobDetails, available: int, machines: str) -> str:
+    verb = "running" if is_pagerank(job.kind) else "training"
+    solo_trainer = "" if job.ways is None else job.ways.alone
+    if solo_trainer and len(node.members) > 1:
+        others = (
+            "The other machine replicates"
+            if len(node.members) == 2
+            else "The other machines replicate"
+        )
+        return (
+            f"{display_name(job)} is {verb} in single-node mode on {solo_trainer}, which is "
+            f"faster. {others} "
+            "its state."
+        )
+    standby = () if job.ways is None else job.ways.resting
+    if standby:
+        copula = "is" if len(standby) == 1 else "are"
+        active = formatting.plural(available - len(standby), "machine")
+        names = formatting.listing(standby)
+        return (
+            f"{display_name(job)} is {verb} on {active}. {names} {copula} on standby, which is "
+            "faster."
+        )
+    where = machines if available == len(node.members) else f"{available} of {machines}"
+    if len(node.members) == 1:
+        where = node.name
+    return f"{display_name(job)} is {verb} on {where}."
+
+
+def _split_reason(job: JobDetails) -> tuple[str, NextStep]:
+    """Split a job's end reason into its cause and a resume step, with a default step."""
+    before, found, after = job.reason.rpartition("greedw resume ")
+    # A failed job's reason is a program's error, which must not supply a command.
+    if not found or job.state == "failed":
+        return job.reason, NextStep("Resume from the latest checkpoint", f"greedw resume {job.id}")
+    clauses = _LAST_CLAUSE.fullmatch(before.rstrip(": "))
+    assert clauses is not None, "the pattern matches any text"
+    reason, what = clauses.groups("")
+    return reason, NextStep(_capitalize(what), found + after)
+
+
+def _ended_text(job: JobDetails) -> str:
+    if job.state == "finished":
+        score = loss_text(job) if job.accuracy is None else score_text(job)
+        caveat = ", but the model did not learn" if job.lesson else ""
+        return f"{display_name(job)} finished{caveat}: {score}."
+    after = f"{display_name(job)} {'is' if job.state == 'paused' else 'was'} {job.state}"
+    after = f"{display_name(job)} failed" if job.state == "failed" else after
+    reason, _ = _split_reason(job)
+    reason = f": {reason}" if reason and not _is_multiline(reason) else "."
+    return f"{after} after round {job.round:,}{reason}"
+
+
+def _is_multiline(reason: str) -> bool:
+    """Return whether a reason has several lines, such as a traceback for each machine."""
+    return "\n" in reason
+
+
+def problems_of(node: NodeDetails, bottleneck: BottleneckStatus | None) -> list[tuple[str, str]]:
+    """Return labeled descriptions of the current problems, followed by advice."""
+    verdict = verdict_of(node)
+    lines = status_lines(node, None, bottleneck)
+    found = [(word, text) for word, text in lines[1:] if word not in _ROUTINE_LABELS]
+    job = newest_job(node)
+    if job is not None and job.state in ENDED:
+        reason, _ = _split_reason(job)
+        found += [("reason", reason)] if _is_multiline(reason) else []
+        found += [("result", job.lesson)] if job.lesson else []
+    if job is not None:
+        # The dashboard shows a job's reason only after the job has ended.
+        shown = job.reason if job.state in ENDED else ""
+        causes = [skip.text for skip in job.skips if skip.cause not in shown]
+        found += [("warning", text) for text in (*causes, skipped_text(job)) if text]
+    if node.checkpoint is not None and node.checkpoint.error:
+        found.append(("checkpoint", f"write failed: {node.checkpoint.error}"))
+    if verdict in {"degraded", "frozen", "waiting"}:
+        found += [(word, text) for word, text in lines if word == "next"]
+    return found
+
+
+def next_steps(node: NodeDetails, *, has_checkpoint: bool = True) -> list[NextStep]:
+    """Return the next steps for an ended job, or for a cluster that has no job.
+
+    Without a checkpoint on this machine, a job that ended early cannot be resumed or exported.
+    """
+    job = newest_job(node)
+    if not any(member.is_self for member in node.members):
+        return []
+    if job is None:
+        return [
+            NextStep("Train a built-in model", "greedw train mnist-2nn"),
+            NextStep("Train your own model", "greedw train model.py"),
+            NextStep("Invite a machine", "greedw invite"),
+            NextStep("Then, on that machine", "greedw join TOKEN"),
+        ]
+    if job.state not in ENDED:
+        return []
+    is_ranking = is_pagerank(job.kind)
+    file = "ranks.tsv" if is_ranking else "model.safetensors"
+    what = "Save the ranks" if is_ranking else "Save the model"
+    save = NextStep(what, f"greedw export {job.id} -o {file}")
+    if job.state == "finished":
+        predict = "greedw predict" if job.kind == PROGRAM else "greedw predict FILE"
+        return [save] if is_ranking else [save, NextStep("Predict on new samples", predict)]
+    steps = [NextStep("Read this machine's log", "greedw logs")] if job.state == "failed" else []
+    if not has_checkpoint or (job.state == "failed" and job.kind == PROGRAM):
+        # A resumed job runs its original program, so a fix needs a new job.
+        what = "Fix the program and train again" if job.kind == PROGRAM else "Start the job again"
+        command = "greedw pagerank FILE" if is_ranking else f"greedw train {job.kind}"
+        steps.append(NextStep(what, "greedw train FILE" if job.kind == PROGRAM else command))
+    if has_checkpoint:
+        _, resume = _split_reason(job)
+        steps += [resume] if job.state == "failed" else [resume, save]
+    return steps
+
+
+def display_name(job: JobDetails) -> str:
+    """Return a job's display name: its kind, or the file name of its program."""
+    return str(job.id).rpartition("-")[0] or job.kind
+
+
+def progress_details(job: JobDetails) -> list[str]:
+    """Return the progress details: epoch, round and reduction."""
+    found: list[str] = []
+    has_fixed_length = not terms_of(job.kind).ends_on_convergence
+    if has_fixed_length and job.epochs > 1:
+        epoch = min(job.epochs, 1 + job.round * job.epochs // job.rounds)
+        found.append(f"epoch {epoch:,} of {job.epochs:,}")
+    found.append(f"round {job.round:,} of {'' if has_fixed_length else 'at most '}{job.rounds:,}")
+    return [*found, *filter(None, [_REDUCTION_TEXT[job.reduction]])]
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in at most two units: "3 h 20 min"."""
+    minutes = round(seconds / 60)
+    if seconds < 90:
+        return f"{max(1, round(seconds))} s"
+    if minutes < 60:
+        return f"{minutes} min"
+    hours, minutes = divmod(minutes, 60)
+    if hours < 24:
+        return f"{hours} h {minutes} min" if minutes else f"{hours} h"
+    days, hours = divmod(round(seconds / 3600), 24)
+    return f"{days} d {hours} h" if hours else f"{days} d"
+
+
+def _capitalize(text: str) -> str:
+    return text[:1].upper() + text[1:]

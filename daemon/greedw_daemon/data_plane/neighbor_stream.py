@@ -1,0 +1,103 @@
+"""Per-connection state of a stripe, and errors for frames that arrive out of order."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from greedw_p2p.errors import MalformedFrameError, MalformedMessageError, PeerError
+from greedw_p2p.reduction.layout import ChunkSpan
+from greedw_p2p.wire.messages import (
+    PartChunk,
+    PartSummary,
+    ResultChunk,
+    ResultSummary,
+    StreamOpen,
+)
+
+
+@dataclass(slots=True)
+class NeighborStream:
+    """A neighbor's role in one stripe and the frames received on its connection.
+
+    ``child`` is the neighbor's index among the children in the reduce tree, or None if it is not
+    one of them. ``is_down_parent`` means that it is the parent in the broadcast tree, and
+    ``is_down_child`` that it is a child in that tree.
+    """
+
+    child: int | None
+    is_down_parent: bool
+    is_down_child: bool
+    is_opened_here: bool
+    is_open: bool = False
+    """Whether the neighbor has opened its direction of the stream."""
+
+    sums_received: int = 0
+    results_received: int = 0
+    """Numbers of partial-sum chunks and result chunks received."""
+
+    is_up_closed: bool = False
+    is_down_closed: bool = False
+    result_head: bytes | None = None
+    """The head of the next expected result chunk."""
+
+    is_receiving_result: bool = False
+    """Whether the chunk being received is a result chunk rather than a partial sum."""
+
+    arriving: StreamOpen | PartSummary | ResultSummary | None = None
+    """The frame being received, or None for a chunk."""
+
+
+def check_summary(
+    stream: NeighborStream | None, message: PartSummary | ResultSummary, chunks: int
+) -> PeerError | None:
+    """Return the error for an unexpected summary, or None if the summary is allowed."""
+    if stream is None or not stream.is_open:
+        return MalformedMessageError("a summary came before its stream was opened")
+    if isinstance(message, PartSummary):
+        is_valid_sender, received, is_closed = (
+            stream.child is not None,
+            stream.sums_received,
+            stream.is_up_closed,
+        )
+    else:
+        is_valid_sender, received, is_closed = (
+            stream.is_down_parent,
+            stream.results_received,
+            stream.is_down_closed,
+        )
+    if not is_valid_sender:
+        return MalformedMessageError("a summary came from the wrong end of the edge")
+    if received < chunks:
+        return MalformedMessageError(f"a summary came with {chunks - received} chunks missing")
+    return MalformedMessageError("a summary came twice") if is_closed else None
+
+
+def unexpected_chunk_error(
+    stream: NeighborStream | None,
+    message: PartChunk | ResultChunk,
+    body_bytes: int,
+    spans: Sequence[ChunkSpan],
+) -> PeerError:
+    """Return the error for an unexpected chunk."""
+    description = f"chunk {message.chunk} of bucket {message.bucket}"
+    if isinstance(message, ResultChunk):
+        description += " of the result"
+    if stream is None or not stream.is_open:
+        return MalformedMessageError(f"{description} came before its stream was opened")
+    if isinstance(message, PartChunk):
+        is_valid_sender, index = stream.child is not None, stream.sums_received
+    else:
+        is_valid_sender, index = stream.is_down_parent, stream.results_received
+    if not is_valid_sender:
+        return MalformedMessageError(f"{description} came from the wrong end of the edge")
+    if index == len(spans):
+        return MalformedMessageError(f"{description} came after the last chunk")
+    span = spans[index]
+    if (message.bucket, message.chunk) == (span.bucket, span.number):
+        if body_bytes == span.nbytes:
+            return MalformedMessageError(f"the header of {description} is not in canonical form")
+        return MalformedFrameError(
+            f"{description} came with a body of {body_bytes} bytes, the plan says {span.nbytes}"
+        )
+    return MalformedMessageError(
+        f"{description} came, expected chunk {span.number} of bucket {span.bucket}"
+    )

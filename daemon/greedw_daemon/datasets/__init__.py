@@ -1,0 +1,1 @@
+"""Data sets of jobs: locating, downloading, storing and serving them."""

@@ -1,0 +1,152 @@
+"""The job history: records of recent jobs, persisted across incarnations of this node."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from greedw_daemon.cluster.state_dir import StateDir
+from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.errors import DaemonError, StateDirError
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.jobs.spec import JobPhase, JobState
+from greedw_p2p.log.audit_report import audit
+from greedw_p2p.log.history import JOB_HISTORY_MAX, DataSummary, JobHistory, JobRecord
+from greedw_p2p.node.reporting.report import job_status
+
+INTERRUPTED: Final = "interrupted"
+"""Displayed state of a job that was still running in this node's last record of it."""
+
+log = get_logger()
+
+
+class JobHistoryStore:
+    """Records of the most recent jobs. A background thread writes snapshots to disk."""
+
+    def __init__(self, directory: StateDir) -> None:
+        """Load the history file. If it is damaged, log a warning and start empty."""
+        self._directory = directory
+        self._records: dict[JobId, JobRecord] = {}
+        self._data_descriptions: dict[JobId, DataSummary] = {}
+        self._is_dirty = False
+        self._is_failing = False
+        self._write_task: asyncio.Task[None] | None = None
+        self._tasks = TaskSet()
+        try:
+            history = directory.history()
+        except StateDirError as error:
+            log.warning("history of jobs lost", reason=str(error))
+            return
+        if history is not None:
+            self._records = {record.state.spec.id: record for record in history.jobs}
+            self._data_descriptions = {found.job: found for found in history.data}
+
+    def on_commit(self, job: JobState | None, records: Callable[[], Iterable[JobRecord]]) -> None:
+        """Record the end of a job once. ``records`` returns the node's current job records."""
+        if job is None or job.phase is JobPhase.RUNNING:
+            return
+        known = self._records.get(job.spec.id)
+        if known is None or known.state != job:
+            self.update(records())
+
+    def update(self, records: Iterable[JobRecord]) -> None:
+        """Merge the node's job records, oldest first, and schedule a write."""
+        for record in records:
+            job = record.state.spec.id
+            known = self._records.pop(job, None)
+            self._records[job] = record if known is None else _prefer_complete(known, record)
+        while len(self._records) > JOB_HISTORY_MAX:
+            del self._records[next(iter(self._records))]
+        self._is_dirty = True
+        if self._write_task is None:
+            self._write_task = self._tasks.start(self._write(), "write the job history")
+
+    def set_data_description(self, job: JobId, lines: Sequence[str]) -> None:
+        """Store the description of a new job's data. It is written with the job's record."""
+        self._data_descriptions[job] = DataSummary(job, tuple(lines))
+        while len(self._data_descriptions) > JOB_HISTORY_MAX:
+            del self._data_descriptions[next(iter(self._data_descriptions))]
+
+    def data_description(self, job: JobId) -> list[str]:
+        """Return the description of a job's data, or nothing if it was submitted elsewhere."""
+        found = self._data_descriptions.get(job)
+        return [] if found is None else list(found.lines)
+
+    async def close(self) -> None:
+        """Wait for the pending write."""
+        if self._write_task is not None:
+            await asyncio.wait((self._write_task,))
+
+    def status_entries(self, listed: set[str]) -> list[dict[str, Any]]:
+        """Return the status entries of all recorded jobs except those in ``listed``."""
+        records = {job: record for job, record in self._records.items() if job not in listed}
+        return [
+            _status_entry(record) | {"about": self.data_description(job)}
+            for job, record in records.items()
+        ]
+
+    def audit(
+        self, job: str, records: Iterable[JobRecord], name_of: Callable[[NodeId], str]
+    ) -> dict[str, Any]:
+        """Return a job's audit report, from the node's ``records`` or from the history.
+
+        Raises:
+            DaemonError: neither contains the job.
+        """
+        known = {**self._records, **{record.state.spec.id: record for record in records}}
+        found = known.get(JobId(job))
+        if found is None:
+            raise DaemonError(
+                f"this node does not know the job {job!r}",
+                hint="greedw jobs lists the jobs known to this node; or try another member",
+            )
+        before = self._records.get(JobId(job))
+        report: dict[str, Any] = msgspec.to_builtins(
+            audit(found if before is None else _prefer_complete(before, found), name_of)
+        )
+        return report
+
+    def completed_rounds(self, job: JobId | None, records: Iterable[JobRecord]) -> int:
+        """Return the number of rounds that a job is known to have completed, or 0."""
+        known = (*self._records.values(), *records)
+        return max((r.state.next_round for r in known if r.state.spec.id == job), default=0)
+
+    async def _write(self) -> None:
+        try:
+            while self._is_dirty:
+                self._is_dirty = False
+                history = JobHistory(
+                    tuple(self._records.values()), tuple(self._data_descriptions.values())
+                )
+                await asyncio.to_thread(self._directory.write_history, history)
+                self._is_failing = False
+        except StateDirError as error:
+            # Warn only once: a full disk usually stays full. The write is retried when the next job
+            # ends.
+            if not self._is_failing:
+                log.warning("history of jobs not written", reason=str(error), hint=error.hint)
+            self._is_failing = True
+        finally:
+            self._write_task = None
+
+
+def _prefer_complete(known: JobRecord, record: JobRecord) -> JobRecord:
+    """Return the new record, unless it has the same state but lacks the audit trail."""
+    loses_trail = record.trail is None and known.trail is not None
+    return known if loses_trail and record.state == known.state else record
+
+
+def _status_entry(record: JobRecord) -> dict[str, Any]:
+    state = record.state
+    is_interrupted = state.phase is JobPhase.RUNNING
+    reason = state.reason
+    if is_interrupted:
+        reason = (
+            "it was running when this node stopped; if no other node continues it: greedw resume "
+            f"{state.spec.id}"
+        )
+    name = INTERRUPTED if is_interrupted else state.phase.value
+    entry: dict[str, Any] = msgspec.to_builtins(job_status(state.spec, name, state, {}, reason))
+    return entry

@@ -1,0 +1,57 @@
+"""The interface through which a job uses the services of its node."""
+
+from collections.abc import Collection
+from typing import Protocol
+
+from greedw_daemon.data_plane.plane import DataPlane
+from greedw_daemon.datasets.resolver import DataSetResolver
+from greedw_daemon.jobs.programs import ProgramDistributor
+from greedw_daemon.jobs.provisional_results import ProvisionalResults
+from greedw_daemon.system.throttle import CpuThrottle
+from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.ids import MemberId, NodeId, StateDigest
+from greedw_p2p.node.events import Event
+from greedw_p2p.wire.messages import JobExpected, StealingMessage
+
+
+class JobContext(Protocol):
+    """The node services and settings that a job depends on."""
+
+    me: MemberId
+    data_plane: DataPlane
+    throttle: CpuThrottle
+    worker_threads: int
+    """Number of threads that a worker's libraries may use; 0 means ``auto``."""
+
+    worker_resources: WorkerResources
+    """The resources of this machine that workers of programs may use."""
+
+    programs: ProgramDistributor
+    data_sets: DataSetResolver
+    provisional_results: ProvisionalResults
+
+    def post(self, event: Event) -> None:
+        """Send an event to the node."""
+        ...
+
+    def send_stealing_message(self, to: MemberId, message: StealingMessage) -> None:
+        """Send a message to another participant of a round. Dropped if it is not connected."""
+        ...
+
+    def announce(self, message: JobExpected, without: Collection[str]) -> None:
+        """Send a message to all peers except the nodes in ``without``."""
+        ...
+
+    async def fetch(
+        self, holder: NodeId, digest: bytes, target: memoryview, *, was_available: bool = False
+    ) -> None:
+        """Fill ``target`` with content from another node; raises PeerError.
+
+        ``was_available`` means that the holder is known to have had the content, so a refusal is
+        not retried.
+        """
+        ...
+
+    async def load_state(self, digest: StateDigest) -> memoryview | None:
+        """Return a state from a local checkpoint, or None if no checkpoint contains it."""
+        ...

@@ -1,0 +1,510 @@
+"""Job requests: validation of the user's options, and the spec that results from them."""
+
+from typing import Annotated, Any, Final, Self, TypeVar
+
+import msgspec
+
+from greedw_daemon.jobs.local_sgd_request import (
+    LOCAL_BATCH,
+    LOCAL_OPTIMIZER,
+    LOCAL_STEPS_MAX,
+    check_local_sgd_supported,
+    with_local_steps,
+)
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, NodeId
+from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
+from greedw_p2p.jobs.kinds import (
+    ADAM_LEARNING_RATE,
+    ADAMW_WEIGHT_DECAY,
+    ALLREDUCE,
+    DEFAULTS,
+    MICRO_BATCH,
+    PAGERANK,
+    PROGRAM,
+    TEXT_CNN,
+    WEIGHTED_PAGERANK,
+    defaults_of,
+    training_kinds,
+)
+from greedw_p2p.jobs.spec import (
+    EvaluateEvery,
+    JobSpec,
+    MicroBatchSize,
+    PlanStyle,
+    Reduction,
+    Shares,
+)
+from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
+from greedw_p2p.models.text_settings import TextUse
+from greedw_p2p.optim.settings import (
+    ADAPTIVE,
+    WITH_MOMENTUM,
+    Beta,
+    ClipNorm,
+    Epsilon,
+    OptimizerKind,
+    OptimizerSettings,
+    ScheduleKind,
+    ScheduleSettings,
+    StepFactor,
+    WeightDecay,
+)
+from greedw_p2p.programs.settings import Precision, ProgramFindings, ProgramOptions, ProgramSettings
+
+DEFAULT_SCHEDULE_STEPS: Final = 3
+"""Default number of distinct learning rates in a step schedule."""
+
+WHOLE_BATCH_MAX: Final = 65_536
+"""Maximum size of a batch that cannot be split; the upper bound of ``MicroBatchSize``."""
+
+ExcludedMembers = Annotated[tuple[str, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
+Fields = tuple[str, ...]
+
+_UNUSED_OPTIONS: Final[dict[OptimizerKind, Fields]] = {
+    kind: (() if kind in WITH_MOMENTUM else ("momentum",))
+    + (() if kind in ADAPTIVE else ("beta1", "beta2", "epsilon"))
+    for kind in OptimizerKind
+}
+"""Options that each optimizer does not use. Silently ignoring them would hide mistakes."""
+
+RequestT = TypeVar("RequestT", bound=msgspec.Struct)
+NumberT = TypeVar("NumberT", int, float)
+
+
+class JobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A user's request for a training job. None selects the kind's or optimizer's default."""
+
+    kind: str
+    data_dir: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] | None = None
+    batch: Annotated[int, msgspec.Meta(ge=1, lt=2**31)] | None = None
+    learning_rate: Annotated[float, msgspec.Meta(gt=0, lt=1e6)] | None = None
+    momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] | None = None
+    seed: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] | None = None
+    optimizer: OptimizerKind | None = None
+    weight_decay: WeightDecay | None = None
+    beta1: Beta | None = None
+    beta2: Beta | None = None
+    epsilon: Epsilon | None = None
+    clip_norm: ClipNorm = 0.0
+    schedule: ScheduleKind = ScheduleKind.CONSTANT
+    warmup_rounds: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
+    step_epochs: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] | None = None
+    step_factor: StepFactor | None = None
+    evaluate_every: EvaluateEvery = 1
+    evaluate_rounds: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
+    target_accuracy: Annotated[float, msgspec.Meta(gt=0, le=1)] | None = None
+    reduction: Reduction = Reduction.FLOAT32
+    plan: PlanStyle = PlanStyle.AUTO
+    stealing: bool | None = None
+    together: bool = False
+    """Whether to force data-parallel mode even if single-node mode would be faster."""
+
+    shares: Shares = Shares.ADAPTIVE
+    divides: bool = True
+    embeddings: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    static: bool = False
+    max_share: Annotated[float, msgspec.Meta(ge=0.01, le=1)] = 1.0
+    program: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{32})?\Z")] = ""
+    """Digest of a previously uploaded program. ``program_name`` is its file name."""
+
+    program_name: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    program_bytes: int = 0
+    """Size of the packed program. Set by the daemon."""
+
+    micro_batch: MicroBatchSize | None = None
+    precision: Precision | None = None
+    without: ExcludedMembers = ()
+    """Members excluded from the job, by name or id. The daemon resolves names to ids."""
+
+    local_steps: Annotated[int, msgspec.Meta(ge=0, le=LOCAL_STEPS_MAX)] | None = None
+    """Local SGD steps per node and round; 0 until the daemon has chosen the number."""
+
+    members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
+    """Number of participants. Set by the daemon for local SGD."""
+
+    @classmethod
+    def parse(cls, arguments: dict[str, Any]) -> Self:
+        """Validate a command's arguments.
+
+        Raises:
+            DaemonError: a value is out of range or does not apply to the optimizer or schedule, or
+                the job kind is unknown (exit 2).
+        """
+        request = _convert_arguments("train", arguments, cls)
+        if request.kind not in DEFAULTS and not (request.kind == PROGRAM and request.program):
+            raise DaemonError(
+                f"unknown job kind {request.kind!r}",
+                hint=f"choose one of: {', '.join(training_kinds())}",
+                exit_code=Exit.WRONG_USAGE,
+            )
+        _reject_unused(
+            request, request.effective_optimizer, _UNUSED_OPTIONS[request.effective_optimizer]
+        )
+        if request.kind != TEXT_CNN and (request.embeddings or request.static):
+            raise DaemonError(
+                f"{request.kind} has no embedding layer",
+                hint=f"omit embeddings and static, or train {TEXT_CNN}",
+                exit_code=Exit.WRONG_USAGE,
+            )
+        if request.schedule is not ScheduleKind.STEP:
+            _reject_unused(request, request.schedule, ("step_epochs", "step_factor"))
+        request.check_program()
+        if request.local_steps is not None:
+            check_local_sgd_supported(request.kind, request.reduction)
+        return request
+
+    def check_program(self) -> None:
+        """Reject program-only options for built-in models, and a data path for a program.
+
+        Raises:
+            DaemonError: an option does not apply (exit 2).
+        """
+        if self.kind == PROGRAM and self.data_dir:
+            raise DaemonError(
+                "a program reads its own data, in data()",
+                hint="omit the data option",
+                exit_code=Exit.WRONG_USAGE,
+            )
+        if self.kind != PROGRAM and (self.micro_batch is not None or self.precision is not None):
+            raise DaemonError(
+                f"{self.kind} is a built-in model, not a program",
+                hint="omit micro-batch and precision",
+                exit_code=Exit.WRONG_USAGE,
+            )
+
+    @property
+    def name(self) -> str:
+        """Prefix of the job's id."""
+        return self.program_name.removesuffix(".py") or self.kind
+
+    @property
+    def max_share_percent(self) -> int:
+        """Largest share of a round that one node may compute, in percent."""
+        return round(100 * self.max_share)
+
+    def check_members(self, count: int) -> None:
+        """Check that ``count`` members can cover a round without exceeding ``max_share``.
+
+        Raises:
+            DaemonError: there are too few members (exit 2).
+        """
+        if count * self.max_share_percent >= 100:
+            return
+        needed = -(-100 // self.max_share_percent)
+        raise DaemonError(
+            f"with max-share {self.max_share:g} a round needs {needed} members, and {count} can "
+            "take part",
+            hint=(
+                f"use --max-share {-(-100 // max(count, 1)) / 100:g} or more, or add machines: "
+                "greedw invite"
+            ),
+            exit_code=Exit.WRONG_USAGE,
+        )
+
+    @property
+    def effective_optimizer(self) -> OptimizerKind:
+        """The requested optimizer, or the default for the model or for local SGD."""
+        default = defaults_of(self.kind).optimizer
+        return self.optimizer or (default if self.local_steps is None else LOCAL_OPTIMIZER)
+
+    def without_local_steps(self, steps: int, size: int, *, per_member: bool) -> Self:
+        """Return the equivalent request without local SGD, keeping all given options.
+
+        Args:
+            steps: local steps per member and round, by which options given in rounds are rescaled.
+            size: samples per step.
+            per_member: whether a round has ``size`` samples per member instead of ``size`` in
+                total.
+        """
+        batch_factor = self.members if per_member else 1
+        rounds = steps * self.members // batch_factor
+        return msgspec.structs.replace(
+            self,
+            local_steps=None,
+            optimizer=self.effective_optimizer,
+            batch=batch_factor * size,
+            warmup_rounds=rounds * self.warmup_rounds,
+            evaluate_rounds=rounds * self.evaluate_rounds,
+        )
+
+    def data_use(self) -> TextUse | ProgramOptions | None:
+        """Return the options needed to examine a text data set or a program."""
+        if self.kind == PROGRAM:
+            given = {
+                "lr": self.learning_rate is not None,
+                "weight-decay": self.weight_decay is not None,
+                "target-accuracy": self.target_accuracy is not None,
+                "evaluate-every": self.evaluate_every != 1,
+                "evaluate-rounds": self.evaluate_rounds != 0,
+                "local-steps": self.local_steps is not None,
+            }
+            return ProgramOptions(
+                _or_default(self.seed, defaults_of(PROGRAM).seed),
+                _or_default(self.batch, self._default_batch),
+                self.micro_batch,
+                self.precision or Precision.FLOAT32,
+                tuple(option for option, is_given in given.items() if is_given),
+            )
+        if self.kind != TEXT_CNN:
+            return None
+        defaults = DEFAULTS[self.kind]
+        return TextUse(
+            _or_default(self.epochs, defaults.epochs),
+            _or_default(self.batch, defaults.batch),
+            _or_default(self.seed, defaults.seed),
+            self.embeddings,
+            self.static,
+        )
+
+    def spec(self, job: JobId, facts: DataSetInfo) -> JobSpec:
+        """Return the job's complete spec for a data set.
+
+        Raises:
+            DaemonError: a round needs more samples than the data set has, or the warm-up is at
+                least as long as the job (exit 2).
+        """
+        defaults = defaults_of(self.kind)
+        if self.batch is not None and self.batch > facts.samples:
+            raise DaemonError(
+                f"a round of {self.batch:,} samples is too large: the data set has "
+                f"{facts.samples:,}",
+                hint=f"--batch {facts.samples} uses all samples in every round",
+                exit_code=Exit.WRONG_USAGE,
+            )
+        batch = _or_default(self.batch, min(self._default_batch, facts.samples))
+        spec = JobSpec(
+            id=job,
+            kind=self.kind,
+            data_dir=self.data_dir,
+            data_digest=facts.digest,
+            samples=facts.samples,
+            held_out=facts.held_out,
+            epochs=_or_default(self.epochs, defaults.epochs),
+            batch=batch,
+            learning_rate=_or_default(
+                self.learning_rate,
+                ADAM_LEARNING_RATE
+                if self.effective_optimizer in ADAPTIVE
+                else defaults.learning_rate,
+            ),
+            momentum=_or_default(
+                self.momentum,
+                defaults.momentum if self.effective_optimizer in WITH_MOMENTUM else 0.0,
+            ),
+            seed=_or_default(self.seed, defaults.seed),
+            optimizer=self._optimizer_settings(),
+            evaluate_every=self.evaluate_every,
+            evaluate_rounds=self.evaluate_rounds,
+            target_accuracy=_or_default(self.target_accuracy, 0.0),
+            reduction=self.reduction,
+            micro_batch_size=self._micro_batch_size(batch, facts.findings),
+            payload_bytes=facts.payload_bytes if self.program else 0,
+            program=self._program_settings(facts.findings),
+            plan=self.plan,
+            shares=self.shares,
+            streams_buckets=self.divides,
+            text=facts.text,
+            stealing=bool(self.stealing),
+            solo_enabled=not self.together,
+            max_share_percent=self.max_share_percent,
+            excluded_nodes=tuple(NodeId(node) for node in self.without),
+        )
+        if self.local_steps is not None:
+            steps, steals = max(self.local_steps, 1), self.stealing is not False
+            spec = with_local_steps(spec, steps, self.members, stealing=steals)
+        if self.warmup_rounds >= spec.rounds:
+            raise DaemonError(
+                f"a warm-up of {self.warmup_rounds:,} rounds is too long: the job has only "
+                f"{spec.rounds:,}",
+                exit_code=Exit.WRONG_USAGE,
+            )
+        return msgspec.structs.replace(spec, schedule=self._schedule_settings(spec))
+
+    @property
+    def _default_batch(self) -> int:
+        return defaults_of(self.kind).batch if self.local_steps is None else LOCAL_BATCH
+
+    def _micro_batch_size(self, batch: int, findings: ProgramFindings | None) -> int:
+        """Return the micro-batch size: the whole batch if the program's samples interact."""
+        if findings is not None and not findings.is_splittable and self.micro_batch is None:
+            if batch > WHOLE_BATCH_MAX or (self.max_share < 1 and self.local_steps is None):
+                raise DaemonError(
+                    f"{self.program_name} needs each whole batch on one machine: --max-share "
+                    f"cannot split it, and it can have at most {WHOLE_BATCH_MAX:,} samples",
+                    hint="--micro-batch N splits it anyway, which changes the result",
+                    exit_code=Exit.WRONG_USAGE,
+                )
+            return batch
+        uses_micro_batches = self.kind == PROGRAM or self.reduction is Reduction.EXACT
+        return _or_default(self.micro_batch, MICRO_BATCH) if uses_micro_batches else 1
+
+    def _program_settings(self, findings: ProgramFindings | None) -> ProgramSettings | None:
+        if self.kind != PROGRAM:
+            return None
+        digest = ContentDigest(bytes.fromhex(self.program))
+        precision = self.precision or Precision.FLOAT32
+        return ProgramSettings(digest, self.program_bytes, precision, findings)
+
+    def _optimizer_settings(self) -> OptimizerSettings:
+        default = OptimizerSettings()
+        is_adamw = self.effective_optimizer is OptimizerKind.ADAMW
+        return OptimizerSettings(
+            self.effective_optimizer,
+            _or_default(self.weight_decay, ADAMW_WEIGHT_DECAY if is_adamw else 0.0),
+            _or_default(self.beta1, default.beta1),
+            _or_default(self.beta2, default.beta2),
+            _or_default(self.epsilon, default.epsilon),
+            self.clip_norm,
+        )
+
+    def _schedule_settings(self, spec: JobSpec) -> ScheduleSettings:
+        if self.schedule is not ScheduleKind.STEP:
+            return ScheduleSettings(self.schedule, self.warmup_rounds)
+        epochs = _or_default(self.step_epochs, -(-spec.epochs // DEFAULT_SCHEDULE_STEPS))
+        factor = _or_default(self.step_factor, ScheduleSettings().step_factor)
+        length = epochs * spec.rounds_per_epoch
+        return ScheduleSettings(self.schedule, self.warmup_rounds, length, factor)
+
+
+class AllReduceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A user's request for an all-reduce benchmark: payload size, rounds and plan style."""
+
+    payload_bytes: Annotated[int, msgspec.Meta(ge=4, lt=2**40)]
+    rounds: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)]
+    plan: PlanStyle = PlanStyle.AUTO
+
+    @classmethod
+    def parse(cls, arguments: dict[str, Any]) -> Self:
+        """Validate a command's arguments.
+
+        Raises:
+            DaemonError: a value is out of range, or the plan style is unknown (exit 2).
+        """
+        return _convert_arguments("allreduce", arguments, cls)
+
+    def spec(self, job: JobId, units: int) -> JobSpec:
+        """Return the job's complete spec, with one work unit per node.
+
+        Each round is a separate epoch, so an evaluation follows it, in which every node reports
+        whether the result was correct.
+        """
+        return JobSpec(
+            id=job,
+            kind=ALLREDUCE,
+            data_dir="",
+            data_digest=NO_CONTENT,
+            samples=units,
+            held_out=units,
+            epochs=self.rounds,
+            batch=units,
+            learning_rate=1.0,
+            momentum=0.0,
+            seed=0,
+            plan=self.plan,
+            payload_bytes=self.payload_bytes,
+            stealing=False,
+        )
+
+
+class PageRankRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A user's request for a PageRank job.
+
+    ``data_dir`` is the edge file, or empty for the bundled graph. The job ends after a round whose
+    rank change is at most ``tolerance``, or after ``rounds`` rounds.
+    """
+
+    data_dir: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)] = ""
+    damping: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.85
+    tolerance: Annotated[float, msgspec.Meta(ge=0, le=1)] = 1e-9
+    rounds: Annotated[int, msgspec.Meta(ge=1, le=1_000_000)] = 200
+    weighted: bool = False
+    undirected: bool = False
+    stealing: bool = False
+    together: bool = False
+    plan: PlanStyle = PlanStyle.AUTO
+    shares: Shares = Shares.ADAPTIVE
+    divides: bool = True
+
+    @classmethod
+    def parse(cls, arguments: dict[str, Any]) -> Self:
+        """Validate a command's arguments.
+
+        Raises:
+            DaemonError: a value is out of range (exit 2).
+        """
+        return _convert_arguments("pagerank", arguments, cls)
+
+    @property
+    def kind(self) -> str:
+        """The kind of job."""
+        return WEIGHTED_PAGERANK if self.weighted else PAGERANK
+
+    @property
+    def name(self) -> str:
+        """Prefix of the job's id."""
+        return self.kind
+
+    def data_use(self) -> GraphOptions:
+        """Return the options for reading the edges."""
+        return GraphOptions(self.undirected)
+
+    def spec(self, job: JobId, facts: DataSetInfo) -> JobSpec:
+        """Return the job's complete spec for a graph. Every round processes all edges."""
+        return JobSpec(
+            id=job,
+            kind=self.kind,
+            data_dir=self.data_dir,
+            data_digest=facts.digest,
+            samples=facts.samples,
+            held_out=facts.held_out,
+            epochs=self.rounds,
+            batch=facts.samples,
+            learning_rate=1.0,
+            momentum=0.0,
+            seed=0,
+            payload_bytes=facts.payload_bytes,
+            target_loss=self.tolerance,
+            damping=self.damping,
+            stealing=self.stealing,
+            solo_enabled=not self.together,
+            plan=self.plan,
+            shares=self.shares,
+            streams_buckets=self.divides,
+            undirected=self.undirected,
+        )
+
+
+def _reject_unused(
+    request: JobRequest, choice: OptimizerKind | ScheduleKind, fields: Fields
+) -> None:
+    """Raise DaemonError (exit 2) if any of ``fields``, which ``choice`` ignores, is set."""
+    for field in fields:
+        if getattr(request, field) is not None:
+            name = field.replace("_", "-")
+            raise DaemonError(
+                f"{choice.value} does not use {name}",
+                hint=f"omit {name}, or choose another of: {', '.join(type(choice))}",
+                exit_code=Exit.WRONG_USAGE,
+            )
+
+
+def _or_default(value: NumberT | None, default: NumberT) -> NumberT:
+    return default if value is None else value
+
+
+def _convert_arguments(call: str, arguments: dict[str, Any], kind: type[RequestT]) -> RequestT:
+    try:
+        msgspec.json.encode(arguments)
+    except UnicodeEncodeError as error:
+        raise DaemonError(
+            f"{call}: text sent to other members must be valid UTF-8, but this is not: "
+            f"{error.object!r}",
+            hint="give a non-UTF-8 path as a URL: file:///srv/caf%E9",
+            exit_code=Exit.WRONG_USAGE,
+        ) from error
+    try:
+        return msgspec.convert(arguments, kind)
+    except msgspec.ValidationError as error:
+        raise DaemonError(f"{call}: {error}", exit_code=Exit.WRONG_USAGE) from error

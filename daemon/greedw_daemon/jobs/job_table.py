@@ -1,0 +1,548 @@
+"""This node's job table: the running job, one that may be starting, and any ending."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from greedw_daemon.jobs.active_job import ActiveJob
+from greedw_daemon.jobs.context import JobContext
+from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
+from greedw_daemon.jobs.prestart import PrestartedJob
+from greedw_daemon.jobs.resumption import new_job_id
+from greedw_daemon.jobs.state_copies import StateCache, obtain_state
+from greedw_daemon.programs.output_buffer import OutputBuffer
+from greedw_daemon.system.log_setup import get_logger
+from greedw_daemon.system.tasks import TaskSet
+from greedw_daemon.worker.hosting.job_memory import JobMemory
+from greedw_daemon.worker.shared_memory import Regions, available_bytes
+from greedw_p2p.errors import DaemonError, DataSetError, Exit, JobError, PeerError, WorkerError
+from greedw_p2p.executor.events import TimePassed
+from greedw_p2p.ids import EntryId, JobId, MemberId, StateDigest
+from greedw_p2p.jobs.kinds import ALLREDUCE, PROGRAM
+from greedw_p2p.jobs.model_labels import MajorityBaseline
+from greedw_p2p.jobs.registry import layout_of
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.limits import MIB
+from greedw_p2p.models.text_settings import TextUse
+from greedw_p2p.node.effects import (
+    ApplyResult,
+    BeginAttempt,
+    EndSegment,
+    FetchResult,
+    FlipState,
+    InstallState,
+    LoadJob,
+)
+from greedw_p2p.node.events import (
+    AttemptFinished,
+    JobMayLoad,
+    JobRefused,
+    ResultNotFetched,
+    StateInstalled,
+    StateNotInstalled,
+    WorkerFailed,
+)
+from greedw_p2p.node.status import JobStatus
+from greedw_p2p.wire.messages import JobExpected, StealingMessage
+
+ACTIVE_JOBS_MAX: Final = 4
+"""Maximum number of workers at a time."""
+
+ERROR_OUTPUT_LINES: Final = 20
+"""Number of trailing output lines shown when a program is refused."""
+
+RECHECK_INTERVAL_S: Final = 2.0
+"""Interval at which a refused program is checked again while its job runs."""
+
+log = get_logger()
+
+
+class JobTable:
+    """Table of the jobs that have a worker on this node, by job id."""
+
+    def __init__(self, context: JobContext) -> None:
+        self._context = context
+        self._jobs: dict[JobId, ActiveJob] = {}
+        self._kinds: dict[JobId, str] = {}
+        self._loading: dict[JobId, asyncio.Task[None]] = {}
+        self._preparing: dict[JobId, tuple[asyncio.Timeout, asyncio.Event]] = {}
+        """Jobs that a user's command is preparing, each with a timeout that cancels the preparation
+        and an event that is set when the preparation has ended."""
+
+        self._ending: set[JobId] = set()
+        self._recheck_tasks: dict[JobId, asyncio.Task[None]] = {}
+        """Recheck tasks of running jobs that were refused because the program or the permission to
+        run it was missing. Either may still arrive."""
+
+        self._deferred_loads: dict[JobId, LoadJob] = {}
+        """Load requests for jobs whose previous worker is still shutting down."""
+
+        self._final_state_fetch: tuple[JobId, asyncio.Task[None]] | None = None
+        """Id of an ended job, and the task that fetches its final state."""
+
+        self.data_description: tuple[str, ...] = ()
+        """Lines that describe the data of the newest job submitted on this node."""
+
+        self._previous_labels: tuple[JobId, str] | None = None
+        """Labels and vocabulary of the job that was unloaded last, whose final state may still be
+        in transit to this node."""
+
+        self.baselines: Final[dict[JobId, MajorityBaseline]] = {}
+        """Majority-class baselines of ended jobs, where known."""
+
+        self._past_progress = 0
+        self._running_id: JobId | None = None
+        self._state_cache = StateCache(context.load_state)
+        self._output = OutputBuffer()
+        self._prestarted = PrestartedJob()
+        self._tasks = TaskSet()
+
+    # -- job lifecycle ----------------------------------------------------------------------------
+
+    async def prepare(
+        self,
+        request: JobRequest | PageRankRequest,
+        choose: Callable[[JobRequest, JobSpec, int], Awaitable[JobRequest]] | None = None,
+        fit: Callable[[JobSpec], JobSpec] = lambda spec: spec,
+    ) -> tuple[JobSpec, StateDigest]:
+        """Prepare a job submitted on this node: its worker, data, code and initial state.
+
+        Args:
+            request: the user's job request.
+            choose: selects the number of local steps per round, or none. It receives the request, a
+                spec with one local step per round, and the duration of a step in nanoseconds.
+            fit: adapts the spec to the members' memory.
+
+        Raises:
+            DaemonError: preparation failed; the job has been discarded.
+        """
+        job, data_dir = new_job_id(request.name), request.data_dir
+        excluded_nodes = request.without if isinstance(request, JobRequest) else ()
+        async with self._registered(job, request.kind, excluded_nodes) as active_job:
+            if isinstance(request, JobRequest) and request.program:
+                request, data_dir = await self._context.programs.prepare_uploaded(request)
+            data_info = await active_job.probe_data(request.kind, data_dir, request.data_use())
+            self.data_description = data_info.description
+            spec = request.spec(job, data_info)
+            if isinstance(request, JobRequest) and request.local_steps == 0 and choose is not None:
+                chosen = await choose(request, spec, await active_job.time_step(spec))
+                spec = chosen.spec(job, data_info)
+            spec = fit(spec)
+            return spec, await active_job.initialise(spec)
+
+    async def prepare_all_reduce(
+        self, request: AllReduceRequest, units: int
+    ) -> tuple[JobSpec, StateDigest]:
+        """Prepare an all-reduce submitted on this node: its worker, code and memory.
+
+        Raises:
+            DaemonError: preparation failed; the job has been discarded.
+        """
+        spec = request.spec(new_job_id(ALLREDUCE), units)
+        async with self._registered(spec.id, spec.kind) as active_job:
+            await active_job.start(spec.kind)
+            return spec, await active_job.initialise(spec)
+
+    async def resume(self, spec: JobSpec, digest: StateDigest, state: bytearray) -> JobSpec:
+        """Prepare a job that resumes from a checkpoint: its worker, data and code.
+
+        Returns:
+            The spec, adjusted for the remaining rounds, which in a text job may touch more words.
+
+        Raises:
+            DaemonError: preparation failed; the job has been discarded.
+        """
+        async with self._registered(spec.id, spec.kind, spec.excluded_nodes) as active_job:
+            text = spec.text
+            if spec.kind == PROGRAM:
+                await self._context.programs.ensure_stored(spec, self._context.me.node)
+            if text is None:
+                await active_job.start(spec.kind)
+            else:
+                is_static = text.touched == 0
+                use = TextUse(spec.epochs, spec.batch, spec.seed, is_static=is_static)
+                worker, me = await active_job.start(spec.kind), self._context.me.node
+                probe = partial(worker.probe_data, spec.kind, use=use)
+                probed = (await self._context.data_sets.probe_data(spec, me, probe)).text
+                touched = 0 if probed is None else probed.touched
+                text = msgspec.structs.replace(text, touched=touched)
+                spec = msgspec.structs.replace(spec, text=text)
+            await active_job.restore(spec, digest, memoryview(state))
+            return spec
+
+    async def stop_preparing(self, job: JobId) -> bool:
+        """Cancel a job that is still being prepared; return False if there is no such job."""
+        if job not in self._preparing:
+            return False
+        timeout, ended = self._preparing[job]
+        if timeout.when() is None:
+            timeout.reschedule(0)
+        await ended.wait()
+        return True
+
+    def round_us(self, job: JobId) -> int:
+        """Return the time this machine needs for a whole round of a job, or 0 if unknown."""
+        memory = self._memory_of(job)
+        return 0 if memory is None else memory.round_us
+
+    def free_mib(self) -> int:
+        """Return the memory available to a new job, including what current jobs will free."""
+        memories = (active_job.memory for active_job in self._jobs.values())
+        held = sum(Regions.of(m.layout).total for m in memories if m is not None and m.is_mapped)
+        return (available_bytes() + held) // MIB
+
+    def prestart(self, message: JobExpected) -> None:
+        """Prestart a worker for a job that another node is about to submit, or cancel it."""
+        if not message.kind:
+            self._prestarted.discard(message.job)
+        elif self._jobs.keys() <= self._ending:
+            self._prestarted.prestart(self._create_job(message.job), message.kind)
+
+    def end_segment(self, request: EndSegment) -> None:
+        """Ask a job's worker to end its solo segment early."""
+        if request.job in self._jobs:
+            self._jobs[request.job].dispatch(request)
+
+    def load(self, request: LoadJob) -> None:
+        """Load a job submitted on another node. A loaded job reports its readiness again."""
+        job = request.spec.id
+        self._cancel_recheck(job)
+        if job in self._ending:
+            self._deferred_loads[job] = (
+                request  # the node would not repeat the request for a long time
+            )
+            return
+        known = self._jobs.get(job)
+        if known is not None:
+            known.load_again(request)
+            return
+        if len(self._jobs) >= ACTIVE_JOBS_MAX:
+            self._context.post(JobRefused(job, "too many jobs are starting or ending here"))
+            return
+        active_job = self._jobs[job] = self._prestarted.take(
+            job, request.spec.kind
+        ) or self._create_job(job)
+        self._loading[job] = self._tasks.start(self._load(active_job, request), f"load {job}")
+
+    def unload(self, job: JobId) -> None:
+        """Stop a job's worker in the background, and cancel any fetch of its final state."""
+        self._deferred_loads.pop(job, None)
+        if self._final_state_fetch is not None and self._final_state_fetch[0] == job:
+            self._final_state_fetch[1].cancel()
+        self._cancel_recheck(job)
+        if job in self._jobs and job not in self._ending:
+            self._ending.add(job)
+            self._tasks.start(self.discard(job), f"unload {job}")
+
+    async def discard(self, job: JobId) -> None:
+        """Stop a job's worker and wait until it has exited."""
+        self._ending.add(job)
+        loading = self._loading.pop(job, None)
+        if loading is not None:
+            loading.cancel()
+            await asyncio.wait((loading,))
+        active_job = self._jobs.get(job)
+        if active_job is not None:
+            if active_job.memory is not None and active_job.memory.model_labels:
+                self._previous_labels = job, active_job.memory.model_labels
+            if (baseline := self.baseline_of(job)) is not None:
+                self.baselines[job] = baseline
+            await active_job.stop()
+        if active_job is not None and self._jobs.get(job) is active_job:
+            del self._jobs[job]
+            self._past_progress += active_job.progress
+        if self._kinds.pop(job, None) is not None:
+            self._context.announce(JobExpected(job, ""), ())
+        self._ending.discard(job)
+        deferred = self._deferred_loads.pop(job, None)
+        if deferred is not None:
+            self.load(deferred)
+
+    async def close(self) -> None:
+        """Stop all workers."""
+        await self._tasks.close()
+        await self._prestarted.close()
+        await asyncio.gather(*(active_job.stop() for active_job in self._jobs.values()))
+        self._jobs.clear()
+        await self._state_cache.close()
+
+    def tick(self, elapsed_us: int) -> None:
+        """Advance the timers that replace hung workers and expire unused state copies."""
+        for active_job in self._jobs.values():
+            active_job.dispatch(TimePassed(elapsed_us))
+        self._state_cache.expire()
+        self._prestarted.tick(elapsed_us)
+        self._context.data_sets.tick(elapsed_us)
+
+    @property
+    def progress(self) -> int:
+        """Monotonic counter that increases while this node's workers make progress."""
+        return self._past_progress + sum(active_job.progress for active_job in self._jobs.values())
+
+    # -- attempts ----------------------------------------------------------------------------------
+
+    def begin_attempt(self, attempt: BeginAttempt) -> None:
+        """Take part in an attempt."""
+        active_job = self._select_running_job(attempt.spec.id)
+        if active_job is not None:
+            active_job.begin_attempt(attempt)
+
+    def handle_stealing_message(self, sender: MemberId, message: StealingMessage) -> None:
+        """Handle a work-stealing message from another participant of the running round."""
+        for active_job in self._jobs.values():
+            active_job.handle_stealing_message(sender, message)
+
+    def fetch_result(self, request: FetchResult) -> None:
+        """Fetch the bytes of a result for the running job."""
+        mapped = [active_job for active_job in self._jobs.values() if active_job.is_mapped]
+        active_job = next(
+            (active_job for active_job in mapped if active_job.id == self._running_id), None
+        )
+        if active_job is None and mapped:
+            active_job = mapped[-1]
+        if active_job is not None:
+            active_job.dispatch(request)
+            return
+        fields = (request.index, request.digest, request.holder)
+        self._context.post(ResultNotFetched(*fields, "no job is loaded here"))
+
+    def apply(self, request: ApplyResult) -> None:
+        """Apply an entry's result to compute the next state."""
+        active_job = self._select_running_job(request.spec.id)
+        if active_job is not None:
+            active_job.dispatch(request)
+
+    def flip(self, entry_id: EntryId) -> None:
+        """Make the state after an entry the current one."""
+        for active_job in self._jobs.values():
+            active_job.dispatch(FlipState(entry_id))
+
+    def on_attempt_finished(self, finished: AttemptFinished) -> None:
+        """Record that an attempt's result is complete."""
+        for active_job in self._jobs.values():
+            active_job.on_attempt_finished(finished)
+
+    # -- states and content ------------------------------------------------------------------------
+
+    def install(self, request: InstallState) -> None:
+        """Install a state as its job's committed copy, or cache an ended job's final state."""
+        if request.is_last:
+            if self._final_state_fetch is not None:
+                self._final_state_fetch[1].cancel()
+            task = self._tasks.start(
+                self._fetch_final_state(request), f"fetch the final state of {request.spec.id}"
+            )
+            self._final_state_fetch = request.spec.id, task
+            return
+        active_job = self._jobs.get(request.spec.id)
+        if active_job is None or not active_job.is_mapped:
+            fields = (request.spec.id, request.state, request.holder)
+            self._context.post(StateNotInstalled(*fields, "the job is not loaded here"))
+            return
+        self._running_id = request.spec.id
+        active_job.install(request)
+
+    def cache_state(self, digest: StateDigest) -> None:
+        """Cache a copy of a committed state for as long as peers keep fetching it."""
+        if not digest:
+            return
+        active_job = self._holder_of(digest)
+        if active_job is None:
+            self._state_cache.add_from_checkpoint(digest)
+        else:
+            active_job.cache_state()
+
+    def copy_state(self, digest: StateDigest) -> "asyncio.Future[memoryview] | None":
+        """Return a future for a copy of a committed state, or None if it is not in memory."""
+        active_job = self._holder_of(digest)
+        if active_job is not None:
+            return active_job.copy_state()
+        cached = self._state_cache.find(digest)
+        if cached is None:
+            return None
+        future: asyncio.Future[memoryview] = asyncio.get_running_loop().create_future()
+        future.set_result(cached)  # the job has ended, so the state cannot change
+        return future
+
+    def content(self, digest: bytes) -> memoryview | None:
+        """Return a view of the content with a digest, or None. The bytes may change later."""
+        cached = self._state_cache.find(digest)
+        if cached is not None:
+            return cached
+        candidates = (active_job.content(digest) for active_job in self._jobs.values())
+        return next((content for content in candidates if content is not None), None)
+
+    def labels_of(self, job: JobId) -> str:
+        """Return a job's encoded labels and vocabulary; empty if they are not in memory."""
+        memory, previous = self._memory_of(job), self._previous_labels
+        if memory is not None and memory.model_labels:
+            return memory.model_labels
+        return previous[1] if previous is not None and previous[0] == job else ""
+
+    # -- status -----------------------------------------------------------------------------------
+
+    def baseline_of(self, job: JobId) -> MajorityBaseline | None:
+        """Return a job's majority-class baseline, or None if it is unknown."""
+        memory = self._memory_of(job)
+        return (
+            self.baselines.get(job)
+            if memory is None or memory.baseline is None
+            else memory.baseline
+        )
+
+    def output_after(self, job: JobId, after: int) -> dict[str, Any]:
+        """Return a program's output on this node after a line number, and whether it ended."""
+        return self._output.lines_after(job, after) | {"ended": job not in self._jobs}
+
+    def preparing_entries(self, listed: set[str]) -> list[dict[str, Any]]:
+        """Return status entries for the jobs that are being prepared and not in ``listed``."""
+        return [
+            _preparing(active_job, self._kinds[active_job.id])
+            for active_job in self._jobs.values()
+            if active_job.id not in listed and active_job.id in self._kinds
+        ]
+
+    # -- internals --------------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def _registered(
+        self, job: JobId, kind: str, excluded_nodes: Collection[str] = ()
+    ) -> AsyncGenerator[ActiveJob]:
+        """Register a job while a user's command prepares it; discard the job on failure."""
+        if len(self._jobs) >= ACTIVE_JOBS_MAX:
+            raise DaemonError(
+                "too many jobs are starting or ending on this node",
+                hint="try again in a few seconds; greedw jobs lists them",
+                exit_code=Exit.REFUSED,
+            )
+        active_job = self._jobs[job] = self._create_job(job)
+        self._kinds[job] = kind
+        self._context.announce(JobExpected(job, kind), excluded_nodes)
+        timeout, ended = asyncio.timeout(None), asyncio.Event()
+        try:
+            async with timeout:
+                self._preparing[job] = timeout, ended
+                try:
+                    yield active_job
+                finally:
+                    del self._preparing[job]
+                if timeout.when() is not None:
+                    raise TimeoutError  # noqa: TRY301 - stopped just as preparation ended
+        except BaseException as error:
+            await self.discard(job)
+            if isinstance(error, TimeoutError) and timeout.when() is not None:
+                raise DaemonError(f"job {job} was stopped by a user before it began") from None
+            if isinstance(error, DataSetError):
+                message = f"{error}{self._output_tail(job)}"
+                raise DaemonError(message, hint=error.hint, exit_code=Exit.INCOMPATIBLE) from error
+            if isinstance(error, WorkerError):
+                raise DaemonError(str(error), hint=error.detail) from error
+            if isinstance(error, JobError):
+                raise DaemonError(str(error)) from error
+            raise
+        finally:
+            ended.set()
+
+    def _output_tail(self, job: JobId) -> str:
+        """Return the last output of a program that failed to start, for the error message.
+
+        No client follows the job's output yet, so the user would not see it otherwise.
+        """
+        lines = self._output.lines_after(job, 0)["lines"][-ERROR_OUTPUT_LINES:]
+        return "\n".join(["\nIt had printed:", *lines]) if lines else ""
+
+    def _memory_of(self, job: JobId) -> JobMemory | None:
+        active_job = self._jobs.get(job)
+        return None if active_job is None else active_job.memory
+
+    def _create_job(self, job: JobId) -> ActiveJob:
+        return ActiveJob(job, self._context, self._state_cache, self._output)
+
+    async def _load(self, active_job: ActiveJob, request: LoadJob) -> None:
+        refusal = await active_job.load(request)
+        self._loading.pop(active_job.id, None)
+        if not refusal:
+            return
+        self._jobs.pop(active_job.id, None)
+        if active_job.lacks_program:
+            work = self._recheck(request)
+            self._recheck_tasks[active_job.id] = self._tasks.start(work, f"recheck {active_job.id}")
+        self._context.post(
+            JobRefused(active_job.id, refusal)
+        )  # the node unloads it unless it is running
+
+    async def _fetch_final_state(self, request: InstallState) -> None:
+        """Fetch the final state of a job that has no local worker, and report the outcome."""
+        fields = request.spec.id, request.state, request.holder
+        try:
+            size = layout_of(request.spec).state_bytes
+            fetched = await obtain_state(
+                self._context, self._state_cache, request.state, request.holder, size
+            )
+        except (JobError, PeerError) as error:
+            self._context.post(StateNotInstalled(*fields, str(error)))
+        else:
+            self._state_cache.add(request.state, fetched[0])
+            self._context.post(StateInstalled(request.spec.id, request.state, fetched[1]))
+
+    def _cancel_recheck(self, job: JobId) -> None:
+        task = self._recheck_tasks.pop(job, None)
+        if task is not None:
+            task.cancel()
+
+    async def _recheck(self, request: LoadJob) -> None:
+        """Notify the node once a refused program can run. Unloading the job cancels this."""
+        job = request.spec.id
+        while True:
+            await asyncio.sleep(RECHECK_INTERVAL_S)
+            with contextlib.suppress(DataSetError):
+                await self._context.programs.ensure_stored(request.spec, request.holder)
+                break
+        del self._recheck_tasks[job]
+        self._context.post(JobMayLoad(job))
+
+    def _holder_of(self, digest: StateDigest) -> ActiveJob | None:
+        """Return the job whose committed state has this digest, if any."""
+        holders = (active_job for active_job in self._jobs.values() if active_job.is_mapped)
+        return next((active_job for active_job in holders if active_job.state == digest), None)
+
+    def _select_running_job(self, job: JobId) -> ActiveJob | None:
+        """Mark a job as the running one and return it.
+
+        If the job has no worker on this node, report a worker failure and return None.
+        """
+        active_job = self._jobs.get(job)
+        if active_job is None:
+            # For example, a user canceled the job just as it entered the log. The node must be
+            # notified, or all members would wait for this node's share.
+            log.error("job has no worker here", job=job)
+            self._context.post(WorkerFailed(job, "its worker was ended before the job began"))
+        else:
+            self._running_id = job
+        return active_job
+
+
+def _preparing(active_job: ActiveJob, kind: str) -> dict[str, Any]:
+    spec = active_job.spec
+    status = JobStatus(
+        id=active_job.id,
+        kind=kind,
+        state="preparing",
+        round=0,
+        rounds=0 if spec is None else spec.rounds,
+        epochs=0 if spec is None else spec.epochs,
+        batch=0 if spec is None else spec.batch,
+        samples=0 if spec is None else spec.samples,
+        held_out=0 if spec is None else spec.held_out,
+        loss=None,
+        accuracy=None,
+        accuracy_round=0,
+        digests={},
+        reason=active_job.stage,
+    )
+    entry: dict[str, Any] = msgspec.to_builtins(status)
+    return entry

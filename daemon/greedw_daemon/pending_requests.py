@@ -1,0 +1,86 @@
+"""User requests to the node's state machine, matched to their replies by request number."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.node.effects import Reply
+from greedw_p2p.node.events import Event
+from greedw_p2p.wire.messages import RequestFault
+
+REQUEST_S: Final = 60.0
+"""Timeout of a request within the cluster, which has to wait for the round in progress."""
+
+
+SEE_STATUS: Final = "greedw status shows the state of the cluster"
+_EXIT_CODES: Final = {
+    RequestFault.FAILED: Exit.FAILED,
+    RequestFault.USAGE: Exit.WRONG_USAGE,
+    RequestFault.UNREACHABLE: Exit.UNREACHABLE,
+    RequestFault.BUSY: Exit.REFUSED,
+    RequestFault.UNFIT: Exit.INCOMPATIBLE,
+}
+
+
+class Requests:
+    """Pending requests that await the node's reply."""
+
+    def __init__(self, post: Callable[[Event], None]) -> None:
+        self._post = post
+        self._waiting: dict[int, asyncio.Future[Reply]] = {}
+        self._last_number = 0
+
+    async def make(
+        self,
+        event: Callable[[int], Event],
+        timeout_s: float = REQUEST_S,
+        is_progressing: Callable[[], bool] = lambda: False,
+    ) -> Reply:
+        """Post the event built from a new request number, and return the node's reply.
+
+        The timeout ``timeout_s`` is extended as long as ``is_progressing`` reports progress.
+
+        Raises:
+            DaemonError: the reply is an error or does not arrive in time.
+        """
+        self._last_number += 1
+        number = self._last_number
+        waiting: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = waiting
+        self._post(event(number))
+        try:
+            while not (await asyncio.wait((waiting,), timeout=timeout_s))[0]:
+                if not is_progressing():
+                    raise DaemonError(
+                        f"the cluster did not complete the request within {timeout_s:.0f} s",
+                        hint="greedw status shows what it is waiting for",
+                        exit_code=Exit.UNREACHABLE,
+                    )
+            reply = waiting.result()
+        finally:
+            del self._waiting[number]
+        if reply.error:
+            raise DaemonError(
+                reply.error,
+                hint=SEE_STATUS,
+                exit_code=_EXIT_CODES[reply.fault],
+            )
+        return reply
+
+    def post_without_reply(self, event: Callable[[int], Event]) -> None:
+        """Post a request without waiting for its reply."""
+        self._last_number += 1
+        self._post(event(self._last_number))
+
+    def on_reply(self, reply: Reply) -> None:
+        """Deliver a reply to the caller that is waiting for it, if any."""
+        waiting = self._waiting.get(reply.request)
+        if waiting is not None and not waiting.done():
+            waiting.set_result(reply)
+
+    def fail_all(self, reason: str) -> None:
+        """Fail all pending requests because this incarnation has ended."""
+        for waiting in self._waiting.values():
+            if not waiting.done():
+                waiting.set_exception(DaemonError(reason, exit_code=Exit.NOT_RUNNING))

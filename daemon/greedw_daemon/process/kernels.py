@@ -1,0 +1,79 @@
+"""The daemon's own kernels, for summation and planning, compiled at its first start."""
+
+import gc
+import importlib
+import os
+import time
+from pathlib import Path
+from typing import Any, Final
+
+from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.kernels import cache_dirs
+
+KERNEL_COUNT: Final = 7
+"""Number of kernels; a test verifies it."""
+
+CACHE_DIRECTORY: Final = "kernels"
+"""Fallback cache directory for compiled code, inside the state directory."""
+
+log = get_logger()
+
+
+def allow_cache_in(state_dir: Path) -> None:
+    """Allow caching compiled code in the state directory if no other location is writable."""
+    if os.path.isdir(state_dir):  # Path.is_dir() raises if permission is denied
+        cache_dirs.set_fallback_directory(state_dir / CACHE_DIRECTORY)
+
+
+class Kernels:
+    """Loads the kernels in a thread, while the event loop can query the progress."""
+
+    def __init__(self, state_dir: Path) -> None:
+        """Store the state directory, which is the fallback cache location."""
+        self._state_dir = state_dir
+        self._number = 0
+        self._is_compiling = False
+        self._is_done = False
+
+    def load(self) -> None:
+        """Import the modules that need numba and compile the kernels.
+
+        This takes seconds, or a minute on the first start. Modules that the daemon needs at startup
+        must not import the modules imported here.
+        """
+        allow_cache_in(self._state_dir)
+        importlib.import_module("greedw_daemon.runtime")
+        from greedw_p2p.kernels import cache, summation  # noqa: PLC0415
+        from greedw_p2p.plan import prediction  # noqa: PLC0415
+
+        started_s = time.monotonic()
+        cache.lookup_callbacks.append(self._on_kernel)
+        summation.warm()
+        prediction.warm()
+        cache.lookup_callbacks.remove(self._on_kernel)
+        if self._is_compiling:
+            log.info("kernels compiled", seconds=round(time.monotonic() - started_s, 1))
+        # A full garbage collection would spend 30 ms scanning these long-lived objects.
+        gc.freeze()
+        self._is_done = True
+
+    def progress_text(self) -> str:
+        """Return the startup progress message, without a final period; empty when done."""
+        if self._is_done:
+            return ""
+        if self._is_compiling:
+            message = "greedwd is compiling its kernels, the first time only"
+            return f"{message}: {self._number} of {KERNEL_COUNT}"
+        return "greedwd is starting"
+
+    async def handle_starting(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Handle the ``starting`` call, which does not wait until the daemon is ready."""
+        del arguments
+        compiling = self._number if self._is_compiling and not self._is_done else 0
+        return {"text": self.progress_text(), "compiling": compiling, "kernels": KERNEL_COUNT}
+
+    def _on_kernel(self, is_cached: bool) -> None:  # noqa: FBT001 - see notices
+        self._number += 1
+        if not is_cached and not self._is_compiling:
+            self._is_compiling = True
+            log.info("compiling kernels", reason="first start, or greedw has changed")

@@ -1,0 +1,1 @@
+"""Users' programs on this node: their files, the permission to run them, and their output."""

@@ -1,0 +1,175 @@
+"""On-disk store of users' programs, keyed by digest, and the program permission check.
+
+Each program has a directory in the state directory::
+
+    programs/<digest>/packed      the bundle, as sent between members
+                      own         marks a program that was uploaded on this machine
+                      files/      the unpacked bundle, where a worker runs it
+                      models/     per job, what export needs in addition to a checkpoint
+
+All methods block.
+"""
+
+import shutil
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_daemon.cluster.state_files import read_file, write_file
+from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.errors import DataSetError, MalformedMessageError, StateDirError
+from greedw_p2p.ids import ContentDigest
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.programs.bundle import Bundle, digest_of, unpack, write
+from greedw_p2p.programs.settings import MODELS_DIRECTORY
+from greedw_p2p.record import DIGEST_BYTES
+
+DIRECTORY: Final = "programs"
+_PACKED: Final = "packed"
+_LOCAL_MARKER: Final = "own"
+_FILES: Final = "files"
+_NEWEST_MODELS: Final = 4
+"""Number of recent model files kept without a checkpoint, which may not be written yet."""
+
+log = get_logger()
+
+
+class ProgramFiles:
+    """This node's stored programs. Call ``check`` before any other use of a program."""
+
+    def __init__(self, state_dir: Path, name: str, allows_members: Callable[[], bool]) -> None:
+        """``allows_members`` returns whether other members' programs may run on this machine."""
+        self._directory = state_dir / DIRECTORY
+        self._checkpoints = CheckpointStore(state_dir)
+        self._name = name
+        self._allows_members = allows_members
+
+    def check(self, spec: JobSpec) -> ContentDigest:
+        """Return the digest of a job's program after checking that it may run on this machine.
+
+        Raises:
+            DataSetError: the machine's owner has not permitted it, or the spec has no program.
+        """
+        program = spec.program
+        if program is None or len(program.digest) != DIGEST_BYTES:
+            raise DataSetError(f"{spec.id} specifies no program")
+        self.check_digest(program.digest)
+        return program.digest
+
+    def check_digest(self, digest: ContentDigest) -> None:
+        """Check that a program may run on this machine.
+
+        Raises:
+            DataSetError: the machine's owner has not permitted it. The hint names the command that
+                grants the permission.
+        """
+        if self._allows_members() or (self._directory / digest.hex() / _LOCAL_MARKER).exists():
+            return
+        raise DataSetError(
+            f"{self._name} does not run programs submitted on other machines",
+            hint=f"If its owner trusts the members, run on {self._name}: greedw join --programs",
+        )
+
+    def read_packed(self, digest: ContentDigest) -> bytes | None:
+        """Return a stored packed program, or None if it is missing or damaged."""
+        try:
+            packed = read_file(self._directory / digest.hex() / _PACKED)
+        except StateDirError as error:
+            log.warning("program cannot be read", reason=str(error))
+            return None
+        return packed if packed is not None and digest_of(packed) == digest else None
+
+    def write_packed(self, digest: ContentDigest, packed: bytes, *, is_local: bool) -> None:
+        """Store a packed program durably.
+
+        Raises:
+            DataSetError: the program cannot be written.
+        """
+        directory = self._directory / digest.hex()
+        try:
+            directory.mkdir(parents=True, exist_ok=True)
+            write_file(directory / _PACKED, packed)
+            if is_local:
+                write_file(directory / _LOCAL_MARKER, b"")
+        except OSError as error:
+            raise DataSetError(f"cannot store the program in {directory}: {error}") from error
+        except StateDirError as error:
+            raise DataSetError(str(error), hint=error.hint) from error
+
+    def main_path(self, digest: ContentDigest) -> str:
+        """Return the path at which ``extract`` puts a program's main file, without writing."""
+        packed = self.read_packed(digest)
+        return str(
+            self._directory
+            / digest.hex()
+            / _FILES
+            / ("main.py" if packed is None else unpack_program(packed).main)
+        )
+
+    def extract(self, digest: ContentDigest) -> tuple[bytes, str]:
+        """Unpack a program if needed, and return its packed bytes and its main file's path.
+
+        Raises:
+            DataSetError: the program is not stored on this machine, or cannot be unpacked.
+        """
+        packed = self.read_packed(digest)
+        if packed is None:
+            raise DataSetError(
+                f"the program {digest.hex()} is not on {self._name}",
+                hint="start the job again from the program's file: greedw train FILE",
+            )
+        bundle, directory = unpack_program(packed), self._directory / digest.hex() / _FILES
+        try:
+            if not _is_intact(bundle, directory):
+                shutil.rmtree(directory, ignore_errors=True)
+                write(bundle, directory)
+            main = str(directory / bundle.main)
+            main.encode()
+        except OSError as error:
+            raise DataSetError(f"the program cannot be unpacked: {error}") from error
+        except UnicodeEncodeError as error:
+            raise DataSetError(
+                f"the path {directory} is not valid UTF-8",
+                hint="programs need a state directory with a UTF-8 path: greedwd --state-dir DIR",
+            ) from error
+        return packed, main
+
+    def remove_unneeded(self, needed: Collection[ContentDigest]) -> None:
+        """Delete the programs that no checkpoint refers to, except those in ``needed``."""
+        names = {digest.hex() for digest in needed}
+        jobs = set(self._checkpoints.jobs())
+        models = sorted(
+            self._directory.glob(f"*/{MODELS_DIRECTORY}/*"), key=lambda p: p.stat().st_mtime
+        )
+        for path in models[:-_NEWEST_MODELS]:
+            if path.name not in jobs:
+                path.unlink(missing_ok=True)
+        for stored in self._checkpoints.list_checkpoints():
+            job = stored.checkpoint.entry.job
+            if job is not None and job.spec.program is not None:
+                names.add(job.spec.program.digest.hex())
+        for directory in self._directory.iterdir() if self._directory.is_dir() else ():
+            if directory.name not in names:
+                log.info("program removed", path=str(directory))
+                shutil.rmtree(directory, ignore_errors=True)
+
+
+def unpack_program(packed: bytes) -> Bundle:
+    """Return the files of a packed program.
+
+    Raises:
+        DataSetError: the bytes are not a valid bundle, although their digest matched.
+    """
+    try:
+        return unpack(packed)
+    except MalformedMessageError as error:
+        raise DataSetError(str(error)) from error
+
+
+def _is_intact(bundle: Bundle, directory: Path) -> bool:
+    """Return whether all unpacked files are intact. A power failure can leave some empty."""
+    try:
+        return all((directory / name).read_bytes() == data for name, data in bundle.files.items())
+    except OSError:
+        return False

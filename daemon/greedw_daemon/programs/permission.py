@@ -1,0 +1,47 @@
+"""The daemon's program permission, from the settings or from a command by the owner."""
+
+from collections.abc import Callable
+from typing import Any
+
+from greedw_daemon.configuration.program_permission import ProgramPolicy, write_program_permission
+from greedw_daemon.configuration.settings import Settings
+from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.errors import ConfigError
+
+log = get_logger()
+
+
+class ProgramPermission:
+    """The current program permission. Revoking it does not stop running workers."""
+
+    def __init__(self, settings: Settings, read: Callable[[], Settings]) -> None:
+        """Initialize from the settings; ``read`` reloads them."""
+        self.programs = ProgramPolicy(settings.programs)
+        self._state_dir = settings.state_dir
+        self._read = read
+
+    def allows_members(self) -> bool:
+        """Return whether programs started by other members may run on this machine."""
+        return self.programs is ProgramPolicy.MEMBERS
+
+    def reload(self) -> None:
+        """Reload the permission; if the settings are unreadable, deny other members' programs."""
+        try:
+            self.programs = ProgramPolicy(self._read().programs)
+        except ConfigError as error:
+            self.programs = ProgramPolicy.OWN
+            log.warning("programs of members do not run here", reason=str(error), hint=error.hint)
+
+    def update(self, arguments: dict[str, Any]) -> None:
+        """Store the permission given in a call, if any. An explicit setting takes precedence."""
+        allowed = arguments.get("programs")
+        if allowed is None:
+            return
+        write_program_permission(self._state_dir, allowed=allowed is True)
+        self.reload()
+        log.info("programs that may run here", of=self.programs.value)
+
+    async def handle_call(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Handle the ``consent`` call: apply any change and return the effective permission."""
+        self.update(arguments)
+        return {"programs": self.programs.value}

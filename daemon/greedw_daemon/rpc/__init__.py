@@ -1,0 +1,1 @@
+"""Entry points for requests: control-socket calls, and connections on the listening port."""

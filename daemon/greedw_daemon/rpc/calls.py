@@ -1,0 +1,186 @@
+"""Control calls that require a running node, that is, membership in a cluster."""
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from greedw_daemon.control.arguments import integer_argument, string_list_argument
+from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
+from greedw_daemon.jobs.programs import ProgramPart
+from greedw_daemon.jobs.resumption import ResumeRequest
+from greedw_daemon.network.link_check import PeerLink
+from greedw_daemon.network.tracing import ROUNDS_MAX
+from greedw_daemon.upgrading.installation import installation_of_process
+from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.explain.explanation import explain, peer_bandwidths
+from greedw_p2p.explain.forecast import forecast
+
+if TYPE_CHECKING:
+    from greedw_daemon.runtime import NodeRuntime
+
+Call = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
+
+
+class NodeCalls:
+    """Handlers that need a running node; ``require_runtime`` returns it or raises."""
+
+    def __init__(self, require_runtime: "Callable[[], NodeRuntime]") -> None:
+        self._require_runtime = require_runtime
+
+    def by_name(self) -> dict[str, Call]:
+        """Return the handlers by call name."""
+        submission_calls = {
+            "train": self._train,
+            "pagerank": self._pagerank,
+            "resume": self._resume,
+            "allreduce": self._all_reduce,
+        }
+        return {name: _with_build_check(submit) for name, submit in submission_calls.items()} | {
+            "program": self._program,
+            "environment": _environment,
+            "measurements": self._measurements,
+            "printed": self._printed,
+            "explain": self._explain,
+            "foresee": self._forecast,
+            "examine": self._examine,
+            "trace": self._trace,
+            "stop": self._stop,
+            "evict": self._evict,
+            "recover": self._recover,
+            "upgrade": self._upgrade,
+        }
+
+    async def _train(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        request, submissions = JobRequest.parse(arguments), self._require_runtime().submissions
+        response: dict[str, Any] = {"job": await submissions.train(request)}
+        response |= (
+            {"about": list(submissions.data_description)} if submissions.data_description else {}
+        )
+        response |= {"warnings": list(submissions.warnings)} if submissions.warnings else {}
+        if submissions.local_sgd_speedup:
+            response["local_times"] = submissions.local_sgd_speedup
+        chosen = submissions.mode_choice
+        return (
+            response if chosen is None else response | {"local_steps": msgspec.to_builtins(chosen)}
+        )
+
+    async def _program(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Receive one part of a user's program, which may not fit in a single request line."""
+        await self._require_runtime().programs.upload(ProgramPart.parse(arguments))
+        return {}
+
+    async def _pagerank(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        request, submissions = PageRankRequest.parse(arguments), self._require_runtime().submissions
+        job = await submissions.train(request)
+        response: dict[str, Any] = {"job": job, "about": list(submissions.data_description)}
+        return response | ({"warnings": list(submissions.warnings)} if submissions.warnings else {})
+
+    async def _resume(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        request = ResumeRequest.parse(arguments)
+        return await self._require_runtime().submissions.resume(request)
+
+    async def _all_reduce(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        request = AllReduceRequest.parse(arguments)
+        job, nodes = await self._require_runtime().submissions.all_reduce(request)
+        return {"job": job, "nodes": nodes}
+
+    async def _measurements(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        job, after = str(arguments.get("job") or ""), integer_argument(arguments, "after", -1)
+        return {"rounds": self._require_runtime().measurements(job, after)}
+
+    async def _printed(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        job, after = str(arguments.get("job") or ""), integer_argument(arguments, "after", 0)
+        return self._require_runtime().submissions.output_after(job, after)
+
+    async def _explain(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        node = arguments.get("node")
+        snapshot = self._require_runtime().cluster_snapshot()
+        # Use a thread: computing all plans of a large cluster is slow and must not delay
+        # heartbeats.
+        found = await asyncio.to_thread(explain, snapshot, None if node is None else str(node))
+        response: dict[str, Any] = await asyncio.to_thread(msgspec.to_builtins, found)
+        return response
+
+    async def _forecast(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        changes = string_list_argument(arguments, "changes")
+        snapshot = self._require_runtime().cluster_snapshot()
+        found = await asyncio.to_thread(forecast, snapshot, changes)
+        response: dict[str, Any] = await asyncio.to_thread(msgspec.to_builtins, found)
+        return response
+
+    async def _examine(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Test the links to all connected peers, or only to the named peer."""
+        runtime, only = self._require_runtime(), arguments.get("node")
+        # Use the status's names, which add an id prefix when two machines have the same name.
+        status_names = {member["id"]: str(member["name"]) for member in runtime.status()["members"]}
+        names = {
+            peer.node: status_names.get(peer.node, peer.name) for peer in runtime.mesh.members()
+        }
+        peers = [m for m in runtime.mesh.members() if only in {None, names[m.node], m.node}]
+        answers = await runtime.exchange.link_checker.check_links(peers)
+        bandwidths = {}
+        with contextlib.suppress(DaemonError):  # not a member yet: no view to plan from
+            snapshot = runtime.cluster_snapshot()
+            bandwidths = await asyncio.to_thread(peer_bandwidths, snapshot, runtime.me.node)
+        links: list[PeerLink] = []
+        for peer in peers:
+            info = runtime.mesh.tcp_info(peer.node)
+            rtt_ms = info.min_rtt_us / 1000 if info and info.min_rtt_us else None
+            both = bandwidths.get(peer.node, (None, None))
+            name, response = names[peer.node], answers[peer.node]
+            links.append(PeerLink(name, str(peer.address), response, rtt_ms, *both))
+        return {"peers": msgspec.to_builtins(links)}
+
+    async def _trace(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Return a trace of every node's activity during the next rounds."""
+        runtime, rounds = self._require_runtime(), integer_argument(arguments, "rounds", 10)
+        if not 1 <= rounds <= ROUNDS_MAX:
+            raise DaemonError(f"rounds must be from 1 to {ROUNDS_MAX}", exit_code=Exit.WRONG_USAGE)
+        peers = runtime.mesh.members()
+        traces = await runtime.exchange.tracer.trace(
+            runtime.member, peers, rounds, is_busy=runtime.data_plane.is_busy
+        )
+        return {"nodes": await asyncio.to_thread(msgspec.to_builtins, traces)}
+
+    async def _stop(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        job = str(arguments.get("job") or "")
+        await self._require_runtime().submissions.stop(job)
+        return {"job": job}
+
+    async def _evict(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        node = str(arguments.get("node") or "")
+        return {"node": node, "was_member": await self._require_runtime().removals.evict(node)}
+
+    async def _upgrade(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Restart all members into the installed build, or only check their readiness."""
+        upgrade = self._require_runtime().upgrade
+        status = await upgrade.run_trials()
+        after = None
+        if status.is_needed and arguments.get("check") is not True:
+            leave_out = arguments.get("leave_out") is True
+            after = await upgrade.restart(status, leave_out=leave_out)
+        return {"after": after, **msgspec.to_builtins(status)}
+
+    async def _recover(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        is_confirmed = arguments.get("confirmed") is True
+        return {"text": await self._require_runtime().recover(is_confirmed=is_confirmed)}
+
+
+async def _environment(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the workers' environment, for commands that run a program as a worker would."""
+    del arguments
+    return {"variables": dict(os.environ)}
+
+
+def _with_build_check(submit: Call) -> Call:
+    """Wrap a submission so that it fails if the worker would run a different build."""
+
+    async def call(arguments: dict[str, Any]) -> dict[str, Any]:
+        installation_of_process().check()
+        return await submit(arguments)
+
+    return call

@@ -1,0 +1,121 @@
+"""A worker's pause points: keepalive reports, abort checks and duty-cycle sleep.
+
+A worker pauses before each share, and between the steps of a local SGD share (``TrajectoryJob``),
+which may take minutes.
+"""
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from greedw_daemon.worker.messages import Report, Stage, StageReached
+
+FULL_SPEED_PERCENT = 100
+"""CPU limit, in percent, that means no throttling."""
+
+
+class ShareAbortedError(Exception):
+    """The daemon has aborted the share that is being computed."""
+
+
+class WorkerThrottle:
+    """Enforces one worker's CPU throttle, and sends its keepalive reports."""
+
+    def __init__(self, report: Callable[[Report], None], is_aborted: Callable[[], bool]) -> None:
+        """Initialize with callbacks that report to the daemon and check for an abort."""
+        self.slept_ns = 0
+        """Time slept during the current share."""
+
+        self._duty_cycle = DutyCycle()
+        self._report = report
+        self._is_aborted = is_aborted
+        self._allowed_percent = FULL_SPEED_PERCENT
+        self._worked_since_ns = self._reported_ns = self._counted_ns = 0
+
+    def sleep(self) -> None:
+        """Sleep as long as the duty cycle requires, sending periodic keepalive reports."""
+        while sleep_us := self._duty_cycle.required_sleep_us(time.perf_counter_ns() // 1000):
+            time.sleep(min(sleep_us, KEEPALIVE_US) / 1e6)
+            self._send_keepalive(Stage.READY)
+
+    def begin(self, allowed_percent: int) -> None:
+        """Start a share under a CPU limit of ``allowed_percent``."""
+        self._allowed_percent = allowed_percent
+        self._worked_since_ns = self._reported_ns = time.perf_counter_ns()
+        self._counted_ns = self.slept_ns = 0
+
+    def step_done(self) -> None:
+        """Check for an abort, send a keepalive, and sleep as needed between two steps.
+
+        Raises:
+            ShareAbortedError: the share was aborted.
+        """
+        if self._is_aborted():
+            raise ShareAbortedError
+        now_ns = time.perf_counter_ns()
+        if now_ns - self._reported_ns >= 1000 * KEEPALIVE_US:
+            self._send_keepalive(Stage.COMPUTING)
+        if self._allowed_percent < FULL_SPEED_PERCENT:
+            worked_ns = now_ns - self._worked_since_ns
+            self._counted_ns += worked_ns
+            self._duty_cycle.record_work(now_ns // 1000, worked_ns // 1000, self._allowed_percent)
+            self.sleep()
+            self._worked_since_ns = time.perf_counter_ns()
+            self.slept_ns += self._worked_since_ns - now_ns
+
+    def end(self, worked_ns: int) -> None:
+        """End a share. ``worked_ns`` includes the time to apply the previous result."""
+        now_us, uncounted_us = (
+            time.perf_counter_ns() // 1000,
+            (worked_ns - self._counted_ns) // 1000,
+        )
+        self._duty_cycle.record_work(now_us, uncounted_us, self._allowed_percent)
+
+    def _send_keepalive(self, stage: Stage) -> None:
+        self._reported_ns = time.perf_counter_ns()
+        self._report(StageReached(stage))
+
+
+# A host with a CPU limit of 50 % gets half the share that it could compute, and waits for the
+# others for the rest of each round. If it is the only node, or all nodes are throttled equally, no
+# node waits. The worker then sleeps before its next computation.
+PAUSED_PERCENT: Final = 5
+"""Duty cycle if all hosts are paused. Rounds must continue, because only rounds inform the others
+that a host is available again."""
+
+TOLERATED_DEBT_US: Final = 250_000
+"""Sleep debt that may be repaid later. Rounds vary in length, and none should wait for a brief
+sleep of one host."""
+
+SLEEP_US_MAX: Final = 10_000_000
+KEEPALIVE_US: Final = 1_000_000
+"""Keepalive interval. A worker that is silent for longer counts as stalled."""
+
+
+class DutyCycle:
+    """Tracks the sleep time that a throttled host owes for its computations."""
+
+    def __init__(self) -> None:
+        self._owed_us = 0
+        self._counted_us = 0
+        self._is_sleeping = False
+
+    def record_work(self, now_us: int, compute_us: int, percent: int) -> None:
+        """Record a computation that has just ended, under a CPU limit of ``percent``.
+
+        ``compute_us`` includes the time to apply the previous round's result.
+        """
+        self._idle_until(now_us - compute_us)
+        allowed = max(percent, PAUSED_PERCENT)
+        owed_us = self._owed_us + compute_us * (100 - allowed) // allowed
+        self._owed_us, self._counted_us = min(owed_us, SLEEP_US_MAX), now_us
+
+    def required_sleep_us(self, now_us: int) -> int:
+        """Return the time to sleep before the next computation."""
+        self._idle_until(now_us)
+        self._is_sleeping = self._owed_us > (0 if self._is_sleeping else TOLERATED_DEBT_US)
+        return self._owed_us if self._is_sleeping else 0
+
+    def _idle_until(self, now_us: int) -> None:
+        self._owed_us = max(self._owed_us - max(now_us - self._counted_us, 0), 0)
+        self._counted_us = max(now_us, self._counted_us)

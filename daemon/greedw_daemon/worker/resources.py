@@ -1,0 +1,28 @@
+"""Worker resources for a program. The machine's owner sets them, so they are not in the spec."""
+
+import sys
+from dataclasses import dataclass
+from typing import Final
+
+from greedw_daemon.worker.cgroup_limits import default_threads
+
+AUTO: Final = "auto"
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerResources:
+    """Values of the settings ``loaders``, ``device`` and ``python``."""
+
+    loaders: int = 0
+    device: str = AUTO
+    python: str | None = None
+
+    @property
+    def interpreter(self) -> str:
+        """The Python interpreter that runs the worker."""
+        return self.python or sys.executable
+
+
+def resolve_threads(requested: int) -> int:
+    """Return a worker's number of compute threads. A request of 0 selects the default."""
+    return requested or default_threads()

@@ -1,0 +1,87 @@
+"""Measurement of run-queue wait: the time that a runnable thread waits for a core.
+
+Run-queue wait says nothing about compute speed. For a short computation it may be zero, or four
+times the computation's duration.
+"""
+
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+CONTENTION_PERCENT: Final = 25
+"""A process competes for its cores if its run-queue wait exceeds this percentage of its working
+time."""
+
+
+class RunQueueWait:
+    """Run-queue wait of the thread that creates this object.
+
+    With a thread pool, the value is the mean wait of all threads during their work, because the
+    other threads take over the work of a waiting one.
+    """
+
+    def __init__(self, others_ns: Sequence[int] = (0,), *, is_counted: bool = True) -> None:
+        """Start counting. If ``is_counted`` is false, the wait is always 0.
+
+        A lab disables counting: it extends each computation to a slower machine's duration, which
+        already includes the run-queue wait. ``others_ns`` holds each pool thread's total wait, with
+        0 for this thread.
+        """
+        self._others_ns = others_ns
+        self._schedstat = -1
+        self._before_ns = 0
+        if is_counted:
+            with suppress(OSError):
+                self._schedstat = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
+
+    def begin(self) -> int:
+        """Mark the start of some work, and return the time from ``time.perf_counter_ns``."""
+        # The thread may be preempted between the two reads. Reading the clock first at the start
+        # and last at the end ensures that the measured wait lies within the elapsed time.
+        started_ns = time.perf_counter_ns()
+        self._before_ns = self.total_ns()
+        return started_ns
+
+    def worked_ns(self, started_ns: int) -> int:
+        """Return the time since ``started_ns``, excluding the run-queue wait."""
+        waited_ns = self.since_ns()
+        return time.perf_counter_ns() - started_ns - waited_ns
+
+    def since_ns(self) -> int:
+        """Return the run-queue wait since the last ``begin``."""
+        return self.total_ns() - self._before_ns
+
+    def total_ns(self) -> int:
+        """Return the thread's total run-queue wait, or 0 if the kernel does not report it."""
+        if self._schedstat < 0:
+            return 0
+        # Reusing the open file takes 1 µs per read, compared with 2 ms for a round.
+        _, waited_ns, _ = os.pread(self._schedstat, 100, 0).split()
+        return (int(waited_ns) + sum(self._others_ns)) // len(self._others_ns)
+
+
+class CpuContention:
+    """Detects CPU contention of a process's main thread between two checks.
+
+    ``slowdown`` returns the intended ratio of wall time to CPU time, as in a lab. A process that is
+    slowed on purpose tolerates proportionally more run-queue wait.
+    """
+
+    def __init__(self, pid: int, slowdown: Callable[[], float] = lambda: 1.0) -> None:
+        self._slowdown = slowdown
+        self._schedstat = Path(f"/proc/{pid}/schedstat")
+        self._ran_ns = 0
+        self._waited_ns = 0
+
+    def is_contended(self) -> bool:
+        """Return whether there was contention since the last call; False if unknown."""
+        try:
+            ran_ns, waited_ns, _ = map(int, self._schedstat.read_text(encoding="ascii").split())
+        except (OSError, ValueError):
+            return False
+        ran, waited = ran_ns - self._ran_ns, waited_ns - self._waited_ns
+        self._ran_ns, self._waited_ns = ran_ns, waited_ns
+        return 100 * waited > CONTENTION_PERCENT * ran * self._slowdown()

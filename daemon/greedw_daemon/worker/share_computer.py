@@ -1,0 +1,175 @@
+"""Computation of a worker's share of a round, piece by piece, and the resulting report."""
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from functools import reduce
+from typing import Final
+
+import msgspec
+
+from greedw_daemon.worker.duty_cycle import ShareAbortedError, WorkerThrottle
+from greedw_daemon.worker.fault import WorkerFault
+from greedw_daemon.worker.job_loading import OpenedJob
+from greedw_daemon.worker.messages import BucketReady, Compute, Computed, Evaluate, Report
+from greedw_daemon.worker.pieces import Piece, WorkerShare, whole_pieces
+from greedw_daemon.worker.speculation import SpeculativeRoundRun
+from greedw_p2p.jobs.job import StateBytes
+from greedw_p2p.reduction.parts import Tally
+
+
+class ShareComputer:
+    """Computes the shares of one job."""
+
+    def __init__(
+        self,
+        opened: OpenedJob,
+        descriptor: int,
+        report: Callable[[Report], None],
+        is_aborted: Callable[[], bool],
+    ) -> None:
+        """Initialize with a job, its memory's descriptor, and the callbacks to the daemon."""
+        self.opened: Final = opened
+        self._descriptor = descriptor
+        self._report = report
+        self._throttle = WorkerThrottle(report, is_aborted)
+        self._has_trajectory = False
+        """Whether ``begin_share`` of a local SGD job has been called in this process."""
+
+        self._fault = WorkerFault.from_environment()
+
+    def compute(
+        self,
+        request: Compute,
+        state: StateBytes,
+        speculative: SpeculativeRoundRun | None,
+        applied_ns: int,
+    ) -> None:
+        """Compute a share. If it is aborted, send a placeholder report that the daemon ignores."""
+        try:
+            self._compute(request, state, speculative, applied_ns)
+        except ShareAbortedError:
+            self._report(Computed(request.index, request.ballot, 0, math.nan, 0, 0))
+
+    def _compute(
+        self,
+        request: Compute,
+        state: StateBytes,
+        speculative: SpeculativeRoundRun | None,
+        applied_ns: int,
+    ) -> None:
+        """Compute a share piece by piece, adding to the partial sum that ``own`` already holds.
+
+        Each bucket is added as soon as it is final, so the last piece's buckets are sent one by
+        one.
+
+        Args:
+            request: the share.
+            state: the state to compute on.
+            speculative: the speculative round that computed the share's first samples, if any.
+            applied_ns: time that applying the previous round's result took.
+        """
+        opened = self.opened
+        ranges, partials, reported, worked_ns = request.ranges, list[Tally](), 0, 0
+        if speculative is None:
+            self._throttle.sleep()
+        else:
+            ranges, reported, worked_ns = (
+                speculative.rest_of(request),
+                speculative.reported_buckets,
+                speculative.worked_ns,
+            )
+            assert speculative.partial is not None, "the speculative round has finished"
+            partials.append(_mark_non_finite(speculative.partial, is_finite=speculative.is_finite))
+        self._begin_share(request)
+        started = opened.waits.begin() - worked_ns
+        share: WorkerShare | None = None
+        pieces = whole_pieces(ranges)
+        if partials and not ranges:
+            pieces = iter(())
+        elif request.blocks is not None:
+            done = sum(partial.samples for partial in partials)
+            location = opened.memory.board, self._descriptor
+            share = WorkerShare(*location, request.blocks, ranges, done=done, worked_ns=worked_ns)
+            pieces = share.pieces()
+        is_whole = False
+        for piece in pieces:
+            adds = request.extends or bool(partials)
+            partials.append(self._compute_piece(request, state, piece, adds=adds))
+            is_whole = piece.is_last
+        if not is_whole:  # the rest was stolen, or was computed speculatively
+            unreported = opened.memory.layout.gradient.send_order[reported:]
+            finite = [self.finish_bucket(request, bucket) for bucket in unreported]
+            partials[-1] = _mark_non_finite(partials[-1], is_finite=all(finite))
+        started += self._throttle.slept_ns + (share.waited_ns if share else 0)
+        self._report(share_report(opened, request, partials, started, applied_ns))
+        self._throttle.end(time.perf_counter_ns() - started + applied_ns)
+
+    def finish_bucket(self, request: Compute, bucket: int) -> bool:
+        """Report a bucket as final, then check during its transfer whether it is finite."""
+        memory = self.opened.memory
+        if self.opened.spec.streams_buckets or bucket == memory.layout.gradient.send_order[-1]:
+            self._report(BucketReady(request.index, request.ballot, bucket))
+        if bucket == 0:
+            self._fault.inject(request.round_number)
+        location = memory.layout.gradient.slice_of(bucket)
+        return self.opened.is_finite(memory.sums[request.own_vector][location])
+
+    def _begin_share(self, request: Compute) -> None:
+        """Start a share. Notify a local SGD job unless this extends a share of this process."""
+        self._throttle.begin(request.allowed_percent)
+        begin = self.opened.begin_share
+        if begin is not None and not (request.extends and self._has_trajectory):
+            self._has_trajectory = True
+            begin(sum(run.units for run in request.ranges), self._throttle.step_done)
+
+    def _compute_piece(
+        self, request: Compute, state: StateBytes, piece: Piece, *, adds: bool
+    ) -> Tally:
+        opened, memory = self.opened, self.opened.memory
+        own, addend = memory.sums[request.own_vector], memory.sums[1 - request.own_vector]
+        is_finite = True
+
+        def ready(bucket: int) -> None:
+            nonlocal is_finite
+            location = memory.layout.gradient.slice_of(bucket)
+            if adds:
+                opened.add(own[location], own[location], [addend[location]])
+            if piece.is_last:
+                is_finite = self.finish_bucket(request, bucket) and is_finite
+
+        metrics = opened.job.compute(
+            state,
+            request.round_number,
+            piece.samples.start,
+            piece.samples.units,
+            gradient=addend if adds else own,
+            ready=ready,
+        )
+        return _mark_non_finite(metrics, is_finite=is_finite)
+
+
+def share_report(
+    opened: OpenedJob,
+    request: Compute | Evaluate,
+    partials: Sequence[Tally],
+    started_ns: int,
+    applied_ns: int,
+) -> Computed:
+    """Return the report for a share that started at ``started_ns``, summing its partial metrics."""
+    waited_us = opened.waits.since_ns() // 1000
+    compute_us = (time.perf_counter_ns() - started_ns) // 1000
+    # Sum from left to right, so that floats are added in a fixed order.
+    total = reduce(Tally.plus, partials, Tally(0, 0.0, 0)).with_truncated_fault()
+    times_us = compute_us, applied_ns // 1000, waited_us
+    sums = total.samples, total.loss_sum, total.correct
+    rest = total.weight, total.skipped, total.fault
+    return Computed(request.index, request.ballot, *sums, *times_us, *rest)
+
+
+def _mark_non_finite(partial: Tally, *, is_finite: bool) -> Tally:
+    """Return the metrics, with a NaN loss if a gradient is not finite.
+
+    The decision to skip a round depends only on the loss.
+    """
+    return partial if is_finite else msgspec.structs.replace(partial, loss_sum=math.nan)

@@ -1,0 +1,285 @@
+"""Solo training in the worker, on a private copy of the state.
+
+The worker trains round after round, evaluates on the held-out samples when scheduled, and polls for
+requests between rounds. Rules:
+
+1. While a segment is requested, any other request except ``FinishSegment`` cancels it. After
+   delivering a segment the worker keeps training, because the next request most likely continues
+   from there.
+2. A round that raises an exception, or whose loss or gradient is not finite, is not applied, and
+   the segment ends before it. A segment that starts with such a round is empty and reports the
+   round's fault.
+3. The worker reports the end of the job, with the final state, as soon as it reaches it. The daemon
+   does not have to wait until the last segment is requested and the other members have it.
+"""
+
+import math
+import time
+from collections.abc import Callable
+from typing import Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from greedw_daemon.worker.duty_cycle import KEEPALIVE_US, DutyCycle
+from greedw_daemon.worker.fault import WorkerFault
+from greedw_daemon.worker.job_loading import OpenedJob
+from greedw_daemon.worker.messages import (
+    Report,
+    SegmentTrained,
+    SoloJobFinished,
+    Stage,
+    StageReached,
+    TrainSegment,
+)
+from greedw_p2p.ids import NO_CONTENT, NO_STATE
+from greedw_p2p.jobs.job import Gradient, StateBytes
+from greedw_p2p.jobs.spec import JobPhase, JobState
+from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
+from greedw_p2p.log.entry import EVALUATIONS_MAX
+from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
+from greedw_p2p.reduction.content import content_digest
+from greedw_p2p.reduction.layout import ElementKind
+from greedw_p2p.reduction.parts import Evaluation, Tally
+
+EMPTY_TALLY: Final = Tally(0, 0.0, 0)
+SLEEP_US_MAX: Final = 50_000
+"""Maximum delay of a request while the worker is in a duty-cycle sleep."""
+
+_NO_CHILD_SUMS: Final = np.zeros((0, 1, 0), np.float32)
+
+
+class SoloTrainer:
+    """State of solo training, and the rounds trained since the last delivered segment."""
+
+    def __init__(
+        self,
+        opened: OpenedJob,
+        report: Callable[[Report], None],
+        report_job_end: Callable[[SoloJobFinished, StateBytes], None],
+        state: StateBytes,
+        round_number: int,
+    ) -> None:
+        """Start from a copy of ``state``, the state before round ``round_number``."""
+        self.pending_request: TrainSegment | None = None
+        """The pending request for a segment, if any."""
+
+        self._opened: Final = opened
+        self._report: Final = report
+        self._report_job_end: Final = report_job_end
+        self._state = self._next_state = _allocate_state(state.size)
+        if not opened.job.layout.applies_in_place:
+            self._next_state = _allocate_state(state.size)
+        self._state[:] = state
+        self._first_round = self._round = round_number
+        self._ticket = 0
+        self._tally = EMPTY_TALLY
+        self._evaluations: list[Evaluation] = []
+        self._losses: list[float] = []
+        self._weights: list[float] = []
+        self._last_fault = ""
+        """Fault of the most recent round that was not applied."""
+
+        self._previous_segment: SegmentTrained | None = None
+        """The previously delivered segment, which may not be committed yet."""
+
+        self._compute_ns = self._waited_ns = self._last_report_ns = 0
+        self._segment_start_ns = time.perf_counter_ns()
+        """Start time of the segment. Duty-cycle sleeps count toward its duration, so that a
+        throttled host still delivers on time."""
+
+        self._must_pause = False
+        """Whether training must pause because a value is not finite or the job reached its target.
+        """
+
+        self._allowed_percent = 100
+        self._duty_cycle = DutyCycle()
+        self._injected_fault = WorkerFault.from_environment()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a request is pending or another round can be trained ahead of one."""
+        return self.pending_request is not None or not self._is_paused
+
+    def can_continue(self, request: TrainSegment) -> bool:
+        """Return whether a request continues from the end of the last delivered segment."""
+        is_next = request.round_number == self._first_round
+        return is_next and request.previous_ticket == self._ticket and self.pending_request is None
+
+    def request_segment(self, request: TrainSegment) -> None:
+        """Accept a request for a segment."""
+        self.pending_request, self._ticket = request, request.ticket
+        self._allowed_percent = request.allowed_percent
+        self._last_report_ns = time.perf_counter_ns()
+
+    def end_segment_early(self) -> None:
+        """Deliver the requested segment as soon as it has at least one round."""
+        if self.pending_request is not None:
+            self.pending_request = replace(self.pending_request, min_duration_us=0)
+
+    def cancel(self) -> None:
+        """Cancel the pending request and answer it with an empty segment."""
+        self.pending_request = None
+        self._report(SegmentTrained(0, EMPTY_TALLY, NO_CONTENT, 0, 0))
+
+    def step(self) -> None:
+        """Deliver the segment if it is complete; otherwise sleep or train one round."""
+        if self.pending_request is not None and self._should_deliver(self.pending_request):
+            self._deliver(self.pending_request)
+            return
+        now_ns = time.perf_counter_ns()
+        if self.pending_request is not None and now_ns - self._last_report_ns > KEEPALIVE_US * 500:
+            self._last_report_ns = now_ns
+            self._report(StageReached(Stage.READY))
+        sleep_us = self._duty_cycle.required_sleep_us(now_ns // 1000)
+        if sleep_us:
+            time.sleep(min(sleep_us, SLEEP_US_MAX) / 1e6)
+        else:
+            self._train()
+
+    @property
+    def _is_paused(self) -> bool:
+        is_full = len(self._evaluations) == EVALUATIONS_MAX or len(self._losses) == ROUNDS_MAX
+        return self._must_pause or is_full or self._round >= self._opened.spec.rounds
+
+    def _should_deliver(self, request: TrainSegment) -> bool:
+        rounds, rounds_left = (
+            self._round - self._first_round,
+            self._opened.spec.rounds - self._round,
+        )
+        elapsed_us = (time.perf_counter_ns() - self._segment_start_ns) // 1000
+        is_long_enough = rounds > 0 and elapsed_us >= request.min_duration_us
+        ends_soon = job_ends_soon(rounds, elapsed_us, rounds_left, request.min_duration_us)
+        return (is_long_enough and not ends_soon) or self._is_paused
+
+    def _train(self) -> None:
+        """Compute one round, and apply it if its loss and gradient are finite."""
+        opened, spec, number = self._opened, self._opened.spec, self._round
+        gradient_sum, mean = opened.memory.sums
+        start, stop = spec.batch_range(number)
+        started_ns = opened.waits.begin()
+        tally = opened.job.compute(
+            self._state, number, start, stop - start, gradient=gradient_sum, ready=_ignore_bucket
+        ).with_truncated_fault()
+        self._injected_fault.inject(number)
+        if tally.is_usable and _compute_mean(opened, gradient_sum, stop - start, mean):
+            opened.job.apply(self._state, number, mean, self._next_state)
+            self._state, self._next_state = self._next_state, self._state
+            self._round += 1
+            self._tally = self._tally.plus(tally)
+            self._losses.append(tally.mean_loss)
+            self._weights.append(tally.weight)
+            self._must_pause = spec.held_out == 0 and tally.mean_loss <= spec.target_loss > 0
+        else:
+            self._must_pause, self._last_fault = True, tally.fault
+        self._waited_ns += opened.waits.since_ns()
+        self._compute_ns += time.perf_counter_ns() - started_ns
+        if self._round > number and spec.is_evaluated_after(self._round):
+            self._evaluate()
+        now_ns = time.perf_counter_ns()
+        self._duty_cycle.record_work(
+            now_ns // 1000, (now_ns - started_ns) // 1000, self._allowed_percent
+        )
+        if self._round > number and self._is_paused:
+            self._report_if_finished()
+
+    def _report_if_finished(self) -> None:
+        """Report the final state if committing the trained rounds will finish the job."""
+        initial = replace(
+            JobState.started(self._opened.spec, NO_STATE), next_round=self._first_round
+        )
+        job = initial.after_round(self._losses[-1], len(self._losses), self._evaluations)
+        if job.phase is not JobPhase.FINISHED:
+            return
+        previous = self._previous_segment or SegmentTrained(0, EMPTY_TALLY, NO_CONTENT, 0, 0)
+        losses = previous.losses + np.array(self._losses, "<f4").tobytes()
+        evaluations = *previous.evaluations, *self._evaluations
+        took_us = previous.compute_us + self._compute_ns // 1000
+        weights = previous.weights + self._packed_weights()
+        self._report_job_end(
+            SoloJobFinished(job, losses, evaluations, took_us, weights), self._state
+        )
+
+    def _packed_weights(self) -> bytes:
+        return np.array(self._weights, "<f4").tobytes() if any(self._weights) else b""
+
+    def _evaluate(self) -> None:
+        """Evaluate on the held-out samples.
+
+        A non-finite loss is not recorded. It ends the segment, so that all nodes run the evaluation
+        and see it.
+        """
+        spec = self._opened.spec
+        self._report(StageReached(Stage.SCORING))
+        tally = self._opened.job.evaluate(self._state, 0, spec.held_out).with_truncated_fault()
+        self._report(StageReached(Stage.READY))
+        if tally.is_usable:
+            self._evaluations.append(Evaluation(self._round, tally))
+        accuracy = tally.correct / tally.samples
+        self._must_pause = not tally.is_usable or accuracy >= spec.target_accuracy > 0
+
+    def _deliver(self, request: TrainSegment) -> None:
+        """Copy the state into the requested result region and report the segment."""
+        rounds, tally, result = self._round - self._first_round, self._tally, NO_CONTENT
+        if rounds:
+            region = self._opened.memory.state_results[request.result]
+            region[:] = self._state
+            result = content_digest(region.data)
+        else:
+            tally = Tally(0, math.nan, 0, fault=self._last_fault)
+        times_us = self._compute_ns // 1000, self._waited_ns // 1000
+        last_loss = self._losses[-1] if rounds else 0.0
+        metrics = tuple(self._evaluations), np.array(self._losses, "<f4").tobytes()
+        weights = self._packed_weights()
+        self._evaluations, self._losses, self._weights, self._last_fault = [], [], [], ""
+        self.pending_request = None
+        self._first_round, self._tally, self._must_pause = self._round, EMPTY_TALLY, False
+        self._compute_ns = self._waited_ns = 0
+        self._segment_start_ns = time.perf_counter_ns()
+        self._previous_segment = SegmentTrained(
+            rounds, tally, result, *times_us, *metrics, last_loss=last_loss, weights=weights
+        )
+        self._report(self._previous_segment)
+
+
+def job_ends_soon(rounds: int, took_us: int, rounds_left: int, min_duration_us: int) -> bool:
+    """Return whether the job would end before followers could fetch the current state.
+
+    ``rounds`` rounds took ``took_us``, and ``rounds_left`` rounds remain. Fetching a state takes
+    the followers half of ``min_duration_us``, so an intermediate state would delay the final one.
+    """
+    return 2 * rounds_left * took_us < rounds * min_duration_us
+
+
+def _allocate_state(nbytes: int) -> StateBytes:
+    return aligned_floats(-(-nbytes // 4)).view(np.uint8)[:nbytes]
+
+
+def _compute_mean(opened: OpenedJob, gradient_sum: Gradient, samples: int, mean: Gradient) -> bool:
+    """Compute the mean gradient from a sum, bit for bit as an all-reduce root does.
+
+    Return whether the sum is finite. If it is not, ``mean`` is invalid.
+    """
+    from greedw_p2p.kernels.quantization import sum_quantized_slots  # noqa: PLC0415 - imports numba
+    from greedw_p2p.kernels.summation import sum_slots  # noqa: PLC0415
+
+    kind, thread_pool = opened.memory.layout.gradient.kind, PROCESS_DEFAULTS.thread_pool
+    runs = split_elements(thread_pool, gradient_sum.size, 2 * gradient_sum.itemsize)
+    finite = [True] * len(runs)
+    divide = sum_quantized_slots if kind is ElementKind.INT8_BLOCKS else sum_slots
+
+    def write(_thread: int, number: int) -> None:
+        run = runs[number]
+        finite[number] = opened.is_finite(gradient_sum[run])
+        if kind is ElementKind.INT64:
+            mean[run] = gradient_sum[run]
+        else:
+            divide(mean, gradient_sum, _NO_CHILD_SUMS, 0, run.start, run.stop, np.float32(samples))
+
+    thread_pool.run(len(runs), write)
+    return all(finite)
+
+
+def _ignore_bucket(_bucket: int) -> None:
+    """Ignore a finished bucket: solo training does not stream buckets."""

@@ -1,0 +1,260 @@
+"""Detect the format of an edge list (separator, columns, direction) from its first lines.
+
+Public data sets, spreadsheets and libraries all use different conventions, and some content is
+easily misread as edges: a matrix size line, row numbers, or ``1,000``. Detection decisions are
+reported to the user as notes. ``kernels/edge_parser.py`` then parses the whole file in the detected
+format.
+"""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from importlib.resources.abc import Traversable
+from typing import Final
+
+from greedw_p2p.data.graphs import edge_columns, unsupported_formats
+from greedw_p2p.data.graphs.edge_columns import EdgeColumns
+from greedw_p2p.data.paths import path_text
+from greedw_p2p.data.stored_text import pieces_of
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.kernels.edge_layout import NO_BYTE, LineLayout
+from greedw_p2p.limits import KIB
+
+HEAD_BYTES: Final = 64 * KIB
+"""Number of leading bytes used to detect the format."""
+
+SAMPLE_ROWS: Final = 1000
+
+_COMMENT: Final = re.compile(r"\s*(?:[#%]|//)")
+_EDGE_COUNT_COMMENT: Final = re.compile(r"^\s*#.*\bEdges:\s*(\d{1,18})\b", re.MULTILINE)
+_DIRECTION: Final = re.compile(r"\b(un|non-?|not\s+)?directed\b", re.IGNORECASE)
+_BIPARTITE: Final = re.compile(r"^\s*[#%/]+\s*bipartite\b", re.IGNORECASE | re.MULTILINE)
+_KONECT: Final = re.compile(r"%\s*(sym|asym|bip)\b\s*(\w*)", re.IGNORECASE)
+_MATRIX: Final = re.compile(r"%%MatrixMarket\s+(\w+)\s+(\w+)\s+(\w+)\s+([\w-]+)", re.IGNORECASE)
+_ADJACENCY: Final = re.compile(r"^\s*#\s*GMT (?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)\b", re.MULTILINE)
+"""A header comment that networkx writes only for adjacency lists."""
+
+_ARROWS: Final = (
+    ("<-->", True),
+    ("<->", True),
+    ("\N{LEFT RIGHT ARROW}", True),
+    ("-->", False),
+    ("->", False),
+    ("=>", False),
+    ("\N{RIGHTWARDS ARROW}", False),
+    ("--", True),
+)
+"""Arrows that may separate two nodes, and whether each denotes an undirected edge."""
+
+_NO_BREAK_SPACES: Final = ("\N{NO-BREAK SPACE}", "\N{NARROW NO-BREAK SPACE}")
+
+
+_DEFAULT_LAYOUT: Final = LineLayout()
+
+
+@dataclass(frozen=True, slots=True)
+class EdgeFormat:
+    """The detected format of an edge list.
+
+    Attributes:
+        layout: the columns and special characters of a line.
+        first_line: zero-based index of the first line that may hold an edge.
+        has_names: whether nodes have names instead of numeric ids.
+        weight_key: the key that precedes the weight if each line has an attribute dictionary.
+        has_weights: whether the file has edge weights.
+        is_undirected: whether the file marks the graph as undirected.
+        declared_edges: the edge count that the header declares, or 0. A file with fewer is
+            truncated.
+        replacements: (old, new) byte substitutions applied to the lines before parsing.
+        notes: detection decisions to report to the user.
+    """
+
+    layout: LineLayout = _DEFAULT_LAYOUT
+    first_line: int = 0
+    has_names: bool = False
+    weight_key: bytes = b""
+    has_weights: bool = False
+    is_undirected: bool = False
+    declared_edges: int = 0
+    replacements: tuple[tuple[bytes, bytes], ...] = ()
+    notes: tuple[str, ...] = ()
+
+    @property
+    def quote(self) -> str:
+        """The quote character, or "" if there is none. It is escaped by doubling."""
+        return chr(self.layout.quote) if self.layout.quote >= 0 else ""
+
+
+def detect_file_format(file: Traversable) -> EdgeFormat:
+    """Detect a file's format, reading only the start of the file.
+
+    Raises:
+        DataSetError: the file cannot be read or is not an edge list.
+    """
+    head = b""
+    for piece in pieces_of(file, [], piece_bytes=HEAD_BYTES):
+        head += piece
+        if len(head) >= HEAD_BYTES:
+            break
+    return detect_format(path_text(file), head)
+
+
+def detect_format(name: str, text: bytes) -> EdgeFormat:
+    """Detect a file's format from its first complete lines, using up to ``HEAD_BYTES``.
+
+    Raises:
+        DataSetError: the file holds a graph in an unsupported format. The message names the file
+            and the cause.
+    """
+    if len(text) > HEAD_BYTES:
+        text = text[: max(text.rfind(b"\n", 0, HEAD_BYTES), text.find(b"\n"))]
+    head = _FileHead([decoded(line) for line in text.split(b"\n")])
+    comments = "\n".join(head.comments)
+    declared_edges = _EDGE_COUNT_COMMENT.search(comments)
+    edge_format = EdgeFormat(declared_edges=int(declared_edges[1]) if declared_edges else 0)
+    if matrix := _MATRIX.match(comments.lstrip()):
+        return _matrix_market_format(
+            name, edge_format, head, [word.lower() for word in matrix.groups()]
+        )
+    edge_format, weights = _with_declared_direction(name, edge_format, comments)
+    if not head.rows:
+        return edge_format
+    unsupported_formats.reject_unsupported(name, head.rows)
+    if _ADJACENCY.search(comments):
+        raise unsupported_formats.adjacency_list_error(name)
+    edge_format, rows = _without_arrows(edge_format, head.rows)
+    columns = edge_columns.detect_columns(name, rows, head.comments)
+    return _with_columns(edge_format, columns, head, weights=weights)
+
+
+def decoded(line: bytes) -> str:
+    """Decode a name or a line as UTF-8, falling back to Windows-1252."""
+    try:
+        return line.decode()
+    except UnicodeDecodeError:
+        return line.decode("cp1252", errors="replace")
+
+
+@dataclass(slots=True)
+class _FileHead:
+    """The first lines of a file, split into leading comments and data rows."""
+
+    lines: Sequence[str]
+    comments: list[str] = field(default_factory=list[str])
+    rows: list[str] = field(default_factory=list[str])
+    line_indices: list[int] = field(default_factory=list[int])
+    """The index in ``lines`` of each row."""
+
+    def __post_init__(self) -> None:
+        for index, line in enumerate(self.lines):
+            if len(self.rows) == SAMPLE_ROWS:
+                break
+            if _COMMENT.match(line):
+                if not self.rows:
+                    self.comments.append(line)
+            elif line.strip(" \t\r,;|\"'"):
+                self.rows.append(line.rstrip("\r"))
+                self.line_indices.append(index)
+
+
+def _with_declared_direction(
+    name: str, edge_format: EdgeFormat, comments: str
+) -> tuple[EdgeFormat, bool | None]:
+    """Apply the direction that the header comments declare.
+
+    Returns:
+        The updated format, and whether the header declares weights (None if unspecified).
+    """
+    if konect := _KONECT.match(comments.lstrip()):
+        kind, weights = konect[1].lower(), konect[2].lower()
+        if kind == "bip":
+            raise unsupported_formats.bipartite_error(name, "its header says bip")
+        has_weights = weights.endswith("weighted") and weights != "unweighted"
+        return _undirected(
+            edge_format
+        ) if kind == "sym" else edge_format, has_weights or weights == "positive"
+    if _BIPARTITE.search(comments):
+        raise unsupported_formats.bipartite_error(name, "its header says so")
+    declared = _DIRECTION.search(comments)
+    return (_undirected(edge_format) if declared and declared[1] else edge_format), None
+
+
+def _undirected(edge_format: EdgeFormat) -> EdgeFormat:
+    return replace(edge_format, is_undirected=True)
+
+
+def _matrix_market_format(
+    name: str, edge_format: EdgeFormat, head: _FileHead, banner: list[str]
+) -> EdgeFormat:
+    """Return the format of a sparse Matrix Market file; an entry is a row-to-column edge."""
+    object_type, layout, values, symmetry = banner
+    if (object_type, layout) != ("matrix", "coordinate"):
+        raise DataSetError(
+            f"{name} is a Matrix Market {object_type} in {layout} format, not a list of edges",
+            hint="write it as a sparse matrix: scipy.io.mmwrite(FILE, scipy.sparse.coo_array(M))",
+        )
+    sizes = head.rows[0].split() if head.rows else []
+    if len(sizes) != 3 or not all(size.isdigit() for size in sizes):
+        raise DataSetError(
+            f"{name} lacks the size line that must follow a Matrix Market header",
+            hint="fetch the file again",
+        )
+    if sizes[0] != sizes[1]:
+        raise unsupported_formats.bipartite_error(
+            name, f"a matrix of {sizes[0]} rows and {sizes[1]} columns"
+        )
+    return replace(
+        edge_format,
+        first_line=head.line_indices[0] + 1,
+        has_weights=values in {"real", "integer", "double"} and symmetry != "skew-symmetric",
+        is_undirected=symmetry != "general",
+        declared_edges=int(sizes[2]),
+    )
+
+
+def _without_arrows(edge_format: EdgeFormat, rows: list[str]) -> tuple[EdgeFormat, list[str]]:
+    """Replace arrows between nodes with tabs, and no-break spaces with plain spaces."""
+    replacements: list[tuple[str, str]] = []
+    for arrow, is_undirected in _ARROWS:
+        if sum(arrow in row for row in rows) >= max(len(rows) - 1, 1):  # a header may have none
+            replacements.append((arrow, "\t"))
+            edge_format = _undirected(edge_format) if is_undirected else edge_format
+            break
+    replacements += [
+        (space, " ") for space in _NO_BREAK_SPACES if any(space in row for row in rows)
+    ]
+    for old, new in replacements:
+        rows = [row.replace(old, new) for row in rows]
+    pairs = tuple((old.encode(), new.encode()) for old, new in replacements)
+    return replace(edge_format, replacements=pairs), rows
+
+
+def _with_columns(
+    edge_format: EdgeFormat, columns: EdgeColumns, head: _FileHead, *, weights: bool | None
+) -> EdgeFormat:
+    def code(character: str) -> int:
+        return ord(character) if character else NO_BYTE
+
+    table, number_format = columns.table, columns.number_format
+    layout = LineLayout(
+        columns.source,
+        columns.target,
+        columns.weight,
+        code(table.separator),
+        code(table.quote),
+        code(number_format.point),
+        code(number_format.group),
+    )
+    return replace(
+        edge_format,
+        layout=layout,
+        first_line=[*head.line_indices, len(head.lines)][columns.header_rows]
+        if columns.header_rows
+        else 0,
+        has_names=columns.has_names,
+        weight_key=columns.weight_key,
+        has_weights=columns.has_weights and weights is not False,
+        is_undirected=edge_format.is_undirected or columns.is_undirected,
+        declared_edges=edge_format.declared_edges or columns.declared_edges,
+        notes=columns.notes,
+    )

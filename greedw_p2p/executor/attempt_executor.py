@@ -1,0 +1,377 @@
+"""Execution of a job's attempts: this node's partial sums and the reduced results.
+
+Rules:
+
+1. The running attempt uses the share, which is kept for later attempts. The share's vector changes
+   while it is computed, so losing the worker aborts an attempt that may have sent part of it. With
+   a complete share, the attempt continues without a worker.
+2. After computing its share, a worker may start the next round speculatively on the incoming
+   result, bucket by bucket. It assumes that the attempt's result will be committed and that the
+   next share starts with the expected samples. Correctness does not depend on either assumption.
+3. A speculative round writes only unused memory: the spare state copy, and the vector that does not
+   hold the current share, which may be needed again.
+4. The request to apply a result carries the speculative round's ticket only if the round was
+   started on exactly that result.
+"""
+
+import math
+from dataclasses import dataclass, field
+from typing import Final
+
+from greedw_p2p.executor import events as ev
+from greedw_p2p.executor.request_queue import WorkerQueue, WorkerState
+from greedw_p2p.executor.requests import (
+    BeginSpeculation,
+    BucketArrived,
+    Compute,
+    Computed,
+    Evaluate,
+    SegmentTrained,
+    ShareBlocks,
+)
+from greedw_p2p.executor.results import ResultRing
+from greedw_p2p.executor.shares import Runs, Share, ShareKey, missing_runs
+from greedw_p2p.executor.solo_training import SoloSegment, SoloTraining
+from greedw_p2p.executor.state_copies import StateCopies
+from greedw_p2p.ids import ContentDigest, NodeId
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node.effects import BeginAttempt, FetchResult
+from greedw_p2p.node.events import AttemptFinished, ResultFetched, ResultNotFetched
+from greedw_p2p.plan.shares.stealable_blocks import split_into_blocks
+from greedw_p2p.reduction.parts import UnitRun
+
+SPECULATION_US_MIN: Final = 20_000
+"""Minimum compute time of a share, in microseconds, for starting the next round speculatively. With
+a shorter share, notifying the worker of each bucket costs more than speculation gains."""
+
+UNTHROTTLED_PERCENT: Final = 100
+"""The ``allowed_percent`` of an unthrottled host. A throttled host sleeps while the others compute,
+so it never speculates."""
+
+
+@dataclass(slots=True)
+class RunningAttempt:
+    """The attempt that consumes this node's share, and its incoming result."""
+
+    attempt: BeginAttempt
+    runs: Runs
+    region: int | None
+    """The region that receives the result; None if there is no result or the region was released.
+    """
+
+    next_run: UnitRun | None = None
+    """The samples that this node's next share probably starts with; None if speculation is not
+    allowed."""
+
+    arrived: list[int] = field(default_factory=list[int])
+    """The result buckets that have arrived completely."""
+
+    ticket: int = 0
+    """The ticket of the speculative round started on this result; 0 if none."""
+
+    digest: ContentDigest | None = None
+    """The digest of the result, once it is complete."""
+
+
+class AttemptExecutor:
+    """Coordinator of one job's attempts and their buffers on node ``me``."""
+
+    def __init__(self, me: NodeId, queue: WorkerQueue, copies: StateCopies) -> None:
+        self.results = ResultRing(0)
+        self.can_speculate = False
+        """Whether the job supports speculative rounds, which start on a partial result."""
+
+        self.own_vector = 0
+        """The index (0 or 1) of the partial-sum vector that holds the share."""
+
+        self._me: Final = me
+        self._queue: Final = queue
+        self._copies: Final = copies
+        self._solo: Final = SoloTraining(queue)
+        self._running: RunningAttempt | None = None
+        self._share: Share | None = None
+        self._fetching: tuple[FetchResult, int] | None = None
+        self._tickets = 0
+        self._share_us = SPECULATION_US_MIN
+        """The compute time of the latest share. Until one is measured, shares are assumed long
+        enough for speculation."""
+
+    # -- attempts -------------------------------------------------------------------------------
+
+    def begin(self, event: ev.AttemptStarted) -> None:
+        """Request this node's share, or its missing part, and join the attempt."""
+        attempt = event.attempt
+        self._leave_attempt()
+        region = self._reserve_region() if attempt.kind.trains else None
+        if attempt.kind is EntryKind.SEGMENT and region is not None:
+            self._start_segment(event, region)
+            return
+        spans = attempt.plan.spans_of(self._me)
+        runs = tuple(UnitRun(attempt.start + span.start, span.units) for span in spans)
+        running = self._running = RunningAttempt(attempt, runs, region)
+        key = self._key_of(attempt)
+        share = self._share if self._share is not None and self._share.key == key else None
+        missing_ranges = None if share is None else missing_runs(share.runs, runs)
+        request: Compute | Evaluate | None = None
+        if missing_ranges == ():
+            pass  # the share is complete or being computed
+        elif not self._queue.has_worker:
+            share = None
+        elif share is not None and missing_ranges is not None:
+            share.extend(runs)
+            request = self._request(event, missing_ranges, extends=True)
+        else:
+            self._queue.cancel(self._share)
+            self.own_vector = self._next_own_vector
+            share = self._share = Share(key, runs)
+            request = self._request(event, runs, cut=self._offer_for_stealing(event, share))
+        if request is not None:
+            # Start the worker first, because setting up a large attempt is slow.
+            self._queue.submit(request, share, sum(run.units for run in request.ranges))
+        running.next_run = self._next_run(event, request)
+        may_speculate = running.next_run is not None
+        self._queue.out.append(ev.JoinAttempt(attempt, self.own_vector, region or 0, may_speculate))
+        if share is None:
+            self._queue.out.append(ev.OwnShareLost(attempt))
+        elif request is None:
+            self._queue.out += [ev.OwnBucketReady(bucket) for bucket in share.buckets]
+            if share.is_complete and not share.is_stealable:
+                self._pass_metrics(share)
+
+    def on_attempt_finished(self, event: AttemptFinished) -> None:
+        """Record the digest of the result that the running attempt wrote to its region."""
+        running = self._running
+        if running is None or running.region is None or running.digest is not None:
+            return
+        if (running.attempt.index, running.attempt.ballot) == (event.index, event.ballot):
+            running.digest = event.digest
+            self.results.publish(running.region, event.digest)
+            if self.results.find(event.digest) != running.region:
+                # Another region already holds this result, so this region was freed.
+                running.region, running.ticket = None, 0
+
+    def commit(self) -> None:
+        """Advance to a new committed state, which makes the current share obsolete."""
+        self._solo.committed(self.results.accepted, self._copies.version)
+        self.results.commit()
+        self._queue.cancel(self._share)
+
+    def _leave_attempt(self) -> None:
+        """Release the previous attempt's resources; its region receives no more data."""
+        running = self._running
+        region = None if running is None or running.digest is not None else running.region
+        if region is not None and self._solo.release_region(region):
+            self.results.release(region)
+        self._running = None
+
+    def _start_segment(self, event: ev.AttemptStarted, region: int) -> None:
+        """Start a solo segment, which needs both partial-sum vectors and so discards the share."""
+        self._queue.cancel(self._share)
+        self._share = None
+        self._running = RunningAttempt(event.attempt, (), region)
+        if self._queue.has_worker:
+            self._solo.begin(event, region, self._copies.version)
+
+    def on_segment_finished(self, segment: object, report: SegmentTrained) -> None:
+        """Handle the worker's report of a finished solo segment."""
+        assert isinstance(segment, SoloSegment), "the reply must belong to a solo segment"
+        is_current, running = self._solo.on_finished(segment, report), self._running
+        is_canceled = not report.rounds and math.isfinite(report.tally.loss_sum)
+        if not is_current or running is None or is_canceled:
+            self.results.release(segment.region)
+            if running is not None and running.region == segment.region:
+                running.region = None
+            return
+        if report.rounds:
+            self.results.publish(segment.region, report.result, is_state=True)
+            running.digest = report.result
+        self._queue.out.append(ev.SegmentEnded(segment.attempt, report))
+
+    def _key_of(self, attempt: BeginAttempt) -> ShareKey:
+        return self._copies.version, attempt.kind, attempt.round_number
+
+    def _request(
+        self,
+        event: ev.AttemptStarted,
+        runs: Runs,
+        *,
+        extends: bool = False,
+        cut: ShareBlocks | None = None,
+    ) -> Compute | Evaluate:
+        attempt = event.attempt
+        if attempt.kind is not EntryKind.ROUND:
+            return Evaluate(attempt.index, attempt.ballot, runs)
+        share = attempt.index, attempt.ballot, attempt.round_number, runs
+        return Compute(*share, extends, cut, event.allowed_percent, self.own_vector)
+
+    def _offer_for_stealing(self, event: ev.AttemptStarted, share: Share) -> ShareBlocks | None:
+        """Offer a new share for work stealing and return its blocks; None if it is not split."""
+        attempt = event.attempt
+        cost_args = attempt.speeds, attempt.spec.micro_batch_size, event.fixed_units
+        blocks = split_into_blocks(
+            attempt.plan, self._me, *cost_args, overlaps_sending=attempt.spec.streams_buckets
+        )
+        if blocks is None:
+            return None
+        share.is_stealable = True
+        self._tickets += 1
+        self._queue.out.append(ev.OfferShare(attempt, blocks, self._tickets))
+        return ShareBlocks(self._tickets, blocks.block_units, blocks.last_block_units)
+
+    # -- the share ------------------------------------------------------------------------------
+
+    def bucket_ready(self, bucket: int) -> None:
+        """Release a bucket to the all-reduce if its partial sum is final."""
+        share = self._share
+        if share is not None and share is self._queue.next_reply_context and share.is_final:
+            share.buckets.append(bucket)
+            self._queue.out.append(ev.OwnBucketReady(bucket))
+
+    def on_computed(self, share: object, report: Computed) -> None:
+        """Record a finished computation; after the share's last one, pass on the metrics."""
+        if not isinstance(share, Share) or share is not self._share:
+            return  # the share was abandoned in the meantime
+        share.replies.append(report)
+        if share.is_complete and share.is_stealable:
+            self._queue.out.append(ev.CloseShare())
+        elif share.is_complete:
+            self._pass_metrics(share)
+
+    def close_share(self, runs: Runs) -> None:
+        """End work stealing for the share, and adopt its final ranges."""
+        share, running = self._share, self._running
+        if share is None or running is None or not share.is_stealable:
+            return
+        share.is_stealable = False
+        if runs != share.runs:
+            share.is_rebalanced = True
+            share.runs = running.runs = runs
+        if share.is_complete:
+            self._pass_metrics(share)
+
+    def abort_share(self) -> None:
+        """Discard a partly computed share and abort the attempt that uses it."""
+        share = self._share
+        if share is None or share.is_complete:
+            return
+        if share.is_stealable:
+            self._queue.out.append(ev.CloseShare())
+        self._share = None
+        if self._running is not None:
+            self._queue.out.append(ev.OwnShareLost(self._running.attempt))
+
+    @property
+    def _next_own_vector(self) -> int:
+        """The vector for the next share: the other one if the job supports speculation."""
+        return (
+            1 - self.own_vector
+            if self.can_speculate and self._share is not None
+            else self.own_vector
+        )
+
+    def _pass_metrics(self, share: Share) -> None:
+        """Pass a complete share's metrics to the attempt, and let the idle worker speculate."""
+        running = self._running
+        assert running is not None, "a share must belong to an attempt"
+        metrics = share.metrics
+        self._share_us = metrics.compute_us
+        self._speculate(running)
+        self._queue.out.append(ev.AddOwnMetrics(running.attempt, running.runs, metrics))
+
+    # -- speculative rounds ---------------------------------------------------------------------
+
+    def result_arrived(self, bucket: int) -> None:
+        """Record a complete result bucket, and notify the worker if it is speculating."""
+        running = self._running
+        if running is not None:
+            running.arrived.append(bucket)
+            if running.ticket:
+                self._queue.submit(BucketArrived(running.ticket, bucket))
+
+    def speculation_for(self, digest: ContentDigest) -> tuple[int, int]:
+        """Return the ticket and sample count of the speculation on this result, or (0, 0)."""
+        running = self._running
+        if running is None or running.digest != digest or running.next_run is None:
+            return 0, 0
+        return (running.ticket, running.next_run.units) if running.ticket else (0, 0)
+
+    def on_worker_lost(self) -> None:
+        """Discard the speculative round and the solo segment of a worker that has exited."""
+        region = self._solo.on_worker_lost()
+        if region is not None:
+            self.results.release(region)
+        self.discard_speculation()
+
+    def discard_speculation(self, ticket: int | None = None) -> None:
+        """Discard the speculative round; if ``ticket`` is given, only if it matches."""
+        running = self._running
+        if running is not None and ticket in (None, running.ticket):
+            running.ticket = 0
+
+    def _next_run(
+        self, event: ev.AttemptStarted, request: Compute | Evaluate | None
+    ) -> UnitRun | None:
+        """Return the samples to compute speculatively, or None if speculation is not allowed.
+
+        With work stealing, only as many samples as the last block are started, which is what can be
+        computed while gradients are in transit. The other samples remain stealable.
+        """
+        samples = event.attempt.next_samples
+        if samples is None or not self.can_speculate or event.allowed_percent < UNTHROTTLED_PERCENT:
+            return None
+        if self._share_us < SPECULATION_US_MIN:
+            return None  # this share will most likely be too short as well
+        cut = request.blocks if isinstance(request, Compute) else None
+        return (
+            samples
+            if cut is None
+            else UnitRun(samples.start, min(samples.units, cut.last_block_units))
+        )
+
+    def _speculate(self, running: RunningAttempt) -> None:
+        """Start the next round speculatively on the partial result, if that delays nothing."""
+        queue, region, samples = self._queue, running.region, running.next_run
+        if (
+            samples is None
+            or region is None
+            or running.ticket
+            or self._share_us < SPECULATION_US_MIN
+        ):
+            return
+        if queue.state is WorkerState.READY and self._copies.is_spare_free and not queue.has_unsent:
+            self._tickets += 1
+            running.ticket = self._tickets
+            args = running.ticket, running.attempt.round_number, region, tuple(running.arrived)
+            queue.submit(BeginSpeculation(*args, samples, self._next_own_vector))
+
+    # -- results --------------------------------------------------------------------------------
+
+    def fetch(self, request: FetchResult) -> None:
+        """Fetch a result that no local attempt will produce, replacing any fetch in progress."""
+        if self.results.find(request.digest) is not None:
+            self._queue.out.append(ResultFetched(request.index, request.digest))
+            return
+        if self._fetching is not None:
+            self.results.release(self._fetching[1])
+        region = self._reserve_region()
+        self._fetching = request, region
+        self._queue.out.append(ev.FetchInto(request, region))
+
+    def on_fetch_finished(self, event: ResultFetched | ResultNotFetched) -> None:
+        """Handle the success or failure of a fetch."""
+        if self._fetching is None or self._fetching[0].digest != event.digest:
+            return  # a newer fetch has replaced this one
+        (request, region), self._fetching = self._fetching, None
+        if isinstance(event, ResultFetched):
+            self.results.publish(region, event.digest, is_state=request.is_state)
+        else:
+            self.results.release(region)
+        self._queue.out.append(event)
+
+    def _reserve_region(self) -> int:
+        """Reserve a result region, detaching it from the running attempt if necessary."""
+        region = self.results.reserve(self._copies.applied_region)
+        running = self._running
+        if running is not None and running.region == region:
+            running.region, running.ticket = None, 0
+        return region

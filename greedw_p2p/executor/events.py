@@ -1,0 +1,263 @@
+"""The input events and output effects of a job's executor.
+
+The executor also accepts the node's effects (``ApplyResult``, ``FlipState``, ``FetchResult``,
+``LoadJob``), the worker's reports and the data plane's completions unchanged. Likewise, its effects
+include requests for the worker and events for the node.
+"""
+
+import msgspec
+
+from greedw_p2p.executor.requests import Report, Request, SegmentTrained
+from greedw_p2p.executor.shares import Runs, ShareMetrics
+from greedw_p2p.ids import StateDigest
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.node.effects import (
+    ApplyResult,
+    BeginAttempt,
+    EndSegment,
+    FetchResult,
+    FlipState,
+    LoadJob,
+)
+from greedw_p2p.node.events import (
+    AttemptFinished,
+    JobLoaded,
+    ResultFetched,
+    ResultNotFetched,
+    StateApplied,
+    WorkerFailed,
+    WorkerLost,
+)
+from greedw_p2p.plan.shares.stealable_blocks import StealableBlocks
+
+# -- events -------------------------------------------------------------------------------------
+
+
+class Opened(msgspec.Struct, frozen=True):
+    """A worker has opened the job; it is the first worker or a replacement.
+
+    ``results`` is the number of result regions, and ``copy`` the state copy that the worker treats
+    as committed. ``can_speculate`` is whether the job can start a round speculatively on a partial
+    result. ``round_us`` is the measured time of a whole round, or 0.
+    """
+
+    spec: JobSpec
+    results: int
+    copy: int = 0
+    can_speculate: bool = False
+    round_us: int = 0
+
+
+class Loaded(msgspec.Struct, frozen=True):
+    """The committed copy holds the job's initial state; an empty digest means it has none."""
+
+    state: StateDigest
+
+
+class AttemptStarted(msgspec.Struct, frozen=True):
+    """The node joined an attempt. The previous attempt has ended, and so has its stealable share.
+
+    ``fixed_units`` is this node's overhead per computation, expressed in samples.
+    ``allowed_percent`` is its CPU limit.
+    """
+
+    attempt: BeginAttempt
+    fixed_units: int = 0
+    allowed_percent: int = 100
+
+
+class ResultBucket(msgspec.Struct, frozen=True):
+    """A bucket of the running attempt's result is complete in its region."""
+
+    bucket: int
+
+
+class ShareClosed(msgspec.Struct, frozen=True):
+    """Work stealing has ended, and the share consists of these samples."""
+
+    runs: Runs
+
+
+class StateReceived(msgspec.Struct, frozen=True):
+    """A state has arrived outside the job's memory, and is to become the committed state."""
+
+    state: StateDigest
+
+
+class CopyWritten(msgspec.Struct, frozen=True):
+    """The state has been written to the copy that ``WriteCopy`` specified."""
+
+    state: StateDigest
+
+
+class ReadStarted(msgspec.Struct, frozen=True):
+    """A reader started to use a copy of the state, which must not change until it is done."""
+
+    copy: int
+
+
+class ReadEnded(msgspec.Struct, frozen=True):
+    """A reader finished using a copy of the state."""
+
+    copy: int
+
+
+class SpeculationSkipped(msgspec.Struct, frozen=True):
+    """``BeginSpeculation`` was not sent to the worker, because the host's cores are contended."""
+
+    ticket: int
+
+
+class WorkerExited(msgspec.Struct, frozen=True):
+    """The worker exited, or its replacement could not be started.
+
+    ``is_permanent`` means that a replacement would fail too, because the job's code raised an
+    exception.
+    """
+
+    reason: str
+    is_permanent: bool = False
+
+
+class TimePassed(msgspec.Struct, frozen=True):
+    """The clock advanced by ``elapsed_us``."""
+
+    elapsed_us: int
+
+
+Event = (
+    Opened
+    | Loaded
+    | AttemptStarted
+    | ResultBucket
+    | ShareClosed
+    | StateReceived
+    | CopyWritten
+    | ReadStarted
+    | ReadEnded
+    | SpeculationSkipped
+    | WorkerExited
+    | TimePassed
+    | Report
+    | AttemptFinished
+    | ResultFetched
+    | ResultNotFetched
+    | ApplyResult
+    | FlipState
+    | FetchResult
+    | LoadJob
+    | EndSegment
+)
+
+# -- effects ------------------------------------------------------------------------------------
+
+
+class JoinAttempt(msgspec.Struct, frozen=True):
+    """Join an attempt's all-reduce, with ``own_vector`` as input and ``region`` as output.
+
+    With ``reports_buckets``, each completed bucket of the result causes a ``ResultBucket``.
+    An evaluation writes no result, so its region is arbitrary.
+    """
+
+    attempt: BeginAttempt
+    own_vector: int
+    region: int
+    reports_buckets: bool
+
+
+class OfferShare(msgspec.Struct, frozen=True):
+    """Allow other nodes to steal units of the share that starts now (``stealing.py``)."""
+
+    attempt: BeginAttempt
+    blocks: StealableBlocks
+    ticket: int
+
+
+class CloseShare(msgspec.Struct, frozen=True):
+    """End work stealing for the share; answered by ShareClosed."""
+
+
+class OwnBucketReady(msgspec.Struct, frozen=True):
+    """Release a finished bucket of this node's partial sum to the all-reduce."""
+
+    bucket: int
+
+
+class AddOwnMetrics(msgspec.Struct, frozen=True):
+    """Add this node's metrics to the running attempt; ``runs`` are the samples that they cover."""
+
+    attempt: BeginAttempt
+    runs: Runs
+    metrics: ShareMetrics
+
+
+class OwnShareLost(msgspec.Struct, frozen=True):
+    """Fail the attempt, because this node cannot deliver its share."""
+
+    attempt: BeginAttempt
+
+
+class SegmentEnded(msgspec.Struct, frozen=True):
+    """Finish the attempt, because this node's solo segment has ended."""
+
+    attempt: BeginAttempt
+    report: SegmentTrained
+
+
+class FetchInto(msgspec.Struct, frozen=True):
+    """Fetch a result into a region, and cancel any earlier fetch.
+
+    Answered by ResultFetched or ResultNotFetched.
+    """
+
+    request: FetchResult
+    region: int
+
+
+class WriteCopy(msgspec.Struct, frozen=True):
+    """Write the received state into a copy, and cancel any earlier write.
+
+    Answered by CopyWritten.
+    """
+
+    copy: int
+    state: StateDigest
+
+
+class Installed(msgspec.Struct, frozen=True):
+    """Report that the received state has become the committed state."""
+
+    state: StateDigest
+
+
+class StartWorker(msgspec.Struct, frozen=True):
+    """Start a replacement worker on the same memory; answered by Opened or WorkerExited."""
+
+
+class EndWorker(msgspec.Struct, frozen=True):
+    """Kill a hung worker; answered by WorkerExited."""
+
+    reason: str
+
+
+Effect = (
+    Request
+    | JoinAttempt
+    | OfferShare
+    | CloseShare
+    | OwnBucketReady
+    | AddOwnMetrics
+    | OwnShareLost
+    | SegmentEnded
+    | FetchInto
+    | WriteCopy
+    | Installed
+    | StartWorker
+    | EndWorker
+    | JobLoaded
+    | StateApplied
+    | ResultFetched
+    | ResultNotFetched
+    | WorkerLost
+    | WorkerFailed
+)

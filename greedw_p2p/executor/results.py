@@ -1,0 +1,107 @@
+"""Allocation of the result regions in a job's memory.
+
+Rules:
+
+1. An accepted result is never overwritten until it is committed or another result is accepted,
+   because this node has acknowledged that it holds these bytes. Neither is a result that the worker
+   is applying.
+2. The newest committed results are kept for lagging peers, as far as space allows.
+3. Of the results that are neither accepted nor committed, the newest is evicted last, because the
+   node may be about to accept it.
+4. A region has no digest while it is being written, so a partial result is never served.
+"""
+
+from dataclasses import dataclass
+
+from greedw_p2p.ids import ContentDigest
+
+
+@dataclass(slots=True)
+class _Region:
+    digest: ContentDigest | None = None
+    is_reserved: bool = False
+    committed_at: int = 0
+    """The logical time of the result's commit, counted from 1; 0 if it is not committed."""
+
+    completed_at: int = 0
+    """The logical time at which the result became complete, on the same clock."""
+
+    is_state: bool = False
+    """Whether the result is a full state from a solo segment."""
+
+
+class ResultRing:
+    """The numbered regions that hold one job's results."""
+
+    def __init__(self, count: int) -> None:
+        self._regions = [_Region() for _ in range(count)]
+        self._accepted: ContentDigest | None = None
+        self._clock = 0
+
+    def reserve(self, applied: int | None = None) -> int:
+        """Reserve a region for writing; ``publish`` or ``release`` ends the reservation.
+
+        ``applied`` is the region that the worker is applying, if any.
+        """
+        newest = max([r.completed_at for r in self._regions if not r.committed_at], default=0)
+        protected = {applied, None if self._accepted is None else self.find(self._accepted)}
+        free = [
+            (
+                region.digest is not None,
+                region.completed_at == newest,
+                region.committed_at,
+                region.completed_at,
+                number,
+            )
+            for number, region in enumerate(self._regions)
+            if not region.is_reserved and number not in protected
+        ]
+        assert free, "one attempt and one fetch at a time leave a region free"
+        number = min(free)[-1]
+        self._regions[number] = _Region(is_reserved=True)
+        return number
+
+    def publish(self, number: int, digest: ContentDigest, *, is_state: bool = False) -> None:
+        """Record that a reserved region holds a complete result; free it if it is a duplicate."""
+        assert self._regions[number].is_reserved
+        if self.find(digest) is None:
+            self._regions[number] = _Region(digest, completed_at=self._tick(), is_state=is_state)
+        else:
+            self.release(number)
+
+    def release(self, number: int) -> None:
+        """Free a reserved region without keeping its contents."""
+        assert self._regions[number].is_reserved
+        self._regions[number] = _Region()
+
+    def find(self, digest: bytes) -> int | None:
+        """Return the region that holds the complete result with this digest, or None."""
+        for number, region in enumerate(self._regions):
+            if region.digest == digest:
+                return number
+        return None
+
+    def holds_state(self, number: int) -> bool:
+        """Return whether a region holds a full state rather than a reduced gradient."""
+        return self._regions[number].is_state
+
+    @property
+    def accepted(self) -> ContentDigest | None:
+        """The digest of the most recently accepted result; None once it is committed."""
+        return self._accepted
+
+    def accept(self, digest: ContentDigest) -> None:
+        """Protect a stored result from eviction until it is committed or another is accepted."""
+        assert self.find(digest) is not None
+        self._accepted = digest
+
+    def commit(self) -> None:
+        """Make the accepted result the newest committed one."""
+        number = None if self._accepted is None else self.find(self._accepted)
+        if number is not None:
+            self._regions[number].committed_at = self._tick()
+        self._accepted = None
+
+    def _tick(self) -> int:
+        self._clock += 1
+        return self._clock

@@ -1,0 +1,128 @@
+"""This node's partial sums for a round, and their reuse across attempts.
+
+Partial sums are keyed by the state that they were computed on, so a share computed for one attempt
+serves all later attempts of the same round. If a later attempt also assigns this node samples of
+dropped nodes, only those samples are computed and accumulated.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from greedw_p2p.executor.requests import Computed
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.reduction.parts import Tally, UnitRun
+
+Runs: TypeAlias = tuple[UnitRun, ...]
+"""Non-empty, non-overlapping ranges of samples."""
+
+ShareKey: TypeAlias = tuple[int, EntryKind, int]
+"""The version of the committed state, the kind of computation, and the round number."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShareMetrics:
+    """The tally and the timings of a computed share.
+
+    ``apply_us`` is the time spent beforehand on applying the previous round's result; 0 if there
+    was none. ``waited_us`` is the run-queue wait within ``compute_us``. ``computations`` is the
+    number of requests that made up the share. ``is_representative`` means that the share was
+    computed in one request without work stealing, so its time is representative of its size.
+    """
+
+    tally: Tally
+    compute_us: int
+    apply_us: int
+    waited_us: int
+    computations: int
+    is_representative: bool
+
+
+@dataclass(slots=True)
+class Share:
+    """The computation of this node's share, and its progress."""
+
+    key: ShareKey
+    runs: Runs
+    is_stealable: bool = False
+    """Whether work stealing may still add or remove units during the computation."""
+
+    is_rebalanced: bool = False
+    """Whether work stealing changed the share."""
+
+    request_count: int = 1
+    """The number of requests for this share: the first computes it, and later ones accumulate into
+    it."""
+
+    replies: list[Computed] = field(default_factory=list[Computed])
+    """The replies to the completed requests."""
+
+    buckets: list[int] = field(default_factory=list[int])
+    """The buckets whose partial sums are final."""
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the whole share is computed."""
+        return len(self.replies) == self.request_count
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the last request is running, so that the buckets it reports are final."""
+        return len(self.replies) == self.request_count - 1
+
+    @property
+    def metrics(self) -> ShareMetrics:
+        """The metrics of the whole share, summed over its requests."""
+        first, *others = self.replies
+        tally = first.tally
+        for replies in others:
+            tally = tally.plus(replies.tally)
+        return ShareMetrics(
+            tally,
+            sum(replies.compute_us for replies in self.replies),
+            sum(replies.apply_us for replies in self.replies),
+            sum(replies.waited_us for replies in self.replies),
+            computations=self.request_count,
+            is_representative=self.request_count == 1 and not self.is_rebalanced,
+        )
+
+    def extend(self, runs: Runs) -> None:
+        """Enlarge the share to ``runs``; one more request accumulates the additional samples."""
+        self.runs = runs
+        self.request_count += 1
+        self.buckets.clear()
+
+
+def missing_runs(held: Runs, required: Runs) -> Runs | None:
+    """Return the ranges to add to a sum over ``held`` to obtain the sum over ``required``.
+
+    Return None if the sum must be recomputed: ``held`` has samples outside ``required``, or is
+    empty while ``required`` is not.
+    """
+    if held == required:
+        return ()
+    if not held:
+        return None  # accumulating onto zeros costs as much as recomputing
+    found: list[UnitRun] = []
+    rest = _merged(held)
+    for run in _merged(required):
+        reached, stop = run.start, run.start + run.units
+        while rest and rest[0].start < stop:
+            first = rest.pop(0)
+            if first.start < run.start or first.start + first.units > stop:
+                return None
+            found.append(UnitRun(reached, first.start - reached))
+            reached = first.start + first.units
+        found.append(UnitRun(reached, stop - reached))
+    return None if rest else tuple(run for run in found if run.units)
+
+
+def _merged(runs: Sequence[UnitRun]) -> list[UnitRun]:
+    """Return the same samples with adjacent ranges merged."""
+    merged: list[UnitRun] = []
+    for run in sorted(runs, key=lambda run: run.start):
+        if merged and merged[-1].start + merged[-1].units == run.start:
+            merged[-1] = UnitRun(merged[-1].start, merged[-1].units + run.units)
+        else:
+            merged.append(run)
+    return merged

@@ -1,0 +1,150 @@
+"""The worker watchdog, which distinguishes slow, stalled and hung workers.
+
+Peers wait for a slow worker and continue without a stalled one. A hung worker is killed.
+
+Time is counted in the daemon's ticks, each capped at ``TICK_US_MAX`` (1 s). If the daemon was
+suspended, so was its worker, and that time must not count against the worker.
+"""
+
+from collections import deque
+from typing import Final
+
+HANG_TIMEOUT_US_MIN: Final = 30_000_000
+"""Minimum silence in microseconds before a worker counts as hung. It allows for kernel compilation
+and swapping."""
+
+TIMEOUT_FACTOR: Final = 8
+"""Multiple of a request's usual duration after which a worker counts as stalled or hung. It allows
+for slowdowns on a busy host."""
+
+STALL_TIMEOUT_US_MIN: Final = 2_000_000
+"""Minimum silence in microseconds before a worker counts as stalled and peers stop waiting for it.
+It equals the failure detector's timeout for a machine."""
+
+FIRST_TIMEOUT_US: Final = 600_000_000
+"""Timeout in microseconds until a worker has finished its first computation, whose duration is
+unknown."""
+
+TICK_US_MAX: Final = 1_000_000
+"""Maximum time that one tick counts, in microseconds, so that a daemon pause is not charged."""
+
+EWMA_WEIGHT: Final = 0.3
+"""Weight of the latest computation in the EWMA of the time per sample."""
+
+
+class WorkerWatchdog:
+    """A timer of a worker's silence while requests are outstanding."""
+
+    def __init__(self) -> None:
+        self.progress = 0
+        """A counter that grows with each message from the worker, and with each tick of a request
+        until the worker stalls."""
+
+        self.silent_us = 0
+        """The time since the worker's last message, counted only while a request is outstanding."""
+
+        self._longest_silence_us = 0
+        self._reports_progress = False
+        """Whether the worker reports progress during the current request. If so, the timeouts are
+        based on ``_longest_silence_us``, its longest silence since its last reply."""
+
+        self._outstanding_units: deque[int] = deque()
+        self._unit_us = 0.0
+        self._calibration_units = self._calibration_us = 0
+        self._newest_units = self._extra_units = 0
+        self._is_new = True
+        """Whether the current worker process has not finished a computation yet."""
+
+    @property
+    def hang_timeout_us(self) -> int:
+        """The silence permitted for the current request before the worker is killed."""
+        is_first = (
+            self._is_new
+            and bool(self._outstanding_units and self._outstanding_units[0])
+            and not self._reports_progress
+        )
+        return self._timeout_us(FIRST_TIMEOUT_US if is_first else HANG_TIMEOUT_US_MIN)
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the worker has been silent for much longer than its request usually takes."""
+        return bool(self._outstanding_units) and self.silent_us > self._timeout_us(
+            STALL_TIMEOUT_US_MIN
+        )
+
+    def calibrate(self, units: int, round_us: int) -> None:
+        """Record the round time measured at job load, used until a computation has finished.
+
+        A node that follows a solo trainer may never finish a computation, and the trainer finishes
+        its first one late.
+        """
+        self._calibration_units, self._calibration_us = units, round_us
+
+    def on_request(self, units: int) -> None:
+        """Record a request of ``units`` samples that expects a reply.
+
+        0 stands for work that takes no longer than the latest computation, such as applying a
+        result, which also passes over the whole model.
+        """
+        if not self._outstanding_units:
+            self.silent_us = 0
+        self._outstanding_units.append(units)
+
+    def on_reply(self, compute_us: int = 0) -> None:
+        """Record the reply to the oldest request, and update the EWMA of the time per sample."""
+        self._longest_silence_us, self._reports_progress = 0, False
+        units = self._outstanding_units.popleft()
+        if units and compute_us:
+            unit_us = compute_us / units
+            usual = self._unit_us or unit_us
+            self._unit_us = usual + EWMA_WEIGHT * (unit_us - usual)
+            self._newest_units = units
+            self._is_new = False
+
+    def reset(self) -> None:
+        """Reset for a new worker, which gets the long first timeout for hangs but not stalls.
+
+        Otherwise a program that hangs on every start would block all peers for the whole first
+        timeout each time.
+        """
+        self.silent_us = self._longest_silence_us = self._extra_units = 0
+        self._reports_progress = False
+        self._outstanding_units.clear()
+        self._is_new = True
+
+    def on_message(self, *, reports_progress: bool = False, extra_units: int = 0) -> None:
+        """Record a message from the worker; ``reports_progress`` if more reports will follow.
+
+        ``extra_units`` is the number of samples that the worker computes before its next message,
+        regardless of its requests.
+        """
+        self._extra_units = extra_units
+        self._longest_silence_us = max(self._longest_silence_us, self.silent_us)
+        self._reports_progress |= reports_progress
+        self.silent_us = 0
+        self.progress += 1
+
+    def tick(self, elapsed_us: int) -> bool:
+        """Advance the timer and return whether the worker is hung."""
+        if not self._outstanding_units:
+            return False
+        self.silent_us += min(elapsed_us, TICK_US_MAX)
+        if not self.is_stalled:
+            self.progress += 1
+        return self.silent_us > self.hang_timeout_us
+
+    def _timeout_us(self, min_us: int) -> int:
+        if self._reports_progress:  # independent of the request's total duration
+            return max(min_us, TIMEOUT_FACTOR * (self._longest_silence_us + TICK_US_MAX))
+        units = (self._outstanding_units[0] if self._outstanding_units else 0) or self._newest_units
+        units += self._extra_units
+        if self._calibration_us and not self._unit_us:
+            usual_us = (
+                self._calibration_us
+                * max(units, self._calibration_units)
+                // self._calibration_units
+            )
+            return max(min_us, HANG_TIMEOUT_US_MIN, TIMEOUT_FACTOR * usual_us)
+        if units and not self._unit_us:
+            return FIRST_TIMEOUT_US
+        return max(min_us, int(TIMEOUT_FACTOR * units * self._unit_us))

@@ -1,0 +1,407 @@
+"""Building a program's model, inspecting it at job start, and checking it on each machine."""
+
+import gc
+import math
+import os
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from greedw_p2p.data.permutation import EpochOrders
+from greedw_p2p.errors import DataSetError
+from greedw_p2p.ids import ContentDigest
+from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.jobs.kinds import MICRO_BATCH, PROGRAM_DEFAULTS
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.programs import fingerprint
+from greedw_p2p.programs.errors import LossError, ProgramError, format_names, is_out_of_memory
+from greedw_p2p.programs.flat_layout import FlatLayout
+from greedw_p2p.programs.machine import PROGRAM_HOST
+from greedw_p2p.programs.model_backend import FROZEN_TOLERANCE, ModelBackend
+from greedw_p2p.programs.program import Batch, Program, load
+from greedw_p2p.programs.settings import (
+    LossKind,
+    Precision,
+    ProgramFindings,
+    ProgramOptions,
+    ProgramSettings,
+)
+from greedw_p2p.programs.splitting import LossCall, Observation, SplitAnalysis, analyze_splitting
+from greedw_p2p.programs.type_guards import is_mapping
+from greedw_p2p.reduction.layout import ELEMENT_BYTES
+
+TRIAL_SAMPLES: Final = 2
+"""Samples in a model's trial run. This is the minimum for batch normalization; large models need a
+lot of memory per sample."""
+
+_HELD_OUT_NOTE_THRESHOLD: Final = 10_000_000
+"""Held-out sample count that is probably unintended, such as all windows of a token file."""
+
+DIGEST_LAYOUT: Final = struct.Struct("<IId")
+"""Layout of a program's data digest: array checksum, sample checksum and ``ModelBackend.frozen``.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRecipe:
+    """The inputs that determine a program's model. For ``first_batch`` see ``ProgramFindings``."""
+
+    path: str
+    seed: int = PROGRAM_DEFAULTS.seed
+    precision: Precision = Precision.FLOAT32
+    first_batch: int = 0
+    is_from_0_2: bool = False
+
+    @classmethod
+    def from_spec(cls, spec: JobSpec) -> "ModelRecipe":
+        """Return a job's recipe. The spec's ``data_dir`` is the path of the program file."""
+        settings = spec.program or ProgramSettings()
+        found = settings.findings or ProgramFindings()
+        is_old = settings.findings is None
+        return cls(spec.data_dir, spec.seed, settings.precision, found.first_batch, is_old)
+
+
+_cached_models: Final[dict[ModelRecipe, tuple[Program, ModelBackend]]] = {}
+"""The inspected model, cached for the job in the same process. Large models load slowly."""
+
+
+def build_model(recipe: ModelRecipe) -> tuple[Program, ModelBackend]:
+    """Return a program and a new model that has passed a trial run.
+
+    Raises:
+        ProgramError: the program has an error, or something it needs is missing on this machine.
+    """
+    if recipe in _cached_models:
+        return _cached_models.pop(recipe)
+    _cached_models.clear()
+    gc.collect()  # a module and its hooks form a cycle, and two models may not fit in memory
+    program = load(recipe.path)
+    model = program.model(recipe.seed)
+    with program.watch_files():
+        backend = _create_backend(program, model, recipe)
+    if backend.has_global_state:
+        load.cache_clear()
+    return program, backend
+
+
+def first_samples(program: Program, recipe: ModelRecipe) -> list[Any]:
+    """Return the samples of the model's trial run."""
+    numbers: Sequence[int] = range(min(TRIAL_SAMPLES, len(program.train)))
+    if recipe.first_batch:
+        numbers = _orders(recipe.seed, len(program.train)).at(0, range(recipe.first_batch))
+    return program.samples(program.train, numbers, recipe.seed, 0, "training")
+
+
+def _create_backend(program: Program, model: Any, recipe: ModelRecipe) -> ModelBackend:  # noqa: ANN401
+    # Imported lazily: the framework is a dependency of the program, not of greedw.
+    if is_mapping(model):
+        from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
+
+        return NumpyBackend(program, model, first_samples(program, recipe), recipe.seed)
+    if any(kind.__module__.startswith("torch.nn.") for kind in type(model).__mro__):  # pyright: ignore[reportUnknownArgumentType]
+        from greedw_p2p.programs.pytorch.torch_backend import TorchBackend  # noqa: PLC0415
+
+        samples = first_samples(program, recipe)
+        return TorchBackend(
+            program,
+            model,
+            samples,
+            recipe.seed,
+            precision=recipe.precision,
+            is_from_0_2=recipe.is_from_0_2,
+        )
+    raise ProgramError(
+        f"model() in {program.name} returned {type(model).__name__}",  # pyright: ignore[reportUnknownArgumentType]
+        hint="return a torch.nn.Module, or a dict of numpy arrays",
+    )
+
+
+@lru_cache(maxsize=1)
+def _orders(seed: int, samples: int) -> EpochOrders:
+    return EpochOrders.of_program(seed, samples)
+
+
+# -- on the machine that starts the job ----------------------------------------------------------
+
+
+def inspect_program(path: str, use: ProgramOptions | None) -> DataSetInfo:
+    """Inspect a program for a new job. Without ``use``, only build the model as 0.2.0 did.
+
+    The lines of the result's ``about`` are notes for the user.
+
+    Raises:
+        ProgramError: the program cannot be trained with these options.
+    """
+    if use is None:
+        recipe = ModelRecipe(path, is_from_0_2=True)
+        _cached_models[recipe] = build_model(recipe)
+        return program_info(*_cached_models[recipe])
+    recipe, notes = (
+        _find_working_recipe(ModelRecipe(path, use.seed, use.precision), use),
+        list[str](),
+    )
+    program, backend = build_model(recipe)
+    batch = min(use.batch, len(program.train))
+    if backend.initialises:
+        trial_batch = _batch(
+            program, backend, use.seed, range(recipe.first_batch or min(TRIAL_SAMPLES, batch))
+        )
+        samples_that_fit = PROGRAM_HOST.measure_headroom(
+            partial(backend.dry_run, trial_batch, use.seed)
+        )
+        recipe = replace(
+            recipe,
+            first_batch=int(min(batch, max(samples_that_fit, TRIAL_SAMPLES, recipe.first_batch))),
+        )
+        if recipe.first_batch < batch:
+            notes.append(
+                f"the model initializes itself from its first {recipe.first_batch} samples: a "
+                f"batch of {batch} may not fit in memory"
+            )
+        del backend
+        program, backend = build_model(recipe)
+    _check_options(program, use)
+    with program.watch_files():
+        splitting = _detect_splitting(program, backend, use.seed, batch)
+        fingerprints = [fingerprint.fingerprint_of(*one) for one in _readers(program)]
+    findings = ProgramFindings(
+        splitting.kind, not splitting.obstacle, recipe.first_batch, *fingerprints
+    )
+    notes += (*backend.notes, *_batch_notes(splitting, use, batch))
+    notes += (*_option_notes(program, backend, use), *_start_notes(program))
+    if not all(one.sketch for one in fingerprints):
+        notes.append(
+            "a sample differs each time that it is read, so the machines' data cannot be compared"
+            " in full, and loaders may repeat each other's draws. Draw from random, numpy.random"
+            " or torch, or keep your generator in the data set"
+        )
+    _cached_models[recipe] = program, backend
+    about = tuple(f"note: {note}" for note in notes)
+    return replace(program_info(program, backend), findings=findings, description=about)
+
+
+def _find_working_recipe(recipe: ModelRecipe, use: ProgramOptions) -> ModelRecipe:
+    """Run a trial on two samples. If the loss fails, retry on a whole micro-batch.
+
+    Raises:
+        ProgramError: both trials fail.
+    """
+    try:
+        _cached_models[recipe] = build_model(recipe)
+    except LossError as error:
+        samples = min(use.batch, use.micro_batch or MICRO_BATCH, len(load(recipe.path).train))
+        if samples <= TRIAL_SAMPLES:
+            raise
+        first = LossError(str(error), hint=error.hint)  # drops the traceback, which holds the model
+    else:
+        return recipe
+    recipe = replace(recipe, first_batch=samples)
+    try:
+        _cached_models[recipe] = build_model(recipe)
+    except LossError as error:
+        raise first if is_out_of_memory(error) else error from None
+    return recipe
+
+
+def program_info(program: Program, backend: ModelBackend) -> DataSetInfo:
+    """Return the digest and the sizes that must match on all machines."""
+    flat = FlatLayout.from_arrays(backend.buffers, backend.trained)
+    return DataSetInfo(
+        ContentDigest(DIGEST_LAYOUT.pack(flat.checksum, program.checksum, backend.frozen)),
+        len(program.train),
+        len(program.held_out),
+        ELEMENT_BYTES * flat.elements,
+    )
+
+
+def _batch(program: Program, backend: ModelBackend, seed: int, positions: range) -> Batch:
+    numbers = _orders(seed, len(program.train)).at(0, positions)
+    samples = program.samples(program.train, numbers, seed, 0, "training")
+    with program.wrap_errors("collate()"):
+        return (program.collate or backend.collate)(samples)
+
+
+def _detect_splitting(
+    program: Program, backend: ModelBackend, seed: int, batch: int
+) -> SplitAnalysis:
+    with backend.observing() as observer:
+
+        def observe(positions: range, call: LossCall) -> Observation:
+            return observer(_batch(program, backend, seed, positions), len(positions), call)
+
+        found = analyze_splitting(observe, len(program.train), batch, program.name)
+    doubt = "loss() failed or was not finite on the samples that were tried"
+    return found or SplitAnalysis(backend.declared_kind, uncertainty=doubt)
+
+
+def _readers(program: Program) -> Iterator[tuple[fingerprint.ReadSamples, int]]:
+    for data, split in ((program.train, "training"), (program.held_out, "held-out")):
+        yield partial(program.samples, data, seed=0, epoch=0, split=split), len(data)
+
+
+def _check_options(program: Program, use: ProgramOptions) -> None:
+    if use.precision is not Precision.FLOAT32 and program.gradient is not None:
+        raise ProgramError(
+            f"--precision is PyTorch's autocast, and {program.name} computes its own gradient",
+            hint="omit --precision",
+        )
+    if "target-accuracy" in use.options and not (program.correct and len(program.held_out)):
+        raise ProgramError(
+            f"--target-accuracy can never be reached: {program.name} has no accuracy",
+            hint="define correct(model, batch), and hold samples out in data()",
+        )
+
+
+def _batch_notes(splitting: SplitAnalysis, use: ProgramOptions, batch: int) -> Iterator[str]:
+    """Yield notes on how micro-batches differ from the batch of a plain training loop."""
+    if splitting.ignores_values:
+        yield (
+            "loss() returns more than the loss, and not (sum, weight): only its first value is"
+            " used. For an accuracy, define correct(model, batch)"
+        )
+    if splitting.is_weighted_by_model:
+        yield (
+            "loss() returns a pair that is treated as (sum, weight), although its second value "
+            "depends on the model. If that is a metric, return the loss alone"
+        )
+    if splitting.kind is LossKind.SUM:
+        yield (
+            "loss() is a sum over the batch: micro-batches add up to the gradient of a plain"
+            " loop, and the losses shown are per sample"
+        )
+    micro_batch = use.micro_batch or (batch if splitting.obstacle else MICRO_BATCH)
+    whole = f"--micro-batch {batch} gives a plain loop's result, but one machine computes each step"
+    if splitting.obstacle and micro_batch < batch:
+        yield (
+            f"{splitting.obstacle}, so micro-batches of {micro_batch} train differently from "
+            f"batches of {batch}. Omit --micro-batch to keep batches whole"
+        )
+    elif splitting.obstacle and "local-steps" not in use.options:
+        yield (
+            f"{splitting.obstacle}, so each batch of {batch} is one micro-batch. That takes more"
+            " memory, and only one machine computes each round. To use all machines, give"
+            " --local-steps, or return (sum, weight) if the loss is a weighted mean"
+        )
+    elif splitting.obstacle:
+        yield f"{splitting.obstacle}, so each step of {batch} samples is one micro-batch"
+    elif splitting.uncertainty and micro_batch < batch:
+        yield (
+            f"{splitting.uncertainty}, so it is not certain that micro-batches of {micro_batch} "
+            "give the"
+            f" gradient of the whole batch. --micro-batch {batch} keeps batches whole"
+        )
+    if splitting.has_batch_norm and micro_batch < batch:
+        yield (
+            f"batch normalization sees {micro_batch} samples at a time (--micro-batch), not "
+            f"{batch}. {whole}"
+        )
+
+
+def _option_notes(program: Program, backend: ModelBackend, use: ProgramOptions) -> Iterator[str]:
+    """Yield notes on options that have no effect, or an unexpected one, on this program."""
+    settings = [array.settings for array in backend.trained]
+    for option, own in (
+        ("lr", [one.learning_rate for one in settings]),
+        ("weight-decay", [one.weight_decay for one in settings]),
+    ):
+        if option in use.options and None not in own:
+            yield f"--{option} has no effect: param_groups() sets it for every parameter"
+    for option in ("evaluate-every", "evaluate-rounds"):
+        if option in use.options and not len(program.held_out):
+            yield f"--{option} has no effect: data() holds no samples out"
+    if len(program.held_out) > _HELD_OUT_NOTE_THRESHOLD:
+        yield f"every evaluation scores all {len(program.held_out):,} held-out samples"
+    if "local-steps" in use.options and backend.buffers:
+        yield "with local steps, what loss() writes to buffers is averaged over the machines"
+    if program.launch.arguments and not program.argv.is_read:
+        yield (
+            f"{program.name} has not read the arguments after --. It is imported, so code below"
+            ' if __name__ == "__main__" does not run'
+        )
+
+
+def _start_notes(program: Program) -> Iterator[str]:
+    if missing := program.files.describe_unsent():
+        yield missing
+    if inherited := program.launch.inherited(os.environ):
+        yield (
+            f"{program.name} reads {format_names(inherited)} from each daemon's own environment;"
+            f" --env {inherited[0]} gives all machines the value of this shell"
+        )
+
+
+# -- on every machine -----------------------------------------------------------------------------
+
+
+def open_checked(spec: JobSpec) -> tuple[Program, ModelBackend]:
+    """Return a job's program and model, checked against the machine that started the job.
+
+    Minor differences are reported through ``PROGRAM_HOST.warn``.
+
+    Raises:
+        ProgramError: the program has an error, or something it needs is missing on this machine.
+        DataSetError: the data or the model differs, so this machine would compute other results.
+    """
+    recipe = ModelRecipe.from_spec(spec)
+    was_cached = recipe in _cached_models
+    program, backend = build_model(recipe)
+    findings = (spec.program or ProgramSettings()).findings
+    backend.set_loss_kind(backend.declared_kind if findings is None else findings.loss)
+    check_data(spec, program, reads_samples=not was_cached)
+    found = program_info(program, backend)
+    arrays, _, frozen = DIGEST_LAYOUT.unpack(found.digest)
+    expected_arrays, _, expected_frozen = DIGEST_LAYOUT.unpack(spec.data_digest)
+    if (arrays, found.payload_bytes) != (expected_arrays, spec.payload_bytes):
+        raise DataSetError(
+            f"model() in {program.name} has different arrays on this machine than on the one that "
+            "started the job",
+            hint="install the same versions of the packages that it uses",
+        )
+    if not math.isclose(frozen, expected_frozen, abs_tol=FROZEN_TOLERANCE, rel_tol=0):
+        raise DataSetError(
+            f"the frozen parameters of {program.name} on this machine differ from those on the "
+            "one that started the job",
+            hint="load them, and constant buffers, from the same file or revision on every machine",
+        )
+    if not was_cached and (inherited := program.launch.inherited(os.environ)):
+        PROGRAM_HOST.warn(
+            f"has its own value of {format_names(inherited)}, which {program.name} reads"
+        )
+    return program, backend
+
+
+def check_data(spec: JobSpec, program: Program, *, reads_samples: bool = True) -> None:
+    """Check that a program's data matches the job's.
+
+    Raises:
+        DataSetError: the data differs.
+    """
+    here, there = (len(program.train), len(program.held_out)), (spec.samples, spec.held_out)
+    if here != there:
+        raise DataSetError(
+            f"data() in {program.name} has {here[0]:,} training and {here[1]:,} held-out samples "
+            f"on this machine, but {there[0]:,} and {there[1]:,} on the one that started the job",
+            hint=program.files.describe_missing_directories()
+            or "put the same data on every machine, at the same path",
+        )
+    findings = (spec.program or ProgramSettings()).findings
+    difference = 0.0 if program.checksum == DIGEST_LAYOUT.unpack(spec.data_digest)[1] else math.inf
+    if findings is not None and reads_samples and not difference:
+        pairs = zip((findings.train, findings.held_out), _readers(program), strict=True)
+        difference = max(fingerprint.difference(expected, *reader) for expected, reader in pairs)
+    if difference > fingerprint.DECODING_TOLERANCE:
+        raise DataSetError(
+            f"data() in {program.name} has different samples, or a different order, on this "
+            "machine than on the one that started the job",
+            hint=(
+                "use the same files, seed random splits, and sort unordered collections such as "
+                "the files of a directory or a set of words"
+            ),
+        )
+    if difference > fingerprint.ROUNDING_TOLERANCE:
+        PROGRAM_HOST.warn(
+            "has slightly different samples in data() than the job started with: their floats "
+            f"differ by {100 * difference:.2g} %, as with another decoder or a few changed samples"
+        )

@@ -1,0 +1,228 @@
+"""Fixed-point reduction, which makes training independent of how work is distributed.
+
+Each round is split into micro-batches of ``JobSpec.micro_batch_size`` samples, at boundaries that
+depend only on the round. A micro-batch's gradient is computed in float32, identically on every
+node, and rounded to multiples of 2^-b. These are added as int64, so the sum is the same in any
+order: for any number of nodes, any reduction tree and any node failure.
+
+b is derived from the batch size (``fraction_bits``) and is the same for all buckets. It leaves room
+for a magnitude of ``RANGE`` in each element of every micro-batch of a round, so no sum can
+overflow. A value outside that range stops the worker with an error.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import numpy as np
+
+from greedw_p2p.errors import JobError
+from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
+from greedw_p2p.jobs.spec import JobSpec
+from greedw_p2p.kernels import fixed_point
+from greedw_p2p.kernels.arrays import aligned_floats
+from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, split_elements
+from greedw_p2p.reduction.layout import BucketLayout, ElementKind
+from greedw_p2p.reduction.parts import Tally
+
+RANGE_BITS: Final = 20
+RANGE: Final = 2**RANGE_BITS
+"""Maximum magnitude of an element of a micro-batch's gradient sum. It is far above the values of
+any training run that has not diverged, with or without clipping."""
+
+SUM_BITS: Final = 62
+"""The magnitude of a round's sum is at most 2 ** ``SUM_BITS``."""
+
+LOSS_UNIT: Final = 2.0**-20
+"""Micro-batch losses are rounded to multiples of this value."""
+
+LOSS_SUM_MAX: Final = 2.0**53 * LOSS_UNIT
+"""Largest sum of ``LOSS_UNIT`` multiples that float64 adds exactly."""
+
+_BYTES_PER_ELEMENT: Final = 12
+"""Bytes accessed per element: one float32 and its int64 sum."""
+
+
+def exact_layout(layout: JobLayout) -> JobLayout:
+    """Return the job's layout with an int64 in place of each float32 of the gradient."""
+    buckets = tuple(2 * elements for elements in layout.gradient.buckets)
+    gradient = BucketLayout(buckets, ElementKind.INT64, layout.gradient.order)
+    return replace(layout, gradient=gradient)
+
+
+def fraction_bits(spec: JobSpec) -> int:
+    """Return b: gradients are summed in multiples of 2^-b."""
+    micro_batches = _count_micro_batches(spec, min(spec.batch, spec.samples))
+    return SUM_BITS - RANGE_BITS - (micro_batches - 1).bit_length()
+
+
+class ExactJob:
+    """Wraps a float32 job with fixed-point sums. Implements :class:`greedw_p2p.jobs.job.Job`.
+
+    Each share must start at a micro-batch boundary, which the planner ensures.
+    """
+
+    def __init__(self, spec: JobSpec, job: Job) -> None:
+        """Wrap a job with the same spec. It must give identical bits for the same samples."""
+        self._spec = spec
+        self._job = job
+        self._layout = exact_layout(job.layout)
+        self._floats = aligned_floats(job.layout.gradient.elements)
+        """Scratch vector for one micro-batch's gradient, or for the mean that is applied."""
+
+        self._thread_pool = PROCESS_DEFAULTS.thread_pool
+        self._scale = 2.0 ** fraction_bits(spec)
+        self._limit = np.float32(self._scale * RANGE)
+
+    @property
+    def layout(self) -> JobLayout:
+        """The sizes of the reduced vector and the state."""
+        return self._layout
+
+    def warm(self) -> None:
+        """Compile every kernel, or load it from the cache."""
+        self._job.warm()
+        fixed_point.warm()
+
+    def initial_state(self, state: StateBytes) -> None:
+        """Write the initial state."""
+        self._job.initial_state(state)
+
+    def compute(
+        self,
+        state: StateBytes,
+        round_number: int,
+        start: int,
+        count: int,
+        *,
+        gradient: Gradient,
+        ready: Callable[[int], None],
+    ) -> Tally:
+        """Write the int64 gradient sum over whole micro-batches, starting at ``start``.
+
+        Raises:
+            JobError: a gradient is out of range although the loss is finite.
+        """
+        if count == 0:
+            gradient[...] = 0
+            for bucket in self._layout.gradient.send_order:
+                ready(bucket)
+            return Tally(0, 0.0, 0)
+        assert (start - self._spec.batch_range(round_number)[0]) % self._spec.micro_batch_size == 0
+        partials: list[Tally] = []
+        overflowed: list[int] = []
+        for first, size in self._micro_batches(start, count):
+            is_last = first + size == start + count
+            on_bucket = partial(
+                self._add, gradient, overflowed, first > start, ready if is_last else None
+            )
+            part = self._job.compute(
+                state, round_number, first, size, gradient=self._floats, ready=on_bucket
+            )
+            # A non-finite loss fails the whole round, and the reason is reported to all members.
+            if overflowed and math.isfinite(part.loss_sum):
+                raise JobError(
+                    f"in round {round_number + 1} the gradient of bucket {overflowed[0]} is not "
+                    "finite,"
+                    f" or beyond {RANGE:,}, the range of exact sums; try a smaller learning rate,"
+                    " or train with --reduction float32"
+                )
+            partials.append(part)
+        return self._sum_tallies(partials, self._spec.batch)
+
+    def apply(
+        self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
+    ) -> None:
+        """Convert the sum to a float32 mean with a single rounding, and apply it.
+
+        Raises:
+            JobError: the sum is outside the range that correct workers can produce.
+        """
+        start, stop = self._spec.batch_range(round_number)
+        divisor = np.float64((stop - start) * self._scale)
+        total, limit = result.view(np.int64), np.int64(2**SUM_BITS)
+        runs = split_elements(self._thread_pool, len(total), _BYTES_PER_ELEMENT)
+        fits = [True] * len(runs)
+
+        def divide(_thread: int, number: int) -> None:
+            run = runs[number]
+            fits[number] = fixed_point.divide_fixed(total[run], divisor, limit, self._floats[run])
+
+        self._thread_pool.run(len(runs), divide)
+        if not all(fits):
+            raise JobError(
+                f"the sum of round {round_number + 1} is out of range: a node is at fault"
+            )
+        self._job.apply(state, round_number, self._floats, new_state)
+
+    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+        """Evaluate held-out samples, also in micro-batches."""
+        assert start % self._spec.micro_batch_size == 0
+        batches = self._micro_batches(start, count)
+        partials = [self._job.evaluate(state, first, size) for first, size in batches]
+        return self._sum_tallies(partials, self._spec.held_out)
+
+    def _micro_batches(self, start: int, count: int) -> list[tuple[int, int]]:
+        """Return the start and size of each micro-batch. The last one may be smaller."""
+        stop, micro_batch_size = start + count, self._spec.micro_batch_size
+        return [
+            (first, min(micro_batch_size, stop - first))
+            for first in range(start, stop, micro_batch_size)
+        ]
+
+    def _add(
+        self,
+        gradient: Gradient,
+        overflowed: list[int],
+        accumulate: bool,  # noqa: FBT001 - positional, as the bucket is passed last
+        ready: Callable[[int], None] | None,
+        bucket: int,
+    ) -> None:
+        """Add one bucket of a micro-batch to the sum while the bucket is still in the cache."""
+        layout = self._job.layout.gradient
+        start = layout.offset_of(bucket)
+        stop = start + layout.buckets[bucket]
+        total, values = gradient.view(np.int64)[start:stop], self._floats[start:stop]
+        scale = np.float32(self._scale)
+        runs = split_elements(self._thread_pool, len(values), _BYTES_PER_ELEMENT)
+        fits = [True] * len(runs)
+
+        def add(_thread: int, number: int) -> None:
+            run = runs[number]
+            fits[number] = fixed_point.add_fixed(
+                total[run], values[run], scale, self._limit, accumulate
+            )
+
+        self._thread_pool.run(len(runs), add)
+        if not all(fits):
+            overflowed.append(bucket)
+        if ready is not None:
+            ready(bucket)
+
+    def _sum_tallies(self, partials: list[Tally], samples: int) -> Tally:
+        """Add up tallies, rounding the losses so that their sum is independent of order.
+
+        ``samples`` is the total over all nodes. A loss counts as infinite if it exceeds one
+        micro-batch's part of ``LOSS_SUM_MAX``.
+        """
+        limit = LOSS_SUM_MAX / max(_count_micro_batches(self._spec, samples), 1)
+        losses = (part.loss_sum for part in partials)
+        return Tally(
+            sum(part.samples for part in partials),
+            sum((_round_loss(loss, limit) for loss in losses), start=0.0),
+            sum(part.correct for part in partials),
+            sum((round(part.weight / LOSS_UNIT) * LOSS_UNIT for part in partials), start=0.0),
+            sum(part.skipped for part in partials),
+            next((part.fault for part in partials if part.fault), ""),
+        )
+
+
+def _count_micro_batches(spec: JobSpec, samples: int) -> int:
+    return -(-samples // spec.micro_batch_size)
+
+
+def _round_loss(loss: float, limit: float) -> float:
+    """Round a loss to a multiple of ``LOSS_UNIT``. NaN stays NaN."""
+    return round(loss / LOSS_UNIT) * LOSS_UNIT if abs(loss) <= limit else loss * math.inf

@@ -1,0 +1,258 @@
+"""Local SGD for any training job: nodes take many optimizer steps between all-reduces.
+
+Each node starts a round at the agreed parameters and takes one optimizer step per
+``JobSpec.micro_batch_size`` samples of its share. These steps form its *trajectory*. In place of
+gradients, nodes all-reduce their parameter deltas (agreed minus local parameters), weighted by
+sample count. Every node subtracts the weighted mean, which averages the nodes' parameters.
+
+Rules:
+
+1. A share is one trajectory, even if it is computed in several calls (blocks, or samples taken over
+   from a slow or failed node). Each call writes the increment that makes the sum equal the weighted
+   delta of the whole trajectory. A worker that lost its trajectory starts a new one at the agreed
+   parameters, which is equally valid.
+2. Optimizer state is local: it is neither sent nor agreed on. A node that lost it restarts from
+   zeros and counts its own steps.
+3. A non-finite step is skipped, because its NaN would stay in the optimizer state. The tally counts
+   its samples as skipped.
+4. With Adam, steps are scaled by the square root of the number of nodes. Adam divides a gradient by
+   its standard deviation, which is larger by that factor than for the global batch of a
+   data-parallel round, so the mean delta would otherwise be too short by the same factor. The other
+   optimizers move as far as in data-parallel rounds without scaling.
+5. The outer step applies the mean delta without extrapolating it. Statistics such as those of batch
+   normalization match the averaged parameters, and outer momentum (published for runs of hundreds
+   of rounds) gave a higher loss.
+6. The learning rate schedule advances with the samples, not with the rounds. Rounds are few and
+   would turn the schedule into a coarse staircase.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import numpy as np
+
+from greedw_p2p.errors import JobError
+from greedw_p2p.jobs.job import Gradient, Job, JobLayout, StateBytes
+from greedw_p2p.jobs.kinds import TEXT_CNN
+from greedw_p2p.jobs.programs.program import ProgramJob
+from greedw_p2p.jobs.spec import JobSpec, LocalSgdSettings, Reduction
+from greedw_p2p.kernels import finite
+from greedw_p2p.kernels.arrays import Floats, aligned_floats
+from greedw_p2p.models.model import no_wait
+from greedw_p2p.optim.schedule import rate_factor
+from greedw_p2p.optim.settings import ADAPTIVE, OptimizerKind, ScheduleSettings
+from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout
+from greedw_p2p.reduction.parts import Tally
+
+if TYPE_CHECKING:
+    from greedw_p2p.jobs.job import JobFamily
+
+_cached_jobs: Final[dict[JobSpec, Job]] = {}
+"""The job that was loaded to time its steps. ``open_local_sgd`` reuses it, as loading is slow."""
+
+
+def inner_spec(spec: JobSpec) -> JobSpec:
+    """Return the spec of the inner single-node job, in which each round is one local step.
+
+    The result does not depend on the number of local steps per round. Its learning rate is
+    constant. AdamW's weight decay is divided by the step scale, so that scaled steps decay the
+    parameters no more than unscaled ones.
+    """
+    local = spec.local
+    assert local is not None, "the job does not use local SGD"
+    optimizer = local.optimizer
+    if optimizer.kind is OptimizerKind.ADAMW:
+        decay = optimizer.weight_decay / _step_scale_of(local)
+        optimizer = msgspec.structs.replace(optimizer, weight_decay=decay)
+    return msgspec.structs.replace(
+        spec,
+        batch=min(spec.micro_batch_size, spec.samples),
+        micro_batch_size=local.micro_batch_size,
+        optimizer=optimizer,
+        momentum=local.momentum,
+        schedule=ScheduleSettings(),
+        reduction=Reduction.FLOAT32,
+        first_round=0,
+        local=None,
+    )
+
+
+def _step_scale_of(local: LocalSgdSettings) -> float:
+    """Return the factor by which a local step is scaled relative to a single-node step."""
+    return math.sqrt(local.members) if local.optimizer.kind in ADAPTIVE else 1.0
+
+
+def open_local_sgd(spec: JobSpec, family: "JobFamily") -> "LocalSgdJob":
+    """Load a job's data and wrap the job for local SGD.
+
+    Raises:
+        JobError: the job kind does not support local SGD, or the job uses exact sums.
+        DataSetError: the data cannot be read, or is not the data set that the spec names.
+    """
+    if spec.kind == TEXT_CNN or spec.reduction is Reduction.EXACT:
+        what = spec.kind if spec.kind == TEXT_CNN else "exact sums"
+        raise JobError(f"local steps are not supported with {what}")
+    inner = inner_spec(spec)
+    cached = _cached_jobs.pop(inner, None)
+    return LocalSgdJob(spec, family.open_job(inner) if cached is None else cached)
+
+
+def cache_inner_job(spec: JobSpec, job: Job) -> None:
+    """Cache a local SGD job's inner job, for a later job that differs only in step count."""
+    if isinstance(job, LocalSgdJob):
+        _cached_jobs[inner_spec(spec)] = job.inner
+
+
+def clear_cached_jobs() -> None:
+    """Discard the job cached by ``cache_inner_job``, if local SGD is not used after all."""
+    _cached_jobs.clear()
+
+
+@dataclass(slots=True)
+class _Trajectory:
+    """Progress through a share: ``done`` of an estimated ``samples``."""
+
+    samples: int = 0
+    done: int = 0
+
+
+class LocalSgdJob:
+    """Local SGD wrapper. Implements :class:`greedw_p2p.jobs.job.TrajectoryJob`.
+
+    The inner job is the one that ``inner_spec`` describes. The replicated state holds only the
+    parameters.
+    """
+
+    def __init__(self, spec: JobSpec, job: Job) -> None:
+        """Wrap the inner single-node job, whose data and model are already loaded."""
+        assert spec.local is not None, "the job does not use local SGD"
+        self._spec, self._step_scale = spec, _step_scale_of(spec.local)
+        self.inner: Final = job
+        self._inner_rounds = inner_spec(spec).rounds
+        buckets = job.layout.gradient.buckets
+        self._elements = sum(buckets)
+        rows = job.layout.state_bytes // (ELEMENT_BYTES * self._elements)
+        self._current, self._next = (aligned_floats(rows, self._elements) for _ in range(2))
+        self._mean = aligned_floats(self._elements)
+        self._buffers = job.buffer_elements if isinstance(job, ProgramJob) else 0
+        # Touch the pages now, so that the later measurement of per-sample memory excludes them.
+        self._current[...] = self._next[...] = self._mean[...] = 0
+        self._layout = JobLayout(BucketLayout(buckets), ELEMENT_BYTES * self._elements)
+        self._trajectory = _Trajectory()
+        self._steps = 0
+        """Number of steps accumulated in the optimizer state."""
+
+        self._is_timing_only = True
+        """Whether samples have been computed only for timing so far."""
+
+        self._step_done: Callable[[], None] = _no_op
+
+    @property
+    def layout(self) -> JobLayout:
+        """The sizes of the reduced vector and the state."""
+        return self._layout
+
+    def warm(self) -> None:
+        """Compile every kernel, or load it from the cache."""
+        self.inner.warm()
+        finite.warm()
+
+    def initial_state(self, state: StateBytes) -> None:
+        """Write the initial state."""
+        self.inner.initial_state(_bytes_of(self._next))
+        state.view(np.float32)[...] = self._next[0]
+
+    def begin_share(self, samples: int, step_done: Callable[[], None]) -> None:
+        """Start a new trajectory at the agreed parameters."""
+        self._trajectory, self._step_done = _Trajectory(samples), step_done
+        if self._is_timing_only or not finite.is_finite(self._current[1:].reshape(-1)):
+            self._current[1:], self._steps, self._is_timing_only = 0, 0, False
+
+    def compute(
+        self,
+        state: StateBytes,
+        round_number: int,
+        start: int,
+        count: int,
+        *,
+        gradient: Gradient,
+        ready: Callable[[int], None],
+    ) -> Tally:
+        """Extend the trajectory by ``count`` samples and write the increment to the sum."""
+        agreed, trajectory = state.view(np.float32), self._trajectory
+        if not trajectory.done:
+            self._current[0] = agreed
+        np.subtract(self._current[0], agreed, out=gradient)
+        gradient *= np.float32(trajectory.done)
+        total = Tally(0, 0.0, 0)
+        for first in range(start, start + count, self._spec.micro_batch_size):
+            size = min(self._spec.micro_batch_size, start + count - first)
+            total = total.plus(self._take_step(round_number, first, size))
+            trajectory.done += size
+            self._step_done()
+        np.subtract(agreed, self._current[0], out=self._mean)
+        self._mean *= np.float32(trajectory.done)
+        gradient += self._mean
+        for bucket in self._layout.gradient.send_order:
+            ready(bucket)
+        return total
+
+    def apply(
+        self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
+    ) -> None:
+        """Subtract the mean parameter delta ``result`` from the state."""
+        np.subtract(state.view(np.float32), result, out=new_state.view(np.float32))
+
+    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+        """Evaluate held-out samples with the agreed parameters."""
+        self._next[0] = state.view(np.float32)
+        return self.inner.evaluate(_bytes_of(self._next), start, count)
+
+    def _take_step(self, round_number: int, first: int, size: int) -> Tally:
+        """Take one step with the mean gradient of ``size`` samples; skip it if non-finite."""
+        spec, mean = self._spec, self._mean
+        per_epoch = -(-spec.samples // spec.micro_batch_size)
+        step = spec.epoch_of(round_number) * per_epoch + first // spec.micro_batch_size
+        before, after = _bytes_of(self._current), _bytes_of(self._next)
+        tally = self.inner.compute(before, step, first, size, gradient=mean, ready=no_wait)
+        mean /= np.float32(size)
+        # The optimizer's step number is the number of steps in its local state.
+        self.inner.apply(before, min(self._steps, self._inner_rounds - 1), mean, after)
+        if not math.isfinite(tally.loss_sum) or not finite.is_finite(self._next[0]):
+            return Tally(size, 0.0, 0, skipped=size, fault=tally.fault)
+        self._scale_step(self._step_scale * self._rate_factor(round_number))
+        self._current, self._next = self._next, self._current
+        self._steps += 1
+        return tally
+
+    def _scale_step(self, factor: float) -> None:
+        """Scale the last step by ``factor``, which is equivalent to scaling the learning rate."""
+        if factor == 1:
+            return
+        before, after = self._current[0, self._buffers :], self._next[0, self._buffers :]
+        after -= before
+        after *= np.float32(factor)
+        after += before
+
+    def _rate_factor(self, round_number: int) -> float:
+        """Return the schedule's learning rate factor at the current position in the share."""
+        spec, trajectory = self._spec, self._trajectory
+        schedule, steps = spec.schedule, max(-(-trajectory.samples // spec.micro_batch_size), 1)
+        by_steps = msgspec.structs.replace(
+            schedule,
+            warmup_rounds=schedule.warmup_rounds * steps,
+            step_rounds=schedule.step_rounds * steps,
+        )
+        step = min(trajectory.done // spec.micro_batch_size, steps - 1)
+        return rate_factor(by_steps, round_number * steps + step, spec.rounds * steps)
+
+
+def _bytes_of(rows: Floats) -> StateBytes:
+    return rows.reshape(-1).view(np.uint8)
+
+
+def _no_op() -> None:
+    """Do nothing. This is the default ``step_done`` callback."""

@@ -1,0 +1,214 @@
+"""Int8 block quantization of the reduced vector, for any float32 job.
+
+The kernels are in ``lines.py``. Each node quantizes its partial sum, each intermediate node
+requantizes after adding, and the root quantizes the mean. Every node applies, stores and compares
+that same quantized mean, so digests, replicas and catch-up work as they do with floats. Only
+gradients are quantized: a program's counts, weights and buffers are sent as float32.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from greedw_p2p.errors import JobError
+from greedw_p2p.jobs.job import (
+    Gradient,
+    Job,
+    JobLayout,
+    SpeculativeJob,
+    StateBytes,
+    TrajectoryJob,
+)
+from greedw_p2p.jobs.programs.program import ProgramJob
+from greedw_p2p.jobs.wrappers.local_sgd import LocalSgdJob
+from greedw_p2p.kernels import quantization
+from greedw_p2p.kernels.arrays import ALIGNED_FLOATS, Floats, aligned_floats
+from greedw_p2p.reduction.layout import BucketLayout, ElementKind
+from greedw_p2p.reduction.parts import Tally
+
+ElementIndices = NDArray[np.intp]
+"""Indices of elements within a bucket, in ascending order."""
+
+
+def quantized_layout(layout: JobLayout, unquantized: Sequence[ElementIndices] = ()) -> JobLayout:
+    """Return the job's layout with quantization blocks in place of floats.
+
+    ``unquantized`` lists, for each bucket, the elements that are sent unquantized.
+
+    Raises:
+        JobError: the job does not sum floats.
+    """
+    gradient = layout.gradient
+    if gradient.kind is not ElementKind.FLOAT32:
+        raise JobError("this job sums integers, and quantizing them would give a wrong result")
+    counts = [len(own) for own in unquantized] or [0] * len(gradient.buckets)
+    buckets = tuple(
+        ALIGNED_FLOATS
+        * (quantization.block_count(elements) + quantization.exact_block_count(count))
+        for elements, count in zip(gradient.buckets, counts, strict=True)
+    )
+    return replace(layout, gradient=BucketLayout(buckets, ElementKind.INT8_BLOCKS, gradient.order))
+
+
+def with_quantization(job: Job) -> "QuantizedJob":
+    """Wrap a job with int8 quantization, keeping speculative rounds or local SGD.
+
+    Raises:
+        JobError: the job does not sum floats.
+    """
+    unquantized: Sequence[ElementIndices] = ()
+    if isinstance(inner := job.inner if isinstance(job, LocalSgdJob) else job, ProgramJob):
+        unquantized = inner.non_gradient_indices
+    if isinstance(job, SpeculativeJob):
+        return SpeculativeQuantizedJob(job, unquantized)
+    if isinstance(job, TrajectoryJob):
+        return QuantizedTrajectoryJob(job, unquantized)
+    return QuantizedJob(job, unquantized)
+
+
+class QuantizedJob:
+    """Wraps a float32 job with int8 sums. Implements :class:`greedw_p2p.jobs.job.Job`."""
+
+    def __init__(self, job: Job, unquantized: Sequence[ElementIndices]) -> None:
+        """Wrap a job. ``unquantized`` lists each bucket's unquantized elements and may be empty."""
+        self._job = job
+        self._layout = quantized_layout(job.layout, unquantized)
+        self._unquantized = unquantized or [np.empty(0, np.intp)] * len(
+            self._layout.gradient.buckets
+        )
+        self._sums: Final = aligned_floats(job.layout.gradient.elements)
+        """The float32 partial sum that the inner job writes."""
+
+        self._mean = self._sums
+        """The dequantized mean that the inner job applies."""
+
+    @property
+    def layout(self) -> JobLayout:
+        """The sizes of the reduced vector and the state."""
+        return self._layout
+
+    def warm(self) -> None:
+        """Compile every kernel, or load it from the cache."""
+        self._job.warm()
+        quantization.warm()
+
+    def initial_state(self, state: StateBytes) -> None:
+        """Write the initial state."""
+        self._job.initial_state(state)
+
+    def compute(
+        self,
+        state: StateBytes,
+        round_number: int,
+        start: int,
+        count: int,
+        *,
+        gradient: Gradient,
+        ready: Callable[[int], None],
+    ) -> Tally:
+        """Write the gradient sum, quantizing each bucket as soon as it is final."""
+        return self._job.compute(
+            state,
+            round_number,
+            start,
+            count,
+            gradient=self._sums,
+            ready=partial(self._quantize, gradient, ready),
+        )
+
+    def apply(
+        self, state: StateBytes, round_number: int, result: Gradient, new_state: StateBytes
+    ) -> None:
+        """Dequantize the mean and apply it."""
+        for bucket in range(len(self._unquantized)):
+            self._dequantize(result, bucket)
+        self._job.apply(state, round_number, self._mean, new_state)
+
+    def evaluate(self, state: StateBytes, start: int, count: int) -> Tally:
+        """Evaluate held-out samples."""
+        return self._job.evaluate(state, start, count)
+
+    def _quantize(self, gradient: Gradient, ready: Callable[[int], None], bucket: int) -> None:
+        """Quantize a final bucket and call ``ready``."""
+        values = self._sums[self._job.layout.gradient.slice_of(bucket)]
+        unquantized = self._unquantized[bucket]
+        quantized, exact = self._split_bucket(gradient, bucket)
+        quantization.store_exact(values[unquantized], exact)
+        values[unquantized] = 0  # a count in the same block would round gradients to zero
+        quantization.quantize(values, quantized)
+        ready(bucket)
+
+    def _dequantize(self, result: Gradient, bucket: int) -> None:
+        """Dequantize one bucket of a result into ``_mean``."""
+        values = self._mean[self._job.layout.gradient.slice_of(bucket)]
+        unquantized = self._unquantized[bucket]
+        quantized, exact = self._split_bucket(result, bucket)
+        quantization.dequantize(quantized, values)
+        values[unquantized] = quantization.load_exact(exact, len(unquantized))
+
+    def _split_bucket(self, vector: Gradient, bucket: int) -> tuple[Floats, Floats]:
+        """Return the quantized part and the float32 part of a bucket."""
+        whole = vector[self._layout.gradient.slice_of(bucket)]
+        count = ALIGNED_FLOATS * quantization.block_count(self._job.layout.gradient.buckets[bucket])
+        return whole[:count], whole[count:]
+
+
+class SpeculativeQuantizedJob(QuantizedJob):
+    """Quantizing wrapper that implements :class:`greedw_p2p.jobs.job.SpeculativeJob`."""
+
+    def __init__(self, job: SpeculativeJob, unquantized: Sequence[ElementIndices]) -> None:
+        """Use separate vectors, as the next sum may be written while a result still arrives."""
+        super().__init__(job, unquantized)
+        self._speculative_job = job
+        self._mean = aligned_floats(len(self._sums))
+
+    def apply_bucket(
+        self,
+        state: StateBytes,
+        round_number: int,
+        result: Gradient,
+        new_state: StateBytes,
+        bucket: int,
+    ) -> None:
+        """Dequantize and apply one bucket of a result."""
+        self._dequantize(result, bucket)
+        self._speculative_job.apply_bucket(state, round_number, self._mean, new_state, bucket)
+
+    def compute(
+        self,
+        state: StateBytes,
+        round_number: int,
+        start: int,
+        count: int,
+        *,
+        gradient: Gradient,
+        ready: Callable[[int], None],
+        needs: Callable[[int], None] | None = None,
+    ) -> Tally:
+        """Write the quantized gradient sum, on a state whose buckets may still be arriving."""
+        if needs is None:
+            return super().compute(
+                state, round_number, start, count, gradient=gradient, ready=ready
+            )
+        return self._speculative_job.compute(
+            state,
+            round_number,
+            start,
+            count,
+            gradient=self._sums,
+            ready=partial(self._quantize, gradient, ready),
+            needs=needs,
+        )
+
+
+class QuantizedTrajectoryJob(QuantizedJob):
+    """Quantizing wrapper that implements :class:`greedw_p2p.jobs.job.TrajectoryJob`."""
+
+    def __init__(self, job: TrajectoryJob, unquantized: Sequence[ElementIndices]) -> None:
+        """Wrap a job and forward ``begin_share`` to it."""
+        super().__init__(job, unquantized)
+        self.begin_share: Final = job.begin_share

@@ -1,0 +1,99 @@
+"""Directories of the kernel cache. This module does not import numba."""
+
+import errno
+import os
+import secrets
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import platformdirs
+
+SUFFIX: Final = ".nbc"
+
+_FALLBACK_DIR_VARIABLE: Final = "GREEDW_KERNEL_DIR"
+"""Internal environment variable that passes the fallback directory to child processes."""
+
+_PACKAGE_DIR: Final = Path(__file__).parent
+_TRUSTED_OWNERS: Final = frozenset({os.geteuid(), 0, _PACKAGE_DIR.stat().st_uid})
+"""Users whose cached code this process may run: the current user, root, and the user who installed
+greedw. The owner is checked because root may read the directory of a service that runs as another
+user."""
+
+_PROBE_BYTES: Final = 64 * 1024
+"""Size of the write probe: that of a small kernel, so that the probe fails on a nearly full disk.
+"""
+
+
+def set_fallback_directory(directory: Path) -> None:
+    """Set the fallback cache directory for this process and its children.
+
+    The fallback is written only if no other cache directory is writable.
+    """
+    os.environ[_FALLBACK_DIR_VARIABLE] = str(directory)
+
+
+def clear_fallback_directory() -> None:
+    """Undo ``set_fallback_directory`` before this process is replaced by another program."""
+    os.environ.pop(_FALLBACK_DIR_VARIABLE, None)
+
+
+def cache_directories() -> list[Path]:
+    """Return the cache directories in search order; new files go to the first writable one."""
+    configured, fallback = os.environ.get("NUMBA_CACHE_DIR"), os.environ.get(_FALLBACK_DIR_VARIABLE)
+    usual = (
+        [Path(configured)]
+        if configured
+        else [_PACKAGE_DIR / "__pycache__", *_user_cache_directory()]
+    )
+    return [*usual, Path(fallback)] if fallback else usual
+
+
+def writable_directory() -> Path | None:
+    """Return the first cache directory that accepts a probe file, or None."""
+    for directory in cache_directories():
+        probe = directory / f"trial{SUFFIX}"
+        with suppress(OSError):
+            write(probe, bytes(_PROBE_BYTES))
+            probe.unlink(missing_ok=True)  # a concurrent probe may have removed it
+            return directory
+    return None
+
+
+def open_trusted(path: Path) -> BinaryIO:
+    """Open a cache file if its owner is trusted to supply executable code.
+
+    Raises:
+        OSError: the file does not exist, or belongs to an untrusted user.
+    """
+    file = path.open("rb")
+    if os.fstat(file.fileno()).st_uid in _TRUSTED_OWNERS:
+        return file
+    file.close()
+    raise PermissionError(errno.EPERM, "the file belongs to another user", str(path))
+
+
+def write(path: Path, content: bytes) -> None:
+    """Replace a file atomically, so that no other process reads partial content.
+
+    Raises:
+        OSError: the file cannot be written; no temporary file is left behind.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
+    try:
+        temporary.touch(mode=0o644)  # not writable by other users, even with a umask of 0
+        temporary.write_bytes(content)
+        temporary.replace(path)
+    except OSError:
+        with suppress(OSError):
+            temporary.unlink()
+        raise
+
+
+def _user_cache_directory() -> list[Path]:
+    """Return the user's cache directory in a list, which is empty if there is no home."""
+    with suppress(RuntimeError):  # raised for a user with no passwd entry and no HOME
+        found = platformdirs.user_cache_path("greedw")
+        return [found] if found.is_absolute() else []
+    return []

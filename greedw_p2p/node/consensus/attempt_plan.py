@@ -1,0 +1,162 @@
+"""An attempt's sample range and plan, and validation of the entry that it produces."""
+
+from greedw_p2p.config import Config
+from greedw_p2p.ids import NO_CONTENT, MemberId, NodeId
+from greedw_p2p.jobs.registry import layout_of
+from greedw_p2p.jobs.spec import JobSpec, JobState
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.plan.plan import Plan
+from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.plan.shares.allocation import spans_for_attempt
+from greedw_p2p.reduction.parts import Contribution, UnitRun
+from greedw_p2p.view import View
+from greedw_p2p.wire.messages import Start
+
+
+def units_of(kind: EntryKind, job: JobState) -> tuple[int, int]:
+    """Return an attempt's range [start, stop): a round's samples or the held-out samples.
+
+    For a solo segment this is the range of its first round; the number of rounds is known only when
+    the segment ends.
+    """
+    if kind is EntryKind.EVALUATION:
+        return 0, job.spec.held_out
+    return job.spec.batch_range(job.next_round)
+
+
+def next_samples(
+    view: View, job: JobState, kind: EntryKind, plan: Plan, me: NodeId
+) -> UnitRun | None:
+    """Return a node's predicted samples in the round after an attempt.
+
+    The prediction holds if the same nodes take part and the shares are not rebalanced immediately.
+    Return None if no round follows, or if the node has no samples in it.
+    """
+    number = job.next_round + 1
+    if kind is not EntryKind.ROUND or not job.spec.continues_after(number):
+        return None
+    start, stop = job.spec.batch_range(number)
+    micro_batch_size, max_percent = view.traffic.micro_batch_size, view.traffic.max_share_percent
+    spans = spans_for_attempt(
+        (plan.nodes,), stop - start, view.next_basis, micro_batch_size, max_percent
+    )
+    mine = next((span for span in spans if span.node == me and span.units), None)
+    return None if mine is None else UnitRun(start + mine.start, mine.units)
+
+
+def plan_attempt(view: View, job: JobState, start: Start) -> Plan:
+    """Return the plan that every participant derives from a ``Start``."""
+    first, stop = units_of(start.kind, job)
+    nbytes = layout_of(job.spec).gradient.nbytes if start.kind is EntryKind.ROUND else 0
+    return make_plan(
+        view,
+        nodes_of(start.participants),
+        stop - first,
+        nbytes,
+        start.ballot.owner,
+        before=[nodes_of(members) for members in start.earlier_participants],
+        avoid=[(pair.one, pair.other) for pair in start.avoid],
+        star=start.star,
+    )
+
+
+def nodes_of(members: tuple[MemberId, ...]) -> tuple[NodeId, ...]:
+    """Return the members' nodes, sorted."""
+    return tuple(sorted(member.node for member in members))
+
+
+def is_well_formed(start: Start, config: Config) -> bool:
+    """Return whether a plan can be derived: each participant list is a subset of the last."""
+    wider = set(config.ids)
+    for members in (*start.earlier_participants, start.participants):
+        narrower = set(members)
+        if not narrower or len(narrower) != len(members) or not narrower <= wider:
+            return False
+        wider = narrower
+    return start.ballot.owner in nodes_of(start.participants)
+
+
+def validation_error(entry: Entry, config: Config, job: JobState | None) -> str:
+    """Return why an entry is invalid after ``config`` and ``job``, or "" if it is valid.
+
+    A correct proposer never proposes an invalid entry. The main check is that the contributions
+    cover each of the round's samples exactly once.
+    """
+    if entry.config.find(entry.leader) is None:
+        return "its leader is not a member"
+    if entry.kind is EntryKind.CONFIG:
+        plain = entry.result == NO_CONTENT and entry.outcome is None and not entry.contributions
+        if not plain:
+            return "it is a config entry but has a training result"
+        after = entry.job
+        keeps_job = job is None or (
+            after is not None and after.spec == job.spec and _is_same_or_skipped_round(job, after)
+        )
+        return "" if keeps_job else "it advances the running job without a round, or drops the job"
+    if job is None or entry.outcome is None or entry.job is None:
+        return "it requires a running job, but there is none"
+    first, stop = job.next_round, entry.job.next_round
+    has_evaluations = not entry.evaluations
+    if entry.kind is EntryKind.SEGMENT:
+        is_next = first < stop <= job.spec.rounds and not job.evaluation_due
+        units = job.spec.samples_between(first, stop) if is_next else 0
+        has_evaluations = _has_scheduled_evaluations(entry, job.spec, first)
+    else:
+        is_next = stop == first + (entry.kind is EntryKind.ROUND)
+        start, end = units_of(entry.kind, job)
+        units = end - start
+    checks = {
+        "a non-member computed samples": any(
+            part.member not in config for part in entry.contributions
+        ),
+        f"its contributions do not cover its {units} samples, each once": not covers(
+            entry.contributions, units
+        ),
+        (
+            f"its contributions are not aligned to micro-batches of {job.spec.micro_batch_size} "
+            "samples"
+        ): any(
+            part.start % job.spec.micro_batch_size for part in entry.contributions if part.units
+        ),
+        f"it counts {entry.outcome.samples} samples instead of {units}": entry.outcome.samples
+        != units,
+        "its evaluations do not match the schedule": not has_evaluations,
+        "it is a solo segment without exactly one trainer": (
+            entry.kind is EntryKind.SEGMENT and len(entry.contributions) != 1
+        ),
+        f"it does not continue from round {first} of job {job.spec.id}": (
+            not is_next or entry.job.spec != job.spec
+        ),
+    }
+    return "; ".join(fault for fault, holds in checks.items() if holds)
+
+
+def _has_scheduled_evaluations(segment: Entry, spec: JobSpec, first: int) -> bool:
+    """Return whether a solo segment after ``first`` rounds has its scheduled evaluations.
+
+    An evaluation at the end of the segment may follow as a separate entry.
+    """
+    assert segment.job is not None, "a solo segment belongs to a job"
+    stop, reported = segment.job.next_round, [found.rounds_done for found in segment.evaluations]
+    scheduled = [done for done in range(first + 1, stop) if spec.is_evaluated_after(done)]
+    last = [stop] if spec.is_evaluated_after(stop) else []
+    is_complete = all(found.tally.samples == spec.held_out for found in segment.evaluations)
+    return is_complete and reported in (scheduled, scheduled + last)
+
+
+def _is_same_or_skipped_round(before: JobState, after: JobState) -> bool:
+    """Return whether the job is at the same round, or has advanced by one skipped round."""
+    advanced = after.next_round - before.next_round
+    return advanced == 0 or (
+        advanced == 1 and after.consecutive_skips == before.consecutive_skips + 1
+    )
+
+
+def covers(contributions: tuple[Contribution, ...], units: int) -> bool:
+    """Return whether the contributions cover each unit in [0, ``units``) exactly once."""
+    reached = 0
+    for start, count in sorted((part.start, part.units) for part in contributions if part.units):
+        if start != reached:
+            return False
+        reached += count
+    return reached == units

@@ -1,0 +1,424 @@
+"""The proposer role: start ballots and drive them to a commit.
+
+Rules:
+
+1. The leader starts ballot 0 as soon as there is something to decide. Any member starts a higher
+   ballot when ``LeaderTakeover`` calls for one, and then waits for promises from a quorum.
+2. A ballot that finds an accepted entry proposes it unchanged. Any other ballot executes one plan:
+   the pending change, else an attempt at the next round, else an entry that only names the leader.
+3. An attempt that has lost a participant or an edge is immediately replaced by a higher ballot
+   without it. If a participant only reports a failure, the leader backs off first, so that the
+   failure detector can find the cause.
+4. From the third attempt at an entry on, the leader waits up to ``GATHER_TICKS`` for promises from
+   all possible participants. It continues with those that promised, in a star topology.
+5. In single-node mode the solo trainer is the leader and the only participant. The other members
+   fetch its state like any result that was computed without them. A segment ends early if a user is
+   waiting: for the job to stop, for a member to leave, or for a new CPU throttle. Requests go to
+   the leader, so a node that takes over from a failed leader commits an entry that names itself
+   before it starts a segment.
+6. Silent peers are not sent every entry: a resumed machine would find thousands of stale messages
+   in its sockets. They learn the commit index from heartbeats.
+"""
+
+import msgspec
+
+from greedw_p2p.ids import MemberId
+from greedw_p2p.jobs.spec import JobState
+from greedw_p2p.limits import TICK_US
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.log.proposer import BallotPhase, Promised
+from greedw_p2p.node.consensus.admissions import Admissions
+from greedw_p2p.node.consensus.attempt_plan import plan_attempt
+from greedw_p2p.node.consensus.first_voters import FirstVoters
+from greedw_p2p.node.consensus.leader_takeover import LeaderTakeover
+from greedw_p2p.node.consensus.participants import (
+    STAR_FROM_ATTEMPT,
+    ParticipantSelection,
+    SelectedParticipants,
+    needs_trial_round,
+)
+from greedw_p2p.node.consensus.proposals import Change, Proposals
+from greedw_p2p.node.consensus.voting import Voting
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.effects import EndSegment, Severity
+from greedw_p2p.node.events import AttemptFinished
+from greedw_p2p.node.jobs.submission import JobSubmission
+from greedw_p2p.node.open_entry import Campaign, OpenEntry
+from greedw_p2p.node.peers.evictions import Evictions
+from greedw_p2p.node.peers.reachability import LeaderReachability
+from greedw_p2p.plan.mode import trains_solo
+from greedw_p2p.wire.messages import (
+    Accept,
+    Ack,
+    AttemptFailureReport,
+    Commit,
+    Heartbeat,
+    Nack,
+    NodePair,
+    Prepare,
+    Promise,
+    Start,
+)
+
+RESEND_TICKS = 2
+
+GATHER_TICKS = 2
+"""Time that the third and later attempts wait for missing promises."""
+
+
+class Leading:
+    """The proposer role of a node."""
+
+    def __init__(
+        self,
+        context: Context,
+        voting: Voting,
+        submission: JobSubmission,
+        evictions: Evictions,
+        takeover: LeaderTakeover,
+        admissions: Admissions,
+    ) -> None:
+        self._context = context
+        self._voting = voting
+        self._takeover = takeover
+        self._admissions = admissions
+        self._participant_selection = ParticipantSelection(context)
+        self._first_voters = FirstVoters(context, self._participant_selection)
+        self._segment_allowed_percent: int | None = None
+        """The CPU limit at the start of the newest segment; None once it has been asked to end."""
+
+        self._reachability = LeaderReachability(context)
+        self._proposals = Proposals(
+            context,
+            submission,
+            evictions,
+            admissions,
+            self._participant_selection,
+            self._reachability,
+        )
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node owns ballot 0 of the next entry."""
+        ledger = self._context.ledger
+        return (
+            ledger is not None
+            and self._context.is_member
+            and ledger.leader == self._context.me.node
+        )
+
+    def advance(self) -> None:
+        """Take the next step of the current ballot, or start one. Called after every event."""
+        entry = self._voting.open
+        if entry is None or not self._context.is_member or self._context.is_outvoted:
+            return
+        self._takeover.observe(entry)
+        if not self._voting.is_settled:
+            return
+        proposer, campaign = entry.proposer, entry.campaign
+        if proposer.phase is BallotPhase.OPEN and campaign.start is None:
+            self._run_plan(entry)
+        elif proposer.phase is BallotPhase.OPEN and self._participant_selection.is_attempt_broken(
+            entry
+        ):
+            self._replace(entry, after_failure=False)
+        elif proposer.phase is BallotPhase.OPEN and campaign.result is not None:
+            self._propose_result(entry, campaign.result)
+        elif proposer.phase is BallotPhase.OPEN and campaign.failure_reports:
+            if self._context.now_us >= campaign.retry_us:
+                self._replace(entry, after_failure=True)
+        elif proposer.can_lead() and entry.acceptor.promised is None:
+            if self._has_work():
+                proposer.start_leading()
+                self._run_plan(entry)
+            else:
+                self._admissions.schedule_wake()
+        elif self._takeover.should_start_ballot(entry):
+            self._start_higher(entry, after_failure=proposer.ballot is not None)
+
+    def tick(self) -> None:
+        """Advance the takeover timers, and retransmit to members that have not replied."""
+        self._reachability.tick()
+        entry = self._voting.open
+        has_no_work = self._takeover.is_idle and (entry is None or not self._has_work())
+        self._takeover.tick(
+            has_no_work=has_no_work, round_interval_us=self._admissions.min_round_interval_us()
+        )
+        # A node that is still fetching a chosen result cannot judge this: members that are no
+        # longer capable may have finished the job.
+        is_behind = entry is None or (entry.waiting_commit is not None and bool(entry.fetching))
+        self._context.no_round_reason = (
+            "" if is_behind else self._participant_selection.no_round_reason()
+        )
+        if entry is None or self._context.now_us < entry.campaign.resend_us:
+            return
+        self._resend_later(entry.campaign)
+        ballot = entry.proposer.ballot
+        if ballot is None:
+            return
+        out = self._context.out
+        pending = entry.proposer.pending_members()
+        match entry.proposer.phase:
+            case BallotPhase.PREPARING:
+                out.send_all(pending, Prepare(entry.index, entry.previous, ballot))
+            case BallotPhase.ACCEPTING if entry.proposer.value is not None:
+                value = entry.proposer.value
+                first_voters = set(self._first_voters.select(entry))
+                pending = tuple(member for member in pending if member in first_voters)
+                out.send_all(pending, Accept(ballot, value, entry.proposer.holder))
+            case BallotPhase.OPEN if entry.campaign.start is not None:
+                start = entry.campaign.start
+                if start.kind is EntryKind.SEGMENT:
+                    self._end_segment_if_requested()
+                others = tuple(m for m in start.participants if m != self._context.id)
+                out.send_all(others, start)
+            case _:
+                pass
+
+    def committed(self, entry: Entry) -> None:
+        """Record that an entry was committed."""
+        self._takeover.committed(entry)
+        self._participant_selection.committed(entry)
+
+    def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
+        """Record a peer's heartbeat."""
+        self._takeover.on_heartbeat(sender, heartbeat)
+        self._participant_selection.on_heartbeat(sender, heartbeat)
+
+    def resend_to(self, member: MemberId) -> None:
+        """Schedule a retransmission for the next tick, because a member has reconnected."""
+        entry = self._voting.open
+        if entry is not None and member in self._ledger().config:
+            entry.campaign.resend_us = 0
+
+    def on_promise(self, sender: MemberId, message: Promise) -> None:
+        """Count a promise, and continue the ballot once a quorum has promised."""
+        entry = self._voting.open
+        if entry is None:
+            return
+        if message.ballot == entry.proposer.ballot:
+            entry.campaign.promised.add(sender)
+        promised = Promised(message.accepted_ballot, message.accepted)
+        if not entry.proposer.on_promise(sender, message.ballot, promised):
+            return
+        if entry.proposer.value is not None:
+            self._propose(entry, entry.proposer.value)
+        else:
+            entry.campaign.gather_until_us = self._context.now_us + GATHER_TICKS * TICK_US
+            self._run_plan(entry)
+
+    def on_nack(self, message: Nack) -> None:
+        """Abandon the ballot if an acceptor has promised a higher one."""
+        entry = self._voting.open
+        if entry is None or message.ballot != entry.proposer.ballot:
+            return
+        entry.proposer.on_refusal(message.promised)
+        if entry.proposer.phase is BallotPhase.IDLE:
+            self._back_off(entry)
+
+    def on_failure_report(self, sender: MemberId, message: AttemptFailureReport) -> None:
+        """Record that a participant cannot complete the attempt."""
+        entry = self._voting.open
+        if entry is None or message.ballot != entry.proposer.ballot:
+            return
+        campaign = entry.campaign
+        if sender in campaign.failure_reports:
+            return
+        campaign.failure_reports[sender] = message.reason
+        involved_nodes = frozenset((sender.node, message.peer))
+        self._context.slow_rounds.record_failure(entry.index, involved_nodes, message.reason)
+        if message.peer == sender.node:
+            campaign.incapable.add(sender)
+        else:
+            one, other = sorted((message.peer, sender.node))
+            campaign.broken_edges.add(NodePair(one, other))
+        if len(campaign.failure_reports) == 1:
+            self._back_off(entry)
+
+    def on_result(self, event: AttemptFinished) -> None:
+        """Store the result of an attempt with this node as its root, until it is proposed."""
+        entry = self._voting.open
+        if entry is None or event.index != entry.index or event.ballot != entry.proposer.ballot:
+            return
+        if entry.proposer.phase is not BallotPhase.OPEN or entry.campaign.start is None:
+            return
+        entry.campaign.result = event
+
+    def on_ack(self, sender: MemberId, message: Ack) -> None:
+        """Count an acknowledgment, and commit once a quorum has acknowledged."""
+        entry = self._voting.open
+        if entry is None or entry.proposer.value is None:
+            return
+        if message.entry_id != entry.proposer.value.id():
+            return
+        if not entry.proposer.on_ack(sender, message.ballot):
+            return
+        value = entry.proposer.value
+        voters = self._ledger().config.ids
+        newcomers = (*value.config.ids, *self._admissions.followers())
+        others = tuple(dict.fromkeys(m for m in newcomers if m not in voters))
+        self._send_to_responsive((*voters, *others), Commit(value))
+
+    # -- running a ballot -----------------------------------------------------------------------
+
+    def _has_work(self) -> bool:
+        """Return whether this node, as the leader, has an entry to propose now."""
+        proposals = self._proposals
+        if proposals.pending_change() is not None or proposals.should_publish_links():
+            return True
+        entry = self._voting.open
+        return entry is not None and self._admissions.may_start_round() and self._can_run(entry)
+
+    def _can_run(self, entry: OpenEntry) -> bool:
+        running = self._ledger().running_job is not None
+        return running and not self._participant_selection.select(entry).fault
+
+    def _run_plan(self, entry: OpenEntry) -> None:
+        """Execute the ballot's plan: a config entry, a solo segment, a round or an evaluation."""
+        change = self._proposals.pending_change()
+        if change is not None:
+            self._propose(entry, self._proposals.config_entry(entry, change))
+            return
+        job = self._ledger().running_job
+        selected = (
+            SelectedParticipants(fault="no job is running")
+            if job is None
+            else self._participant_selection.select(entry)
+        )
+        if job is None or selected.fault or not self._admissions.may_start_round():
+            self._propose(entry, self._proposals.config_entry(entry, Change()))
+            return
+        if self._trains_solo(job) and self._is_leader_unreachable():
+            self._propose(entry, self._proposals.config_entry(entry, Change()))
+            return
+        if self._trains_solo(job):
+            selected = SelectedParticipants((self._context.id,))
+            self._segment_allowed_percent = self._context.allowed_percent
+            self._start_attempt(entry, job, selected, star=False, kind=EntryKind.SEGMENT)
+            return
+        star = entry.campaign.attempts >= STAR_FROM_ATTEMPT
+        if star:
+            promised = entry.campaign.promised
+            late = any(member not in promised for member in selected.participants)
+            if late and self._context.now_us < entry.campaign.gather_until_us:
+                return
+            selected = self._participant_selection.select(entry, among=frozenset(promised))
+        kind = EntryKind.EVALUATION if job.evaluation_due else EntryKind.ROUND
+        self._start_attempt(entry, job, selected, star=star, kind=kind)
+
+    def _trains_solo(self, job: JobState) -> bool:
+        """Return whether this node should train a solo segment next."""
+        view, me = self._ledger().view, self._context.me.node
+        return not job.evaluation_due and trains_solo(view, me) and not needs_trial_round(job, view)
+
+    def _is_leader_unreachable(self) -> bool:
+        leader = self._context.leader
+        return leader is None or not self._context.peers.is_reachable(leader)
+
+    def _end_segment_if_requested(self) -> None:
+        """End the solo segment early if a request is waiting; a segment may last minutes."""
+        context, job = self._context, self._ledger().running_job
+        if job is None or self._segment_allowed_percent is None:
+            return
+        change = self._proposals.pending_change() or Change()
+        is_requested = change.job is not None or change.removed or context.leaving
+        if is_requested or context.allowed_percent != self._segment_allowed_percent:
+            self._segment_allowed_percent = None
+            context.out.emit(EndSegment(job.spec.id))
+
+    def _start_attempt(
+        self,
+        entry: OpenEntry,
+        job: JobState,
+        selected: SelectedParticipants,
+        *,
+        star: bool,
+        kind: EntryKind,
+    ) -> None:
+        ballot = entry.proposer.ballot
+        assert ballot is not None, "an attempt requires a ballot"
+        draft = Start(
+            index=entry.index,
+            previous=entry.previous,
+            ballot=ballot,
+            kind=kind,
+            participants=selected.participants,
+            earlier_participants=selected.earlier_participants,
+            avoid=selected.avoid,
+            star=star,
+            view=b"",
+            plan=b"",
+        )
+        plan = plan_attempt(self._ledger().view, job, draft)
+        start = msgspec.structs.replace(draft, view=plan.view_digest, plan=plan.digest())
+        entry.campaign.start = start
+        entry.campaign.attempts += 1
+        entry.campaign.incapable.difference_update(start.participants)
+        self._resend_later(entry.campaign)
+        self._admissions.round_started()
+        self._context.out.send_all(start.participants, start)
+
+    def _propose_result(self, entry: OpenEntry, event: AttemptFinished) -> None:
+        """Propose the attempt's result. This node must know the digest of the previous state."""
+        job = self._ledger().running_job
+        assert job is not None, "an attempt belongs to a running job"
+        entry.campaign.result = None
+        if event.outcome.is_usable:
+            self._propose(entry, self._proposals.round_entry(entry, event, job))
+        elif job.evaluation_due:
+            self._propose(entry, self._proposals.failure_entry(entry, event, job))
+        else:
+            self._propose(entry, self._proposals.skipped_round_entry(entry, event, job))
+
+    def _propose(self, entry: OpenEntry, value: Entry) -> None:
+        ballot = entry.proposer.ballot
+        assert ballot is not None, "a proposal requires a ballot"
+        entry.proposer.propose(value)
+        self._resend_later(entry.campaign)
+        accept = Accept(ballot, value, entry.proposer.holder)
+        # If a silent member's vote is needed, ``tick`` retransmits the request.
+        self._send_to_responsive(self._first_voters.select(entry), accept)
+
+    # -- replacing a failed ballot --------------------------------------------------------------
+
+    def _replace(self, entry: OpenEntry, *, after_failure: bool) -> None:
+        """Start a higher ballot if a round or a change is possible; otherwise keep waiting."""
+        if not self._context.reaches_quorum:
+            return
+        if self._can_run(entry) or self._proposals.pending_change() is not None:
+            self._start_higher(entry, after_failure=after_failure)
+
+    def _start_higher(self, entry: OpenEntry, *, after_failure: bool) -> None:
+        replaced = entry.proposer.ballot is not None
+        ballot = entry.proposer.start_higher(entry.acceptor.promised)
+        campaign = entry.campaign
+        campaign.start = campaign.result = None
+        campaign.promised.clear()
+        campaign.failure_reports.clear()
+        self._takeover.started(after_failure=after_failure)
+        self._resend_later(campaign)
+        self._context.out.log(
+            Severity.INFO if not replaced else Severity.DEBUG,
+            "ballot started",
+            entry=entry.index,
+            ballot=ballot.number,
+        )
+        prepare = Prepare(entry.index, entry.previous, ballot)
+        self._context.out.send_all(self._ledger().config.ids, prepare)
+
+    def _back_off(self, entry: OpenEntry) -> None:
+        entry.campaign.retry_us = self._context.now_us + self._takeover.back_off_us()
+
+    def _resend_later(self, campaign: Campaign) -> None:
+        campaign.resend_us = self._context.now_us + RESEND_TICKS * TICK_US
+
+    def _send_to_responsive(self, members: tuple[MemberId, ...], message: Accept | Commit) -> None:
+        """Send an ``Accept`` or a ``Commit`` to the members, except for silent peers."""
+        silent = {peer.member.id for peer in self._context.peers.all() if peer.is_suspected}
+        recipients = tuple(m for m in members if m not in silent) if silent else members
+        self._context.out.send_all(recipients, message)
+
+    def _ledger(self) -> Ledger:
+        assert self._context.ledger is not None, "a leader has a ledger"
+        return self._context.ledger

@@ -1,0 +1,403 @@
+"""Build the next entry, and choose the leader of the entry after it.
+
+Rules:
+
+1. Changes to the config or the job have priority, then the next round of the running job, then new
+   measurements. If there are none of these, no entry is proposed.
+2. A leaving member is removed once the remaining members know that they are members and can
+   continue without it. Evicted and long-unreachable members are removed too. Joining nodes are
+   admitted when they are ready.
+3. A job fails only when the members without a failed worker are no longer a quorum.
+4. The next leader is the preferred root of the next view, if it reaches a quorum, can compute, and
+   reaches as many peers as any other member. After a round, this node remains the leader if it has
+   a change to propose.
+5. A leader that cannot compute, or cannot reach a joining node, proposes an entry that hands the
+   leadership to a member that can.
+6. In single-node mode, a separate entry publishes changes among the followers: a new member's
+   speed, or a CPU limit. If the solo trainer cannot lead, the next best member does.
+"""
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import msgspec
+
+from greedw_p2p.config import Config, Member
+from greedw_p2p.ids import NO_CONTENT, NO_STATE, EntryIndex, MemberId, NodeId
+from greedw_p2p.jobs.kinds import is_benchmark
+from greedw_p2p.jobs.spec import JobPhase, JobState
+from greedw_p2p.limits import ENTRY_LINKS_MAX
+from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.membership.gossip_update import Liveness
+from greedw_p2p.node.consensus.admissions import Admissions
+from greedw_p2p.node.consensus.attempt_plan import validation_error
+from greedw_p2p.node.consensus.participants import ParticipantSelection
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.events import AttemptFinished
+from greedw_p2p.node.jobs.submission import JobSubmission
+from greedw_p2p.node.open_entry import OpenEntry
+from greedw_p2p.node.peers.evictions import Evictions
+from greedw_p2p.node.peers.reachability import LeaderReachability
+from greedw_p2p.plan.fold import preferred_root
+from greedw_p2p.plan.mode import substitutes
+from greedw_p2p.record import Record
+from greedw_p2p.reduction.faults import NOT_FINITE, Fault, grouped
+from greedw_p2p.view import RoundReport, ViewDelta
+
+Cells: TypeAlias = tuple[LinkCell, ...]
+
+MEASUREMENT_INTERVAL_US = 1_000_000
+"""Minimum interval between two entries that contain only measurements."""
+
+
+class Change(Record, frozen=True):
+    """The content of a config entry. An empty change can still name a new leader."""
+
+    removed: tuple[MemberId, ...] = ()
+    joined: tuple[Member, ...] = ()
+    job: JobState | None = None
+
+
+class Proposals:
+    """Builds the entries that this node proposes."""
+
+    def __init__(
+        self,
+        context: Context,
+        submission: JobSubmission,
+        evictions: Evictions,
+        admissions: Admissions,
+        participant_selection: ParticipantSelection,
+        reachability: LeaderReachability,
+    ) -> None:
+        self._context = context
+        self._submission = submission
+        self._evictions = evictions
+        self._admissions = admissions
+        self._participant_selection = participant_selection
+        self._reachability = reachability
+        self._measured_us = 0
+        self._link_update_inputs: tuple[Cells, Cells, tuple[NodeId, ...]] = (), (), ()
+        """The link table, view links and members from which ``_link_updates`` was computed."""
+
+        self._link_updates: Cells = ()
+
+    def pending_change(self) -> Change | None:
+        """Return the change that the next entry should make, or None if none is needed."""
+        ledger = self._ledger()
+        removed = self._removed()
+        job = self._next_job_state()
+        # A node admitted together with a job's start would not be ready for the first round.
+        starts = job is not None and ledger.running_job is None
+        joined = () if starts else self._admissions.ready(removed)
+        if removed or joined or job is not None:
+            return Change(removed, joined, job)
+        return Change() if self._should_hand_over() or self._follower_reports() else None
+
+    def should_publish_links(self) -> bool:
+        """Return whether new measurements should be published in a separate entry."""
+        ledger = self._ledger()
+        if ledger.running_job is not None:
+            return False
+        if self._context.now_us - self._measured_us < MEASUREMENT_INTERVAL_US:
+            return False
+        return bool(self._new_link_cells(ledger.config))
+
+    def config_entry(self, entry: OpenEntry, change: Change) -> Entry:
+        """Return the entry that applies a change and publishes new measurements."""
+        self._measured_us = self._context.now_us
+        ledger = self._ledger()
+        config = ledger.config.changed(removed=change.removed, joined=change.joined)
+        job = ledger.job if change.job is None else change.job
+        starts_job = (
+            job is not None and ledger.running_job is None and job.phase is JobPhase.RUNNING
+        )
+        reports = (
+            self._submission.first_reports(job) if job and starts_job else self._follower_reports()
+        )
+        delta = ViewDelta(self._new_link_cells(config), reports)
+        return self._entry(entry, EntryKind.CONFIG, config, job, delta)
+
+    def skipped_round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
+        """Return an entry that skips a round: applying its result would corrupt the state."""
+        faults = self._faults(event, [report for report in event.reports if not report.is_finite])
+        after = job.after_skipped_round(faults, self._submission.lost_workers.faults())
+        return self.config_entry(entry, Change(job=after))
+
+    def failure_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
+        """Return an entry that fails a job whose held-out loss is not finite."""
+        outcome = event.outcome
+        cause = ". Try a smaller learning rate."
+        if 0 < outcome.skipped < outcome.samples:
+            cause = f": {outcome.fault}"
+        reason = f"after round {job.next_round} the loss on the held-out samples is not finite"
+        return self.config_entry(entry, Change(job=job.ended(JobPhase.FAILED, reason + cause)))
+
+    def _faults(self, event: AttemptFinished, reports: Sequence[RoundReport]) -> tuple[Fault, ...]:
+        """Return the distinct errors of the reports, or else the error of the reduced result."""
+        named = sorted((self._context.name_of(report.node), report.fault) for report in reports)
+        faults = grouped(Fault.parse(fault or NOT_FINITE, name) for name, fault in named)
+        return faults or (Fault.parse(event.outcome.fault or NOT_FINITE),)
+
+    def round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
+        """Return the entry for a finished attempt that has this node as its root."""
+        attempt, outcome = entry.attempt, event.outcome
+        assert attempt is not None, "a round is proposed by the root of its attempt"
+        self._context.links.merge(event.links)
+        faulty = [report for report in event.reports if report.fault]
+        if attempt.kind.trains:
+            after = job
+            if outcome.skipped:
+                after = job.with_skipped_steps(outcome.skipped, self._faults(event, faulty))
+            loss = outcome.mean_loss if event.last_loss is None else event.last_loss
+            after = after.after_round(loss, event.rounds, event.evaluations)
+        else:
+            faults = [outcome.fault, *(report.fault for report in faulty)]
+            after = job.with_skipped_held_out(outcome.skipped, faults)
+            after = after.after_evaluation(outcome.correct / outcome.samples, outcome.mean_loss)
+        reports = tuple(sorted(map(_without_fault, event.reports)))
+        if attempt.kind is EntryKind.EVALUATION or is_benchmark(job.spec.kind):
+            reports = tuple(_without_units(report) for report in reports)
+        config = self._ledger().config
+        value = msgspec.structs.replace(
+            self._entry(
+                entry, attempt.kind, config, after, ViewDelta(self._new_link_cells(config), reports)
+            ),
+            result=event.digest,
+            outcome=outcome,
+            contributions=event.contributions,
+            evaluations=event.evaluations,
+            losses=event.losses,
+            weights=event.weights,
+        )
+        fault = validation_error(value, config, job)
+        assert not fault, f"the root built an invalid entry: {fault}"
+        return value
+
+    def _entry(
+        self,
+        entry: OpenEntry,
+        kind: EntryKind,
+        config: Config,
+        job: JobState | None,
+        delta: ViewDelta,
+    ) -> Entry:
+        context, ledger = self._context, self._ledger()
+        known = ledger.named_state if context.is_log_only else context.state
+        return Entry(
+            lineage=context.lineage,
+            index=EntryIndex(entry.index),
+            kind=kind,
+            previous=entry.previous,
+            state=NO_STATE if known is None else known,
+            result=NO_CONTENT,
+            outcome=None,
+            contributions=(),
+            config=config,
+            leader=self._next_leader(ledger, kind, config, job, delta),
+            job=job,
+            delta=delta,
+        )
+
+    def _next_leader(
+        self,
+        ledger: Ledger,
+        kind: EntryKind,
+        config: Config,
+        job: JobState | None,
+        delta: ViewDelta,
+    ) -> NodeId:
+        """Choose the preferred root if it can lead, else this node, else any member that can.
+
+        The leader must be a member both before and after the entry, because a joining node may fail
+        before it is admitted. After a round, this node remains the leader if a change is pending:
+        another node may not know of the change yet, and would start a round instead.
+        """
+        me = self._context.me.node
+        keeps_leadership = kind is not EntryKind.CONFIG and self.pending_change() is not None
+        order = (me, *config.nodes)
+        if not keeps_leadership:
+            view = ledger.view_after(config, delta, job)
+            order = (preferred_root(view), *substitutes(view, me), *order)
+        old = [m.id for node in order if (m := config.find(node)) and m.id in ledger.config]
+        candidates = [m for m in old if self._can_lead(m)]
+        ready = self._capable_candidates(candidates, job)
+        if ready and not keeps_leadership:
+            return self._reachability.best_leader(ready).node
+        reachable = [m for m in old if self._context.peers.is_reachable(m)]
+        return (ready or candidates or reachable or [config.ids[0]])[0].node
+
+    def _capable_candidates(
+        self, candidates: list[MemberId], job: JobState | None
+    ) -> list[MemberId]:
+        """Return the leader candidates that can compute; all of them if no job is running."""
+        runs = job is not None and job.phase is JobPhase.RUNNING
+        return [m for m in candidates if not runs or self._participant_selection.is_capable(m)]
+
+    def _can_lead(self, member: MemberId) -> bool:
+        """Return whether a member is reachable, reaches a quorum, and is not leaving."""
+        context = self._context
+        if member == context.id:
+            return True
+        peer = context.peers.get(member)
+        if peer is None or peer.heartbeat is None or not context.peers.is_reachable(member):
+            return False
+        return peer.heartbeat.reaches_quorum and not peer.heartbeat.leaving
+
+    def _should_hand_over(self) -> bool:
+        """Return whether this node should hand over the leadership, and a successor exists."""
+        ledger, me = self._ledger(), self._context.id
+        if self._reachability.misses_joining_nodes:
+            candidates = [m for m in ledger.config.ids if self._can_lead(m)]
+            if (
+                self._reachability.best_leader(
+                    (me, *self._capable_candidates(candidates, ledger.job))
+                )
+                != me
+            ):
+                return True
+        if ledger.running_job is None or self._context.is_capable:
+            return False
+        capable = [m for m in ledger.config.ids if self._participant_selection.is_capable(m)]
+        return ledger.config.is_quorum(capable) and any(self._can_lead(m) for m in capable)
+
+    def _follower_reports(self) -> tuple[RoundReport, ...]:
+        """Return the followers' reported speeds and CPU limits that the view lacks."""
+        ledger = self._ledger()
+        job = ledger.running_job
+        if job is None or ledger.view.solo_trainer is None:
+            return ()
+        units = min(job.spec.batch, job.spec.samples)
+        allowed = {speed.node: speed.allowed_percent for speed in ledger.view.speeds}
+        reports: list[RoundReport] = []
+        for peer in self._context.peers.all():
+            member, heartbeat = peer.member.id, peer.heartbeat
+            if heartbeat is None or allowed.get(member.node) == heartbeat.allowed_percent:
+                continue
+            timed = (0, 0) if member.node in allowed else (units, heartbeat.round_us)
+            has_changed = member.node in allowed or heartbeat.round_us > 0
+            if (
+                has_changed
+                and member in ledger.config
+                and self._participant_selection.is_capable(member)
+            ):
+                percent = heartbeat.allowed_percent
+                reports.append(
+                    RoundReport(member.node, *timed, 0, 0, 0, 0, allowed_percent=percent)
+                )
+        return tuple(sorted(reports))
+
+    def _next_job_state(self) -> JobState | None:
+        """Return the job state for the next entry, or None if it is unchanged."""
+        ledger = self._ledger()
+        job, failed = ledger.running_job, self._submission.lost_workers.all()
+        if job is None or ledger.config.is_quorum(m for m in ledger.config.ids if m not in failed):
+            return self._submission.requested_job_state()
+        return job.ended(JobPhase.FAILED, self._submission.lost_workers.summary(job))
+
+    def _removed(self) -> tuple[MemberId, ...]:
+        """Return the leaving and evicted members; never all, because a config cannot be empty."""
+        leavers, evicted = self._leavers(), self._evictions.removable()
+        removes_all = {*leavers, *evicted} >= set(self._ledger().config.ids)
+        return evicted if removes_all else tuple(dict.fromkeys((*leavers, *evicted)))
+
+    def _leavers(self) -> tuple[MemberId, ...]:
+        """Return the leaving members that can be removed; never all members.
+
+        This includes a member that announced its leave, timed out, and stopped without being
+        removed.
+        """
+        config = self._ledger().config
+        leaving = [m for m in config.ids if m != self._context.id and self._is_leaving(m)]
+        if self._context.leaving and len(leaving) + 1 < len(config.members):
+            leaving.append(self._context.id)
+        if not leaving or self._can_remove(tuple(leaving)):
+            return tuple(leaving)
+        return next(((member,) for member in leaving if self._can_remove((member,))), ())
+
+    def _can_remove(self, leaving: tuple[MemberId, ...]) -> bool:
+        """Return whether the remaining members are a reachable quorum and do not need the leavers.
+
+        A leaving member takes its replica with it. It waits for members that are about to have the
+        job's state, but not for those whose worker has failed permanently, and not if no member has
+        the state.
+        """
+        config = self._ledger().config
+        if len(leaving) == len(config.members):
+            return False
+        remaining = config.changed(removed=leaving)
+        present = [m for m in remaining.ids if self._has_confirmed_admission(m)]
+        if not remaining.is_quorum(present):
+            return False
+        if self._ledger().running_job is None:
+            return True
+        failed = self._submission.lost_workers.all()
+        not_failed = [m for m in present if m not in failed]
+        has_state = any(self._participant_selection.has_state(m) for m in config.ids)
+        can_continue = remaining.is_quorum(
+            m for m in present if self._participant_selection.is_capable(m)
+        )
+        return can_continue or not has_state or not remaining.is_quorum(not_failed)
+
+    def _has_confirmed_admission(self, member: MemberId) -> bool:
+        """Return whether a member is reachable and has stopped requesting admission.
+
+        A node that was partitioned during its admission may fail before it learns that it is a
+        member.
+        """
+        context = self._context
+        peer = context.peers.get(member)
+        heartbeat = None if peer is None else peer.heartbeat
+        is_confirmed = heartbeat is not None and not heartbeat.requests_admission
+        return member == context.id or (is_confirmed and context.peers.is_reachable(member))
+
+    def _is_leaving(self, member: MemberId) -> bool:
+        """Return whether a member is leaving or has left, according to heartbeats or gossip."""
+        peers, roster = self._context.peers, self._context.roster
+        peer = peers.get(member)
+        if peer is not None and peer.heartbeat is not None and peer.heartbeat.leaving:
+            return True
+        update = roster.update_of(member.node)
+        return (
+            update is not None
+            and update.member.id == member
+            and update.liveness is Liveness.LEFT
+            and not peers.is_reachable(member)
+        )
+
+    def _new_link_cells(self, config: Config) -> Cells:
+        """Return the measurements between members that the view lacks, sorted.
+
+        If there are more than fit into an entry, return a random sample, so that none starves.
+        """
+        table, view = self._context.links, self._ledger().view
+        inputs = table.cells(), view.links, config.nodes
+        # This runs after every event, and a large cluster has thousands of cells. All three tuples
+        # are replaced when they change, so comparing identities is enough.
+        if any(
+            now is not before for now, before in zip(inputs, self._link_update_inputs, strict=True)
+        ):
+            self._link_update_inputs, self._link_updates = (
+                inputs,
+                table.newer_than(view.links, config.nodes),
+            )
+        updates = self._link_updates
+        if len(updates) <= ENTRY_LINKS_MAX:
+            return updates
+        return tuple(sorted(self._context.rng.sample(updates, ENTRY_LINKS_MAX)))
+
+    def _ledger(self) -> Ledger:
+        assert self._context.ledger is not None, "a proposer has a ledger"
+        return self._context.ledger
+
+
+def _without_fault(report: RoundReport) -> RoundReport:
+    """Strip the error from a report; the entry's job state lists each distinct error once."""
+    return msgspec.structs.replace(report, fault="") if report.fault else report
+
+
+def _without_units(report: RoundReport) -> RoundReport:
+    """Strip the work units from a report that is not of training, so it cannot move shares."""
+    return msgspec.structs.replace(report, units=0, fixed_us=0)

@@ -1,0 +1,45 @@
+"""Log events for the start and the end of a job."""
+
+from greedw_p2p.config import Config
+from greedw_p2p.ids import JobId
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.effects import Severity
+
+
+def log_job_start(context: Context, spec: JobSpec, config: Config) -> None:
+    """Log that a job has entered the log, with the number of members that it includes."""
+    context.out.log(
+        Severity.INFO,
+        "job started",
+        job=spec.id,
+        rounds=spec.rounds,
+        members=sum(node not in spec.excluded_nodes for node in config.nodes),
+    )
+
+
+def log_job_end(context: Context, ended: JobState | None) -> None:
+    """Log the end of a job, as an error if the job failed or paused."""
+    if ended is None:
+        return
+    context.out.log(
+        Severity.ERROR if ended.phase in {JobPhase.FAILED, JobPhase.PAUSED} else Severity.INFO,
+        f"job {ended.phase.value}",
+        job=ended.spec.id,
+        round=ended.next_round,
+        loss=ended.loss,
+        accuracy=ended.accuracy,
+        reason=ended.reason,
+    )
+
+
+def log_missing_final_state(context: Context, job: JobId, reason: str) -> None:
+    """Log that this node continues without the final state of an ended job."""
+    context.out.log(
+        Severity.WARNING,
+        "last state missing",
+        job=job,
+        reason=(
+            f"{reason}; export or resume {job} on another member, because the local state is older"
+        ),
+    )

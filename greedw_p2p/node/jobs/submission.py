@@ -1,0 +1,589 @@
+"""Job submission: turn users' start and stop requests into log entries.
+
+Any node accepts a request, and resends it to the leader every tick until the log shows its effect
+or the leader declines it. Before a job enters the log, the leader asks every member to load its
+data and code. If a member cannot, the job does not start and the error names that member. The
+leader repeats ``PrepareJob`` until the job starts, and a member that stops receiving it unloads the
+job.
+
+The start does not wait for an unreachable member as long as the ready members are a quorum; that
+member catches up when it returns. After ``DATA_WAIT_US`` the same applies to a member that is still
+fetching the job's data, or still loading a built-in model that permits single-node mode. A member
+whose worker has failed permanently reports this to the leader, and the job continues while the
+others are a quorum. An excluded member is not asked to load the job, and counts as failed.
+"""
+
+from dataclasses import dataclass, field
+
+from greedw_p2p.config import Config
+from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
+from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX, TICK_US
+from greedw_p2p.log.history import JOB_HISTORY_MAX
+from greedw_p2p.log.traffic import traffic_after
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.effects import LoadJob, Reply, Severity, UnloadJob
+from greedw_p2p.node.events import JobLoaded, JobRefused, StopJob, SubmitJob, WorkerFailed
+from greedw_p2p.node.jobs.job_data import DATA_WAIT_US, JobDataFetcher
+from greedw_p2p.node.jobs.lost_workers import LostWorkers, exclusion_error
+from greedw_p2p.node.jobs.refusals import Refusals, needs_all_answers
+from greedw_p2p.node.peers.reachability import split_by_reach
+from greedw_p2p.view import RoundReport
+from greedw_p2p.wire.messages import (
+    DataFetchStatus,
+    Declined,
+    JobPrepared,
+    PrepareJob,
+    Propose,
+    RequestFault,
+    RequestKind,
+)
+
+SubmissionMessage = Declined | PrepareJob | JobPrepared | DataFetchStatus
+
+REQUEST_TIMEOUT_US = 15_000_000
+"""Time that a request waits for a leader with a quorum. Also the time that a job stays loaded after
+the last ``PrepareJob``."""
+
+STOP_REQUEST_TTL_TICKS = 8
+"""Time that a non-leader remembers a stop request. A request that is not resent has failed."""
+
+WARNINGS_MAX = MEMBERS_MAX
+"""Maximum number of warnings per job: one for each member."""
+
+DECLINED_KEPT = 16
+"""Number of jobs to remember as declined by this node as the leader, and as timed out on this node.
+"""
+
+
+@dataclass(slots=True)
+class _Request:
+    """A pending request that was submitted on this node."""
+
+    propose: Propose
+    deadline_us: int
+
+
+@dataclass(slots=True)
+class _PendingStart:
+    """A job for which the leader is collecting the members' readiness."""
+
+    spec: JobSpec
+    state: StateDigest
+    origin: MemberId
+    request: int
+    started_us: int
+    prepared: set[MemberId] = field(default_factory=set[MemberId])
+    round_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
+    """The single-node round time of each prepared member that has measured it."""
+
+    asked: set[MemberId] = field(default_factory=set[MemberId])
+    refusals: Refusals = field(default_factory=Refusals)
+
+
+@dataclass(slots=True)
+class _LoadingJob:
+    """A job that this member is loading or has loaded; the leader last asked at ``asked_us``."""
+
+    spec: JobSpec
+    leader: MemberId
+    asked_us: int
+    loaded: bool = False
+    warning: str = ""
+    round_us: int = 0
+    awaited: tuple[NodeId, ...] = ()
+    refusers: tuple[NodeId, ...] = ()
+
+
+class JobSubmission:
+    """Accepts and resends job requests, prepares jobs, and gives the leader the job to propose."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.lost_workers = LostWorkers(context)
+        self.data = JobDataFetcher(context, self._is_running)
+        self._requests: dict[int, _Request] = {}
+        self._starting: _PendingStart | None = None
+        self._stop_reasons: dict[JobId, str] = {}
+        self._observed_stop: tuple[Propose, int] | None = None
+        """A stop request received while this node was not the leader, and its expiry time."""
+
+        self._loading: dict[JobId, _LoadingJob] = {}
+        self._declined: dict[JobId, tuple[RequestFault, str]] = {}
+        self._started_job: JobId | None = None
+        self._withdrawn: list[JobId] = []
+        self._warnings: dict[JobId, list[str]] = {}
+        """The warnings that members sent with their readiness, for jobs submitted on this node."""
+
+    def submit(self, event: SubmitJob, stall_reason: str) -> None:
+        """Accept a job whose initial state this node holds; reject it if the cluster is stalled."""
+        if stall_reason:
+            job = event.spec.id
+            self._context.out.emit(UnloadJob(job, None))
+            self._context.out.emit(
+                Reply(event.request, stall_reason, job, RequestFault.UNREACHABLE)
+            )
+            return
+        propose = Propose(
+            event.request, RequestKind.START_JOB, event.spec.id, event.spec, event.state, ""
+        )
+        self._loading[event.spec.id] = _LoadingJob(
+            event.spec, self._context.id, self._context.now_us, loaded=True, round_us=event.round_us
+        )
+        self._add_request(propose)
+
+    def stop(self, event: StopJob, stall_reason: str) -> None:
+        """Accept a request to stop a job; reject it if the cluster is stalled."""
+        if not self._context.is_member:
+            error = "this node is not a member yet; stop the job from a member"
+            self._context.out.emit(Reply(event.request, error))
+            return
+        if not self._is_running(event.job) and event.job not in self._loading:
+            ended = self._is_in_log(event.job)
+            error = (
+                f"job {event.job} has already ended"
+                if ended
+                else f"this node knows no job {event.job}"
+            )
+            self._context.out.emit(Reply(event.request, error))
+            return
+        if stall_reason:
+            self._context.out.emit(
+                Reply(event.request, stall_reason, fault=RequestFault.UNREACHABLE)
+            )
+            return
+        reason = f"stopped by a user at {self._context.my_name}"
+        self._add_request(
+            Propose(event.request, RequestKind.STOP_JOB, event.job, None, StateDigest(b""), reason)
+        )
+
+    def worker_failed(self, event: WorkerFailed) -> None:
+        """Handle a failed worker: refuse a job that is starting, or record it for a running one."""
+        loading = self._loading.pop(event.job, None)
+        if loading is not None:
+            self._refuse(event.job, event.reason, loading.leader)
+        elif self._is_running(event.job):
+            self.lost_workers.record_failure(event.job, event.reason)
+
+    def loaded(self, event: JobLoaded) -> None:
+        """Report to the leader that this member is ready."""
+        self._context.round_estimate = event.spec.id, event.round_us
+        loading = self._loading.get(event.spec.id)
+        if loading is not None:
+            loading.loaded, loading.round_us = True, event.round_us
+            if event.note:
+                loading.warning = f"{self._context.my_name} {event.note}"[:TEXT_CHARS_MAX]
+            self._send_ready(loading.leader, loading)
+
+    def refused(self, event: JobRefused) -> None:
+        """Report to the leader why this member cannot run the job."""
+        loading = self._loading.pop(event.job, None)
+        if loading is not None:
+            self._refuse(event.job, event.reason, loading.leader)
+        elif self._is_running(event.job):
+            self.lost_workers.record_failure(
+                event.job, f"cannot join the running job: {event.reason}"
+            )
+
+    def on_propose(self, sender: MemberId, message: Propose, *, is_leader: bool) -> None:
+        """Handle a request as the leader. Other nodes ignore it, because it will be resent.
+
+        A stop request is the exception: a node that finishes a round in the leader's place must not
+        start the next one.
+        """
+        if not is_leader or self._context.ledger is None:
+            if message.kind is RequestKind.STOP_JOB:
+                self._observed_stop = (
+                    message,
+                    self._context.now_us + STOP_REQUEST_TTL_TICKS * TICK_US,
+                )
+            return
+        match message.kind:
+            case RequestKind.START_JOB:
+                self._start_preparation(sender, message)
+            case RequestKind.STOP_JOB if self._is_running(message.job):
+                self._stop_reasons[message.job] = message.reason
+            case RequestKind.STOP_JOB:
+                if self._starting is not None and self._starting.spec.id == message.job:
+                    self._stop_reasons[message.job] = message.reason  # its start may be in flight
+                    self._decline_start(RequestFault.FAILED, message.reason)
+            case RequestKind.FAIL_JOB:
+                self.lost_workers.on_failure_report(sender, message)
+
+    def on_message(self, sender: MemberId, message: SubmissionMessage) -> None:
+        """Handle a message about a starting job or about a job's data."""
+        match message:
+            case Declined():
+                self._on_declined(message)
+            case PrepareJob():
+                self._on_prepare_job(sender, message)
+            case JobPrepared():
+                self._on_prepared(sender, message)
+            case DataFetchStatus():
+                self.data.on_lacking(sender, message)
+
+    def _on_prepare_job(self, sender: MemberId, message: PrepareJob) -> None:
+        """Load a job at the leader's request, or reply immediately if it is loaded."""
+        job, now_us = message.spec.id, self._context.now_us
+        if self._is_in_log(job):
+            return
+        if job in self._withdrawn:
+            # The user has already been notified that the job will not start.
+            self._context.out.send(sender, JobPrepared(job, "the request to start it timed out"))
+            return
+        loading = self._loading.get(job)
+        if loading is None:
+            self._loading[job] = _LoadingJob(message.spec, sender, now_us, awaited=message.awaited)
+            self._context.out.emit(LoadJob(message.spec, message.state, message.holder))
+            return
+        loading.leader, loading.asked_us, loading.awaited = sender, now_us, message.awaited
+        loading.refusers = message.refusers
+        if loading.loaded:
+            self._send_ready(sender, loading)
+
+    def _on_prepared(self, sender: MemberId, message: JobPrepared) -> None:
+        """Count a member as ready, or record its refusal."""
+        if message.note and not message.refusal:
+            self._forward_warning(message)
+        starting = self._starting
+        if starting is None or starting.spec.id != message.job:
+            return
+        if message.refusal:
+            starting.refusals.add(sender, message.refusal, self._context.now_us)
+        else:
+            starting.prepared.add(sender)
+            if message.round_us:
+                starting.round_us[sender.node] = message.round_us
+        self._check_refusals(starting)
+
+    def first_reports(self, job: JobState) -> tuple[RoundReport, ...]:
+        """Return the speeds that the members measured while loading the job, as round reports.
+
+        They let the first round use shares by speed, or the fastest member as the solo trainer.
+        """
+        starting, spec = self._starting, job.spec
+        if starting is None or starting.spec.id != spec.id:
+            return ()
+        units = min(spec.batch, spec.samples)
+        return tuple(
+            RoundReport(node, units, round_us, 0, 0, 0, 0, is_origin=node == starting.origin.node)
+            for node, round_us in sorted(starting.round_us.items())
+        )
+
+    def _send_ready(self, leader: MemberId, loading: _LoadingJob) -> None:
+        reply = JobPrepared(loading.spec.id, "", loading.warning, loading.round_us)
+        self._context.out.send(leader, reply)
+
+    def warnings_of(self, job: JobId) -> tuple[str, ...]:
+        """Return the members' warnings about a job that was submitted on this node."""
+        return tuple(self._warnings.get(job, ()))
+
+    def _forward_warning(self, message: JobPrepared) -> None:
+        """Store a member's warning for the user, or forward it to the submitting node."""
+        job, starting = message.job, self._starting
+        if self._has_start_request(job):
+            known = self._warnings.setdefault(job, [])
+            if message.note not in known and len(known) < WARNINGS_MAX:
+                known.append(message.note)
+            if len(self._warnings) > JOB_HISTORY_MAX:
+                del self._warnings[next(iter(self._warnings))]
+        elif starting is not None and starting.spec.id == job:
+            self._context.out.send(starting.origin, message)
+
+    def _on_declined(self, message: Declined) -> None:
+        """Reply to the waiting users and unload the declined job."""
+        if not self._is_in_log(message.job):
+            self._drop(message.job, message.fault, message.reason)
+
+    def tick(self, *, is_leader: bool) -> None:
+        """Resend pending requests, expire unanswered ones, and monitor a starting job."""
+        now_us, leader = self._context.now_us, self._context.leader
+        for request in sorted(self._requests):
+            pending = self._requests[request]
+            if leader is not None:
+                self._context.out.send_all(
+                    self._context.takeover_candidates or (leader,), pending.propose
+                )
+            if self._will_be_answered(pending.propose):
+                pending.deadline_us = now_us + REQUEST_TIMEOUT_US
+            elif now_us >= pending.deadline_us:
+                self._expire_request(request, leader)
+        for job in sorted(self._loading):
+            if now_us - self._loading[
+                job
+            ].asked_us >= REQUEST_TIMEOUT_US and not self._has_start_request(job):
+                self._drop(job, RequestFault.UNREACHABLE, "no leader is preparing the job anymore")
+        self.lost_workers.tick()
+        self.data.tick()
+        if self._starting is not None:
+            self._check_preparation(is_leader=is_leader)
+
+    def requested_job_state(self) -> JobState | None:
+        """Return the job state for the next entry, or None if no request changes it."""
+        ledger = self._context.ledger
+        if ledger is None:
+            return None
+        job = ledger.running_job
+        if job is not None:
+            reason = self._stop_reason(job.spec.id)
+            return None if reason is None else job.ended(JobPhase.STOPPED, reason)
+        starting = self._starting
+        if starting is None or self._awaited(starting, ledger.config):
+            return None
+        if starting.refusals.reasons and needs_all_answers(starting.spec):
+            return None
+        ready = (m for m in starting.prepared if self._context.peers.is_reachable(m))
+        if not ledger.config.is_quorum(ready):
+            return None
+        return JobState.started(starting.spec, starting.state)
+
+    def committed(self, job: JobState | None) -> None:
+        """Reply to the requests whose effect is now in the log."""
+        if job is None:
+            return
+        ended = job.phase is not JobPhase.RUNNING
+        for request in sorted(self._requests):
+            propose = self._requests[request].propose
+            if propose.job != job.spec.id:
+                continue
+            if propose.kind is RequestKind.START_JOB or ended:
+                del self._requests[request]
+                self._context.out.emit(Reply(request, "", job.spec.id))
+        if self._starting is not None and self._starting.spec.id == job.spec.id:
+            self._starting = None
+        loading = self._loading.pop(job.spec.id, None)
+        is_start = not ended and self._started_job != job.spec.id
+        if is_start:
+            self._started_job = job.spec.id
+            if loading is None or not loading.loaded:
+                self._context.drop_state()
+        if ended:
+            self._stop_reasons.pop(job.spec.id, None)
+        self.lost_workers.committed(job, begins=is_start)
+
+    def preparing(self) -> tuple[tuple[JobSpec, tuple[str, ...]], ...]:
+        """Return the jobs being prepared, each with the members known to be unready."""
+        starting, config = self._starting, self._context.config
+        found = {job: (loading.spec, loading.awaited) for job, loading in self._loading.items()}
+        if starting is not None and config is not None:
+            refused = starting.refusals.reasons
+            awaited = tuple(m.node for m in self._awaited(starting, config) if m not in refused)
+            found[starting.spec.id] = starting.spec, awaited
+        jobs = (found[job] for job in sorted(found))
+        return tuple((spec, tuple(map(self._context.name_of, nodes))) for spec, nodes in jobs)
+
+    def refusers(self, job: JobId) -> tuple[str, ...]:
+        """Return the names of the members known to have refused a job that is being prepared."""
+        loading, starting = self._loading.get(job), self._starting
+        nodes = () if loading is None else loading.refusers
+        if starting is not None and starting.spec.id == job:
+            nodes = tuple(member.node for member in starting.refusals.reasons)
+        return tuple(sorted(map(self._context.name_of, nodes)))
+
+    def _stop_reason(self, job: JobId) -> str | None:
+        """Return the reason of a pending stop request for the job, or None."""
+        observed = self._observed_stop
+        if observed is not None and observed[0].job == job and self._context.now_us < observed[1]:
+            return observed[0].reason
+        return self._stop_reasons.get(job)
+
+    def _add_request(self, propose: Propose) -> None:
+        deadline_us = self._context.now_us + REQUEST_TIMEOUT_US
+        self._requests[propose.request] = _Request(propose, deadline_us)
+        if self._context.leader is not None:
+            self._context.out.send(self._context.leader, propose)
+
+    def _is_running(self, job: JobId) -> bool:
+        running = None if self._context.ledger is None else self._context.ledger.running_job
+        return running is not None and running.spec.id == job
+
+    def _is_in_log(self, job: JobId) -> bool:
+        ledger = self._context.ledger
+        return ledger is not None and any(state.spec.id == job for state in ledger.jobs())
+
+    def _has_start_request(self, job: JobId) -> bool:
+        """Return whether a user on this node is waiting for the job to start."""
+        return any(
+            pending.propose.job == job and pending.propose.kind is RequestKind.START_JOB
+            for pending in self._requests.values()
+        )
+
+    def _will_be_answered(self, propose: Propose) -> bool:
+        """Return whether a leader is certain to reply eventually."""
+        if propose.kind is RequestKind.START_JOB:
+            return self._context.leader_has_quorum
+        return self._is_running(propose.job) and self._context.can_serve_requests
+
+    def _awaited(self, starting: _PendingStart, config: Config) -> tuple[MemberId, ...]:
+        """Return the members that the job's start is waiting for."""
+        unready = self._unready(starting, config)
+        if self._context.now_us - starting.started_us < DATA_WAIT_US:
+            return unready
+        # A slow loader must not make the job slower than one machine. A program waits for all
+        # members, so that the user learns which of them cannot run it.
+        traffic = traffic_after(JobState.started(starting.spec, starting.state))
+        if starting.spec.program is None and traffic.solo_units:
+            return ()
+        return tuple(m for m in unready if not self.data.is_lacking(starting.spec.id, m))
+
+    def _unready(self, starting: _PendingStart, config: Config) -> tuple[MemberId, ...]:
+        """Return the reachable members that the job does not exclude and that are not ready."""
+        return tuple(
+            member
+            for member in config.ids
+            if member not in starting.prepared
+            and member.node not in starting.spec.excluded_nodes
+            and self._context.peers.is_reachable(member)
+        )
+
+    def _refuse(self, job: JobId, reason: str, leader: MemberId) -> None:
+        """Report that this member cannot run a job that has not started."""
+        self._context.out.log(Severity.ERROR, "job refused here", job=job, reason=reason)
+        self._context.out.emit(UnloadJob(job, None))
+        self._context.out.send(leader, JobPrepared(job, reason[:4000]))
+        self._reply(job, RequestFault.UNFIT, f"{self._context.my_name} cannot run it: {reason}")
+
+    def _drop(self, job: JobId, fault: RequestFault, reason: str) -> None:
+        """Unload a job that will not start, and reply to its pending requests."""
+        if self._loading.pop(job, None) is not None:
+            self._context.out.emit(UnloadJob(job, None))
+        self._reply(job, fault, reason)
+
+    def _reply(self, job: JobId, fault: RequestFault, reason: str) -> None:
+        """Reply to the pending requests for a job that will not start."""
+        for request in sorted(self._requests):
+            propose = self._requests[request].propose
+            if propose.job == job:
+                del self._requests[request]
+                error = "" if propose.kind is RequestKind.STOP_JOB else reason
+                self._context.out.emit(Reply(request, error, job, fault))
+
+    def _start_preparation(self, sender: MemberId, message: Propose) -> None:
+        ledger = self._context.ledger
+        if ledger is None or message.spec is None:
+            return
+        if self._is_in_log(message.job):
+            return
+        busy = ledger.running_job
+        if busy is not None:
+            running = f"job {busy.spec.id} is running; stop it first"
+            self._decline(sender, message, RequestFault.BUSY, running)
+            return
+        declined = self._declined.get(message.job)
+        if declined is not None:
+            self._decline(sender, message, *declined)
+            return
+        starting = self._starting
+        if starting is not None:
+            if starting.spec.id != message.job:
+                other = f"job {starting.spec.id} is about to start; wait for it or stop it"
+                self._decline(sender, message, RequestFault.BUSY, other)
+            return
+        if error := exclusion_error(
+            ledger.config, message.spec.excluded_nodes, self._context.name_of
+        ):
+            self._decline(sender, message, RequestFault.USAGE, error)
+            return
+        self._starting = _PendingStart(
+            message.spec, message.state, sender, message.request, self._context.now_us
+        )
+        self._send_prepare_job()
+
+    def _check_preparation(self, *, is_leader: bool) -> None:
+        """Resend ``PrepareJob``: it may have been lost, or a member may have returned."""
+        if not is_leader:
+            self._starting = None
+        elif self._context.now_us // TICK_US % 4 == 0:
+            self._send_prepare_job()
+        if self._starting is not None:
+            self._check_refusals(self._starting)
+
+    def _send_prepare_job(self) -> None:
+        """Send ``PrepareJob`` to the members, including ready ones so that they keep the job."""
+        starting = self._starting
+        config = self._context.config
+        if starting is None or config is None:
+            return
+        spec, origin = starting.spec, starting.origin
+        near, far = (
+            tuple(member for member in members if member.node not in spec.excluded_nodes)
+            for members in split_by_reach(self._context, origin)
+        )
+        awaited = tuple(m.node for m in self._unanswered(starting, config) if m != origin)
+        refused = starting.refusals.reasons
+        refusers = tuple(member.node for member in config.ids if member in refused)
+
+        def ask(members: tuple[MemberId, ...], holder: MemberId) -> None:
+            # A member that has refused would run the program again, and refuse again.
+            members = tuple(member for member in members if member not in refused)
+            starting.asked.update(members)
+            request = PrepareJob(spec, starting.state, holder.node, awaited, refusers)
+            self._context.out.send_all(members, request)
+
+        ask(near, origin)
+        # All members reach the leader, so it relays the initial state. If the job excludes the
+        # leader, another member does.
+        others = (member for member in near if member in starting.prepared and member != origin)
+        relay = next(others, None) if self._context.id not in near else self._context.id
+        if relay is not None and relay in starting.prepared:  # the relay has the initial state
+            ask(far, relay)
+
+    def _unanswered(self, starting: _PendingStart, config: Config) -> tuple[MemberId, ...]:
+        """Return the unready members that have not refused the job."""
+        refused = starting.refusals.reasons
+        return tuple(m for m in self._unready(starting, config) if m not in refused)
+
+    def _check_refusals(self, starting: _PendingStart) -> None:
+        """Decline a refused job once all members have replied or the wait has expired."""
+        context, config, refusals = self._context, self._context.config, starting.refusals
+        if config is None or not refusals.reasons:
+            return
+        spec, awaited = starting.spec, self._unanswered(starting, config)
+        # If the origin refused, it has already replied to its user. A data transfer may take hours,
+        # so it is not waited for.
+        is_loading = (
+            needs_all_answers(spec)
+            and starting.origin not in refusals.reasons
+            and any(m in starting.asked and not self.data.is_lacking(spec.id, m) for m in awaited)
+        )
+        if refusals.should_decline(awaited, context.now_us, is_loading=is_loading):
+            text = refusals.text(context, spec, starting.origin, awaited)
+            self._decline_start(RequestFault.UNFIT, text)
+
+    def _decline_start(self, fault: RequestFault, reason: str) -> None:
+        starting = self._starting
+        config = self._context.config
+        if starting is None or config is None:
+            return
+        self._starting = None
+        # The request may be resent while this reply is in transit, or if the reply is lost.
+        self._declined[starting.spec.id] = (fault, reason)
+        if len(self._declined) > DECLINED_KEPT:
+            oldest = next(iter(self._declined))
+            del self._declined[oldest]
+            self._stop_reasons.pop(oldest, None)
+        declined = Declined(starting.request, starting.spec.id, reason, fault)
+        self._context.out.send_all(config.ids, declined)
+
+    def _decline(
+        self, sender: MemberId, message: Propose, fault: RequestFault, reason: str
+    ) -> None:
+        self._context.out.send(sender, Declined(message.request, message.job, reason, fault))
+
+    def _expire_request(self, request: int, leader: MemberId | None) -> None:
+        pending = self._requests.pop(request)
+        name = "unknown" if leader is None else self._context.name_of(leader.node)
+        seconds = REQUEST_TIMEOUT_US // 1_000_000
+        error = f"the leader ({name}) did not complete the request within {seconds} s"
+        self._context.out.emit(Reply(request, error, pending.propose.job, RequestFault.UNREACHABLE))
+        if pending.propose.kind is RequestKind.START_JOB:
+            self._drop(pending.propose.job, RequestFault.UNREACHABLE, error)
+            self._withdraw(pending.propose.job, error)
+        else:
+            self._stop_reasons.pop(pending.propose.job, None)
+
+    def _withdraw(self, job: JobId, reason: str) -> None:
+        """Ensure that a job cannot start after its user was notified that it failed."""
+        self._withdrawn = [*self._withdrawn, job][-DECLINED_KEPT:]
+        if self._starting is not None and self._starting.spec.id == job:
+            self._decline_start(RequestFault.UNREACHABLE, reason)

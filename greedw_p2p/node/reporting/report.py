@@ -1,0 +1,347 @@
+"""Assembly of the node's status from its components. Diagnostic only."""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from greedw_p2p.config import Member
+from greedw_p2p.ids import NO_STATE, NodeId, StateDigest
+from greedw_p2p.jobs.spec import JobPhase, JobSpec, JobState
+from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.membership.peers import Condition, Peer
+from greedw_p2p.node.consensus.participants import STAR_FROM_ATTEMPT
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.jobs.submission import JobSubmission
+from greedw_p2p.node.lineage_state import is_awaiting_recovery, newest_known_config, quorum_needed
+from greedw_p2p.node.open_entry import OpenEntry
+from greedw_p2p.node.peers.departure import phase_of
+from greedw_p2p.node.peers.reachability import reachable_through, reaches_quorum_or_leader
+from greedw_p2p.node.peers.versions import describe_mismatch, upgrade_advice
+from greedw_p2p.node.reporting.member_list import has_restarted, member_statuses, newcomer_statuses
+from greedw_p2p.node.reporting.topology import topology_status
+from greedw_p2p.node.stats.stall_reason import stall_advice
+from greedw_p2p.node.status import JobStatus, ModeStatus, NodeState, NodeStatus, SkipStatus
+from greedw_p2p.plan.mode import estimate_modes, trains_solo
+from greedw_p2p.plan.plan import Plan
+from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.plan.stripe_selection import IDLE_BYTES
+
+
+def report_status(
+    context: Context, entry: OpenEntry | None, submission: JobSubmission
+) -> NodeStatus:
+    """Return the complete status of a node."""
+    ledger = context.ledger
+    plan = reachable_plan = None
+    if ledger is not None and context.is_member:
+        view = ledger.view
+        participants = tuple(
+            node
+            for node in view.members
+            if node not in view.standby and not context.job_excludes(node)
+        )
+        # If this node is on standby or excluded, all participants may have left or be unreachable.
+        plan = _current_plan(ledger, participants) if participants else None
+        if plan is not None and (reachable := _reachable_of(context, plan.nodes)):
+            reachable_plan = plan if reachable == plan.nodes else _current_plan(ledger, reachable)
+    pause = pause_reason(context, entry)
+    config = (
+        None
+        if ledger is None and not is_awaiting_recovery(context)
+        else newest_known_config(context)
+    )
+    return NodeStatus(
+        node=context.me.node,
+        name=context.my_name,
+        incarnation=context.me.incarnation,
+        address=str(context.me.address),
+        cluster=context.boot.cluster_name,
+        lineage=context.lineage,
+        state=_state_of(context),
+        committed=0 if ledger is None else ledger.index,
+        leader=None if ledger is None else context.name_of(ledger.leader),
+        quorum=0 if config is None else quorum_needed(context, config),
+        hears_quorum=reaches_quorum_or_leader(context),
+        pause=pause,
+        members=() if config is None else member_statuses(context, config, reachable_plan),
+        newcomers=() if ledger is None else newcomer_statuses(context, ledger),
+        catching_up=context.catch_up_status,
+        jobs=_jobs(context, submission, pause),
+        topology=topology_status(context, plan, reachable_plan),
+        advice=_advice(context),
+        apart=tuple(sorted(context.name_of(node) for node in context.diverged_nodes)),
+        why_apart="; ".join(sorted(set(context.diverged_nodes.values()))),
+    )
+
+
+def report_jobs(
+    context: Context, entry: OpenEntry | None, submission: JobSubmission
+) -> tuple[JobStatus, ...]:
+    """Return only the job statuses, newest last, at about a tenth of the full cost."""
+    return _jobs(context, submission, pause_reason(context, entry))
+
+
+def pause_reason(context: Context, entry: OpenEntry | None) -> str:
+    """Return why the node is stalled, naming peer, link and phase; "" if it is not."""
+    ledger = context.ledger
+    if ledger is None or not context.is_member:
+        return _non_member_reason(context)
+    lost = [m for m in ledger.config.members if not context.peers.is_reachable(m.id)]
+    details = "; ".join(_describe_unreachable(context, member) for member in lost)
+    if not reaches_quorum_or_leader(context):
+        reachable = len(ledger.config.members) - len(lost)
+        total = len(ledger.config.members)
+        needed = quorum_needed(context, ledger.config)
+        details = f"no quorum: {reachable} of {total} members reachable, {needed} needed; {details}"
+    elif context.no_round_reason:
+        details = f"{context.no_round_reason}; {details}" if details else context.no_round_reason
+    else:
+        return _failed_attempts_reason(entry)
+    return f"{details}; phase {phase_of(entry, ledger)}"
+
+
+def submission_blocker(context: Context, entry: OpenEntry | None) -> str:
+    """Return why this node cannot start a job, or "" if it can."""
+    if context.is_member:
+        return (
+            "" if reaches_quorum_or_leader(context) else f"frozen: {pause_reason(context, entry)}"
+        )
+    if context.leader_has_quorum:
+        return ""
+    return f"this node is not currently a member of the cluster: {pause_reason(context, entry)}"
+
+
+def _non_member_reason(context: Context) -> str:
+    connected = [peer for peer in context.peers.all() if peer.connected]
+    if context.leaving:
+        return ""
+    if not connected:
+        known = ", ".join(f"{m.name} at {m.address}" for m in context.boot.contacts)
+        no_response = f"no node has responded yet (known: {known or 'no address'})"
+        return f"waiting to be admitted; {describe_mismatch(context) or no_response}"
+    ledger = context.ledger
+    job = None if ledger is None else ledger.running_job
+    if job is not None and job.spec.id == context.lost_job:
+        ends = f"waiting to be admitted: that happens when job {job.spec.id} has ended"
+        return f"{ends}; {context.lost_job_reason}"
+    if job is not None and context.catch_up_status:
+        return f"waiting to be admitted: {context.catch_up_status}"
+    if context.stall_reason is not None:
+        return "no member that has the cluster's state is reachable"
+    return "waiting to be admitted"
+
+
+def _advice(context: Context) -> str:
+    """Return advice on restoring a quorum, or "" if the log is not stalled."""
+    stall = context.stall_reason
+    if stall is None:
+        return ""
+    if context.other_versions:
+        return upgrade_advice(context)
+    config = context.config
+    members = () if config is None else config.members
+    reached = [m for m in members if context.peers.condition(m.id) is Condition.INDIRECT]
+    if reached:
+        named = ", ".join(f"{context.name_of(m.node)} at {m.address}" for m in reached)
+        return f"other members can reach {named}, so repair the network path from this machine"
+    missing = (f"{member.name} at {member.address}" for member in stall.missing)
+    return stall_advice(stall, tuple(missing))
+
+
+def _failed_attempts_reason(entry: OpenEntry | None) -> str:
+    """Return why attempts keep failing; "" for the first failures, which are just retried."""
+    if entry is None or entry.campaign.attempts < STAR_FROM_ATTEMPT:
+        return ""
+    reported = entry.campaign.failure_reports
+    return "; ".join(reported[member] for member in sorted(reported))
+
+
+def _describe_unreachable(context: Context, member: Member) -> str:
+    peer = context.peers.get(member.id)
+    name = context.name_of(member.node)
+    link = f"link {context.my_name} - {name}"
+    through = ", ".join(context.name_of(m.node) for m in context.peers.reachable_via(member.id))
+    if through:
+        return f"{name} is alive (reachable from {through}), but the {link} is down"
+    if peer is None:
+        lost = f"{name} has restarted ({link})"
+        return (
+            lost if has_restarted(context, member) else f"{name} has never been reachable ({link})"
+        )
+    last_message = (
+        ""
+        if peer.last_activity_us is None
+        else f", last message {_format_elapsed(context, peer.last_activity_us)} ago"
+    )
+    if not peer.connected:
+        return f"{name} is disconnected: {peer.disconnect_reason} ({link}{last_message})"
+    if peer.is_suspected:
+        return f"{name} is not responding ({link}{last_message})"
+    return f"{name} {_unreachable_reason(context, peer)} ({link})"
+
+
+def _unreachable_reason(context: Context, peer: Peer) -> str:
+    """Return why a connected peer that sends messages does not count as reachable."""
+    if peer.is_in_other_lineage:
+        return "follows a different history"
+    if context.peers.condition(peer.member.id) is Condition.UNKNOWN:
+        return f"has not responded since {context.my_name} woke up"
+    return f"receives no messages from {context.my_name}"
+
+
+def _format_elapsed(context: Context, then_us: int) -> str:
+    return f"{max(0, context.now_us - then_us) / 1e6:.1f} s"
+
+
+def _state_of(context: Context) -> NodeState:
+    if context.leaving:
+        return NodeState.LEAVING
+    if not context.is_member:
+        return NodeState.FROZEN if is_awaiting_recovery(context) else NodeState.JOINING
+    return NodeState.MEMBER if reaches_quorum_or_leader(context) else NodeState.FROZEN
+
+
+def _reachable_of(context: Context, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+    """Return the ``nodes`` that this node can reach directly or through a relay."""
+    ids = () if context.config is None else context.config.ids
+    reachable = {
+        member.node
+        for member in ids
+        if context.peers.is_reachable(member) or reachable_through(context, member.node)
+    }
+    return tuple(node for node in nodes if node in reachable)
+
+
+def _current_plan(ledger: Ledger, nodes: tuple[NodeId, ...]) -> Plan:
+    """Return the plan for a round with the given participants."""
+    root = ledger.leader if ledger.leader in nodes else None
+    job = ledger.job
+    # Use a full round: an epoch's last round may be smaller and have different shares.
+    units = 0 if job is None else min(job.spec.batch, job.spec.samples)
+    nbytes = ledger.view.traffic.nbytes or IDLE_BYTES
+    return make_plan(ledger.view, nodes, units, nbytes, root)
+
+
+def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobStatus, ...]:
+    ledger = context.ledger
+    if ledger is None:
+        return ()
+    states = list(ledger.jobs())
+    jobs: list[JobStatus] = []
+    for state in states:
+        job = _job(
+            context,
+            state,
+            pause,
+            submission.data.describe_progress(state.spec.id),
+            newest=state is states[-1],
+        )
+        warnings = *submission.warnings_of(job.id), *job.warnings
+        jobs.append(msgspec.structs.replace(job, warnings=warnings))
+    for spec, missing in submission.preparing():
+        waits = f"waiting for {', '.join(missing)}" if missing else ""
+        reason = submission.data.describe_progress(spec.id) or waits
+        if refusers := submission.refusers(spec.id):
+            reason = "; ".join(filter(None, (f"{', '.join(refusers)} cannot run it", reason)))
+        jobs.append(job_status(spec, "preparing", None, {}, reason))
+    return tuple(jobs)
+
+
+def _job(
+    context: Context, state: JobState, pause: str, missing_data: str, *, newest: bool
+) -> JobStatus:
+    """Describe a job in the log; ``missing_data`` names the members that lack its data."""
+    running = state.phase is JobPhase.RUNNING
+    # A stalled non-member does not stall the job.
+    waits = running and bool(pause) and context.is_member
+    digests = state_digests(context) if newest else context.final_digests.get(state.spec.id, {})
+    name = "waiting" if waits else state.phase.value
+    reason = pause if waits else state.reason or (missing_data if running else "")
+    status = job_status(state.spec, name, state, digests, reason)
+    if not newest or not running:
+        return status
+    return msgspec.structs.replace(status, ways=_mode_status(context, state.spec))
+
+
+def _mode_status(context: Context, spec: JobSpec) -> ModeStatus | None:
+    """Return the running job's execution mode, or None if there are no estimates yet."""
+    assert context.ledger is not None, "a running job implies a ledger"
+    view, leader = context.ledger.view, context.ledger.leader
+    estimates = estimate_modes(view, spec.local_units) if len(view.members) > 1 else None
+    if estimates is None:
+        return None
+    solo_ns = estimates.solo_ns
+    trainer = min(solo_ns, key=lambda node: (solo_ns[node], node), default=None)
+    is_solo = trains_solo(view, leader)
+    trainer = leader if is_solo else trainer
+    return ModeStatus(
+        alone=context.name_of(leader) if is_solo else "",
+        fastest="" if trainer is None else context.name_of(trainer),
+        alone_ms=0.0 if trainer is None else solo_ns.get(trainer, 0) / 1e6,
+        together_ms=estimates.active_ns / 1e6,
+        resting=tuple(context.name_of(node) for node in view.standby),
+        everybody_ms=estimates.all_ns / 1e6,
+    )
+
+
+def job_status(
+    spec: JobSpec, name: str, state: JobState | None, digests: dict[str, str], reason: str
+) -> JobStatus:
+    """Describe a job; ``state`` is None until the job is in the log."""
+    skips = () if state is None else tuple(_skips(state))
+    return JobStatus(
+        id=spec.id,
+        kind=spec.kind,
+        state=name,
+        round=0 if state is None else state.next_round,
+        rounds=spec.rounds,
+        epochs=spec.epochs,
+        batch=spec.batch,
+        samples=spec.samples,
+        held_out=spec.held_out,
+        loss=None if state is None else state.loss,
+        accuracy=None if state is None else state.accuracy,
+        accuracy_round=0 if state is None else state.evaluated,
+        digests=digests,
+        reason=reason,
+        first_round=spec.first_round,
+        resumed_from=spec.resumed_from,
+        reduction=spec.reduction,
+        held_out_loss=None if state is None else state.held_out_loss,
+        warnings=tuple(skip.text for skip in skips),
+        skipped_rounds=0 if state is None else state.skipped_rounds,
+        skipped_samples=0 if state is None else state.skipped_samples,
+        held_out_skipped=0 if state is None else state.held_out_skipped,
+        skips=skips,
+    )
+
+
+def _skips(state: JobState) -> Iterator[SkipStatus]:
+    for skip in state.skips:
+        yield SkipStatus(skip.fault.cause, str(skip))
+    if state.held_out_skipped:
+        counts = f"{state.held_out_skipped:,} of {state.spec.held_out:,}"
+        cause = f"the held-out loss omits {counts} samples"
+        yield SkipStatus(cause, f"{cause}: {state.held_out_fault or 'their loss is not finite'}")
+
+
+def state_digests(context: Context) -> dict[str, str]:
+    """Return the state digests of the members that are at the same round as this node.
+
+    While a job runs, these are the members at the same entry. Afterwards, they are all members that
+    have committed the job's end.
+    """
+    ledger = context.ledger
+    if ledger is None:
+        return {}
+    found: dict[str, StateDigest] = {}
+    if context.state is not None:  # while a result is being applied, the digest is outdated
+        found[context.my_name] = context.reported_state
+    for peer in context.peers.all():
+        heartbeat = peer.heartbeat
+        if heartbeat is None or peer.member.id not in ledger.config:
+            continue
+        ended = ledger.running_job is None and heartbeat.committed >= ledger.job_changed_at
+        if ended or heartbeat.entry_id == ledger.entry_id:
+            found[context.name_of(peer.member.node)] = heartbeat.state
+    return {name: found[name].hex() for name in sorted(found) if found[name] != NO_STATE}

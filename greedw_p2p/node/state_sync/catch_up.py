@@ -1,0 +1,591 @@
+"""Catch-up: state transfer to a node that cannot get a running job's state from entries.
+
+This applies to a joining node, a member that has missed more entries than the log retains, a member
+of a new lineage without its state, and a member that starts from a checkpoint. Rules:
+
+1. A node that lacks the state keeps committing entries, so that it knows the members and can vote
+   on entries that need no state. Meanwhile it loads the job.
+2. It then requests a snapshot from the nearest peer that has the state, or uses its own checkpoint
+   if that holds exactly this state. It adopts the snapshot's entry, but never an older entry than
+   its own. After the request, it commits no round until the transfer has succeeded or failed.
+3. It then follows the log entry by entry, fetching results by digest. It measures the time per
+   result, and asks the leader to space rounds slightly wider than that (``Admissions``), so that it
+   gains on the cluster.
+4. It fetches whichever is smaller: the missed results or a newer state. The first state is often
+   too old on arrival, because rounds were not slowed during its transfer. If the results are no
+   longer retained, the node needs a new state.
+5. A following node reports each entry to the leader immediately, so that it is admitted or takes
+   part again as soon as it holds the newest state.
+6. A node that followed too slowly and fell behind again backs off exponentially. The backoff ends
+   as soon as the log stalls: the cluster may be waiting for this node, and is not outrunning it.
+7. A standby member follows no rounds. It periodically fetches the state, however long that takes,
+   and writes it as a checkpoint. It fetches immediately if the log stalls.
+8. Only committed state is served, by any node that has it. This includes a node with a failed
+   worker, which may be the last holder. Such a node is asked after those that compute.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from greedw_p2p.ids import NO_STATE, EntryIndex, JobId, MemberId, StateDigest
+from greedw_p2p.jobs.registry import layout_of
+from greedw_p2p.jobs.spec import JobSpec, JobState
+from greedw_p2p.limits import TICK_US
+from greedw_p2p.links.cell import CODE_UNKNOWN
+from greedw_p2p.links.scale import latency_us
+from greedw_p2p.log.checkpoint import Checkpoint, snapshot_error
+from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.node.consensus.voting import Voting
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.effects import InstallState, KeepState, LoadJob, Severity
+from greedw_p2p.node.events import JobLoaded, StateInstalled, StateNotInstalled
+from greedw_p2p.node.peers.reachability import nearest_first
+from greedw_p2p.node.state_sync.final_state import FinalStateTransfer
+from greedw_p2p.wire.messages import CatchUp, Entries, GetSnapshot, Snapshot
+
+SNAPSHOT_TIMEOUT_TICKS = 8
+"""Timeout for a peer to announce its snapshot. The peer computes at most one step first."""
+
+LOAD_RETRY_US = 15_000_000
+"""Interval between load requests. A repeated request does not restart a worker that is loading."""
+
+RETRY_TICKS = 4
+"""Pause after all reachable holders have failed. A new holder is asked immediately."""
+
+BACKOFF_S_MAX = 64
+"""Maximum backoff of a node that fell behind again although rounds were slowed for it."""
+
+STANDBY_COPY_INTERVAL_US = 30_000_000
+"""Minimum interval between the state transfers of a standby member."""
+
+STANDBY_PAUSE_FACTOR = 8
+"""A standby member pauses for at least this multiple of the last transfer's duration."""
+
+STALL_TICKS = 2
+"""The log counts as stalled if nothing was committed for this many ticks, and for longer than this
+node needs to follow a round."""
+
+
+@dataclass(slots=True)
+class _LoadRequest:
+    """A request to load the job's worker for the catch-up."""
+
+    job: JobId
+    is_ready: bool = False
+    retry_us: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _SnapshotRequest:
+    holder: MemberId
+    deadline_us: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Transfer:
+    holder: MemberId
+    spec: JobSpec
+    state: StateDigest
+    is_paced: bool
+    """Whether rounds were slowed for this node during the transfer."""
+
+
+class StateCatchUp:
+    """Requests a snapshot and follows the log from it, and serves snapshots to peers."""
+
+    def __init__(
+        self,
+        context: Context,
+        voting: Voting,
+        final_state: FinalStateTransfer,
+        send_heartbeat: Callable[[MemberId], None],
+    ) -> None:
+        self._context = context
+        self._voting = voting
+        self._final_state = final_state
+        """Handles state transfers once the job has ended."""
+
+        self._send_heartbeat = send_heartbeat
+        """Callback that sends a heartbeat immediately."""
+
+        self._load: _LoadRequest | None = None
+        self._request: _SnapshotRequest | None = None
+        self._transfer: _Transfer | None = None
+        self._failed: set[MemberId] = set()
+        """Peers that failed to deliver the state. Cleared after a success, or when all have failed.
+        """
+
+        self._retry_us: int | None = None
+        """Time at which the failed peers are retried, once all have failed."""
+
+        self._backoff_until_us = self._next_copy_us = 0
+        """End of the backoff after falling behind, and time of the next standby transfer. A member
+        that is recalled from standby does not wait for the latter."""
+
+        self._last_commit: tuple[EntryIndex, int] | None = None
+        """The newest entry that was committed while the state is missing, and its commit time."""
+
+        self._is_following = False
+        self._was_paced = False
+        self._last_reported: tuple[EntryIndex, bool] | None = None
+        self._follow_time = FollowTime()
+        self._times_too_slow = 0
+        self._requesters: list[MemberId] = []
+
+    # -- serving --------------------------------------------------------------------------------
+
+    def on_get_snapshot(self, sender: MemberId) -> None:
+        """Queue a request for the newest committed state, to be served once it is computed."""
+        if sender not in self._requesters:
+            self._requesters.append(sender)
+
+    def _serve(self, ledger: Ledger) -> None:
+        context = self._context
+        requesters, self._requesters = self._requesters, []
+        if ledger.running_job is None:
+            self._requesters = self._final_state.serve(ledger, requesters)
+            return
+        is_state_unavailable = context.is_log_only and context.state is None
+        if is_state_unavailable or context.awaits_state:
+            # The requester does not know that this node lacks the state. Send the newest entry,
+            # from which it can decide how to proceed.
+            for requester in requesters:
+                context.out.send(requester, Entries((ledger.entry,), ledger.view))
+            return
+        if context.state is None:
+            self._requesters = requesters
+            return
+        checkpoint = Checkpoint(ledger.entry, ledger.view, context.state, ledger.trail)
+        context.out.emit(KeepState(context.state))
+        for requester in requesters:
+            context.out.send(requester, Snapshot(checkpoint))
+
+    # -- events ---------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Fail a source that timed out or is unreachable, and request new entries."""
+        self._final_state.tick()
+        context = self._context
+        request, transfer = self._request, self._transfer
+        if request is not None and context.now_us >= request.deadline_us:
+            self._fail(request.holder, "it did not respond")
+        # If no other peer has the state, keep the transfer: its bytes may be the last copy.
+        others = [] if transfer is None or context.ledger is None else self._holders(context.ledger)
+        if transfer is not None and others and not context.peers.is_reachable(transfer.holder):
+            self._fail(transfer.holder, "it is no longer reachable")
+        if self._is_following and context.ledger is not None:
+            # Ask on every tick: the entries since the last tick may be the only missing ones.
+            self._request_entries(context.leader, context.ledger)
+
+    def advance(self) -> None:
+        """Advance the catch-up and serve pending requests. Called after every event."""
+        context = self._context
+        ledger = context.ledger
+        job = None if ledger is None else ledger.running_job
+        if ledger is not None:
+            self._final_state.advance(ledger)
+        if ledger is not None and self._requesters:
+            self._serve(ledger)
+        if ledger is None or job is None or job.spec.id == context.lost_job:
+            self._load = None  # if the job is retried, it is loaded immediately
+            self._end()
+            return
+        if not context.awaits_state:
+            self._request = self._transfer = None  # the state has arrived, or its job has ended
+        if context.lacks_state:
+            self._fetch_state(ledger, job)
+        elif self._is_following:
+            self._follow(ledger, job)
+
+    def loaded(self, event: JobLoaded) -> None:
+        """Record that the worker is ready."""
+        if self._load is not None and self._load.job == event.spec.id:
+            self._load.is_ready = True
+
+    def on_snapshot(self, sender: MemberId, message: Snapshot) -> None:
+        """Adopt a snapshot of committed state, unless this node's log is further ahead."""
+        self._final_state.on_snapshot(sender, message)
+        context, request, checkpoint = self._context, self._request, message.checkpoint
+        ledger = context.ledger
+        if request is None or request.holder != sender or ledger is None:
+            return
+        self._request = None
+        reason = snapshot_error(checkpoint, ledger)
+        if reason:
+            self._fail(sender, reason)
+            return
+        job = checkpoint.entry.job
+        is_loaded = job is not None and self._load is not None and self._load.job == job.spec.id
+        if checkpoint.index > ledger.index:
+            self._voting.adopt(
+                checkpoint.entry, checkpoint.view, checkpoint.trail, state_follows=is_loaded
+            )
+        else:
+            ledger.trail = checkpoint.trail
+        running = ledger.running_job
+        if running is None:
+            return  # buffered entries have ended the job
+        if is_loaded and context.awaits_state:
+            self._install(running, checkpoint.state, sender)
+        else:
+            self._voting.drop_state()
+
+    def installed(self, event: StateInstalled) -> None:
+        """Start following the log from the installed state, unless that state is too old."""
+        self._final_state.installed(event)
+        context, transfer, ledger = self._context, self._transfer, self._context.ledger
+        if transfer is None or ledger is None or transfer.state != event.state:
+            return
+        self._transfer = None
+        self._failed.clear()
+        self._estimate_follow_time(transfer.spec, event.elapsed_us)
+        if context.is_on_standby:
+            self._final_state.keep_copy(event.state)
+            pause_us = max(STANDBY_COPY_INTERVAL_US, STANDBY_PAUSE_FACTOR * event.elapsed_us)
+            self._next_copy_us = context.now_us + pause_us
+        context.out.log(
+            Severity.INFO,
+            "state installed",
+            job=event.job,
+            entry=ledger.index,
+            source=context.name_of(transfer.holder.node),
+            seconds=event.elapsed_us / 1e6,
+        )
+        if not transfer.is_paced and self._is_too_old(ledger, transfer.spec):
+            if transfer.holder == context.id:
+                self._failed.add(context.id)  # the local checkpoint will stay too old
+            self._voting.drop_state()
+            self._notify_leader()
+            return
+        self._is_following = True
+        self._was_paced = transfer.is_paced
+        self._last_reported = None
+        self._follow_time.reset()
+        context.is_behind = True
+        self._voting.on_state(event.state)
+        source = context.leader if transfer.holder == context.id else transfer.holder
+        self._request_entries(source, ledger)
+
+    def not_installed(self, event: StateNotInstalled) -> None:
+        """Handle a failed state transfer, so that another peer is tried."""
+        self._final_state.not_installed(event)
+        transfer = self._transfer
+        if transfer is not None and transfer.state == event.state:
+            self._fail(transfer.holder, event.reason)
+
+    # -- fetching -------------------------------------------------------------------------------
+
+    def _fetch_state(self, ledger: Ledger, job: JobState) -> None:
+        context = self._context
+        if self._is_following:
+            self._fell_behind(ledger)
+        if self._load is None or self._load.job != job.spec.id:
+            self._load = _LoadRequest(job.spec.id)
+        if not self._load.is_ready:
+            self._request_load(self._load, job.spec)
+            return
+        if self._should_wait(ledger):
+            return
+        local_checkpoint = self._checkpoint_of(ledger, job)
+        if local_checkpoint is not None and context.id not in self._failed:
+            if ledger.trail is None:
+                ledger.trail = (
+                    local_checkpoint.trail
+                )  # the audit trail cannot be derived from the state
+            self._install(job, local_checkpoint.state, context.id)
+            return
+        holders = self._holders(ledger)
+        if not holders:
+            self._set_status(f"no reachable peer has the state of job {job.spec.id} yet")
+        untried = self._untried(holders)
+        if not untried:
+            return
+        holder = untried[0]
+        self._request = _SnapshotRequest(holder, context.now_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US)
+        self._set_status(
+            f"asking {context.name_of(holder.node)} for the state of job {job.spec.id}"
+        )
+        # Stop committing rounds, or the snapshot would be older than this node's log.
+        self._voting.await_state()
+        context.out.send(holder, GetSnapshot())
+
+    def _request_load(self, load: _LoadRequest, spec: JobSpec) -> None:
+        """Request the job's worker periodically, because an earlier one may still be exiting."""
+        context = self._context
+        if context.now_us < load.retry_us:
+            return
+        load.retry_us = context.now_us + LOAD_RETRY_US
+        self._set_status(f"loading job {spec.id}")
+        context.out.emit(LoadJob(spec, NO_STATE, context.me.node))
+
+    def _should_wait(self, ledger: Ledger) -> bool:
+        """Return whether to postpone the transfer, during a backoff or between standby copies.
+
+        A stalled log ends the wait.
+        """
+        now_us = self._context.now_us
+        if self._last_commit is None or self._last_commit[0] != ledger.index:
+            self._last_commit = ledger.index, now_us
+        if now_us >= (
+            self._next_copy_us if self._context.is_on_standby else self._backoff_until_us
+        ):
+            return False
+        stall_us = max(STALL_TICKS * TICK_US, self._context.min_round_interval_us)
+        if now_us - self._last_commit[1] < stall_us:
+            return True
+        self._backoff_until_us = self._next_copy_us = 0
+        return False
+
+    def _untried(self, holders: list[MemberId]) -> list[MemberId]:
+        """Return the holders that have not failed. If none is left, return all after a pause."""
+        now_us = self._context.now_us
+        untried = [member for member in holders if member not in self._failed]
+        if untried or not self._failed:
+            self._retry_us = None
+        elif self._retry_us is None:
+            self._retry_us = now_us + RETRY_TICKS * TICK_US
+        elif now_us >= self._retry_us:
+            self._retry_us = None
+            self._failed.clear()
+            return holders
+        return untried
+
+    def _holders(self, ledger: Ledger) -> list[MemberId]:
+        """Return the peers whose state is at least as new as this node's log, nearest first.
+
+        Peers without a worker come last, because the next round makes their state stale.
+        """
+        context = self._context
+        capable: list[MemberId] = []
+        holding: list[MemberId] = []
+        for peer in context.peers.all():
+            heartbeat, member = peer.heartbeat, peer.member.id
+            if heartbeat is None or not context.peers.is_reachable(member):
+                continue
+            if heartbeat.capable and peer.committed + 1 >= ledger.index:
+                capable.append(member)
+            elif heartbeat.state and peer.committed >= ledger.index:
+                holding.append(member)
+        links, me = context.links, context.me.node
+        return [*nearest_first(links, me, capable), *nearest_first(links, me, holding)]
+
+    def _checkpoint_of(self, ledger: Ledger, job: JobState) -> Checkpoint | None:
+        """Return the local checkpoint if it holds the state after the newest entry."""
+        local_checkpoint = self._context.boot.checkpoint
+        if (
+            local_checkpoint is None
+            or not local_checkpoint.state
+            or local_checkpoint.state != ledger.named_state
+        ):
+            return None
+        is_of_job = (
+            local_checkpoint.entry.job is not None
+            and local_checkpoint.entry.job.spec.id == job.spec.id
+        )
+        return local_checkpoint if is_of_job else None
+
+    def _install(self, job: JobState, state: StateDigest, holder: MemberId) -> None:
+        context = self._context
+        self._transfer = _Transfer(
+            holder, job.spec, state, is_paced=context.min_round_interval_us > 0
+        )
+        self._voting.await_state()
+        name = (
+            "this node's own checkpoint" if holder == context.id else context.name_of(holder.node)
+        )
+        self._set_status(f"fetching the state of job {job.spec.id} from {name}")
+        context.out.emit(InstallState(job.spec, state, holder.node))
+
+    def _fail(self, holder: MemberId, reason: str) -> None:
+        """Record that a holder failed, and return to the search for the state."""
+        context = self._context
+        self._failed.add(holder)
+        self._request = self._transfer = None
+        context.out.log(
+            Severity.WARNING,
+            "state not fetched",
+            peer=context.name_of(holder.node),
+            reason=reason,
+        )
+        self._voting.drop_state()
+
+    # -- following ------------------------------------------------------------------------------
+
+    def _follow(self, ledger: Ledger, job: JobState) -> None:
+        """Report each followed entry to the leader, until this node takes part in rounds."""
+        context, entry = self._context, self._voting.open
+        if entry is not None and entry.attempt is not None and context.state is not None:
+            self._end()
+            return
+        newest = self._newest_known_index(ledger)
+        context.is_behind = newest > ledger.index or context.state is None
+        # The view may list an earlier incarnation of this node. The current one then still needs to
+        # be admitted.
+        if ledger.view.solo_trainer is not None and context.is_member and not context.is_behind:
+            self._end()  # single-node mode has no attempts that this node could join
+            return
+        self._set_status(f"following job {job.spec.id}: entry {ledger.index} of {newest}")
+        has_result = ledger.entry.kind.trains
+        self._follow_time.step(ledger.index, newest, context.now_us, has_result=has_result)
+        if self._follow_time.mean_us and not context.is_on_standby:
+            context.min_round_interval_us = self._follow_time.round_interval_us
+        step = (ledger.index, context.is_behind)
+        if context.state is not None and step != self._last_reported:
+            self._last_reported = step
+            self._notify_leader()
+
+    def _newest_known_index(self, ledger: Ledger) -> EntryIndex:
+        newest = max(ledger.index, self._context.known_commit_index)
+        for peer in self._context.peers.all():
+            heartbeat = peer.heartbeat
+            if heartbeat is not None and heartbeat.committed > newest and peer.connected:
+                newest = heartbeat.committed
+        return EntryIndex(newest)
+
+    def _is_too_old(self, ledger: Ledger, spec: JobSpec) -> bool:
+        """Return whether the results after this node's newest entry are larger than a state."""
+        layout = layout_of(spec)
+        missing = self._newest_known_index(ledger) - ledger.index
+        return missing * layout.gradient.nbytes > layout.state_bytes
+
+    def _estimate_follow_time(self, spec: JobSpec, elapsed_us: int) -> None:
+        """Estimate the time to follow a round from a state transfer, until it is measured."""
+        context, layout = self._context, layout_of(spec)
+        if context.is_on_standby:
+            return  # rounds do not wait for a standby member
+        leader = context.leader
+        cell = (
+            None if leader is None else context.links.get(writer=context.me.node, peer=leader.node)
+        )
+        unknown = cell is None or cell.latency == CODE_UNKNOWN
+        round_trip_us = 0 if cell is None or unknown else 2 * latency_us(cell.latency)
+        result_us = elapsed_us * layout.gradient.nbytes // max(layout.state_bytes, 1)
+        self._follow_time.expected_us = result_us + round_trip_us
+        context.min_round_interval_us = self._follow_time.round_interval_us
+
+    def _fell_behind(self, ledger: Ledger) -> None:
+        """Handle results that expired before they were fetched: back off, and slow the rounds."""
+        context = self._context
+        self._is_following = False
+        context.is_behind = False
+        if context.is_on_standby:
+            context.min_round_interval_us = 0
+            return
+        if self._was_paced:
+            self._times_too_slow += 1
+            backoff_us = min(1 << self._times_too_slow, BACKOFF_S_MAX) * 1_000_000
+            self._backoff_until_us = context.now_us + backoff_us
+            self._last_commit = None
+            self._follow_time.increase_interval()
+            context.min_round_interval_us = context.min_round_interval_us * 3 // 2
+        context.out.log(
+            Severity.INFO,
+            "fell behind",
+            entry=ledger.index,
+            pace_ms=context.min_round_interval_us // 1000,
+        )
+        self._notify_leader()
+
+    def _notify_leader(self) -> None:
+        leader = self._context.leader
+        if leader is not None and leader != self._context.id:
+            self._send_heartbeat(leader)
+
+    def _request_entries(self, source: MemberId | None, ledger: Ledger) -> None:
+        if source is not None and source != self._context.id:
+            self._context.out.send(source, CatchUp(ledger.index, fresh=False))
+
+    def _set_status(self, text: str) -> None:
+        self._context.catch_up_status = text
+
+    def _end(self) -> None:
+        """End the catch-up: this node is up to date, or the job has ended or failed here."""
+        context = self._context
+        if (
+            self._is_following
+            and context.ledger is not None
+            and context.ledger.running_job is not None
+        ):
+            context.out.log(Severity.INFO, "caught up", entry=context.ledger.index)
+        self._request = self._transfer = None
+        self._is_following = False
+        self._failed.clear()
+        self._follow_time = FollowTime()
+        self._times_too_slow = self._backoff_until_us = self._next_copy_us = 0
+        context.is_behind = False
+        context.min_round_interval_us = 0
+        self._set_status("")
+
+
+ROUND_INTERVAL_PERCENT: Final = 107
+"""Requested round interval, as a percentage of the time to follow a round. The node gains one round
+in 15. Rounds take about as long once it takes part."""
+
+ROUND_INTERVAL_PERCENT_MAX: Final = 400
+
+STEADY_LAG_ENTRIES: Final = 2
+"""Steady lag, in entries, of a distant node that follows as fast as rounds are produced: the next
+round completes while it fetches a result."""
+
+STEADY_LAG_ROUNDS_MAX: Final = 8
+"""Number of consecutive rounds within that lag after which the node asks for more time."""
+
+
+class FollowTime:
+    """Mean time that a lagging node needs to fetch and apply one round's result.
+
+    A round counts only if it was already available when the previous one was applied. Otherwise its
+    time would include waiting for the cluster. The estimate is the mean of all such rounds, because
+    a node that keeps up on average does not fall behind.
+    """
+
+    def __init__(self) -> None:
+        self._percent = ROUND_INTERVAL_PERCENT
+        self.expected_us = 0
+        """Estimate to use until a round has been measured, which may never happen on a distant
+        node."""
+
+        self.reset()
+
+    def reset(self) -> None:
+        """Reset the measurement, because a new state was installed."""
+        self._rounds = self._steady_lag_rounds = 0
+        self._sum_us = 0
+        self._index: EntryIndex | None = None
+        self._since_us = 0
+        self._has_next = False
+
+    def increase_interval(self) -> None:
+        """Raise the requested round interval, because the node did not catch up with it."""
+        if self._percent < ROUND_INTERVAL_PERCENT_MAX:
+            self._percent = self._percent * 3 // 2
+
+    @property
+    def mean_us(self) -> int:
+        """Time to follow one round in microseconds, or 0 if unknown."""
+        return -(-self._sum_us // self._rounds) if self._rounds else self.expected_us
+
+    @property
+    def round_interval_us(self) -> int:
+        """Round interval to request from the leader, or 0 if unknown."""
+        return self.mean_us * self._percent // 100
+
+    def step(self, index: EntryIndex, newest: EntryIndex, now_us: int, *, has_result: bool) -> None:
+        """Record the newest followed entry and the newest known entry."""
+        if index == self._index:
+            return
+        if self._has_next and has_result:
+            self._rounds += 1
+            self._sum_us += now_us - self._since_us
+        self._steady_lag_rounds = (
+            self._steady_lag_rounds + 1 if newest - index <= STEADY_LAG_ENTRIES else 0
+        )
+        if self._steady_lag_rounds == STEADY_LAG_ROUNDS_MAX:
+            self._steady_lag_rounds = 0
+            if (
+                self._rounds or self._percent == ROUND_INTERVAL_PERCENT
+            ):  # otherwise it may never catch up
+                self.increase_interval()
+        self._index, self._since_us = index, now_us
+        self._has_next = newest > index

@@ -1,0 +1,167 @@
+"""Detection and replacement of a diverged replica.
+
+All nodes apply the same bytes to the same state, so all replicas are identical. A replica that
+differs has suffered a compute or memory error. Rules:
+
+1. A node never votes for an entry that starts from a state other than its own.
+2. It discards its state once such an entry is chosen.
+3. It also discards its state if a quorum of the others has another state after the same entry,
+   because they can continue without it. It cannot withdraw a vote for an entry that starts from its
+   own state. In that case it stays passive until the others have decided: it neither proposes,
+   computes nor promises.
+4. If no state has a quorum because members are down, the proposer's state wins. A node that has
+   rejected it for ``MISMATCH_TIMEOUT_US`` discards its own.
+5. A node that has discarded its state fetches it from another member and rejoins, once per job.
+   After a second mismatch the job ends on this node, and the daemon keeps running.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from greedw_p2p.ids import JobId, MemberId, StateDigest, short
+from greedw_p2p.limits import TICK_US
+from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.membership.heartbeat import Heartbeat
+from greedw_p2p.node.consensus.voting import Voting
+from greedw_p2p.node.context import Context
+from greedw_p2p.node.effects import Severity
+from greedw_p2p.node.status import HealthWarning
+
+MISMATCH_TIMEOUT_US: Final = 24 * TICK_US
+"""Time for which a node rejects the proposer's state if no state has a quorum. Even the least
+frequent heartbeats arrive within it."""
+
+
+class ReplicaChecker:
+    """Compares state digests with peers, and discards this node's state if it has diverged."""
+
+    def __init__(
+        self,
+        context: Context,
+        voting: Voting,
+        end_job: Callable[[JobId, str], None],
+        send_heartbeats: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._voting = voting
+        self._end_job = end_job
+        """Callback that ends the job on this node only."""
+
+        self._send_heartbeats = send_heartbeats
+        """Callback that sends heartbeats immediately, because peers plan by this node's abilities.
+        """
+
+        self._reported_peers: set[MemberId] = set()
+        self._discarded: tuple[JobId, int, int] | None = None
+        """The newest job whose state was discarded, the number of times, and the last such round.
+        """
+
+    def on_heartbeat(self, sender: MemberId, heartbeat: Heartbeat) -> None:
+        """Log an error, once per peer, if a replica has another state after the same entry."""
+        context, ledger = self._context, self._context.ledger
+        if ledger is None or not context.state or ledger.running_job is None:
+            return
+        differs = heartbeat.state not in (context.state, b"")
+        if differs and ledger.entry_id == heartbeat.entry_id and sender not in self._reported_peers:
+            self._reported_peers.add(sender)
+            context.out.log(
+                Severity.ERROR,
+                "replicas differ",
+                peer=context.name_of(sender.node),
+                entry=ledger.index,
+                mine=context.state.hex(),
+                theirs=heartbeat.state.hex(),
+            )
+
+    def tick(self) -> None:
+        """Check whether the others have another state and can continue with it."""
+        context, ledger, entry = self._context, self._context.ledger, self._voting.open
+        was_outvoted, context.is_outvoted = context.is_outvoted, False
+        mine = context.state
+        if ledger is None or entry is None or not mine or ledger.running_job is None:
+            return
+        if not context.is_member:
+            return
+        holders = self._holders(ledger)
+        agreed = next(
+            (s for s, members in holders.items() if ledger.config.is_quorum(members)), None
+        )
+        if agreed not in (None, mine):
+            accepted = entry.acceptor.accepted
+            if accepted is not None and accepted.state == mine:
+                context.is_outvoted = True
+                if not was_outvoted:
+                    self._send_heartbeats()
+            else:
+                self.discard_state(agreed)
+        elif agreed is None and entry.should_drop_state(context.now_us, MISMATCH_TIMEOUT_US):
+            self.discard_state(None)
+
+    def health_warnings(self) -> tuple[HealthWarning, ...]:
+        """Return a health warning about a discarded state while its job is running."""
+        context, ledger = self._context, self._context.ledger
+        job = None if ledger is None else ledger.running_job
+        if self._discarded is None or job is None or job.spec.id != self._discarded[0]:
+            return ()
+        name, (_, times, after) = context.my_name, self._discarded
+        if times > 1:
+            text = f"job {job.spec.id} has ended on {name}: {_mismatch_reason(after, again=True)}"
+            advice = (
+                f"the others continue without it. Test the memory and the processor of {name}, "
+                "then restart greedwd there"
+            )
+        else:
+            text = (
+                f"{name} has discarded its replica of job {job.spec.id}: "
+                f"{_mismatch_reason(after, again=False)}"
+            )
+            advice = (
+                f"it fetches the state from another member automatically. {name} has had a "
+                "compute or memory error: test its memory when you can"
+            )
+        return (HealthWarning("replica", text, advice),)
+
+    def discard_state(self, theirs: StateDigest | None) -> None:
+        """Discard the diverged state. It is fetched again only after the job's first mismatch."""
+        context, ledger = self._context, self._context.ledger
+        job = None if ledger is None else ledger.running_job
+        assert ledger is not None, "only members compare states"
+        assert job is not None, "comparing states requires a running job"
+        known = self._discarded
+        times = known[1] + 1 if known is not None and known[0] == job.spec.id else 1
+        self._discarded = job.spec.id, times, job.next_round
+        self._reported_peers.clear()
+        context.is_outvoted = False
+        other = "the other replicas" if theirs is None else short(theirs)
+        context.out.log(
+            Severity.ERROR,
+            "replica diverged",
+            job=job.spec.id,
+            round=job.next_round,
+            reason=f"{short(context.state or b'')} at {context.my_name} differs from {other} after"
+            f" entry {ledger.index}",
+        )
+        reason = _mismatch_reason(job.next_round, again=times > 1)
+        self._voting.abort_attempt(reason)
+        self._voting.drop_state()
+        if times > 1 and context.lost_job != job.spec.id:
+            self._end_job(job.spec.id, reason)
+        self._send_heartbeats()
+
+    def _holders(self, ledger: Ledger) -> dict[StateDigest, list[MemberId]]:
+        """Group this node and its reachable peers by their state after the newest entry."""
+        context = self._context
+        assert context.state is not None, "comparing states requires a local state"
+        holders = {context.state: [context.id]}
+        for peer in context.peers.all():
+            heartbeat, member = peer.heartbeat, peer.member.id
+            if heartbeat is None or heartbeat.entry_id != ledger.entry_id or not heartbeat.state:
+                continue
+            if context.peers.is_reachable(member):
+                holders.setdefault(heartbeat.state, []).append(member)
+        return holders
+
+
+def _mismatch_reason(after: int, *, again: bool) -> str:
+    once_more = " again" if again else ""
+    return f"after round {after} its state differed{once_more} from the other replicas"

@@ -1,0 +1,95 @@
+"""Validation and clamping of the compute speeds that members report.
+
+Shares depend on these values, and a faulty or dishonest member can report anything. Every node
+clamps an impossible speed to the same plausible value, and an event names the member that reported
+it.
+"""
+
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from typing import Final
+
+import msgspec
+
+from greedw_p2p.ids import NodeId
+from greedw_p2p.view import RoundReport
+
+SPEED_RATIO_MAX: Final = 4096
+"""Maximum plausible speed as a multiple of the cluster's median. A server core is about 100 times
+as fast as a core of the smallest single-board computer, and a worker may have many cores."""
+
+TIME_NS_MAX: Final = 86_400 * 10**9
+"""Cap on reported times, in ns: one day. It exceeds any round and keeps the planner's products from
+overflowing."""
+
+
+class ReportedSpeed(msgspec.Struct, frozen=True, gc=False):
+    """The speed in one report: ``fixed_ns`` of overhead plus ``unit_ns`` per work unit.
+
+    Both exclude run-queue wait: the worker ran for ``ran_us`` and waited for a core for
+    ``waited_us``. ``is_plausible`` is false if the reported values were impossible and had to be
+    clamped.
+    """
+
+    units: int
+    unit_ns: int
+    fixed_ns: int
+    ran_us: int
+    waited_us: int
+    is_plausible: bool
+    is_from_segment: bool
+
+
+def reported_speeds(reports: Iterable[RoundReport]) -> Mapping[NodeId, ReportedSpeed]:
+    """Return the clamped speeds in one entry's reports, by node.
+
+    Reports with no units or with a compute time of zero are ignored.
+    """
+    return _reported_speeds(tuple(reports))
+
+
+@lru_cache(1)  # called twice per entry: for the view, then for the events
+def _reported_speeds(reports: tuple[RoundReport, ...]) -> dict[NodeId, ReportedSpeed]:
+    speeds = {r.node: _speed_from_report(r) for r in sorted(reports) if r.units and r.compute_us}
+    unit_times_ns = sorted(speed.unit_ns for speed in speeds.values())
+    if len(unit_times_ns) < 2:
+        return speeds
+    # With two nodes, use the slower as the median: reporting too slow a speed only shrinks the
+    # reporter's own share.
+    min_unit_ns = unit_times_ns[len(unit_times_ns) // 2] // SPEED_RATIO_MAX
+    return {
+        node: (
+            speed
+            if speed.unit_ns >= min_unit_ns
+            else msgspec.structs.replace(speed, unit_ns=min_unit_ns, is_plausible=False)
+        )
+        for node, speed in speeds.items()
+    }
+
+
+def implausible_reports(reports: Iterable[RoundReport]) -> tuple[RoundReport, ...]:
+    """Return the reports with implausible speeds, sorted."""
+    known = sorted(reports)
+    speeds = reported_speeds(known)
+    return tuple(
+        report
+        for report in known
+        if report.units and (report.node not in speeds or not speeds[report.node].is_plausible)
+    )
+
+
+def _speed_from_report(report: RoundReport) -> ReportedSpeed:
+    time_us = min(report.compute_us, TIME_NS_MAX // 1000)
+    # A report of nothing but waiting leaves 1 us of compute time, which is then clamped as too
+    # fast.
+    waited_us = min(report.waited_us, time_us - 1)
+    ran_ns = (time_us - waited_us) * 1000
+    fixed_ns = min(report.fixed_us * 1000, ran_ns)
+    unit_ns = max((ran_ns - fixed_ns) // report.units, 1)
+    apply_us = min(report.apply_us, TIME_NS_MAX // 1000)
+    is_plausible = time_us + apply_us == report.busy_us and waited_us == report.waited_us
+    fixed_ns += apply_us * 1000
+    known = report.units, unit_ns, fixed_ns
+    rounds = max(min(report.solo_rounds, TIME_NS_MAX // 1000 // time_us), 1)
+    times_us = rounds * ran_ns // 1000, rounds * waited_us
+    return ReportedSpeed(*known, *times_us, is_plausible, is_from_segment=report.solo_rounds > 0)

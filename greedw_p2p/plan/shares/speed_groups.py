@@ -1,0 +1,93 @@
+"""Noise filter for compute speeds: group the nodes whose speeds are indistinguishable.
+
+Shares that tracked every measured difference would be unequal on identical machines and would never
+settle. All nodes of a group therefore get the same speed, and so the same share.
+"""
+
+from collections.abc import Sequence
+from math import isqrt
+from statistics import median_high, median_low
+from typing import Final
+
+import msgspec
+
+from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
+from greedw_p2p.view import Speed
+
+TIME_SLICE_US: Final = 5_000
+"""Typical length of one run-queue wait in microseconds, measured on Linux with four to eight
+workers on two cores."""
+
+RUN_QUEUE_WINDOW_US: Final = 300_000
+"""Averaging window of a node's run-queue wait, in microseconds of compute time; it spans at least
+three rounds. The wait can change abruptly, so this window is shorter than that of the compute
+speed."""
+
+NOISE_DEVIATIONS: Final = 3
+"""Standard deviations from the cluster's median run-queue wait within which a node's own wait
+counts as noise. The difference counts in full from twice this value and is phased in linearly in
+between, so that no share jumps."""
+
+TOLERANCE_PER_MILLE: Final = 80
+"""Maximum relative difference, in per mille, at which two well-measured speeds count as equal.
+Equalizing them lengthens a round by at most half of this."""
+
+INITIAL_TOLERANCE_PER_MILLE: Final = 300
+"""Maximum tolerance, in per mille, for a speed that is still noisy after a short measurement."""
+
+WELL_MEASURED_US: Final = 400_000
+"""Compute time in microseconds after which a speed counts as well measured. Before that the noise
+is larger; it falls with the square root of the time."""
+
+
+def equalize_similar(speeds: Sequence[Speed], units: int) -> tuple[Speed, ...]:
+    """Return the speeds used for planning: run-queue wait added, similar speeds equalized.
+
+    Args:
+        speeds: the known speeds of the members, in any order; the result has the same order.
+        units: an equal share of a round; nodes are compared by their time for this share.
+    """
+    waits = [speed.run_queue_us_per_s for speed in speeds]
+    median_wait = (median_low(waits) + median_high(waits)) // 2
+    timings = [_timing(speed, median_wait) for speed in speeds]
+    order = sorted(
+        (fixed_ns + units * unit_ns, speeds[at].node, at)
+        for at, (fixed_ns, unit_ns) in enumerate(timings)
+    )
+    groups: list[list[int]] = []
+    fastest_ns = tolerance = 0
+    for time_ns, _, at in order:
+        own_tolerance = _tolerance_per_mille(speeds[at])
+        if not groups or time_ns * 1000 > fastest_ns * (1000 + max(tolerance, own_tolerance)):
+            groups.append([])
+            fastest_ns, tolerance = time_ns, own_tolerance
+        groups[-1].append(at)
+    found = list(speeds)
+    for group in groups:
+        fixed_ns, unit_ns = (sum(timings[at][of] for at in group) // len(group) for of in (0, 1))
+        for at in group:
+            found[at] = msgspec.structs.replace(speeds[at], unit_ns=unit_ns, fixed_ns=fixed_ns)
+    return tuple(found)
+
+
+def _tolerance_per_mille(speed: Speed) -> int:
+    """Return the tolerance, in per mille, within which another speed counts as equal."""
+    noise = (
+        TOLERANCE_PER_MILLE * isqrt(1_000_000 * WELL_MEASURED_US // max(speed.ran_us, 1)) // 1000
+    )
+    return min(max(noise, TOLERANCE_PER_MILLE), INITIAL_TOLERANCE_PER_MILLE)
+
+
+def _timing(speed: Speed, median_wait: int) -> tuple[int, int]:
+    """Return a node's (fixed_ns, unit_ns), including its run-queue wait net of noise."""
+    ran_us = min(max(speed.ran_us, 1), RUN_QUEUE_WINDOW_US)
+    common_us = ran_us * median_wait // 1_000_000
+    noise_us = NOISE_DEVIATIONS * isqrt((common_us + TIME_SLICE_US) * TIME_SLICE_US)
+    deviation_us = ran_us * speed.run_queue_us_per_s // 1_000_000 - common_us
+    significant_us = min(max(abs(deviation_us) - noise_us, 0) * 2, abs(deviation_us))
+    waited_us = common_us + (significant_us if deviation_us > 0 else -significant_us)
+    fixed_ns, unit_ns = (
+        min(ns * (ran_us + waited_us) // ran_us, TIME_NS_MAX)
+        for ns in (speed.core_fixed_ns, speed.core_ns)
+    )
+    return fixed_ns, max(unit_ns, 1)

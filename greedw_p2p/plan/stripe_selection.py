@@ -1,0 +1,245 @@
+"""Stripe selection: pick the candidate with the best predicted time, with hysteresis."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from greedw_p2p.ids import NodeId
+from greedw_p2p.jobs.spec import PlanStyle
+from greedw_p2p.limits import MIB
+from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.plan.costs.bounds import bound_ns_per_mib
+from greedw_p2p.plan.costs.network import Network, network_of
+from greedw_p2p.plan.costs.rooted_trees import eccentricities, rerooted
+from greedw_p2p.plan.costs.sizes import chunk_bytes_of
+from greedw_p2p.plan.prediction import min_predicted_ns, predicted_ns
+from greedw_p2p.plan.trees.baselines import BASELINES, SHARDED
+from greedw_p2p.plan.trees.candidates import (
+    TREE_COUNTS,
+    Candidate,
+    baseline_candidate,
+    baseline_floor_ns_per_mib,
+    greedy_candidates,
+    striped_candidates,
+    uses_unreachable_pairs,
+)
+from greedw_p2p.plan.trees.rings import SHARDS_MAX, rotate_ring
+from greedw_p2p.view import Stripe, Traffic, Tree, View
+
+GAIN_PERCENT: Final = 8
+"""Hysteresis: minimum predicted gain, in percent, for replacing the current stripes. New stripes
+need new connections, and link costs are quantized."""
+
+SEARCH_WORK_MAX: Final = 1_000_000
+"""Work budget of one search. After the first tree, each tree or baseline uses N squared of it for N
+nodes. That allows 25 at the maximum cluster size of 200 nodes, which covers all candidates, and
+none at 1,000 nodes."""
+
+NEAR_BOUND_PERCENT: Final = 5
+"""The search tries no more trees once a candidate is within this percentage of the lower bound."""
+
+IDLE_BYTES: Final = 8 * MIB
+"""Gradient size to plan for while no job runs: a medium one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScoredCandidate:
+    """A named set of candidate stripes with its predicted all-reduce time."""
+
+    name: str
+    stripes: tuple[Stripe, ...]
+    predicted_ns: int
+
+
+def select_stripes(
+    members: tuple[NodeId, ...],
+    links: Iterable[LinkCell],
+    traffic: Traffic,
+    previous: tuple[Stripe, ...],
+    *,
+    root: NodeId | None = None,
+    since: Sequence[int] = (),
+) -> tuple[Stripe, ...]:
+    """Return the stripes to use: the previous ones, unless others are clearly faster.
+
+    No tree contains an unreachable pair. The first stripe is rooted at a node that can connect to
+    the most other nodes.
+
+    Args:
+        members: the nodes, sorted.
+        links: the link measurements.
+        traffic: the size and plan style of a round's all-reduce.
+        previous: the previous stripes; empty if the members or the traffic changed.
+        root: the previous root of the first stripe, which is kept unless another is clearly better.
+        since: for each link, the entry that set its cost; if empty, all links are equally recent.
+    """
+    return select_for_network(Network.of(members, links, since), traffic, previous, root)
+
+
+def select_for_network(
+    network: Network,
+    traffic: Traffic,
+    previous: tuple[Stripe, ...],
+    root: NodeId | None = None,
+) -> tuple[Stripe, ...]:
+    """Return the stripes to use on an already derived network; see ``select_stripes``."""
+    if len(network) == 1:
+        return (Stripe(1, Tree((0,)), Tree((0,))),)
+    if uses_unreachable_pairs(previous, network):
+        previous = ()
+    stripes = previous
+    if not previous or not _is_near_optimal(previous, network, traffic):
+        best = min(scored_candidates(network, traffic), key=lambda option: option.predicted_ns)
+        if not previous or _is_clear_gain(best.predicted_ns, predict(previous, network, traffic)):
+            stripes = best.stripes
+    stripes = _with_eligible_root(stripes, network)
+    if root not in network.nodes or network.nodes.index(root) not in network.eligible_leaders:
+        return stripes
+    return _with_stable_root(stripes, network.nodes.index(root), network, traffic)
+
+
+def scored_candidates(network: Network, traffic: Traffic) -> list[ScoredCandidate]:
+    """Return the candidates for the traffic's plan style, simplest first, with predictions.
+
+    Candidates that cannot beat an earlier one are omitted.
+    """
+    search = _CandidateSearch(network, traffic)
+    match traffic.style:
+        case PlanStyle.GREEDY:
+            search.add_greedy()
+        case PlanStyle.STRIPED:
+            search.add_striped(TREE_COUNTS)
+            search.add_baseline(PlanStyle.RING)
+        case PlanStyle.AUTO:
+            search.add_greedy()
+            search.add_striped(TREE_COUNTS)
+            for style in BASELINES:
+                if (
+                    style not in SHARDED or len(network) <= SHARDS_MAX
+                ) and not search.exhausts_budget(1):
+                    search.add_baseline(style)
+        case style:
+            search.add_baseline(style)
+    if not search.found:  # the requested style needs an unreachable pair
+        search.add_greedy()
+    return search.found
+
+
+def predict(stripes: Sequence[Stripe], network: Network, traffic: Traffic) -> int:
+    """Return the predicted all-reduce time in ns; assume ``IDLE_BYTES`` if no job runs."""
+    nbytes = _size_of(traffic)
+    return predicted_ns(stripes, network, nbytes, chunk_bytes_of(network, nbytes))
+
+
+def with_root(stripes: tuple[Stripe, ...], leader: int) -> tuple[Stripe, ...]:
+    """Root the first stripe at ``leader``, leaving the other stripes unchanged if possible.
+
+    A ring is rotated as a whole, because a single stripe running in the opposite direction would
+    contend with the others.
+    """
+    for stripe in stripes:
+        if stripe.up.parents[leader] == leader:
+            return (stripe, *(other for other in stripes if other is not stripe))
+    ring = rotate_ring(stripes, leader)
+    if ring is not None:
+        return ring
+    first = stripes[0]
+    up, down = (Tree(rerooted(tree.parents, leader)) for tree in (first.up, first.down))
+    return (Stripe(first.weight, up, down), *stripes[1:])
+
+
+class _CandidateSearch:
+    """The candidates found so far for one network and gradient size."""
+
+    def __init__(self, network: Network, traffic: Traffic) -> None:
+        self.found: list[ScoredCandidate] = []
+        self._network = network
+        self._traffic = traffic
+        self._bound = bound_ns_per_mib(network)
+        self._work = 0
+
+    def exhausts_budget(self, trees: int) -> bool:
+        """Charge ``trees`` trees to the work budget and return whether it is exhausted."""
+        self._work += trees * len(self._network) ** 2
+        return self._work >= SEARCH_WORK_MAX
+
+    def add_greedy(self) -> None:
+        """Add single-tree candidates until one is near the lower bound or the budget is spent."""
+        for candidate in greedy_candidates(self._network):
+            self._add(candidate)
+            if self._is_near_bound(self._bound) or self.exhausts_budget(1):
+                break
+
+    def add_striped(self, counts: Sequence[int]) -> None:
+        """Add striped trees for each count, until one is near the bound or the budget is spent."""
+        for count in counts:
+            if self._is_near_bound(self._bound):
+                break
+            if self.found and self.exhausts_budget(count):
+                break
+            for candidate in striped_candidates(self._network, count):
+                self._add(candidate)
+
+    def add_baseline(self, style: PlanStyle) -> None:
+        """Add a baseline topology, unless its lower bound shows that it cannot win."""
+        floor = max(self._bound, baseline_floor_ns_per_mib(self._network, style))
+        least = min_predicted_ns(floor, _size_of(self._traffic))
+        if not self.found or least < min(option.predicted_ns for option in self.found):
+            candidate = baseline_candidate(self._network, style)
+            if candidate is not None:
+                self._add(candidate)
+
+    def _add(self, candidate: Candidate) -> None:
+        time_ns = predict(candidate.stripes, self._network, self._traffic)
+        self.found.append(ScoredCandidate(candidate.name, candidate.stripes, time_ns))
+
+    def _is_near_bound(self, floor_ns_per_mib: int) -> bool:
+        """Return whether a candidate is within ``NEAR_BOUND_PERCENT`` of the lower bound."""
+        least = min_predicted_ns(floor_ns_per_mib, _size_of(self._traffic))
+        return any(
+            (option.predicted_ns - least) * 100 <= NEAR_BOUND_PERCENT * least
+            for option in self.found
+        )
+
+
+def _size_of(traffic: Traffic) -> int:
+    return traffic.nbytes or IDLE_BYTES
+
+
+def _is_near_optimal(stripes: tuple[Stripe, ...], network: Network, traffic: Traffic) -> bool:
+    """Return whether even the lower bound gains too little, so the search can be skipped."""
+    least = min_predicted_ns(bound_ns_per_mib(network), _size_of(traffic))
+    return not _is_clear_gain(least, predict(stripes, network, traffic))
+
+
+def _is_clear_gain(new: int, old: int) -> bool:
+    return (old - new) * 100 >= GAIN_PERCENT * old and old > new
+
+
+def _with_eligible_root(stripes: tuple[Stripe, ...], network: Network) -> tuple[Stripe, ...]:
+    """Ensure that the first stripe's root can lead, choosing the most central such node."""
+    tree = stripes[0].up.parents
+    leaders = network.eligible_leaders
+    if any(tree[node] == node for node in leaders):
+        return stripes
+    furthest_us = eccentricities(tree, network.hop_rows)
+    return with_root(stripes, min(leaders, key=lambda node: (furthest_us[node], node)))
+
+
+def _with_stable_root(
+    stripes: tuple[Stripe, ...], leader: int, network: Network, traffic: Traffic
+) -> tuple[Stripe, ...]:
+    """Keep the leader as root of the first stripe, unless another root is clearly better."""
+    rerooted_stripes = with_root(stripes, leader)
+    if rerooted_stripes[0].up == stripes[0].up:
+        return rerooted_stripes
+    gains = _is_clear_gain(
+        predict(stripes, network, traffic), predict(rerooted_stripes, network, traffic)
+    )
+    return stripes if gains else rerooted_stripes
+
+
+def all_reduce_ns(view: View, nbytes: int, style: PlanStyle = PlanStyle.AUTO) -> int:
+    """Return the predicted time of the best all-reduce of ``nbytes`` over the view's links."""
+    network, traffic = network_of(view), Traffic(nbytes, style)
+    return predict(select_for_network(network, traffic, (), view.root), network, traffic)

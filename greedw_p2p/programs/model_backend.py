@@ -1,0 +1,130 @@
+"""The model backend interface: a model that computes gradients on a job's flat vectors."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from greedw_p2p.kernels.arrays import Floats
+from greedw_p2p.models.layout import Shapes
+from greedw_p2p.programs.flat_layout import ArrayLocation, GradientWriter, TrainedArray
+from greedw_p2p.programs.model_file import ModelFile
+from greedw_p2p.programs.program import Batch
+from greedw_p2p.programs.settings import LossKind
+from greedw_p2p.programs.splitting import LossCall, Observation
+
+FROZEN_TOLERANCE: Final = 1e-4
+"""Tolerance for ``ModelBackend.frozen``. Weights of another revision differ by more, and those from
+another kind of processor by far less."""
+
+NOT_REPEATABLE: Final = (
+    "the same samples gave another loss when they were computed again. State that loss() keeps"
+    " belongs in the model, and random numbers should come from random, numpy.random or torch;"
+    " otherwise each machine has its own"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class BatchScore:
+    """Sums over a set of samples. ``weight`` is 0 unless the loss returns ``(sum, weight)``."""
+
+    loss_sum: float
+    correct: int = 0
+    weight: float = 0.0
+
+
+Observer = Callable[[Batch, int, LossCall], Observation]
+"""Computes the loss and gradient of a batch, given its sample count, without training."""
+
+
+class ModelBackend(Protocol):
+    """A program's model in its framework. Arrays are indexed ``buffers`` first, then ``trained``.
+
+    An error in the program is raised as a ProgramError and does not affect the next call.
+    """
+
+    @property
+    def buffers(self) -> Shapes:
+        """The arrays that the program may write itself, such as running statistics."""
+        ...
+
+    @property
+    def trained(self) -> Sequence[TrainedArray]:
+        """The trained arrays, roughly in the order in which backward produces their gradients."""
+        ...
+
+    @property
+    def frozen(self) -> float:
+        """A projection of the tensors that are not in the state, or 0 if there are none.
+
+        It is insensitive to differences in the last bits, such as random initialization produces on
+        different kinds of processors.
+        """
+        ...
+
+    @property
+    def initial(self) -> Sequence[Floats]:
+        """The initial values of the arrays."""
+        ...
+
+    @property
+    def initialises(self) -> bool:
+        """Whether the model initialized itself from its trial samples."""
+        ...
+
+    @property
+    def has_global_state(self) -> bool:
+        """Whether training changes global variables, so that another model needs a new import."""
+        ...
+
+    @property
+    def notes(self) -> Sequence[str]:
+        """Notes for the program's author."""
+        ...
+
+    @property
+    def declared_kind(self) -> LossKind:
+        """The loss kind by return type: a pair is ``(sum, weight)``, and one value a mean."""
+        ...
+
+    def set_loss_kind(self, kind: LossKind) -> None:
+        """Set how the loss is scaled."""
+        ...
+
+    def bind_state(
+        self, arrays: Sequence[Floats], rounds: int, needs: Callable[[int], None] | None = None
+    ) -> None:
+        """Switch to these state arrays. The backend never writes to them.
+
+        Args:
+            arrays: the arrays, in index order.
+            rounds: the number of rounds applied so far.
+            needs: called with an array's index before it is read; None if all are available.
+        """
+        ...
+
+    def collate(self, samples: list[object]) -> Batch:
+        """Collate samples with the framework's default, for programs without ``collate()``."""
+        ...
+
+    def dry_run(self, batch: Batch, seed: int) -> None:
+        """Compute the training loss of a batch as a trial, to check that it works."""
+        ...
+
+    def gradient(
+        self, batch: Batch, samples: int, seed: int, out: GradientWriter, round_samples: int
+    ) -> BatchScore:
+        """Add a batch's part of the round's gradient to ``out``, and return its loss."""
+        ...
+
+    def score(self, batch: Batch, samples: int, seed: int) -> BatchScore:
+        """Evaluate held-out samples."""
+        ...
+
+    def observing(self) -> AbstractContextManager[Observer]:
+        """Return a context for inspecting the loss. On exit, the initial state is in use."""
+        ...
+
+    def model_file(self, locations: Sequence[ArrayLocation]) -> ModelFile:
+        """Describe the model. ``locations`` are the locations of its arrays in the state."""
+        ...

@@ -1,0 +1,285 @@
+"""The oracle's history of each lineage, and its checks of chosen entries.
+
+Nothing in this history comes from a node's internal state. Votes are counted from the messages that
+cast them, states are derived from the chosen entries, and gradients are recomputed from the
+samples.
+"""
+
+from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
+from typing import Final
+
+from greedw_p2p.config import Config
+from greedw_p2p.ids import (
+    NO_STATE,
+    Ballot,
+    EntryId,
+    EntryIndex,
+    Incarnation,
+    JobId,
+    LineageId,
+    MemberId,
+    NodeId,
+    StateDigest,
+    short,
+)
+from greedw_p2p.jobs.spec import CONSECUTIVE_SKIPS_MAX, JobPhase, JobState
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.testing.arithmetic import digest_of, gradient, next_state, state_values
+from greedw_p2p.wire.messages import Start
+
+_FIRST: Final = EntryIndex(0)
+
+
+class ViolationError(AssertionError):
+    """An invariant was violated. The message ends with the command that replays the run."""
+
+
+@dataclass(slots=True)
+class Vote:
+    """One incarnation's acceptor state for one entry, as observed in its messages."""
+
+    index: EntryIndex
+    promised: Ballot | None = None
+    ballot: Ballot | None = None
+    entry_id: EntryId | None = None
+
+
+@dataclass(slots=True)
+class LineageHistory:
+    """History of one lineage: chosen entries, the state after each, and observed votes."""
+
+    lineage: LineageId
+    chosen: dict[EntryIndex, EntryId] = field(default_factory=dict[EntryIndex, EntryId])
+    entries: dict[EntryId, Entry] = field(default_factory=dict[EntryId, Entry])
+    states: dict[EntryId, StateDigest] = field(default_factory=dict[EntryId, StateDigest])
+    """The latest job's state after each chosen entry, kept even after that job has ended."""
+
+    newest: EntryIndex = _FIRST
+    values: dict[tuple[EntryIndex, Ballot], EntryId] = field(
+        default_factory=dict[tuple[EntryIndex, Ballot], EntryId]
+    )
+    promises: dict[tuple[EntryIndex, Ballot], set[MemberId]] = field(
+        default_factory=dict[tuple[EntryIndex, Ballot], "set[MemberId]"]
+    )
+    acks: dict[tuple[EntryIndex, Ballot], set[MemberId]] = field(
+        default_factory=dict[tuple[EntryIndex, Ballot], "set[MemberId]"]
+    )
+    starts: dict[tuple[EntryIndex, Ballot], Start] = field(
+        default_factory=dict[tuple[EntryIndex, Ballot], Start]
+    )
+    votes: dict[MemberId, Vote] = field(default_factory=dict[MemberId, Vote])
+
+    def record_genesis(self, entry: Entry, entry_id: EntryId, state: StateDigest) -> None:
+        """Record the lineage's genesis entry, which is chosen without a vote."""
+        self.chosen[entry.index] = entry_id
+        self.entries[entry_id] = entry
+        self.states[entry_id] = state
+        self.newest = entry.index
+
+    def entry_at(self, index: int) -> Entry | None:
+        """Return the chosen entry at an index, or None if none is chosen yet."""
+        entry_id = self.chosen.get(EntryIndex(index))
+        return None if entry_id is None else self.entries[entry_id]
+
+    def config_after(self, index: int) -> Config | None:
+        """Return the config after the chosen entry at an index, if there is one."""
+        entry = self.entry_at(index)
+        return None if entry is None else entry.config
+
+    def can_be_decided(self, known: EntryIndex, incarnations: Mapping[NodeId, Incarnation]) -> bool:
+        """Return whether running nodes can decide or recover the entries after ``known``."""
+        return all(
+            config is not None and has_quorum_of_running_nodes(config, incarnations)
+            for config in self._configs_from(known)
+        )
+
+    def can_be_voted_on(self, known: EntryIndex, members: Iterable[MemberId]) -> bool:
+        """Return whether ``members`` can decide the entries after ``known`` by voting.
+
+        Without such a quorum they might still recover, but only after every node has responded.
+        """
+        voters = list(members)
+        return all(
+            config is not None and config.is_quorum(voters) for config in self._configs_from(known)
+        )
+
+    def _configs_from(self, known: EntryIndex) -> list[Config | None]:
+        return [self.config_after(index) for index in range(known, self.newest)]
+
+    def vote_of(self, member: MemberId, index: EntryIndex) -> Vote:
+        """Return a member's observed acceptor state for an entry, creating it if needed."""
+        vote = self.votes.get(member)
+        if vote is None or vote.index != index:
+            vote = self.votes[member] = Vote(index)
+        return vote
+
+
+Require = Callable[[bool, str], None]
+"""Function that raises a violation with the given message unless the condition holds."""
+
+
+def running_job(entry: Entry) -> JobState | None:
+    """Return the job that is running after an entry, if any."""
+    job = entry.job
+    return job if job is not None and job.phase is JobPhase.RUNNING else None
+
+
+def has_quorum_of_running_nodes(config: Config, incarnations: Mapping[NodeId, Incarnation]) -> bool:
+    """Return whether the running nodes can act as a quorum of a config, or recover it.
+
+    A later incarnation proves a member dead, and a running member can start a new incarnation if
+    recovery requires it.
+    """
+    return config.is_quorum([m for m in config.ids if incarnations.get(m.node, 0) >= m.incarnation])
+
+
+def check_entry(require: Require, before: Entry, before_id: EntryId, entry: Entry) -> None:
+    """Check that an entry is a valid successor of the previous one."""
+    label = f"entry {entry.index} of {short(entry.lineage)}"
+    require(entry.previous == before_id, f"{label} breaks the hash chain")
+    require(bool(entry.config.members), f"{label} has an empty config")
+    require(
+        entry.config.find(entry.leader) is not None, f"{label} names a leader that is not a member"
+    )
+    kept = [m.id for m in entry.config.members if m.id in before.config]
+    in_order = [m for m in before.config.ids if m in kept]
+    require(
+        list(entry.config.ids[: len(kept)]) == in_order,
+        f"{label} does not keep the members in admission order",
+    )
+    _check_job(require, before, entry, label)
+    if entry.kind is not EntryKind.CONFIG:
+        require(running_job(before) is not None, f"{label} is a round without a running job")
+        job, previous_job = entry.job, before.job
+        require(
+            job is not None and previous_job is not None and job.spec == previous_job.spec,
+            f"{label} is a round of another job",
+        )
+
+
+def check_skipped_round(
+    require: Require, before: Entry, entry: Entry, faulty: AbstractSet[tuple[JobId, int]]
+) -> None:
+    """Check that only ``faulty`` rounds are skipped, and that the skip limit holds."""
+    previous_job, job = running_job(before), entry.job
+    if (
+        previous_job is None
+        or job is None
+        or job.consecutive_skips <= previous_job.consecutive_skips
+    ):
+        return
+    label = f"entry {entry.index} of {short(entry.lineage)}"
+    number = previous_job.next_round
+    require(
+        (job.spec.id, number) in faulty,
+        f"{label} skips round {number}, whose gradients were finite",
+    )
+    require(
+        job.consecutive_skips < CONSECUTIVE_SKIPS_MAX or job.phase is not JobPhase.RUNNING,
+        f"{label} continues the job after {job.consecutive_skips} consecutive skipped rounds",
+    )
+
+
+def _check_job(require: Require, before: Entry, entry: Entry, label: str) -> None:
+    """Check that only rounds advance a job, and that it starts and ends only once."""
+    previous_job, job = running_job(before), entry.job
+    if previous_job is not None:
+        require(job is not None and job.spec == previous_job.spec, f"{label} drops the running job")
+        if job is not None and not entry.kind.trains:
+            skipped = (
+                job.consecutive_skips - previous_job.consecutive_skips
+                if entry.kind is EntryKind.CONFIG
+                else 0
+            )
+            advanced = job.next_round - previous_job.next_round
+            require(advanced == skipped in (0, 1), f"{label} skips samples without a round")
+    elif job != before.job:
+        starts = job is not None and job.next_round == job.spec.first_round
+        require(
+            starts and running_job(entry) is not None,
+            f"{label} does not start its job at the first round",
+        )
+
+
+def state_after(require: Require, before: Entry, state: StateDigest, entry: Entry) -> StateDigest:
+    """Return the state after a chosen entry; check that a round summed exactly its samples.
+
+    ``state`` is the state after the entry ``before``.
+    """
+    label = f"entry {entry.index} of {short(entry.lineage)}"
+    previous_job, job = running_job(before), entry.job
+    if previous_job is None:
+        started = running_job(entry)
+        return state if started is None else started.initial_state
+    # A proposer without the state omits its digest, and can only change the members and the job.
+    omits_state = entry.state == NO_STATE and entry.kind is EntryKind.CONFIG
+    require(
+        entry.state == state or omits_state, f"{label} starts from a state that was never committed"
+    )
+    if not entry.kind.trains:
+        return state
+    assert job is not None, "check_entry verified that the entry has a job"
+    if entry.kind is EntryKind.SEGMENT:
+        return _state_after_segment(require, before, state, entry)
+    number = previous_job.next_round
+    require(job.next_round == number + 1, f"{label} does not advance the job past round {number}")
+    start, stop = job.spec.batch_range(number)
+    check_contributions(require, entry, stop - start, before.config)
+    misaligned = [
+        part.start
+        for part in entry.contributions
+        if part.units and part.start % job.spec.micro_batch_size
+    ]
+    require(not misaligned, f"{label} splits micro-batches at samples {misaligned}")
+    values = gradient(state, job.spec.epoch_of(number), start, stop - start)
+    require(
+        entry.result == digest_of(values), f"{label} has a wrong gradient sum for round {number}"
+    )
+    return next_state(state, values)
+
+
+def _state_after_segment(
+    require: Require, before: Entry, state: StateDigest, entry: Entry
+) -> StateDigest:
+    """Return the state after a solo segment, recomputed round by round."""
+    label, previous_job, job = (
+        f"entry {entry.index} of {short(entry.lineage)}",
+        before.job,
+        entry.job,
+    )
+    assert previous_job is not None, "a job is running"
+    assert job is not None, "check_entry verified that the entry has a job"
+    spec, first, stop = job.spec, previous_job.next_round, job.next_round
+    require(stop > first, f"{label} is a solo segment without rounds")
+    scheduled = [done for done in range(first + 1, stop + 1) if spec.is_evaluated_after(done)]
+    reported = [found.rounds_done for found in entry.evaluations]
+    require(reported == scheduled, f"{label} skips an evaluation")
+    require(not scheduled or job.evaluated == scheduled[-1], f"{label} has an outdated accuracy")
+    check_contributions(require, entry, spec.samples_between(first, stop), before.config)
+    for number in range(first, stop):
+        start, end = spec.batch_range(number)
+        state = next_state(state, gradient(state, spec.epoch_of(number), start, end - start))
+    require(
+        entry.result == digest_of(state_values(state)),
+        f"{label} has a wrong state after its solo segment",
+    )
+    return state
+
+
+def check_contributions(require: Require, entry: Entry, units: int, config: Config) -> None:
+    """Check that each work unit of a round was computed exactly once, by a member."""
+    label = f"entry {entry.index} of {short(entry.lineage)}"
+    covered = 0
+    for part in sorted(entry.contributions, key=lambda part: (part.start, part.units)):
+        require(
+            part.member in config,
+            f"{label} counts the work of {part.member}, which is not a member",
+        )
+        if part.units:
+            require(part.start == covered, f"{label} counts unit {covered} twice or not at all")
+            covered += part.units
+    outcome = entry.outcome
+    counted = None if outcome is None else outcome.samples
+    require(covered == units == counted, f"{label} counts {covered} of {units} units")

@@ -1,0 +1,367 @@
+"""The machine of a job's work, event by event."""
+
+from greedw_p2p.executor import events as ev
+from greedw_p2p.executor.job_executor import JobExecutor
+from greedw_p2p.executor.requests import (
+    Adopt,
+    Applied,
+    Apply,
+    BeginSpeculation,
+    BucketArrived,
+    Compute,
+    DigestState,
+    Evaluate,
+    Flip,
+    StateDigested,
+)
+from greedw_p2p.ids import ContentDigest, EntryIndex
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node.effects import FetchResult, FlipState
+from greedw_p2p.node.events import (
+    ResultFetched,
+    ResultNotFetched,
+    StateApplied,
+    WorkerFailed,
+)
+from greedw_p2p.reduction.parts import UnitRun
+from greedw_p2p.view import Speed
+
+from .conftest import (
+    AFTER,
+    FIRST_STATE,
+    LATER,
+    LONG_US,
+    ME,
+    OTHER,
+    SECOND_US,
+    A,
+    B,
+    apply,
+    began,
+    computed,
+    entry,
+    finish_round,
+    finished,
+    kinds,
+    loaded,
+    only,
+    ready,
+)
+
+# -- shares ---------------------------------------------------------------------------------------
+
+
+def test_a_share_is_computed_passed_on_bucket_by_bucket_and_told_when_it_is_whole() -> None:
+    work = loaded()
+    effects = work.handle(began((0, 3), (5, 1)))
+    runs = UnitRun(0, 3), UnitRun(5, 1)
+    assert only(effects, Compute).ranges == runs
+    joined = only(effects, ev.JoinAttempt)
+    assert joined.own_vector == only(effects, Compute).own_vector
+    assert work.handle(ready(0)) == [ev.OwnBucketReady(0)]
+    told = only(work.handle(computed(4)), ev.AddOwnMetrics)
+    assert told.runs == runs
+    assert told.metrics.tally.samples == 4
+    assert told.metrics.is_representative
+
+
+def test_a_share_that_is_there_serves_the_next_attempt_and_what_is_missing_is_added() -> None:
+    work = loaded()
+    own = only(work.handle(began((0, 3))), Compute).own_vector
+    work.handle(ready(0))
+    work.handle(computed(3))
+    again = work.handle(began((0, 1), (1, 2), ballot=1))
+    assert kinds(again) == [ev.JoinAttempt, ev.OwnBucketReady, ev.AddOwnMetrics]
+    more = only(work.handle(began((0, 5), ballot=2)), Compute)
+    assert (more.ranges, more.extends, more.own_vector) == ((UnitRun(3, 2),), True, own)
+    assert work.handle(ready(0)) == [ev.OwnBucketReady(0)]
+    assert only(work.handle(computed(2)), ev.AddOwnMetrics).metrics.tally.samples == 5
+
+
+def test_buckets_of_a_share_that_is_added_to_meanwhile_are_not_final() -> None:
+    work = loaded()
+    work.handle(began((0, 3)))
+    work.handle(began((0, 5), ballot=1))
+    assert work.handle(ready(0)) == []
+    assert kinds(work.handle(computed(3))) == [Compute]
+    assert work.handle(ready(0)) == [ev.OwnBucketReady(0)]
+
+
+def test_a_share_without_some_samples_that_are_there_or_of_another_round_is_computed_anew() -> None:
+    work = loaded()
+    work.handle(began((0, 3)))
+    work.handle(computed(3))
+    assert not only(work.handle(began((1, 3), ballot=1)), Compute).extends
+    work.handle(computed(3))
+    assert not only(work.handle(began((1, 3), index=2, round_number=1)), Compute).extends
+
+
+def test_answers_for_a_share_that_was_given_up_are_not_taken_for_those_of_the_next() -> None:
+    """Two lineages may have an attempt at the same entry with the same ballot."""
+    work = loaded()
+    work.handle(began((0, 3)))
+    work.handle(began((4, 3)))
+    assert work.handle(ready(0)) == []
+    assert only(work.handle(computed(3)), Compute).ranges == (UnitRun(4, 3),)
+    assert work.handle(ready(0)) == [ev.OwnBucketReady(0)]
+    assert kinds(work.handle(computed(3))) == [ev.AddOwnMetrics]
+
+
+def test_a_host_that_was_slow_computes_no_share_of_the_attempts_that_it_missed() -> None:
+    work = loaded()
+    work.handle(began((0, 3)))
+    for ballot in range(1, 5):
+        assert Compute not in kinds(work.handle(began((10 * ballot, 3), ballot=ballot)))
+    assert only(work.handle(computed(3)), Compute).ranges == (UnitRun(40, 3),)
+
+
+def test_a_share_that_was_not_begun_when_its_round_is_committed_is_not_computed() -> None:
+    work = loaded()
+    work.handle(began((0, 3)))
+    work.handle(began((4, 3), ballot=1))
+    work.handle(finished(A, ballot=1))
+    assert work.handle(apply(1, A)) == []
+    assert kinds(work.handle(FlipState(entry(1)))) == [Apply, Flip]
+    assert work.handle(computed(3)) == []
+
+
+def test_an_evaluation_takes_no_region_and_is_not_taken_for_a_round() -> None:
+    work = loaded()
+    finish_round(work)
+    effects = work.handle(began((0, 8), index=2, kind=EntryKind.EVALUATION))
+    assert only(effects, Evaluate).ranges == (UnitRun(0, 8),)
+    assert work.region_of(A) is not None
+
+
+def test_an_open_share_is_told_as_what_it_has_become() -> None:
+    work = loaded()
+    speeds = tuple(Speed(member.node, 10_000_000, 0, 0, 0) for member in (ME, OTHER))
+    effects = work.handle(began((0, 8), speeds=speeds))
+    cut = only(effects, Compute).blocks
+    assert cut is not None
+    assert only(effects, ev.OfferShare).ticket == cut.ticket
+    assert kinds(effects).index(ev.OfferShare) < kinds(effects).index(Compute)
+    assert work.handle(computed(9)) == [ev.CloseShare()]
+    runs = UnitRun(0, 7), UnitRun(12, 2)
+    told = only(work.handle(ev.ShareClosed(runs)), ev.AddOwnMetrics)
+    assert told.runs == runs
+    assert not told.metrics.is_representative
+
+
+# -- results --------------------------------------------------------------------------------------
+
+
+def test_an_accepted_result_and_one_that_is_applied_are_not_written_over() -> None:
+    work = loaded()
+    finish_round(work)
+    region = work.region_of(A)
+    assert only(work.handle(apply(1, A)), Apply).result == region
+    for ballot in range(1, 9):
+        effects = work.handle(began((0, 8), ballot=ballot))
+        assert only(effects, ev.JoinAttempt).region != region
+        work.handle(finished(ContentDigest(bytes([ballot]) * 16), ballot=ballot))
+    work.handle(FlipState(entry(1)))
+    for ballot in range(9, 19):  # it is committed, and is still to be applied
+        effects = work.handle(began((0, 8), index=2, ballot=ballot))
+        assert only(effects, ev.JoinAttempt).region != region
+
+
+def test_a_result_is_fetched_into_a_region_of_its_own_one_at_a_time() -> None:
+    work = loaded()
+    running = only(work.handle(began((0, 8))), ev.JoinAttempt).region
+    first, second = (FetchResult(EntryIndex(1), digest, OTHER.node) for digest in (A, B))
+    assert only(work.handle(first), ev.FetchInto).region != running
+    assert only(work.handle(second), ev.FetchInto).region != running
+    assert work.handle(ResultFetched(EntryIndex(1), A)) == [], "it was given up"
+    told = ResultFetched(EntryIndex(1), B)
+    assert work.handle(told) == [told]
+    assert work.region_of(A) is None
+    assert work.handle(second) == [told], "it is here already"
+    missing = ResultNotFetched(EntryIndex(1), A, OTHER.node, "gone")
+    work.handle(first)
+    assert work.handle(missing) == [missing]
+
+
+def test_bytes_that_are_not_here_are_never_applied() -> None:
+    failed = only(loaded().handle(apply(1, A)), WorkerFailed)
+    assert "are not those of the accepted result" in failed.reason
+
+
+# -- the copies of the state ----------------------------------------------------------------------
+
+
+def test_a_commit_swaps_the_copies_when_both_it_and_the_state_are_there() -> None:
+    for early in (True, False):
+        work = loaded()
+        finish_round(work)
+        work.handle(apply(1, A))
+        steps = [FlipState(entry(1)), Applied(entry(1), AFTER)]
+        first, second = steps if early else reversed(steps)
+        work.handle(first)
+        assert (work.copy, work.state) == (0, FIRST_STATE)
+        work.handle(second)
+        assert (work.copy, work.state) == (1, AFTER)
+
+
+def test_another_entry_than_the_applied_one_is_not_committed() -> None:
+    work = loaded()
+    finish_round(work)
+    assert work.handle(FlipState(entry(1))) == []
+    work.handle(apply(1, A))
+    work.handle(Applied(entry(1), AFTER))
+    assert work.handle(FlipState(entry(2))) == []
+    assert work.handle(FlipState(entry(1))) == [Flip(entry(1))]
+    assert work.handle(FlipState(entry(1))) == []
+
+
+def test_only_the_newest_of_several_applications_counts_also_for_the_same_entry() -> None:
+    work = loaded()
+    finish_round(work)
+    for number in (1, 2, 1):
+        work.handle(apply(number, A))
+    work.handle(FlipState(entry(1)))
+    assert work.handle(Applied(entry(1), AFTER)) == [], "its copy is about to be written again"
+    assert work.handle(Applied(entry(2), LATER)) == []
+    assert work.copy == 0
+    assert work.handle(Applied(entry(1), AFTER)) == [StateApplied(entry(1), AFTER)]
+    assert work.copy == 1
+
+
+def test_a_copy_that_is_read_is_not_written_and_what_comes_after_waits_behind_it() -> None:
+    work = loaded()
+    finish_round(work)
+    work.handle(ev.ReadStarted(1))
+    assert work.handle(apply(1, A)) == []
+    assert Compute not in kinds(work.handle(began((0, 5), index=2, round_number=1)))
+    for _ in range(20):  # nobody blames the worker for that
+        assert work.handle(ev.TimePassed(SECOND_US)) == []
+    assert kinds(work.handle(ev.ReadEnded(1))) == [Apply, Compute]
+
+
+def test_a_state_is_brought_in_when_the_worker_and_readers_are_done_with_the_copy() -> None:
+    work = loaded()
+    work.handle(ev.ReadStarted(1))
+    assert work.handle(ev.StateReceived(AFTER)) == [DigestState()]
+    assert work.handle(StateDigested(FIRST_STATE)) == []
+    assert work.handle(ev.ReadEnded(1)) == [ev.WriteCopy(1, AFTER)]
+    assert work.handle(ev.CopyWritten(AFTER)) == [Adopt(), ev.Installed(AFTER)]
+    assert (work.copy, work.state) == (1, AFTER)
+
+
+def test_a_state_is_brought_in_while_a_committed_one_is_still_computed() -> None:
+    """The worker changes copies when it has computed that one, and is to write the other then."""
+    work = loaded()
+    finish_round(work)
+    work.handle(apply(1, A))
+    work.handle(FlipState(entry(1)))
+    work.handle(ev.StateReceived(LATER))
+    assert work.handle(Applied(entry(1), AFTER)) == []
+    assert work.copy == 1
+    assert work.handle(StateDigested(AFTER)) == [ev.WriteCopy(0, LATER)]
+    work.handle(ev.CopyWritten(LATER))
+    assert (work.copy, work.state) == (0, LATER)
+
+
+def test_a_later_state_replaces_one_that_is_coming_in() -> None:
+    work = loaded()
+    work.handle(ev.StateReceived(AFTER))
+    work.handle(ev.StateReceived(LATER))
+    assert work.handle(StateDigested(FIRST_STATE)) == []
+    assert work.handle(ev.CopyWritten(AFTER)) == []
+    assert work.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, LATER)]
+
+
+# -- rounds that begin early ----------------------------------------------------------------------
+
+
+def with_early_round(*arrived: int) -> tuple[JobExecutor, BeginSpeculation]:
+    work = loaded()
+    work.handle(began((0, 8)))
+    for bucket in arrived:
+        assert work.handle(ev.ResultBucket(bucket)) == []
+    effects = work.handle(computed(compute_us=LONG_US))
+    assert kinds(effects) == [BeginSpeculation, ev.AddOwnMetrics]
+    return work, only(effects, BeginSpeculation)
+
+
+def test_the_next_round_begins_on_the_result_that_comes_in_beside_what_may_be_needed() -> None:
+    work, early = with_early_round(0, 1)
+    assert early.arrived == (0, 1)
+    assert early.samples == UnitRun(8, 8)
+    assert early.own_vector != work.own_vector
+    assert work.handle(ev.ResultBucket(2)) == [BucketArrived(early.ticket, 2)]
+    work.handle(finished(A))
+    assert early.result == work.region_of(A)
+    assert only(work.handle(apply(1, A)), Apply).speculation_ticket == early.ticket
+    work.handle(FlipState(entry(1)))
+    work.handle(Applied(entry(1), AFTER))
+    following = only(work.handle(began((0, 8), index=2, round_number=1)), Compute)
+    assert following.own_vector == early.own_vector
+
+
+def test_another_result_than_the_one_that_came_in_is_applied_as_ever() -> None:
+    work, _ = with_early_round()
+    work.handle(finished(A))
+    work.handle(FetchResult(EntryIndex(1), B, OTHER.node))
+    work.handle(ResultFetched(EntryIndex(1), B))
+    assert only(work.handle(apply(1, B)), Apply).speculation_ticket == 0
+
+
+def test_a_result_that_was_here_before_is_applied_from_there_and_not_as_it_came_in() -> None:
+    """The region where it came in again may be written over while the worker still reads it."""
+    work = loaded()
+    finish_round(work, compute_us=LONG_US)
+    work.handle(apply(1, A))
+    work.handle(Applied(entry(1), AFTER))
+    work.handle(ev.StateReceived(LATER))  # the round is done once more, from another state
+    work.handle(StateDigested(FIRST_STATE))
+    work.handle(ev.CopyWritten(LATER))
+    work.handle(began((0, 8), ballot=1))
+    assert BeginSpeculation in kinds(work.handle(computed(compute_us=LONG_US)))
+    work.handle(finished(A, ballot=1))
+    assert only(work.handle(apply(2, A)), Apply).speculation_ticket == 0
+
+
+def test_no_more_of_the_next_share_is_begun_early_than_others_would_not_take() -> None:
+    work = loaded()
+    speeds = tuple(Speed(member.node, 10_000_000, 0, 0, 0) for member in (ME, OTHER))
+    effects = work.handle(began((0, 8), speeds=speeds))
+    cut = only(effects, Compute).blocks
+    assert cut is not None
+    assert cut.last_block_units < 8
+    work.handle(computed(compute_us=LONG_US))
+    effects = work.handle(ev.ShareClosed((UnitRun(0, 8),)))
+    assert only(effects, BeginSpeculation).samples == UnitRun(8, cut.last_block_units)
+
+
+def test_nothing_begins_early_where_it_gains_nothing_or_others_want_the_host() -> None:
+    work = loaded()
+    work.handle(began((0, 8), allowed_percent=50))
+    assert kinds(work.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+    work.handle(began((0, 3), ballot=1, next_samples=None))
+    assert kinds(work.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+    assert only(work.handle(began((4, 4), ballot=2)), ev.JoinAttempt).reports_buckets
+    assert kinds(work.handle(computed(compute_us=1000))) == [ev.AddOwnMetrics]
+    # Nobody needs to hear of a result's buckets as long as shares are short.
+    assert not only(work.handle(began((0, 3), ballot=3)), ev.JoinAttempt).reports_buckets
+
+
+def test_nothing_begins_early_while_the_other_copy_is_of_use() -> None:
+    work = loaded()
+    finish_round(work)
+    work.handle(apply(1, A))
+    work.handle(Applied(entry(1), AFTER))
+    work.handle(began((0, 4), ballot=1))
+    assert kinds(work.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+    reading = loaded()
+    reading.handle(began((0, 8)))
+    reading.handle(ev.ReadStarted(1))
+    assert kinds(reading.handle(computed(compute_us=LONG_US))) == [ev.AddOwnMetrics]
+
+
+def test_a_round_that_the_shell_did_not_begin_is_forgotten() -> None:
+    work, early = with_early_round()
+    work.handle(ev.SpeculationSkipped(early.ticket))
+    assert work.handle(ev.ResultBucket(0)) == []
+    work.handle(finished(A))
+    assert only(work.handle(apply(1, A)), Apply).speculation_ticket == 0

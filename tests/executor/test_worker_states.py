@@ -1,0 +1,199 @@
+"""What becomes of a job's work when its worker is lost, stands still or comes back."""
+
+import pytest
+
+from greedw_p2p.executor import events as ev
+from greedw_p2p.executor.job_executor import RESTARTS_MAX, JobExecutor, WorkerState
+from greedw_p2p.executor.requests import (
+    Adopt,
+    Applied,
+    Apply,
+    Compute,
+    DigestState,
+    Flip,
+    Stage,
+    StageReached,
+    StateDigested,
+)
+from greedw_p2p.ids import EntryIndex
+from greedw_p2p.node.effects import FetchResult, FlipState, LoadJob
+from greedw_p2p.node.events import (
+    JobLoaded,
+    ResultFetched,
+    StateApplied,
+    WorkerFailed,
+    WorkerLost,
+)
+
+from .conftest import (
+    AFTER,
+    FIRST_STATE,
+    ME,
+    OTHER,
+    SECOND_US,
+    SPEC,
+    A,
+    B,
+    apply,
+    began,
+    computed,
+    entry,
+    finish_round,
+    kinds,
+    loaded,
+    only,
+    opened,
+)
+
+
+def test_a_lost_worker_is_replaced_and_an_attempt_breaks_if_its_share_was_not_whole() -> None:
+    work = loaded()
+    work.handle(began((0, 8)))
+    effects = work.handle(ev.WorkerExited("it died"))
+    assert kinds(effects) == [WorkerLost, ev.OwnShareLost, ev.StartWorker]
+    assert kinds(work.handle(began((0, 8), ballot=1))) == [ev.JoinAttempt, ev.OwnShareLost]
+    assert work.handle(opened()) == [JobLoaded(SPEC, FIRST_STATE)]
+    assert Compute in kinds(work.handle(began((0, 8), ballot=2)))
+
+
+def test_a_whole_share_is_used_while_there_is_no_worker() -> None:
+    work = loaded()
+    work.handle(began((0, 8)))
+    work.handle(computed())
+    assert kinds(work.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
+    again = work.handle(began((0, 8), ballot=1))
+    assert kinds(again) == [ev.JoinAttempt, ev.AddOwnMetrics]
+
+
+def test_what_was_accepted_is_applied_by_the_next_worker() -> None:
+    work = loaded()
+    finish_round(work)
+    asked = work.handle(apply(1, A))
+    work.handle(ev.WorkerExited("it died"))
+    assert work.handle(opened()) == [*asked, JobLoaded(SPEC, FIRST_STATE)]
+
+
+def test_the_next_worker_is_told_of_when_the_committed_state_is_whole() -> None:
+    work = loaded()
+    finish_round(work)
+    asked = work.handle(apply(1, A))
+    work.handle(FlipState(entry(1)))
+    work.handle(ev.WorkerExited("it died"))
+    assert work.handle(opened()) == [*asked, Flip(entry(1))]
+    assert work.worker is WorkerState.BEHIND
+    assert work.handle(LoadJob(SPEC, FIRST_STATE, OTHER.node)) == []
+    told = work.handle(Applied(entry(1), AFTER))
+    assert told == [StateApplied(entry(1), AFTER), JobLoaded(SPEC, AFTER)]
+
+
+@pytest.mark.parametrize("has_another", [True, False])
+def test_a_state_that_is_whole_is_committed_without_a_worker_and_the_next_round_follows_it(
+    has_another: bool,
+) -> None:
+    """Others go on meanwhile: the result of the next round is applied to this very state."""
+    work = loaded()
+    finish_round(work)
+    work.handle(apply(1, A))
+    work.handle(Applied(entry(1), AFTER))
+    work.handle(ev.WorkerExited("it died"))
+    if has_another:
+        work.handle(opened())
+        assert work.handle(FlipState(entry(1))) == [Adopt()]
+    else:
+        assert work.handle(FlipState(entry(1))) == []
+    assert (work.copy, work.state) == (1, AFTER)
+    work.handle(FetchResult(EntryIndex(2), B, OTHER.node))
+    work.handle(ResultFetched(EntryIndex(2), B))
+    work.handle(apply(2, B, round_number=1))
+    if not has_another:
+        # It has begun to load the job before the commit.
+        assert kinds(work.handle(opened(copy=0))) == [Adopt, Apply, JobLoaded]
+
+
+def test_a_state_that_is_whole_is_committed_also_when_there_will_be_no_worker_any_more() -> None:
+    work = loaded()
+    finish_round(work)
+    work.handle(apply(1, A))
+    work.handle(Applied(entry(1), AFTER))
+    work.handle(ev.WorkerExited("ValueError", is_permanent=True))
+    assert work.handle(FlipState(entry(1))) == []
+    assert (work.copy, work.state) == (1, AFTER)
+    assert work.region_of(A) is not None
+
+
+def test_a_worker_that_ends_before_it_has_the_job_is_the_affair_of_whoever_opens_it() -> None:
+    assert JobExecutor(SPEC.id, ME.node).handle(ev.WorkerExited("it died")) == []
+
+
+def test_a_state_is_brought_in_although_the_worker_dies_meanwhile() -> None:
+    work = loaded()
+    work.handle(ev.StateReceived(AFTER))
+    work.handle(StateDigested(FIRST_STATE))
+    work.handle(ev.WorkerExited("it died"))
+    assert work.handle(ev.CopyWritten(AFTER)) == []
+    assert kinds(work.handle(opened())) == [DigestState, JobLoaded]
+    assert work.handle(StateDigested(FIRST_STATE)) == [ev.WriteCopy(1, AFTER)]
+    assert ev.Installed(AFTER) in work.handle(ev.CopyWritten(AFTER))
+
+
+def test_a_worker_is_replaced_a_few_times_and_never_if_its_code_has_raised() -> None:
+    work = loaded()
+    for _ in range(RESTARTS_MAX):
+        assert ev.StartWorker() in work.handle(ev.WorkerExited("it died"))
+        work.handle(opened())
+    failed = only(work.handle(ev.WorkerExited("it died")), WorkerFailed)
+    assert failed.reason == "it died\nit was started again 3 times already"
+    assert work.worker is WorkerState.FAILED
+    raised = loaded().handle(ev.WorkerExited("ValueError", is_permanent=True))
+    assert raised == [WorkerFailed(SPEC.id, "ValueError")]
+
+
+def test_a_worker_that_cannot_be_started_again_is_tried_a_few_times_and_told_once() -> None:
+    work = loaded()
+    assert kinds(work.handle(ev.WorkerExited("it died"))) == [WorkerLost, ev.StartWorker]
+    for _ in range(RESTARTS_MAX - 1):
+        assert work.handle(ev.WorkerExited("no memory")) == [ev.StartWorker()]
+    assert work.handle(ev.WorkerExited("no memory")) == [WorkerFailed(SPEC.id, "no memory")]
+
+
+def test_a_worker_that_stands_still_is_told_of_and_ended_when_it_hangs() -> None:
+    work = loaded()
+    finish_round(work)
+    work.handle(began((0, 8), index=2, round_number=1))
+    effects: list[ev.Effect] = []
+    while not effects:
+        effects = work.handle(ev.TimePassed(SECOND_US))
+    assert kinds(effects) == [WorkerLost, ev.OwnShareLost]
+    assert only(effects, WorkerLost).reason == (
+        "worker of job job-1 has given no answer for 3 s; after 30 s it is ended and another one "
+        "started"
+    )
+    while not (effects := work.handle(ev.TimePassed(SECOND_US))):
+        assert work.worker is WorkerState.SILENT
+    assert effects == [ev.EndWorker("it gave no answer for 31 s; it may take 30 s")]
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_a_worker_that_comes_to_life_is_told_of_when_the_committed_state_is_whole(
+    is_committed: bool,
+) -> None:
+    work = loaded()
+    finish_round(work)
+    work.handle(apply(1, A))
+    if is_committed:
+        work.handle(FlipState(entry(1)))
+    for _ in range(3):
+        work.handle(ev.TimePassed(SECOND_US))
+    assert work.worker is WorkerState.SILENT
+    sign = work.handle(StageReached(Stage.READY))
+    assert kinds(sign) == ([] if is_committed else [JobLoaded])
+    told = work.handle(Applied(entry(1), AFTER))
+    assert kinds(told) == ([StateApplied, JobLoaded] if is_committed else [StateApplied])
+
+
+def test_a_worker_that_has_the_job_says_so_again_and_another_one_does_not() -> None:
+    work = loaded()
+    again = LoadJob(SPEC, FIRST_STATE, OTHER.node)
+    assert work.handle(again) == [JobLoaded(SPEC, FIRST_STATE)]
+    work.handle(ev.WorkerExited("it died"))
+    assert work.handle(again) == []

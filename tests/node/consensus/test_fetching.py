@@ -1,0 +1,185 @@
+"""The bytes of a result: waited for while they may still come, else fetched."""
+
+import msgspec
+
+from greedw_p2p.ids import (
+    Ballot,
+    ContentDigest,
+    EntryIndex,
+    StateDigest,
+)
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.log.ledger import Ledger
+from greedw_p2p.node import effects, events
+from greedw_p2p.node.consensus.attempt_plan import plan_attempt
+from greedw_p2p.node.open_entry import OpenEntry
+from greedw_p2p.wire.messages import (
+    Accept,
+    Ack,
+    Commit,
+    Prepare,
+    Start,
+)
+from tests.node.voters import SECOND_US, Voter, answers, heartbeat
+
+
+def test_result_stays_known_when_a_higher_ballot_starts_another_attempt_after_its_acceptance(
+    voter: Voter,
+) -> None:
+    voter.tell(voter.accept)
+    voter.tell(start_of_another_attempt(voter))
+    ballot = Ballot(2, voter.leader.node)
+    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
+    again = Accept(ballot, voter.round, voter.leader.node)
+    told = voter.tell(again)
+    assert len(answers(told, Ack)) == 1
+    assert not any(isinstance(e, effects.FetchResult | effects.ApplyResult) for e in told)
+
+
+def test_result_that_was_not_accepted_is_fetched_after_another_attempt_has_begun(
+    voter: Voter,
+) -> None:
+    told = voter.tell(start_of_another_attempt(voter))
+    assert [type(e) for e in told if isinstance(e, effects.BeginAttempt)] == [effects.BeginAttempt]
+    ballot = Ballot(2, voter.leader.node)
+    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
+    told = voter.tell(Accept(ballot, voter.round, voter.leader.node))
+    assert answers(told, Ack) == []
+    assert [e.digest for e in told if isinstance(e, effects.FetchResult)] == [voter.round.result]
+    assert any(isinstance(e, effects.CancelAttempt) for e in told)
+
+
+def test_result_is_waited_for_while_it_comes_in_however_slowly_and_fetched_when_nothing_moves(
+    voter: Voter,
+) -> None:
+    voter.tell(start_of_another_attempt(voter))
+    ballot = Ballot(1, voter.leader.node)
+    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
+    told = voter.tell(Accept(ballot, voter.round, voter.leader.node))
+    quarter_us, heard = SECOND_US // 4, (voter.leader.node, voter.other.node)
+    for tick in range(1, 100):
+        told += voter.node.handle(events.Ticked(0, tick, heard), voter.now_us + tick * quarter_us)
+    assert fetches(told) == []
+    for tick in range(100, 130):
+        told += voter.node.handle(events.Ticked(0, 99, heard), voter.now_us + tick * quarter_us)
+    assert [fetch.digest for fetch in fetches(told)][:1] == [voter.round.result]
+
+
+def test_result_is_fetched_from_another_when_its_holder_says_nothing(voter: Voter) -> None:
+    told = accept_after_another_attempt(voter)
+    for tick in range(1, 7):
+        heard = events.Ticked(0, 0, (voter.other.node,))
+        told += voter.node.handle(heard, voter.now_us + tick * SECOND_US // 4)
+    assert [fetch.holder for fetch in fetches(told)] == [voter.leader.node, voter.other.node]
+
+
+def test_result_is_fetched_from_another_when_its_holder_is_heard_but_does_not_hear_this_node(
+    voter: Voter,
+) -> None:
+    told = accept_after_another_attempt(voter)
+    for _ in range(6):
+        voter.now_us += SECOND_US // 4
+        deaf = msgspec.structs.replace(heartbeat(voter), unreachable=(voter.me.node,))
+        told += voter.tell(deaf) + voter.tell(heartbeat(voter), voter.other)
+        told += voter.node.handle(events.Ticked(0), voter.now_us)
+    assert [fetch.holder for fetch in fetches(told)] == [voter.leader.node, voter.other.node]
+
+
+def accept_after_another_attempt(voter: Voter) -> list[effects.Effect]:
+    """Have the round accepted by a voter that takes part in an attempt with another ballot."""
+    voter.tell(start_of_another_attempt(voter))
+    ballot = Ballot(2, voter.leader.node)
+    voter.tell(Prepare(voter.round.index, voter.round.previous, ballot))
+    return voter.tell(Accept(ballot, voter.round, voter.leader.node))
+
+
+def start_of_another_attempt(voter: Voter) -> Start:
+    """Return a START of the leader for the round, without the other member."""
+    plain = Start(
+        voter.round.index,
+        voter.round.previous,
+        Ballot(1, voter.leader.node),
+        EntryKind.ROUND,
+        (voter.me, voter.leader),
+        (tuple(sorted((voter.me, voter.leader, voter.other))),),
+        (),
+        False,
+        b"",
+        b"",
+    )
+    plan = plan_attempt(voter.view, voter.job_before, plain)
+    return msgspec.structs.replace(plain, view=plan.view_digest, plan=plan.digest())
+
+
+def test_result_is_asked_for_again_when_it_did_not_come_and_a_late_start_names_its_ballot(
+    voter: Voter,
+) -> None:
+    voter.node.handle(events.PeerDisconnected(voter.other, "gone"), voter.now_us)
+    first = msgspec.structs.replace(voter.round, leader=voter.leader.node)
+    voter.tell(Commit(first))
+    state = StateDigest(b"s" * 16)
+    voter.node.handle(events.StateApplied(first.id(), state), voter.now_us)
+    job = first.job
+    assert job is not None
+    after = msgspec.structs.replace(
+        first,
+        index=EntryIndex(first.index + 1),
+        previous=first.id(),
+        state=state,
+        result=ContentDigest(b"x" * 16),
+        job=msgspec.structs.replace(job, next_round=job.next_round + 1),
+    )
+    (fetch,) = fetches(voter.tell(Commit(after)))
+    # The leader's START was on its way while another member said what had come of it.
+    start = Start(
+        index=after.index,
+        previous=after.previous,
+        ballot=Ballot(0, voter.leader.node),
+        kind=EntryKind.ROUND,
+        participants=tuple(sorted((voter.me, voter.leader, voter.other))),
+        earlier_participants=(),
+        avoid=(),
+        star=False,
+        view=b"",
+        plan=b"",
+    )
+    plan = plan_attempt(voter.view, job, start)
+    begun = voter.tell(msgspec.structs.replace(start, view=plan.view_digest, plan=plan.digest()))
+    assert any(isinstance(e, effects.BeginAttempt) for e in begun)
+    failed = events.ResultNotFetched(fetch.index, fetch.digest, fetch.holder, "it is gone")
+    told = voter.node.handle(failed, voter.now_us)
+    for tick in range(1, 40):
+        at_us = voter.now_us + tick * SECOND_US // 4
+        told += voter.node.handle(events.Ticked(0, 0, (voter.leader.node,)), at_us)
+    assert [again.digest for again in fetches(told)][:1] == [after.result]
+
+
+def test_bytes_of_a_round_count_as_gone_when_another_one_was_applied_in_its_place(
+    voter: Voter,
+) -> None:
+    one = voter.round
+    other = msgspec.structs.replace(one, result=ContentDigest(b"x" * 16))
+    entry = OpenEntry.after(Ledger.founded(voter.lineage, one.config), voter.me)
+    entry.held_results |= {one.result, other.result}
+    entry.speculate(one)
+    assert entry.holds(one)
+    entry.speculate(other)
+    assert (entry.holds(one), entry.holds(other)) == (False, True)
+
+
+def test_result_of_another_ballot_is_fetched_at_once_where_the_own_attempt_has_finished(
+    voter: Voter,
+) -> None:
+    start = start_of_another_attempt(voter)
+    voter.tell(start)
+    assert voter.round.outcome is not None
+    finished = events.AttemptFinished(
+        start.index, start.ballot, ContentDigest(b"y" * 16), voter.round.outcome
+    )
+    voter.node.handle(finished, voter.now_us)
+    told = voter.tell(Commit(voter.round))
+    assert [fetch.digest for fetch in fetches(told)] == [voter.round.result]
+
+
+def fetches(told: list[effects.Effect]) -> list[effects.FetchResult]:
+    return [effect for effect in told if isinstance(effect, effects.FetchResult)]

@@ -1,0 +1,65 @@
+"""What one node has trained goes to a quorum first, and to all others when it is chosen."""
+
+from greedw_p2p.ids import MemberId
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node import effects
+from greedw_p2p.testing.cluster import SimCluster
+from greedw_p2p.testing.host import SimHost
+from greedw_p2p.wire.messages import Accept
+
+SECOND_US = 1_000_000
+HOSTS = 5
+
+
+class Asked:
+    """Notes who is asked to accept which stretch, before it is committed anywhere."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self.by_entry: dict[int, set[MemberId]] = {}
+        cluster.loses = self._look
+
+    def _look(self, host: SimHost, send: effects.Send) -> bool:
+        message = send.message
+        if isinstance(message, Accept) and message.entry.kind is EntryKind.SEGMENT:
+            self.by_entry.setdefault(message.entry.index, set()).add(send.to)
+        return False
+
+    def newest(self) -> set[MemberId]:
+        return self.by_entry[max(self.by_entry)]
+
+
+def training_alone() -> tuple[SimCluster, Asked]:
+    cluster = SimCluster.formed(HOSTS, seed=2)
+    for host in cluster.hosts:
+        host.unit_us = 100
+    asked = Asked(cluster)
+    cluster.submit(0, epochs=10_000_000, alone=True)
+    cluster.run_until(lambda: len(asked.by_entry) > 2, within_us=60 * SECOND_US)
+    return cluster, asked
+
+
+def entry_of(host: SimHost) -> int:
+    assert host.node is not None
+    assert host.node.ledger is not None
+    return host.node.ledger.index
+
+
+def test_only_as_many_are_asked_as_make_a_quorum_and_all_have_the_state_soon() -> None:
+    cluster, asked = training_alone()
+    assert {len(to) for to in asked.by_entry.values()} == {HOSTS // 2}
+    entry = max(asked.by_entry)
+    cluster.run_until(
+        lambda: all(entry_of(host) >= entry for host in cluster.hosts), within_us=3 * SECOND_US
+    )
+
+
+def test_the_next_one_is_asked_where_one_of_the_first_has_died() -> None:
+    cluster, asked = training_alone()
+    gone = next(n for n, host in enumerate(cluster.hosts) if host.member.id in asked.newest())
+    cluster.crash(gone)
+    entry = max(asked.by_entry)
+    cluster.run_until(
+        lambda: all(entry_of(h) > entry + 1 for h in cluster.hosts if h.is_up),
+        within_us=20 * SECOND_US,
+    )
+    assert cluster.hosts[gone].member.id not in asked.newest()

@@ -1,0 +1,105 @@
+"""What a node is told of its next share is what the next round's plan gives it."""
+
+import random
+from collections.abc import Sequence
+
+import msgspec
+import pytest
+
+from greedw_p2p.config import Address, Config, Member
+from greedw_p2p.ids import ContentDigest, Incarnation, JobId, NodeId, StateDigest
+from greedw_p2p.jobs.spec import JobSpec, JobState
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node.consensus.attempt_plan import next_samples
+from greedw_p2p.plan.fold import genesis_view, next_view
+from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.view import RoundReport, Traffic, View, ViewDelta
+
+NODES = [NodeId(f"{number:032x}") for number in range(4)]
+CONFIG = Config(tuple(Member(n, Incarnation(1), n[-1], Address("127.0.0.1", 1)) for n in NODES))
+
+SPEC = JobSpec(
+    id=JobId("job-1"),
+    kind="mnist-cnn",
+    data_dir="",
+    data_digest=ContentDigest(b"d" * 16),
+    samples=1_000,
+    held_out=100,
+    epochs=2,
+    batch=256,
+    learning_rate=0.1,
+    momentum=0.9,
+    seed=1,
+    evaluate_rounds=100,
+)
+
+
+def job_at(round_number: int, spec: JobSpec = SPEC) -> JobState:
+    job = JobState.started(spec, StateDigest(b"s" * 16))
+    return msgspec.structs.replace(job, next_round=round_number)
+
+
+def shares_of(view: View, spec: JobSpec, round_number: int) -> dict[NodeId, tuple[int, int]]:
+    """Return (start, count) of each node in a round."""
+    start, stop = spec.batch_range(round_number)
+    plan = make_plan(view, NODES, stop - start, 1_000)
+    return {span.node: (start + span.start, span.units) for span in plan.spans}
+
+
+def after_round(view: View, paces_us: Sequence[float]) -> View:
+    counts = {span.node: span.units for span in make_plan(view, NODES, 256, 1_000).spans}
+    reports = tuple(
+        RoundReport(node, counts[node], int(counts[node] * pace_us), 0, 0, 0, 0)
+        for node, pace_us in zip(NODES, paces_us, strict=True)
+    )
+    return next_view(view, CONFIG, ViewDelta(reports=reports), Traffic(1_000))
+
+
+def expected(view: View, job: JobState, kind: EntryKind = EntryKind.ROUND) -> list[tuple[int, int]]:
+    plan = make_plan(view, NODES, 256, 1_000)
+    found = [next_samples(view, job, kind, plan, node) for node in NODES]
+    return [(0, 0) if run is None else (run.start, run.units) for run in found]
+
+
+def test_shares_that_move_a_little_are_known_a_round_ahead() -> None:
+    spec = msgspec.structs.replace(SPEC, epochs=40)
+    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
+    noise, moves = random.Random(3), 0  # noqa: S311 - seeded, not secret
+    for number in range(60):
+        before = shares_of(view, spec, number)
+        told = expected(view, job_at(number, spec))
+        slow = 1.2 if number > 30 else 1.0
+        # Rounds of a second: what short ones say of a speed moves shares more seldom.
+        paces_us = [noise.gauss(pace, 800) for pace in (10_000, 11_000, 12_000 * slow, 13_000)]
+        view = after_round(view, paces_us)
+        assert told == list(shares_of(view, spec, number + 1).values())
+        moves += [units for _, units in before.values()] != [
+            units for _, units in shares_of(view, spec, number).values()
+        ]
+    assert moves > 3
+
+
+def test_shares_that_move_much_do_so_at_once() -> None:
+    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
+    told = expected(view, job_at(0))
+    view = after_round(view, [100, 100, 100, 400])
+    assert told == [(256 + 64 * number, 64) for number in range(4)]
+    assert [units for _, units in shares_of(view, SPEC, 1).values()] == [79, 79, 79, 19]
+
+
+@pytest.mark.parametrize(
+    ("changes", "round_number", "samples"),
+    [
+        ({}, 2, 1_000 - 768),  # the last round of the epoch is smaller
+        ({}, 3, 256),  # the next one begins again
+        ({"evaluate_rounds": 4}, 3, 0),
+        ({"held_out": 0}, 7, 0),  # there is no other one
+    ],
+)
+def test_nothing_is_known_where_an_evaluation_or_nothing_follows(
+    changes: dict[str, int], round_number: int, samples: int
+) -> None:
+    view = next_view(genesis_view(CONFIG), CONFIG, ViewDelta(), Traffic(1_000))
+    job = job_at(round_number, msgspec.structs.replace(SPEC, **changes))
+    assert sum(count for _, count in expected(view, job)) == samples
+    assert expected(view, job, EntryKind.EVALUATION) == [(0, 0)] * 4

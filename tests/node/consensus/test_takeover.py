@@ -1,0 +1,350 @@
+"""Leaders and participants die or fall silent at every step; the others go on by themselves."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import pytest
+
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.node.effects import Send
+from greedw_p2p.testing.cluster import SimCluster
+from greedw_p2p.testing.host import SimHost
+from greedw_p2p.wire.messages import Accept, Ack, Commit, ControlMessage, Prepare, Promise, Start
+
+SECOND_US = 1_000_000
+
+WITHIN_US = 3 * SECOND_US
+"""Until survivors commit again: rounds take milliseconds here."""
+
+SILENCE_US = 2 * SECOND_US
+"""More than that where nothing says that the victim is gone but its silence."""
+
+Failure = Callable[[SimCluster, int], None]
+
+
+def crash(cluster: SimCluster, number: int) -> None:
+    cluster.crash(number)
+
+
+def fall_silent(cluster: SimCluster, number: int) -> None:
+    cluster.pause(number, for_us=600 * SECOND_US)
+
+
+FAILURES = {"crash": (crash, WITHIN_US), "silence": (fall_silent, WITHIN_US + SILENCE_US)}
+any_failure = pytest.mark.parametrize(
+    "failure", ["crash", pytest.param("silence", marks=pytest.mark.slow)]
+)
+
+
+def is_round(message: ControlMessage) -> bool:
+    return isinstance(message, Accept | Commit) and message.entry.kind is EntryKind.ROUND
+
+
+def training(hosts: int, seed: int) -> SimCluster:
+    """Return a cluster whose job has made some rounds, all links measured."""
+    cluster = SimCluster.formed(hosts, seed)
+    cluster.run_for(8 * SECOND_US)
+    cluster.submit(hosts - 1, epochs=6)
+    cluster.run_until(lambda: cluster.oracle.rounds >= 3, within_us=20 * SECOND_US)
+    return cluster
+
+
+@dataclass
+class FailAt:
+    """Lets the sender of a message fail after so many of its receivers got it."""
+
+    cluster: SimCluster
+    fail: Failure
+    is_it: Callable[[ControlMessage], bool]
+    receivers: int
+    victim: SimHost | None = None
+    sent: int = 0
+    rounds: int = 0
+
+    def __call__(self, host: SimHost, send: Send) -> bool:
+        if self.victim is not None and host is not self.victim:
+            return False
+        if not self.is_it(send.message):
+            return self.sent > self.receivers
+        self.victim = host
+        self.sent += 1
+        if self.sent == self.receivers + 1:
+            self.rounds = self.cluster.oracle.rounds
+            number = self.cluster.hosts.index(host)
+            self.cluster.agenda.after(0, lambda: self.fail(self.cluster, number))
+        return self.sent > self.receivers
+
+
+def survivors(cluster: SimCluster, victim: SimHost) -> list[int]:
+    return [number for number, host in enumerate(cluster.hosts) if host is not victim]
+
+
+STEPS: dict[str, Callable[[ControlMessage], bool]] = {
+    "prepare": lambda message: isinstance(message, Prepare),
+    "promise": lambda message: isinstance(message, Promise),
+    "start": lambda message: isinstance(message, Start),
+    "ack": lambda message: isinstance(message, Ack),
+    "accept": lambda message: isinstance(message, Accept) and is_round(message),
+    "commit": lambda message: isinstance(message, Commit) and is_round(message),
+}
+
+
+@any_failure
+@pytest.mark.parametrize(("hosts", "receivers"), [(3, 0), (3, 1), (5, 1), (5, 2)])
+@pytest.mark.parametrize("step", ["start", "ack", "accept", "commit"])
+def test_training_goes_on_when_a_node_fails_at_any_step(
+    hosts: int, step: str, receivers: int, failure: str
+) -> None:
+    fail, within_us = FAILURES[failure]
+    cluster = training(hosts, seed=hosts * 10 + receivers)
+    cluster.loses = aim = FailAt(cluster, fail, STEPS[step], receivers)
+    cluster.run_until(lambda: aim.sent > receivers, within_us=SECOND_US)
+    cluster.run_until(lambda: cluster.oracle.rounds >= aim.rounds + 3, within_us=within_us)
+    assert aim.victim is not None
+    alive = survivors(cluster, aim.victim)
+    cluster.run_until(
+        lambda: all(cluster.job_state(number) == "finished" for number in alive),
+        within_us=120 * SECOND_US,
+    )
+    assert cluster.oracle.rounds == cluster.jobs(alive[0])[-1].rounds
+
+
+@any_failure
+@pytest.mark.parametrize("step", ["prepare", "promise", "start", "accept"])
+def test_training_goes_on_when_the_one_that_takes_over_fails_too(step: str, failure: str) -> None:
+    fail, within_us = FAILURES[failure]
+    cluster = training(5, seed=7)
+    # A node has one promise to give to each candidate, and several of the other messages.
+    second = FailAt(cluster, fail, STEPS[step], 0 if step == "promise" else 1)
+
+    def crash_first(cluster: SimCluster, number: int) -> None:
+        crash(cluster, number)
+        cluster.loses = second
+
+    cluster.loses = FailAt(cluster, crash_first, STEPS["start"], 1)
+    cluster.run_until(lambda: second.sent > second.receivers, within_us=SECOND_US + WITHIN_US)
+    cluster.run_until(lambda: cluster.oracle.rounds >= second.rounds + 3, within_us=within_us)
+
+
+# -- without a job --------------------------------------------------------------------------------
+
+
+def leader_of(cluster: SimCluster, number: int) -> int:
+    leader = cluster.status(number).leader
+    return next(n for n, host in enumerate(cluster.hosts) if host.name == leader)
+
+
+def idle(hosts: int, seed: int) -> SimCluster:
+    """Return a cluster without a job, all links measured, and what looked bad measured again."""
+    cluster = SimCluster.formed(hosts, seed)
+    cluster.run_for(80 * SECOND_US)
+    return cluster
+
+
+@pytest.mark.usefixtures("whole_probes")
+@any_failure
+@pytest.mark.parametrize("hosts", [3, 6])
+def test_idle_cluster_names_another_leader_by_one_entry_and_then_rests(
+    hosts: int, failure: str
+) -> None:
+    fail, within_us = FAILURES[failure]
+    cluster = idle(hosts, seed=21)
+    leader = leader_of(cluster, 0)
+    living = [n for n in range(hosts) if n != leader]
+    entries = cluster.status(living[0]).committed
+    fail(cluster, leader)
+    cluster.run_until(
+        lambda: all(leader_of(cluster, n) != leader for n in living), within_us=within_us
+    )
+    assert len({leader_of(cluster, n) for n in living}) == 1
+    cluster.run_for(30 * SECOND_US)
+    assert cluster.status(living[0]).committed == entries + 1
+
+
+@pytest.mark.usefixtures("whole_probes")
+def test_idle_cluster_rests_while_its_leader_lives() -> None:
+    cluster = idle(4, seed=22)
+    entries = cluster.status(0).committed
+    cluster.run_for(60 * SECOND_US)
+    assert cluster.status(0).committed == entries
+
+
+@pytest.mark.usefixtures("whole_probes")
+def test_job_that_is_submitted_while_the_leader_is_dead_runs() -> None:
+    cluster = idle(5, seed=23)
+    leader = leader_of(cluster, 0)
+    living = [n for n in range(5) if n != leader]
+    cluster.crash(leader)
+    cluster.submit(living[0])
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "finished" for n in living), within_us=10 * SECOND_US
+    )
+
+
+# -- several at once, partitions, bad links -------------------------------------------------------
+
+
+def cut_off(cluster: SimCluster, some: list[int], others: list[int]) -> None:
+    for one in some:
+        for other in others:
+            cluster.block(one, other)
+            cluster.block(other, one)
+
+
+def mend(cluster: SimCluster) -> None:
+    for one in range(len(cluster.hosts)):
+        for other in range(len(cluster.hosts)):
+            if one != other:
+                cluster.unblock(one, other)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_two_of_five_that_die_at_once_stop_nobody(seed: int) -> None:
+    cluster = training(5, seed)
+    leader = leader_of(cluster, 0)
+    for number in (leader, (leader + 1 + seed) % 5):
+        cluster.crash(number)
+    rounds = cluster.oracle.rounds
+    cluster.run_until(lambda: cluster.oracle.rounds >= rounds + 3, within_us=WITHIN_US)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_larger_part_goes_on_and_the_smaller_one_freezes_and_comes_back(seed: int) -> None:
+    cluster = training(5, seed)
+    small = [leader_of(cluster, 0), (leader_of(cluster, 0) + 2) % 5]
+    large = [n for n in range(5) if n not in small]
+    cut_off(cluster, small, large)
+    cluster.run_for(SILENCE_US + WITHIN_US)
+    rounds = cluster.oracle.rounds
+    cluster.run_for(SECOND_US)
+    assert cluster.oracle.rounds > rounds or cluster.job_state(large[0]) == "finished"
+    assert {cluster.status(n).state.value for n in small} == {"frozen"}
+    mend(cluster)
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "finished" for n in range(5)),
+        within_us=30 * SECOND_US,
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("one_way", [False, True])
+def test_link_that_is_bad_for_ever_stops_nobody_and_does_not_move_the_lead_about(
+    one_way: bool,
+) -> None:
+    cluster = training(4, seed=1)
+    leader = leader_of(cluster, 0)
+    other = (leader + 1) % 4
+    cluster.block(leader, other)
+    if not one_way:
+        cluster.block(other, leader)
+    cluster.run_for(5 * SECOND_US)
+    witness = (leader + 2) % 4
+    for host in cluster.hosts:
+        host.unit_us = 5_000
+    if cluster.job_state(witness) != "running":
+        cluster.submit(witness, epochs=2_000)
+        cluster.run_for(2 * SECOND_US)
+    rounds, told = cluster.oracle.rounds, len(cluster.hosts[witness].notes)
+    cluster.run_for(2 * SECOND_US)
+    assert cluster.oracle.rounds >= rounds + 20
+    moved = [note for note in cluster.hosts[witness].notes[told:] if "lead" in note.event]
+    assert len(moved) <= 2, moved
+
+
+def test_three_of_five_go_on_though_the_leader_and_another_do_not_hear_each_other() -> None:
+    cluster = training(5, seed=4)
+    leader = leader_of(cluster, 0)
+    deaf, between, *dead = [n for n in range(5) if n != leader]
+    cluster.block(leader, deaf)
+    cluster.block(deaf, leader)
+    for number in dead:
+        cluster.crash(number)
+    # The one between them is the only one that hears a quorum: only it can lead.
+    cluster.run_until(lambda: leader_of(cluster, between) == between, within_us=10 * SECOND_US)
+    cluster.run_until(lambda: cluster.job_state(between) == "finished", within_us=60 * SECOND_US)
+
+
+def test_third_attempt_at_a_round_is_a_star_and_ends_it() -> None:
+    cluster = training(5, seed=6)
+    starts: list[Start] = []
+    broken = 0
+
+    def reset() -> None:
+        for one in range(5):
+            for other in range(one):
+                cluster.drop_bulk(one, other)
+
+    def tear(_host: SimHost, send: Send) -> bool:
+        nonlocal broken
+        message = send.message
+        if isinstance(message, Start) and message not in starts:
+            starts.append(message)
+            if broken < 2 and message.index == starts[0].index:
+                broken += 1
+                cluster.agenda.after(1, reset)
+        return False
+
+    cluster.loses = tear
+    cluster.run_until(lambda: len(starts) >= 4, within_us=20 * SECOND_US)
+    first = [start for start in starts if start.index == starts[0].index]
+    assert [start.star for start in first] == [False, False, True]
+    assert starts[-1].index == starts[0].index + 1
+    assert not starts[-1].star
+
+
+# -- what is no failure ---------------------------------------------------------------------------
+
+
+def test_round_that_takes_a_minute_is_not_taken_away_from_its_leader() -> None:
+    cluster = SimCluster.formed(3, seed=31)
+    cluster.run_for(8 * SECOND_US)
+    for host in cluster.hosts:
+        host.unit_us = 12 * SECOND_US
+    cluster.submit(0, samples=32, epochs=1, batch=16)
+    cluster.run_until(lambda: cluster.job_state(2) == "finished", within_us=300 * SECOND_US)
+    notes = [note.event for host in cluster.hosts for note in host.notes]
+    assert "ballot started" not in notes
+
+
+def test_attempt_without_a_lost_participant_keeps_the_shares_of_those_who_stay() -> None:
+    cluster = training(4, seed=33)
+    for host in cluster.hosts:
+        host.unit_us = SECOND_US // 20
+    starts: list[Start] = []
+
+    def keep(_host: SimHost, send: Send) -> bool:
+        if isinstance(send.message, Start) and send.message not in starts:
+            starts.append(send.message)
+        return False
+
+    cluster.loses = keep
+    cluster.run_until(lambda: len(starts) >= 2, within_us=10 * SECOND_US)
+    cluster.run_for(20_000)
+    first = starts[-1]
+    victim = next(n for n in range(4) if cluster.hosts[n].node_id != first.ballot.owner)
+    cluster.crash(victim)
+    cluster.run_until(lambda: starts[-1] != first, within_us=WITHIN_US)
+    again = starts[-1]
+    assert (again.index, again.ballot.owner) == (first.index, first.ballot.owner)
+    assert again.ballot.number > first.ballot.number
+    assert again.earlier_participants == (first.participants,)
+    assert set(again.participants) < set(first.participants)
+
+
+def test_job_pauses_and_says_who_has_no_worker_when_the_others_are_no_quorum() -> None:
+    cluster = training(4, seed=35)
+    job = cluster.jobs(0)[-1].id
+    senior = next(n for n in range(4) if cluster.status(0).members[0].name == f"host-{n}")
+    lost = [senior, (senior + 1) % 4]
+    for number in lost:
+        cluster.hosts[number].crash_worker(job, "signal 9", restart_after_us=5 * SECOND_US)
+    cluster.run_for(2 * SECOND_US)
+    other = (senior + 2) % 4
+    assert cluster.job_state(other) == "waiting"
+    reason = cluster.jobs(other)[-1].reason
+    assert "2 of 4 members can compute, which is no quorum" in reason
+    for number in lost:
+        assert f"host-{number} does not have the job's state, or no worker for it" in reason
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "finished" for n in range(4)), within_us=30 * SECOND_US
+    )

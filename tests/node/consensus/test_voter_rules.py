@@ -1,0 +1,334 @@
+"""One voter's answers to messages made up for it: the rules that no honest cluster puts to test."""
+
+import msgspec
+import pytest
+
+from greedw_p2p.ids import (
+    Ballot,
+    ContentDigest,
+    EntryId,
+    EntryIndex,
+    Incarnation,
+    MemberId,
+    NodeId,
+    StateDigest,
+)
+from greedw_p2p.log.durable import AcceptedConfig
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.node import effects, events
+from greedw_p2p.reduction.parts import Contribution, Tally
+from greedw_p2p.wire.messages import (
+    Accept,
+    Ack,
+    AttemptFailureReport,
+    Commit,
+    Nack,
+    Prepare,
+    Promise,
+    Start,
+)
+from tests.node.voters import SECOND_US, Voter, answers
+
+
+def test_round_is_acknowledged_with_its_bytes_and_applied_ahead_but_not_taken_over(
+    voter: Voter,
+) -> None:
+    told = voter.tell(voter.accept)
+    assert [type(e).__name__ for e in told] == ["ApplyResult", "Send"]
+    assert answers(told, Ack) == [
+        Ack(
+            voter.round.index,
+            voter.round.previous,
+            voter.accept.ballot,
+            voter.round.id(),
+            voter.round.state,
+        )
+    ]
+
+
+def test_chosen_round_is_taken_over_and_then_told(voter: Voter) -> None:
+    voter.tell(voter.accept)
+    told = voter.tell(Commit(voter.round))
+    kinds = [type(e).__name__ for e in told]
+    assert kinds.index("FlipState") < kinds.index("Committed")
+
+
+def test_state_of_an_accepted_round_is_dropped_when_another_entry_is_chosen(voter: Voter) -> None:
+    voter.tell(voter.accept)
+    told = voter.tell(Commit(voter.config_entry()))
+    assert any(isinstance(e, effects.Committed) for e in told)
+    assert not any(isinstance(e, effects.FlipState) for e in told)
+
+
+def test_round_is_not_acknowledged_without_its_bytes(voter: Voter) -> None:
+    other = msgspec.structs.replace(voter.round, result=ContentDigest(b"x" * 16))
+    told = voter.tell(msgspec.structs.replace(voter.accept, entry=other))
+    assert answers(told, Ack) == []
+
+
+def test_change_of_the_config_is_on_the_disk_before_it_is_acknowledged(voter: Voter) -> None:
+    entry = voter.config_entry()
+    told = voter.tell(msgspec.structs.replace(voter.accept, entry=entry))
+    assert [type(e).__name__ for e in told] == ["Persist", "Send"]
+    persist = told[0]
+    assert isinstance(persist, effects.Persist)
+    assert persist.durable.accepted == AcceptedConfig(
+        entry.index, voter.accept.ballot, entry.config
+    )
+
+
+def test_entry_with_a_figure_that_is_no_number_is_not_acknowledged(voter: Voter) -> None:
+    assert voter.round.outcome is not None
+    outcome = msgspec.structs.replace(voter.round.outcome, loss_sum=float("nan"))
+    other = msgspec.structs.replace(voter.round, outcome=outcome)
+    assert voter.tell(msgspec.structs.replace(voter.accept, entry=other)) == []
+
+
+def notes(told: list[effects.Effect]) -> list[str]:
+    return [e.event for e in told if isinstance(e, effects.Note)]
+
+
+def test_round_that_names_another_state_is_not_voted_for_and_the_own_one_stays(
+    voter: Voter,
+) -> None:
+    told = voter.told_accept(state=StateDigest(b"y" * 16))
+    assert told == []
+    assert answers(voter.tell(voter.accept), Ack) != []
+
+
+def test_chosen_round_that_names_another_state_is_committed_without_the_own_one(
+    voter: Voter,
+) -> None:
+    told = voter.tell(Commit(msgspec.structs.replace(voter.round, state=StateDigest(b"y" * 16))))
+    assert "replica diverged" in notes(told)
+    assert any(isinstance(e, effects.Committed) for e in told)
+    assert any(isinstance(e, effects.LoadJob) for e in told)
+    assert not any(isinstance(e, effects.ApplyResult | effects.Stopped) for e in told)
+
+
+@pytest.mark.parametrize("others_have_it", [True, False])
+def test_proposers_state_holds_after_a_while_where_no_other_has_a_quorum(
+    voter: Voter, *, others_have_it: bool
+) -> None:
+    """A third member says that it has this node's state, or that it has none."""
+    told = voter.told_accept(state=StateDigest(b"y" * 16))
+    peers = voter.node._context.peers  # pyright: ignore[reportPrivateUsage]
+    seconds = 0
+    while "replica diverged" not in notes(told) and seconds < 15:
+        voter.now_us += SECOND_US
+        seconds += 1
+        for sender in (voter.leader, voter.other):
+            peer = peers.get(sender)
+            assert peer is not None
+            assert peer.heartbeat is not None
+            has_it = others_have_it and sender == voter.other
+            heartbeat = msgspec.structs.replace(
+                peer.heartbeat,
+                committed=EntryIndex(voter.round.index - 1),
+                entry_id=voter.round.previous,
+                state=voter.round.state if has_it else StateDigest(b""),
+                echo_us=voter.now_us,
+            )
+            voter.tell(heartbeat, sender)
+        told = voter.node.handle(events.Ticked(0, 0, ()), voter.now_us)
+    assert seconds == (15 if others_have_it else 6)
+
+
+def test_entry_on_another_history_stops_the_node(voter: Voter) -> None:
+    other = msgspec.structs.replace(voter.round, previous=EntryId(b"z" * 16))
+    told = voter.tell(Commit(other))
+    assert [e.failed for e in told if isinstance(e, effects.Stopped)] == [True]
+    assert not any(isinstance(e, effects.Committed) for e in told)
+
+
+def test_ballot_zero_of_another_than_the_leader_is_ignored(voter: Voter) -> None:
+    ballot = Ballot(0, voter.other.node)
+    accept = msgspec.structs.replace(voter.accept, ballot=ballot)
+    assert answers(voter.tell(accept, voter.other), Ack) == []
+
+
+def test_ballot_of_another_owner_than_the_sender_is_ignored(voter: Voter) -> None:
+    assert voter.tell(voter.accept, voter.other) == []
+
+
+def test_ballot_below_a_promise_is_refused_in_accept_and_start(voter: Voter) -> None:
+    entry, ballot = voter.round, voter.accept.ballot
+    promised = Ballot(3, voter.leader.node)
+    assert answers(voter.tell(Prepare(entry.index, entry.previous, promised)), Promise) == [
+        Promise(entry.index, entry.previous, promised, None, None)
+    ]
+    nack = Nack(entry.index, entry.previous, ballot, promised)
+    assert answers(voter.tell(voter.accept), Nack) == [nack]
+    start = Start(
+        entry.index, entry.previous, ballot, EntryKind.ROUND, (voter.me,), (), (), False, b"", b""
+    )
+    assert answers(voter.tell(start), Nack) == [nack]
+
+
+def test_promise_tells_what_was_accepted(voter: Voter) -> None:
+    voter.tell(voter.accept)
+    entry, promised = voter.round, Ballot(3, voter.leader.node)
+    assert answers(voter.tell(Prepare(entry.index, entry.previous, promised)), Promise) == [
+        Promise(entry.index, entry.previous, promised, voter.accept.ballot, entry)
+    ]
+
+
+def test_attempt_on_another_view_is_refused_by_name(voter: Voter) -> None:
+    entry, ballot = voter.round, Ballot(1, voter.leader.node)
+    ids = tuple(sorted((voter.me, voter.leader, voter.other)))
+    start = Start(
+        entry.index,
+        entry.previous,
+        ballot,
+        EntryKind.ROUND,
+        ids,
+        (),
+        (),
+        False,
+        b"v" * 16,
+        b"p" * 16,
+    )
+    told = voter.tell(start)
+    assert not any(isinstance(e, effects.BeginAttempt) for e in told)
+    broken = answers(told, AttemptFailureReport)
+    assert len(broken) == 1
+    assert isinstance(broken[0], AttemptFailureReport)
+    assert "derives another view" in broken[0].reason
+
+
+def start_after(voter: Voter) -> Start:
+    """Return the START of the entry after the round, on a view that is not this voter's."""
+    index, ballot = EntryIndex(voter.round.index + 1), Ballot(0, voter.round.leader)
+    ids = tuple(sorted((voter.me, voter.leader, voter.other)))
+    return Start(
+        index, voter.round.id(), ballot, EntryKind.ROUND, ids, (), (), False, b"v" * 16, b"p" * 16
+    )
+
+
+def member_of(voter: Voter, entry: Entry) -> MemberId:
+    member = entry.config.find(entry.leader)
+    assert member is not None
+    return member.id
+
+
+def test_accepted_round_is_committed_by_a_message_that_builds_on_it(voter: Voter) -> None:
+    voter.tell(voter.accept)
+    told = voter.tell(start_after(voter), voter.leader)
+    assert [e.entry for e in told if isinstance(e, effects.Committed)] == [voter.round]
+
+
+def test_message_that_is_ahead_is_handled_when_the_entry_before_it_is_committed(
+    voter: Voter,
+) -> None:
+    sender = member_of(voter, voter.round)
+    if sender == voter.me:
+        sender = voter.leader
+    ahead = Prepare(EntryIndex(voter.round.index + 1), voter.round.id(), Ballot(1, sender.node))
+    assert answers(voter.tell(ahead, sender), Promise) == []
+    told = voter.tell(Commit(voter.round))
+    assert len(answers(told, Promise)) == 1
+
+
+def test_node_that_was_removed_acknowledges_nothing_more(voter: Voter) -> None:
+    removal = msgspec.structs.replace(
+        voter.config_entry(), config=voter.round.config.changed(removed=(voter.me,))
+    )
+    voter.tell(Commit(removal))
+    after = msgspec.structs.replace(
+        removal, index=EntryIndex(removal.index + 1), previous=removal.id()
+    )
+    owner = member_of(voter, removal) if removal.leader != voter.me.node else voter.leader
+    accept = Accept(Ballot(1, owner.node), after, owner.node)
+    assert answers(voter.tell(accept, owner), Ack) == []
+
+
+# -- what an acceptor looks at before it votes ----------------------------------------------------
+
+
+def test_round_is_refused_loudly_unless_its_parts_are_its_own_samples_each_once(
+    voter: Voter,
+) -> None:
+    whole = voter.round.contributions
+    first, *others = whole
+    short = msgspec.structs.replace(first, units=first.units - 1)
+    for parts in (
+        (),
+        others,
+        (*whole, first),
+        (short, *others),
+        (*whole, Contribution(voter.me, 99, 1)),
+    ):
+        told = voter.told_accept(contributions=tuple(parts))
+        assert answers(told, Ack) == []
+        notes = [e for e in told if isinstance(e, effects.Note)]
+        assert [note.event for note in notes] == ["entry refused"]
+        assert "each once" in str(notes[0].fields["reason"])
+    assert len(answers(voter.tell(voter.accept), Ack)) == 1
+
+
+def test_round_is_refused_when_a_part_is_of_a_stranger_or_the_count_is_wrong(voter: Voter) -> None:
+    stranger = MemberId(voter.other.node, Incarnation(voter.other.incarnation + 1))
+    parts = tuple(
+        msgspec.structs.replace(part, member=stranger) if part.member == voter.other else part
+        for part in voter.round.contributions
+    )
+    assert answers(voter.told_accept(contributions=parts), Ack) == []
+    outcome = voter.round.outcome
+    assert outcome is not None
+    wrong = Tally(outcome.samples + 1, outcome.loss_sum, outcome.correct)
+    assert answers(voter.told_accept(outcome=wrong), Ack) == []
+
+
+def test_round_that_is_not_the_next_one_is_refused(voter: Voter) -> None:
+    job = voter.round.job
+    assert job is not None
+    skipped = msgspec.structs.replace(job, next_round=job.next_round + 1)
+    assert answers(voter.told_accept(job=skipped), Ack) == []
+
+
+def test_leader_that_is_no_member_is_refused(voter: Voter) -> None:
+    assert answers(voter.told_accept(leader=NodeId("f" * 32)), Ack) == []
+
+
+def test_ballot_zero_gets_no_promise(voter: Voter) -> None:
+    prepare = Prepare(voter.round.index, voter.round.previous, Ballot(0, voter.leader.node))
+    assert voter.tell(prepare) == []
+
+
+# -- who may take over ----------------------------------------------------------------------------
+
+
+def prepare_of(voter: Voter, member: MemberId) -> Prepare:
+    return Prepare(voter.round.index, voter.round.previous, Ballot(1, member.node))
+
+
+def test_prepare_of_another_waits_while_the_leader_is_heard_and_gets_on(voter: Voter) -> None:
+    voter.tell(voter.accept)
+    assert voter.tell(prepare_of(voter, voter.other), voter.other) == []
+    assert len(answers(voter.tell(Commit(voter.round)), Promise)) == 0
+
+
+def test_prepare_that_waited_is_answered_when_the_leaders_connection_ends(voter: Voter) -> None:
+    voter.tell(voter.accept)
+    voter.tell(prepare_of(voter, voter.other), voter.other)
+    told = voter.node.handle(events.PeerDisconnected(voter.leader, "reset"), voter.now_us)
+    assert answers(told, Promise) == [
+        Promise(
+            voter.round.index,
+            voter.round.previous,
+            Ballot(1, voter.other.node),
+            voter.accept.ballot,
+            voter.round,
+        )
+    ]
+
+
+@pytest.mark.parametrize("skipped", [1, None])
+def test_change_that_moves_the_job_on_or_drops_it_is_not_acknowledged(
+    voter: Voter, skipped: int | None
+) -> None:
+    entry, job = voter.config_entry(), voter.job_before
+    moved = msgspec.structs.replace(job, next_round=job.next_round + (skipped or 0))
+    entry = msgspec.structs.replace(entry, job=None if skipped is None else moved)
+    told = voter.tell(msgspec.structs.replace(voter.accept, entry=entry))
+    assert answers(told, Ack) == []

@@ -1,0 +1,243 @@
+"""What a node tells people of itself and of the others."""
+
+from functools import partial
+
+import pytest
+
+from greedw_p2p.ids import JobId
+from greedw_p2p.node import events
+from greedw_p2p.node.status import NodeState
+from greedw_p2p.testing.cluster import SimCluster
+from greedw_p2p.testing.host import SimHost
+
+SECOND_US = 1_000_000
+SAMPLE_US = 5_000
+"""So that a second has some dozen rounds, not hundreds."""
+
+
+def formed(hosts: int, seed: int) -> SimCluster:
+    cluster = SimCluster.formed(hosts, seed)
+    for host in cluster.hosts:
+        host.unit_us = SAMPLE_US
+    return cluster
+
+
+def test_members_with_the_same_name_are_told_apart_everywhere() -> None:
+    cluster = SimCluster(3, seed=61)
+    for host in cluster.hosts:
+        host.name = "raspberrypi"
+    cluster.found()
+    for number in (1, 2):
+        cluster.join(number)
+    cluster.run_until(lambda: len(cluster.status(0).members) == 3, within_us=20 * SECOND_US)
+    cluster.submit(0)
+    cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=60 * SECOND_US)
+    cluster.run_for(SECOND_US)
+    status = cluster.status(1)
+    names = {member.name for member in status.members}
+    assert len(names) == 3
+    assert all(name.startswith("raspberrypi-") for name in names)
+    assert status.name in names
+    assert status.leader in names
+    assert set(status.jobs[-1].digests) == set(status.topology.shares) == names
+
+
+def test_final_digests_stay_complete_while_later_entries_are_made() -> None:
+    cluster = SimCluster(3, seed=67)
+    cluster.found()
+    for number in (1, 2):
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=20 * SECOND_US)
+    cluster.submit(1)
+    cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=60 * SECOND_US)
+    cluster.run_for(SECOND_US)
+    cluster.leave(2)
+    gone: list[int] = []
+
+    def look() -> bool:
+        digests = cluster.jobs(0)[-1].digests
+        assert {"host-0", "host-1"} <= set(digests)
+        gone.append(len(digests))
+        return cluster.hosts[2].stopped is not None
+
+    cluster.run_until(look, within_us=20 * SECOND_US)
+    assert gone[0] == 3
+
+
+def test_earlier_jobs_keep_their_digests_and_a_newcomer_does_not_say_that_a_job_waits() -> None:
+    cluster = formed(3, seed=71)
+    cluster.submit(1)
+    cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=60 * SECOND_US)
+    cluster.run_for(SECOND_US)
+    cluster.crash(2)
+    cluster.run_for(50_000)
+    cluster.evict(0, 2)
+    cluster.run_until(lambda: cluster.are_members(0, 1), within_us=20 * SECOND_US)
+    cluster.submit(0, epochs=500)
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
+    first, second = cluster.jobs(0)
+    assert len(set(first.digests.values())) == 1
+    assert {"host-0", "host-1"} <= set(first.digests)
+    assert first.digests != second.digests
+    cluster.hosts[2].load_us = 10 * SECOND_US
+    cluster.restart(2)
+    cluster.run_for(2 * SECOND_US)
+    assert cluster.job_state(2) == "running"
+    assert cluster.status(2).pause == f"waiting to be admitted: loading job {second.id}"
+
+
+def test_restarted_member_that_is_not_enough_says_so_and_what_to_do() -> None:
+    cluster = formed(3, seed=73)
+    for number in range(3):
+        cluster.crash(number)
+    cluster.restart(2)
+    cluster.run_for(5 * SECOND_US)
+    status = cluster.status(2)
+    assert "nobody answers yet" in status.pause
+    assert status.state is NodeState.FROZEN
+    assert status.quorum == 2
+    assert sorted(member.state for member in status.members) == ["failed", "failed", "restarted"]
+    missing = [f"{cluster.hosts[n].name} at {cluster.hosts[n].address}" for n in (0, 1)]
+    assert all(name in status.advice for name in missing)
+    assert "goes on by itself when at least 1 of host-" in status.advice
+    cluster.restart(1)
+    cluster.run_for(2 * SECOND_US)
+    assert "are choosing how to go on" in cluster.status(2).advice
+    assert "no member that remembers the cluster is in reach" in cluster.status(2).pause
+    cluster.run_for(40 * SECOND_US)
+    assert cluster.status(2).advice == ""
+
+
+def test_quorum_shown_is_what_suffices_with_the_senior_member() -> None:
+    cluster = formed(4, seed=79)
+    assert cluster.status(1).quorum == 2
+    senior = next(n for n in range(4) if cluster.status(1).members[0].name == f"host-{n}")
+    other = next(n for n in range(4) if n != senior)
+    cluster.crash(senior)
+    cluster.run_for(SECOND_US)
+    assert cluster.status(other).quorum == 3
+
+
+def test_log_tells_once_that_a_job_started_waited_and_goes_on_and_who_left() -> None:
+    cluster = formed(3, seed=83)
+    cluster.submit(0, epochs=300)
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
+    for number in (1, 2):
+        cluster.pause(number, for_us=6 * SECOND_US)
+    cluster.run_for(12 * SECOND_US)
+    cluster.leave(2)
+    cluster.run_until(lambda: cluster.are_members(0, 1), within_us=20 * SECOND_US)
+    cluster.run_for(SECOND_US)
+    told = [note.event for note in cluster.hosts[0].notes]
+    for event in ("job started", "job waits", "job goes on", "peer left"):
+        assert told.count(event) == 1, told
+    assert "host-1 is silent" in next(
+        str(note.fields["reason"]) for note in cluster.hosts[0].notes if note.event == "job waits"
+    )
+
+
+def test_survivor_of_a_senior_that_died_says_what_brings_it_back_and_from_where_to_go_on() -> None:
+    cluster = formed(2, seed=89)
+    cluster.submit(0, epochs=300)
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
+    senior = next(n for n in range(2) if cluster.status(0).members[0].name == f"host-{n}")
+    cluster.crash(senior)
+    cluster.run_for(SECOND_US)
+    advice = cluster.status(1 - senior).advice
+    address = cluster.hosts[senior].address
+    assert f"goes on by itself when host-{senior} at {address} is back" in advice
+    assert "greedw recover --force, which goes on from round" in advice
+    cluster.evict(1 - senior, senior)
+    assert "does not hear a quorum" in cluster.hosts[1 - senior].replies[-1].error
+    cluster.restart(senior)
+    cluster.run_for(SECOND_US)
+    assert "are choosing how to go on" in cluster.status(1 - senior).advice
+    cluster.run_for(10 * SECOND_US)
+    assert cluster.status(1 - senior).advice == ""
+
+
+@pytest.mark.slow
+def test_stop_at_a_node_that_is_no_member_is_refused() -> None:
+    cluster = formed(2, seed=91)
+    cluster.submit(0, epochs=1000)
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
+    leader = next(n for n in range(2) if cluster.status(0).leader == f"host-{n}")
+    cluster.crash(1 - leader)
+    cluster.hosts[1 - leader].refusal = "no data"
+    cluster.restart(1 - leader)
+    cluster.run_for(3 * SECOND_US)
+    cluster.stop_job(1 - leader, JobId(cluster.jobs(leader)[-1].id))
+    assert "no member yet" in cluster.hosts[1 - leader].replies[-1].error
+
+
+def test_member_tells_once_that_it_freezes_and_once_that_a_quorum_is_back_also_when_idle() -> None:
+    cluster = formed(3, seed=97)
+    for number in (1, 2):
+        cluster.pause(number, for_us=6 * SECOND_US)
+    cluster.run_for(12 * SECOND_US)
+    told = [note for note in cluster.hosts[0].notes if note.event in {"frozen", "quorum back"}]
+    assert [note.event for note in told] == ["frozen", "quorum back"]
+    assert told[0].fields == {"reachable": 1, "members": 3, "needed": 2}
+
+
+def test_member_that_is_not_reachable_has_no_share_and_the_others_have_all_of_the_round() -> None:
+    cluster = formed(3, seed=101)
+    cluster.submit(0, epochs=1000)
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
+    gone = next(n for n in range(3) if cluster.status(0).leader != f"host-{n}")
+    other = next(n for n in range(3) if n != gone)
+    batch = cluster.jobs(other)[-1].batch
+    cluster.crash(gone)
+    cluster.run_for(SECOND_US)
+    status = cluster.status(other)
+    assert status.topology.unreachable == (f"host-{gone}",)
+    assert f"host-{gone}" not in status.topology.shares
+    assert sum(status.topology.shares.values()) == batch
+    assert sum(member.share for member in status.members) == batch
+
+
+def has_stopped(host: SimHost) -> bool:
+    return host.stopped is not None
+
+
+def test_those_who_left_first_come_to_know_whom_they_wait_for() -> None:
+    cluster = formed(4, seed=97)
+    cluster.submit(0, epochs=500)
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
+    for number in (1, 0, 2):
+        cluster.leave(number)
+        cluster.run_until(partial(has_stopped, cluster.hosts[number]), within_us=20 * SECOND_US)
+    cluster.crash(3)
+    for number in (0, 1, 2):
+        cluster.restart(number)
+    cluster.run_for(180 * SECOND_US)
+    for number in (0, 1, 2):
+        advice = cluster.status(number).advice
+        assert f"when host-3 at {cluster.hosts[3].address} is back" in advice, number
+        assert "greedw recover --force" in advice
+    cluster.restart(3)
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3), within_us=120 * SECOND_US)
+
+
+def test_what_a_member_says_when_it_is_ready_is_known_where_the_job_was_submitted() -> None:
+    for origin in range(3):
+        cluster = SimCluster.formed(3, seed=13)
+        speaker, other = (cluster.hosts[number] for number in range(3) if number != origin)
+        other.load_us = 3 * SECOND_US
+        job = cluster.submit(origin)
+        cluster.run_until(partial(is_loaded, speaker, job), within_us=5 * SECOND_US)
+        work = speaker.workers[job]
+        speaker.deliver(events.JobLoaded(work.spec, work.digest, "is old"))
+        cluster.run_until(partial(is_finished, cluster), within_us=20 * SECOND_US)
+        told = [cluster.jobs(number)[-1].warnings for number in range(3)]
+        assert told == [
+            (f"{speaker.name} is old",) if number == origin else () for number in range(3)
+        ]
+
+
+def is_loaded(host: SimHost, job: JobId) -> bool:
+    return job in host.workers and not host.workers[job].is_loading
+
+
+def is_finished(cluster: SimCluster) -> bool:
+    return all(cluster.job_state(number) == "finished" for number in range(3))

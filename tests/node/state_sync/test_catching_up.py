@@ -1,0 +1,499 @@
+"""Joining a job that runs, and members that are behind: they get its state; nobody waits long."""
+
+import itertools
+from collections.abc import Iterator
+
+import pytest
+
+from greedw_p2p.ids import JobId, MemberId
+from greedw_p2p.limits import TICK_US
+from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.node import effects, events
+from greedw_p2p.testing.cluster import SimCluster
+from greedw_p2p.testing.host import SimHost
+from greedw_p2p.wire.messages import (
+    Ack,
+    Commit,
+    ControlMessage,
+    Entries,
+    GetSnapshot,
+    Heartbeat,
+    Snapshot,
+    Start,
+)
+from tests.node.stats.test_troubles import set_pace
+
+SECOND_US = 1_000_000
+NEVER_ENDS = 100_000
+
+
+class Watch:
+    """Notes what is sent, and when each round or evaluation was committed first."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self.cluster = cluster
+        self.sent: list[tuple[SimHost, effects.Send]] = []
+        self.rounds: list[int] = []
+        self.starts: list[int] = []
+        self.paces: list[tuple[int, int]] = []
+        self._newest = -1
+        cluster.loses = self._look
+
+    def _look(self, host: SimHost, send: effects.Send) -> bool:
+        message = send.message
+        self.sent.append((host, send))
+        now_us = self.cluster.agenda.now_us
+        if isinstance(message, Start) and now_us not in self.starts[-1:]:
+            self.starts.append(now_us)
+        if isinstance(message, Heartbeat) and message.requests_admission:
+            self.paces.append((now_us, message.min_round_interval_us))
+        if isinstance(message, Commit) and message.entry.index > self._newest:
+            self._newest = message.entry.index
+            if message.entry.kind is not EntryKind.CONFIG:
+                self.rounds.append(now_us)
+        return False
+
+    def gaps_us(self, since_us: int, until_us: int) -> list[int]:
+        """Return the times between rounds, or evaluations, that followed each other."""
+        times = [at for at in self.rounds if since_us <= at <= until_us]
+        return [after - before for before, after in itertools.pairwise(times)]
+
+    def waits_us(self) -> list[tuple[int, int]]:
+        """Return the times between starts of rounds, each with the most that a newcomer asked for.
+
+        What it said a moment before the first of them still counted.
+        """
+        return [
+            (
+                after - before,
+                max((pace for at, pace in self.paces if before - TICK_US <= at < after), default=0),
+            )
+            for before, after in itertools.pairwise(self.starts)
+        ]
+
+    def of(self, host: SimHost) -> Iterator[tuple[MemberId, ControlMessage]]:
+        """Yield what a host has sent, and to whom."""
+        return ((send.to, send.message) for by, send in self.sent if by is host)
+
+
+def training(
+    members: int, hosts: int, seed: int, *, epochs: int = NEVER_ENDS, unit_us: int = 1_000
+) -> SimCluster:
+    """Return a cluster whose first hosts train, in rounds of more than 10 ms: others take 3."""
+    cluster = SimCluster(hosts, seed)
+    cluster.found()
+    for number in range(1, members):
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(*range(members)), within_us=30 * SECOND_US)
+    set_pace(cluster, unit_us)
+    cluster.submit(0, epochs=epochs)
+    cluster.run_until(lambda: cluster.job_state(members - 1) == "running", within_us=20 * SECOND_US)
+    cluster.run_for(SECOND_US // 2)
+    return cluster
+
+
+def slow_down(cluster: SimCluster, number: int, times: int) -> None:
+    """Make every link of a host slower, both ways."""
+    one = cluster.hosts[number].node_id
+    for host in cluster.hosts:
+        if host.node_id != one:
+            cluster.network.congestion[one, host.node_id] = times
+            cluster.network.congestion[host.node_id, one] = times
+
+
+def is_member(cluster: SimCluster, number: int) -> bool:
+    host = cluster.hosts[number]
+    ledger = None if host.node is None else host.node.ledger
+    return ledger is not None and host.member.id in ledger.config
+
+
+def job_of(cluster: SimCluster) -> JobId:
+    return cluster.jobs(0)[-1].id
+
+
+def events_of(cluster: SimCluster, number: int) -> list[str]:
+    return [note.event for note in cluster.hosts[number].notes]
+
+
+def fetches_state(cluster: SimCluster, number: int) -> bool:
+    return "fetching the state" in cluster.status(number).pause
+
+
+def wait_until_it_computes(cluster: SimCluster, number: int, *, within_us: int) -> None:
+    """Wait until a round has counted samples of a host."""
+    node = cluster.hosts[number].node_id
+    watch = Watch(cluster)
+
+    def computes() -> bool:
+        newest: Entry | None = next(
+            (s.message.entry for _, s in reversed(watch.sent) if isinstance(s.message, Commit)),
+            None,
+        )
+        return newest is not None and any(p.member.node == node for p in newest.contributions)
+
+    cluster.run_until(computes, within_us=within_us)
+
+
+# -- newcomers ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_newcomer_is_admitted_and_computes_while_the_job_runs(seed: int) -> None:
+    cluster = training(2, 3, seed)
+    cluster.join(2)
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=5 * SECOND_US)
+    wait_until_it_computes(cluster, 2, within_us=SECOND_US)
+    assert cluster.job_state(0) == "running"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("apply_us", [300, 60_000], ids=["", "and-slow-itself"])
+def test_newcomer_on_a_link_ten_times_slower_is_admitted_and_nobody_waits_longer_than_with_it(
+    apply_us: int,
+) -> None:
+    # How long a round with it takes depends on its place in the tree, and that on the seed.
+    ratios = sorted(_waits_before_and_after_admission(seed, apply_us) for seed in range(3))
+    assert ratios[len(ratios) // 2] <= 1.2
+    assert ratios[-1] <= 2
+
+
+def _waits_before_and_after_admission(seed: int, apply_us: int) -> float:
+    """Return how many times as long the longest wait for a newcomer is as a round with it."""
+    cluster = training(3, 4, seed, unit_us=20)
+    slow_down(cluster, 3, 10)
+    cluster.hosts[3].apply_us = apply_us
+    watch, began_us = Watch(cluster), cluster.agenda.now_us
+    cluster.join(3)
+    cluster.run_until(lambda: is_member(cluster, 3), within_us=10 * SECOND_US)
+    admitted_us = cluster.agenda.now_us
+    cluster.run_for(3 * SECOND_US // 2)
+    alone = watch.gaps_us(began_us, admitted_us)
+    together = watch.gaps_us(admitted_us, cluster.agenda.now_us)
+    assert len(together) > 10
+    return max(alone) / max(together)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_round_that_waits_for_a_newcomer_begins_when_the_time_is_over_and_not_at_a_tick(
+    seed: int,
+) -> None:
+    cluster = training(3, 4, seed)
+    slow_down(cluster, 3, 10)
+    watch = Watch(cluster)
+    cluster.join(3)
+    cluster.run_until(lambda: is_member(cluster, 3), within_us=10 * SECOND_US)
+    waited = watch.waits_us()
+    assert sum(pace_us > 30_000 for _, pace_us in waited) > 3, "no round was held back"
+    assert all(gap_us < pace_us + 15_000 for gap_us, pace_us in waited if pace_us)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("whole_probes")
+def test_newcomer_is_admitted_when_a_transfer_takes_hundreds_of_rounds() -> None:
+    cluster = training(3, 4, seed=3, unit_us=20)
+    slow_down(cluster, 3, 300)
+    watch, began_us = Watch(cluster), cluster.agenda.now_us
+    cluster.join(3)
+    cluster.run_until(lambda: is_member(cluster, 3), within_us=60 * SECOND_US)
+    admitted_us = cluster.agenda.now_us
+    cluster.run_for(15 * SECOND_US)
+    alone = watch.gaps_us(began_us, admitted_us)
+    together = watch.gaps_us(admitted_us, cluster.agenda.now_us)
+    assert sorted(alone)[len(alone) // 2] < 20_000
+    assert max(alone) <= max(together)
+    assert max(alone) > SECOND_US, "the rounds were held back"
+    assert sum(gap > SECOND_US for gap in alone) <= 16
+
+
+def test_several_newcomers_at_once_are_all_admitted() -> None:
+    cluster = training(3, 7, seed=5)
+    for number in (3, 4, 5, 6):
+        slow_down(cluster, number, number)
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(*range(7)), within_us=20 * SECOND_US)
+    wait_until_it_computes(cluster, 6, within_us=2 * SECOND_US)
+
+
+@pytest.mark.slow
+def test_rounds_are_not_held_back_for_ever_for_a_newcomer_that_never_gets_there() -> None:
+    cluster = training(3, 4, seed=7, unit_us=20)
+    slow_down(cluster, 3, 50)
+    newcomer = cluster.hosts[3]
+    lost = 0
+
+    def loses(host: SimHost, send: effects.Send) -> bool:
+        """Let it say how slow it is, and never that it has the state."""
+        nonlocal lost
+        told = send.message
+        hides = host is newcomer and isinstance(told, Heartbeat) and told.capable
+        lost += hides
+        return hides
+
+    cluster.loses = loses
+    cluster.join(3)
+    cluster.run_until(lambda: lost > 0, within_us=10 * SECOND_US)  # it has the state
+    held_back = cluster.oracle.rounds
+    cluster.run_for(5 * SECOND_US)
+    assert cluster.oracle.rounds - held_back < 25
+    # At that pace it would take a minute.
+    cluster.run_until(lambda: cluster.oracle.rounds > held_back + 200, within_us=35 * SECOND_US)
+    before = cluster.oracle.rounds
+    cluster.run_for(SECOND_US)
+    assert cluster.oracle.rounds - before > 50
+    assert not is_member(cluster, 3)
+
+
+@pytest.mark.slow
+def test_newcomer_turns_to_another_member_when_the_holder_dies_in_mid_transfer() -> None:
+    cluster = training(4, 5, seed=11)
+    slow_down(cluster, 4, 200)
+    cluster.join(4)
+    cluster.run_until(lambda: fetches_state(cluster, 4), within_us=5 * SECOND_US)
+    holder = next(n for n in range(4) if f"from host-{n}" in cluster.status(4).pause)
+    cluster.run_for(SECOND_US // 4)
+    assert fetches_state(cluster, 4)
+    cluster.crash(holder)
+    cluster.run_until(lambda: is_member(cluster, 4), within_us=60 * SECOND_US)
+    assert "state not fetched" in events_of(cluster, 4)
+
+
+def test_newcomer_asks_the_nearest_member_for_the_state() -> None:
+    cluster = training(3, 4, seed=13)
+    newcomer = cluster.hosts[3]
+    for number, times in ((0, 40), (1, 1), (2, 40)):
+        other = cluster.hosts[number].node_id
+        cluster.network.congestion[other, newcomer.node_id] = times
+        cluster.network.congestion[newcomer.node_id, other] = times
+    newcomer.load_us = 5 * SECOND_US  # in which it measures its links
+    set_pace(cluster, 20_000)
+    watch = Watch(cluster)
+    cluster.join(3)
+    cluster.run_until(lambda: is_member(cluster, 3), within_us=30 * SECOND_US)
+    asked = [to.node for to, said in watch.of(newcomer) if isinstance(said, GetSnapshot)]
+    assert set(asked) == {cluster.hosts[1].node_id}
+
+
+@pytest.mark.parametrize("after_ms", [0, 30, 100, 400, 900, 1500])
+def test_catching_up_ends_cleanly_when_the_job_is_stopped_meanwhile(after_ms: int) -> None:
+    cluster = training(3, 4, seed=17)
+    slow_down(cluster, 3, 100)
+    cluster.join(3)
+    cluster.run_for(after_ms * 1000)
+    cluster.stop_job(1, job_of(cluster))
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3), within_us=10 * SECOND_US)
+    cluster.run_until(lambda: not any(h.workers for h in cluster.hosts), within_us=5 * SECOND_US)
+    cluster.submit(3)
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "finished" for n in range(4)),
+        within_us=60 * SECOND_US,
+    )
+
+
+def test_newcomer_that_cannot_run_the_job_says_why_and_is_admitted_when_it_has_ended() -> None:
+    cluster = training(3, 4, seed=19, epochs=40)
+    cluster.hosts[3].refusal = "there is no data set at /data/mnist"
+    cluster.join(3)
+    cluster.run_for(SECOND_US)
+    pause = cluster.status(3).pause
+    assert "when job sim-1 has ended" in pause
+    assert "cannot join the running job: there is no data set at /data/mnist" in pause
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3), within_us=60 * SECOND_US)
+    assert cluster.job_state(0) == "finished"
+
+
+def test_restarted_member_is_admitted_anew_while_the_job_runs() -> None:
+    cluster = training(3, 3, seed=23)
+    cluster.crash(2)
+    cluster.run_for(SECOND_US)
+    cluster.restart(2)
+    cluster.run_until(lambda: is_member(cluster, 2), within_us=5 * SECOND_US)
+    wait_until_it_computes(cluster, 2, within_us=SECOND_US)
+    assert [m.incarnation for m in cluster.status(0).members if m.name == "host-2"] == [2]
+
+
+# -- members that are behind ----------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sleeper", range(4))
+def test_member_that_slept_through_hundreds_of_rounds_takes_part_again(sleeper: int) -> None:
+    cluster = training(4, 4, seed=sleeper, unit_us=2_000)
+    before = cluster.status(sleeper).committed
+    cluster.pause(sleeper, for_us=6 * SECOND_US)
+    cluster.run_for(6 * SECOND_US)
+    assert cluster.status((sleeper + 1) % 4).committed > before + 100
+    watch = Watch(cluster)
+    cluster.run_for(SECOND_US // 10)
+    wait_until_it_computes(cluster, sleeper, within_us=3 * SECOND_US)
+    assert "state installed" in events_of(cluster, sleeper)
+    # What it had in hand when it fell asleep is void, and it never goes back.
+    told = [message for _, message in watch.of(cluster.hosts[sleeper])]
+    indices = [message.committed for message in told if isinstance(message, Heartbeat)]
+    assert indices == sorted(indices)
+    assert all(vote.index > before for vote in told if isinstance(vote, Ack))
+
+
+def test_member_that_missed_few_entries_needs_no_snapshot() -> None:
+    cluster = training(4, 4, seed=29)
+    set_pace(cluster, 50_000)  # rounds of 0.2 s
+    cluster.run_for(SECOND_US)
+    cluster.loses = lambda _host, send: (
+        isinstance(send.message, Commit | Entries) and send.to.node == cluster.hosts[3].node_id
+    )
+    behind = cluster.status(3).committed
+    cluster.run_until(lambda: cluster.status(0).committed >= behind + 3, within_us=20 * SECOND_US)
+    cluster.loses = lambda _host, _send: False
+    wait_until_it_computes(cluster, 3, within_us=10 * SECOND_US)
+    assert "state installed" not in events_of(cluster, 3)
+
+
+def test_member_that_missed_an_admission_goes_on_with_who_was_admitted_and_is_alone_left() -> None:
+    cluster = training(2, 3, seed=37)
+    set_pace(cluster, 50_000)  # rounds of 0.2 s: what is missed is kept
+    for one, other in ((0, 1), (1, 0), (2, 1), (1, 2)):
+        cluster.block(one, other)
+    missed = cluster.status(1).committed + 1
+    cluster.run_until(lambda: cluster.status(0).committed > missed, within_us=10 * SECOND_US)
+    cluster.join(2)
+    cluster.run_until(
+        lambda: [member.name for member in cluster.status(0).members][2:] == ["host-2"],
+        within_us=10 * SECOND_US,
+    )
+    wait_until_it_computes(cluster, 2, within_us=5 * SECOND_US)
+    assert len(cluster.status(1).members) == 2
+    assert cluster.status(2).committed - cluster.status(1).committed <= 8
+    # Only the newcomer is left, which is no member yet as far as host 1 knows.
+    cluster.crash(0)
+    cluster.unblock(1, 2)
+    cluster.unblock(2, 1)
+    reached = cluster.oracle.rounds
+    cluster.run_until(lambda: cluster.oracle.rounds > reached + 3, within_us=20 * SECOND_US)
+
+
+def test_member_whose_result_nobody_keeps_any_more_gets_a_snapshot() -> None:
+    cluster = SimCluster.formed(4, seed=31)
+    for host in cluster.hosts:
+        host.results_kept, host.unit_us = 2, 1_000
+    cluster.submit(0, epochs=NEVER_ENDS)
+    cluster.run_for(2 * SECOND_US)
+    cluster.pause(3, for_us=3 * SECOND_US)
+    cluster.run_for(3 * SECOND_US)
+    wait_until_it_computes(cluster, 3, within_us=3 * SECOND_US)
+    assert "state installed" in events_of(cluster, 3)
+
+
+# -- serving --------------------------------------------------------------------------------------
+
+
+def test_snapshot_is_of_the_state_after_a_committed_entry() -> None:
+    cluster = training(3, 4, seed=37)
+    watch = Watch(cluster)
+    cluster.join(3)
+    cluster.run_until(lambda: is_member(cluster, 3), within_us=5 * SECOND_US)
+    said = [message for host in cluster.hosts for _, message in watch.of(host)]
+    served = [message.checkpoint for message in said if isinstance(message, Snapshot)]
+    chosen = {m.entry.previous: m.entry for m in said if isinstance(m, Commit)}
+    assert served
+    assert all(chosen[found.entry.id()].state == found.state for found in served)
+
+
+def test_member_without_the_state_serves_no_snapshot() -> None:
+    cluster = training(3, 3, seed=41)
+    cluster.hosts[1].kill_worker(job_of(cluster), "ValueError: bad")
+    cluster.run_for(SECOND_US)
+    asker = cluster.hosts[2].member.id
+    watch = Watch(cluster)
+    node = cluster.hosts[1].node
+    assert node is not None
+    cluster.hosts[1].deliver(events.MessageReceived(asker, node.lineage, GetSnapshot()))
+    cluster.run_for(SECOND_US)
+    told = [message for _, message in watch.of(cluster.hosts[1])]
+    assert not any(isinstance(message, Snapshot) for message in told)
+    assert any(isinstance(message, Entries) for message in told)
+
+
+# -- workers --------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_member_whose_worker_is_started_again_takes_part_again_and_others_go_on_meanwhile() -> None:
+    cluster = training(3, 3, seed=43)
+    before = cluster.status(0).committed
+    cluster.hosts[1].crash_worker(job_of(cluster), "signal 9", restart_after_us=3 * SECOND_US)
+    cluster.run_for(2 * SECOND_US)
+    assert cluster.status(0).committed > before + 50
+    cluster.run_for(SECOND_US)
+    wait_until_it_computes(cluster, 1, within_us=3 * SECOND_US)
+
+
+def test_member_whose_worker_is_back_before_the_next_round_needs_no_snapshot() -> None:
+    cluster = training(3, 3, seed=47)
+    set_pace(cluster, 100_000)
+    cluster.run_for(SECOND_US)
+    cluster.hosts[1].crash_worker(job_of(cluster), "signal 9", restart_after_us=300_000)
+    wait_until_it_computes(cluster, 1, within_us=10 * SECOND_US)
+    assert "state installed" not in events_of(cluster, 1)
+
+
+def test_job_goes_on_without_a_failed_worker_and_fails_when_the_rest_is_no_quorum() -> None:
+    cluster = training(3, 3, seed=53)
+    job = job_of(cluster)
+    cluster.hosts[1].kill_worker(job, "ValueError: one")
+    before = cluster.status(0).committed
+    cluster.run_for(2 * SECOND_US)
+    assert cluster.status(0).committed > before + 50
+    assert [cluster.job_state(n) for n in range(3)] == ["running"] * 3
+    cluster.hosts[2].kill_worker(job, "ValueError: two")
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "failed" for n in range(3)), within_us=5 * SECOND_US
+    )
+    reason = cluster.jobs(0)[-1].reason
+    assert reason == "ValueError: one (on host-1)\nValueError: two (on host-2)"
+    cluster.run_until(lambda: not any(h.workers for h in cluster.hosts), within_us=SECOND_US)
+
+
+# -- jobs that start without everybody -------------------------------------------------------------
+
+
+def test_job_starts_without_a_member_that_is_gone_which_catches_up_when_it_is_back() -> None:
+    cluster = SimCluster.formed(4, seed=59)
+    cluster.crash(3)
+    cluster.run_for(SECOND_US // 10)
+    cluster.submit(1, epochs=NEVER_ENDS)
+    cluster.run_until(lambda: cluster.job_state(0) in ("running", "waiting"), within_us=SECOND_US)
+    cluster.run_for(SECOND_US)
+    assert cluster.jobs(0)[-1].round > 20
+    cluster.restart(3)
+    wait_until_it_computes(cluster, 3, within_us=5 * SECOND_US)
+
+
+def test_job_starts_without_a_member_that_sleeps_which_catches_up_when_it_wakes() -> None:
+    cluster = SimCluster.formed(4, seed=61)
+    set_pace(cluster, 1_000)
+    cluster.pause(3, for_us=8 * SECOND_US)
+    cluster.run_for(4 * SECOND_US)
+    cluster.submit(1, epochs=NEVER_ENDS)
+    cluster.run_until(lambda: cluster.jobs(0) != (), within_us=SECOND_US)
+    cluster.run_for(4 * SECOND_US)
+    assert cluster.jobs(0)[-1].round > 20
+    wait_until_it_computes(cluster, 3, within_us=5 * SECOND_US)
+
+
+def test_submitted_job_starts_though_the_leader_dies_while_members_prepare() -> None:
+    cluster = SimCluster.formed(4, seed=67)
+    cluster.run_for(5 * SECOND_US)
+    leader = next(n for n in range(4) if cluster.status(0).leader == f"host-{n}")
+    origin = (leader + 1) % 4
+    for host in cluster.hosts:
+        host.load_us = 2 * SECOND_US
+    cluster.submit(origin)
+    cluster.run_for(SECOND_US)
+    cluster.crash(leader)
+    cluster.run_until(
+        lambda: any(r.error == "" for r in cluster.hosts[origin].replies),
+        within_us=20 * SECOND_US,
+    )
+    rest = [n for n in range(4) if n != leader]
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "finished" for n in rest), within_us=60 * SECOND_US
+    )

@@ -1,0 +1,469 @@
+"""What once brought a cluster, a node or a user's request to a halt: an example of each."""
+
+import pytest
+
+from greedw_p2p.config import Member
+from greedw_p2p.ids import Incarnation, LineageId, NodeId
+from greedw_p2p.limits import MEMBERS_MAX
+from greedw_p2p.log.entry import EntryKind
+from greedw_p2p.membership.gossip_update import GossipUpdate, Liveness
+from greedw_p2p.node import events
+from greedw_p2p.node.effects import Send
+from greedw_p2p.testing.cluster import SimCluster
+from greedw_p2p.testing.host import SimHost
+from greedw_p2p.testing.network import NetworkOptions
+from greedw_p2p.wire.messages import (
+    Accept,
+    AttemptFailureReport,
+    Commit,
+    Declined,
+    Entries,
+    Gossip,
+    PrepareJob,
+    RequestFault,
+    Start,
+)
+
+SECOND_US = 1_000_000
+
+
+def training(hosts: int, seed: int, epochs: int = 20) -> SimCluster:
+    cluster = SimCluster.formed(hosts, seed)
+    cluster.submit(hosts - 1, epochs=epochs)
+    cluster.run_until(lambda: cluster.job_state(0) == "running", within_us=20 * SECOND_US)
+    return cluster
+
+
+def finished(cluster: SimCluster, *numbers: int) -> bool:
+    return all(cluster.job_state(number) == "finished" for number in numbers)
+
+
+def leader_of(cluster: SimCluster) -> int:
+    leader = cluster.status(0).leader
+    return next(n for n, host in enumerate(cluster.hosts) if host.name == leader)
+
+
+def has_share(cluster: SimCluster, name: str) -> bool:
+    topology = cluster.status(leader_of(cluster)).topology
+    return topology is not None and topology.shares.get(name, 0) > 0
+
+
+def errors_of(cluster: SimCluster, number: int) -> list[str]:
+    return [reply.error for reply in cluster.hosts[number].replies]
+
+
+class Losing:
+    """Loses the first messages of a kind between each pair of hosts."""
+
+    def __init__(self, kind: type, count: int = 1) -> None:
+        self.kind, self.count = kind, count
+        self.lost: dict[tuple[str, str], int] = {}
+
+    def __call__(self, host: SimHost, send: Send) -> bool:
+        pair = (host.name, send.to.node)
+        if not isinstance(send.message, self.kind) or self.lost.get(pair, 0) == self.count:
+            return False
+        self.lost[pair] = self.lost.get(pair, 0) + 1
+        return True
+
+
+class CutAtAccept:
+    """Loses what is on its way down the tree in the moment the first round is proposed."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self.cluster, self.is_done = cluster, False
+
+    def __call__(self, host: SimHost, send: Send) -> bool:
+        message = send.message
+        is_round = isinstance(message, Accept) and message.entry.kind is EntryKind.ROUND
+        if is_round and not self.is_done:
+            self.is_done = True
+            for one in self.cluster.hosts:
+                for other in self.cluster.hosts:
+                    self.cluster.network.cut(one.node_id, other.node_id, "bulk")
+        return False
+
+
+# -- newcomers and stragglers ---------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_newcomer_is_not_admitted_by_the_entry_that_starts_a_job(seed: int) -> None:
+    cluster = SimCluster(3, seed, NetworkOptions(delay_us_min=20_000, delay_us_max=60_000))
+    cluster.found()
+    cluster.join(1)
+    cluster.run_until(lambda: cluster.are_members(0, 1), within_us=30 * SECOND_US)
+    cluster.join(2)
+    cluster.run_for(350_000)
+    cluster.submit(0)
+    cluster.run_until(lambda: finished(cluster, 0, 1), within_us=60 * SECOND_US)
+
+
+def test_member_that_missed_more_entries_than_are_kept_takes_part_again() -> None:
+    cluster = SimCluster(9, seed=6)
+    cluster.found()
+    for number in (1, 2):
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=30 * SECOND_US)
+    cluster.run_for(8 * SECOND_US)
+    away = next(n for n in (2, 1) if n != leader_of(cluster))
+    near = 3 - away
+    before = cluster.status(0).committed
+    cluster.pause(away, for_us=60 * SECOND_US)
+    for number in range(3, 9):
+        cluster.join(number)
+        cluster.run_for(3 * SECOND_US)
+        cluster.leave(number)
+        cluster.run_for(3 * SECOND_US)
+    assert cluster.status(0).committed > before + 8
+    cluster.run_for(40 * SECOND_US)
+    cluster.submit(near)
+    cluster.run_until(lambda: finished(cluster, 0, 1, 2), within_us=20 * SECOND_US)
+
+
+def test_nodes_that_come_and_go_do_not_fill_gossip_beyond_a_message() -> None:
+    cluster = SimCluster.formed(3, seed=7)
+    longest = 0
+
+    def measure(_host: SimHost, send: Send) -> bool:
+        nonlocal longest
+        if isinstance(send.message, Gossip):
+            longest = max(longest, len(send.message.updates))
+        return False
+
+    cluster.loses = measure
+    life = cluster.hosts[1].member
+    for batch in range(4):
+        rumours = tuple(
+            GossipUpdate(
+                Member(NodeId(f"{batch:02x}{number:030x}"), Incarnation(1), "gone", life.address),
+                0,
+                Liveness.LEFT,
+            )
+            for number in range(150)
+        )
+        message = Gossip(rumours, (), requests_reply=False)
+        lineage = LineageId(cluster.status(0).lineage)
+        cluster.hosts[0].deliver(events.MessageReceived(life.id, lineage, message))
+        cluster.run_for(SECOND_US)
+    cluster.run_for(15 * SECOND_US)
+    assert 32 < longest <= MEMBERS_MAX
+    assert cluster.are_members(0, 1, 2)
+
+
+# -- lost messages and lost bytes -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", [Start, Accept, Commit, PrepareJob])
+def test_round_ends_though_the_first_messages_of_a_kind_are_lost(kind: type) -> None:
+    cluster = SimCluster.formed(4, seed=8)
+    cluster.loses = Losing(kind, 2)
+    cluster.submit(1)
+    cluster.run_until(lambda: finished(cluster, *range(4)), within_us=60 * SECOND_US)
+
+
+@pytest.mark.parametrize("pair", [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)])
+def test_broken_attempt_is_replaced_though_the_word_of_it_is_lost(pair: tuple[int, int]) -> None:
+    cluster = training(4, seed=17)
+    cluster.loses = Losing(AttemptFailureReport)
+    cluster.run_for(50_000)
+    cluster.drop_bulk(*pair)
+    cluster.run_until(lambda: finished(cluster, *range(4)), within_us=60 * SECOND_US)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_result_that_got_lost_in_the_tree_is_fetched(seed: int) -> None:
+    cluster = SimCluster.formed(5, seed)
+    cluster.loses = CutAtAccept(cluster)
+    cluster.submit(0)
+    cluster.run_until(lambda: finished(cluster, *range(5)), within_us=60 * SECOND_US)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_job_ends_also_where_the_result_of_its_last_round_never_comes(seed: int) -> None:
+    cluster = SimCluster.formed(5, seed)
+    cut = CutAtAccept(cluster)
+    cluster.loses = cut
+    job = cluster.submit(0, epochs=100)
+    cluster.run_until(lambda: cut.is_done, within_us=20 * SECOND_US)
+    for number in range(5):
+        cluster.stop_job(number, job)
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "stopped" for n in range(5)), within_us=30 * SECOND_US
+    )
+    cluster.submit(1)
+    cluster.run_until(lambda: finished(cluster, *range(5)), within_us=60 * SECOND_US)
+
+
+# -- leaving --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hosts", [2, 3, 5])
+@pytest.mark.parametrize("seed", range(4))
+def test_all_that_leave_within_a_tick_get_out(hosts: int, seed: int) -> None:
+    cluster = SimCluster.formed(hosts, seed)
+    requests: list[tuple[int, int]] = []
+    for number in range(hosts):
+        requests.append((number, cluster.leave(number)))
+        cluster.run_for(seed * 20_000)
+    cluster.run_until(lambda: all(h.stopped for h in cluster.hosts), within_us=10 * SECOND_US)
+    for number, request in requests:
+        assert [(r.request, r.error) for r in cluster.hosts[number].replies] == [(request, "")]
+
+
+def test_leave_waits_for_a_round_that_takes_long() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    for host in cluster.hosts:
+        host.unit_us = 5 * SECOND_US
+    cluster.submit(0)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.leave(2)
+    cluster.run_until(lambda: cluster.hosts[2].stopped is not None, within_us=60 * SECOND_US)
+    assert errors_of(cluster, 2) == [""]
+
+
+def test_leader_that_leaves_stays_until_the_others_know_of_it() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    cluster.run_for(8 * SECOND_US)
+    leader = leader_of(cluster)
+    cluster.loses = lambda _host, send: isinstance(send.message, Commit | Entries)
+    cluster.leave(leader)
+    cluster.run_for(3 * SECOND_US)
+    assert cluster.status(leader).state.value == "leaving"
+    cluster.loses = lambda _host, _send: False
+    cluster.run_until(lambda: cluster.hosts[leader].stopped is not None, within_us=5 * SECOND_US)
+    assert cluster.are_members(*(n for n in range(3) if n != leader))
+
+
+def test_leave_does_not_wait_for_a_leader_that_is_gone() -> None:
+    cluster = SimCluster.formed(5, seed=3)
+    cluster.run_for(8 * SECOND_US)
+    leader = leader_of(cluster)
+    leaver = (leader + 1) % 5
+    cluster.crash(leader)
+    request = cluster.leave(leaver)
+    cluster.run_until(lambda: cluster.hosts[leaver].stopped is not None, within_us=5 * SECOND_US)
+    assert [(r.request, r.error) for r in cluster.hosts[leaver].replies] == [(request, "")]
+
+
+def test_leave_is_given_up_with_the_leaders_name_when_no_quorum_is_left() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    cluster.run_for(8 * SECOND_US)
+    leader = leader_of(cluster)
+    leaver = (leader + 1) % 3
+    for number in {0, 1, 2} - {leaver}:
+        cluster.crash(number)
+    cluster.leave(leaver)
+    cluster.run_until(lambda: errors_of(cluster, leaver) != [], within_us=20 * SECOND_US)
+    assert f"the leader (host-{leader}) is not reachable" in errors_of(cluster, leaver)[0]
+    assert cluster.hosts[leaver].replies[0].fault is RequestFault.UNREACHABLE
+    assert cluster.status(leaver).state.value == "frozen"
+
+
+@pytest.mark.parametrize("wait_ms", range(12))
+def test_newcomer_that_leaves_at_once_does_not_stay_as_a_dead_member(wait_ms: int) -> None:
+    cluster = SimCluster(3, seed=5)
+    cluster.found()
+    cluster.join(1)
+    cluster.run_until(lambda: cluster.are_members(0, 1), within_us=30 * SECOND_US)
+    cluster.join(2)
+    cluster.run_until(lambda: cluster.status(2).committed > 0, within_us=5 * SECOND_US)
+    cluster.run_for(wait_ms * 1000)
+    cluster.leave(2)
+    cluster.run_until(lambda: cluster.hosts[2].stopped is not None, within_us=5 * SECOND_US)
+    cluster.run_until(lambda: cluster.are_members(0, 1), within_us=5 * SECOND_US)
+
+
+# -- jobs that do not start -----------------------------------------------------------------------
+
+
+def test_stop_waits_for_a_round_that_takes_long() -> None:
+    cluster = SimCluster.formed(3, seed=3)
+    for host in cluster.hosts:
+        host.unit_us = 5 * SECOND_US
+    job = cluster.submit(0)
+    cluster.run_until(lambda: cluster.job_state(2) == "running", within_us=20 * SECOND_US)
+    cluster.stop_job(2, job)
+    cluster.run_until(lambda: errors_of(cluster, 2) != [], within_us=60 * SECOND_US)
+    assert errors_of(cluster, 2) == [""]
+    assert cluster.job_state(2) == "stopped"
+
+
+def ask(cluster: SimCluster, wish: str, number: int, victim: int) -> None:
+    if wish == "stop":
+        cluster.stop_job(number, cluster.hosts[number].node.ledger.job.spec.id)
+    elif wish == "leave":
+        cluster.leave(number)
+    else:
+        cluster.evict(number, victim)
+
+
+def in_a_long_round() -> tuple[SimCluster, int, list[int]]:
+    """Return five that have just begun a round of 40 s, their leader, and the others."""
+    cluster = SimCluster.formed(5, seed=4)
+    for host in cluster.hosts:
+        host.unit_us = 10 * SECOND_US
+    cluster.submit(0, samples=400, batch=20)
+    ledger = cluster.hosts[0].node.ledger
+    cluster.run_until(lambda: ledger.job and ledger.job.next_round, within_us=60 * SECOND_US)
+    cluster.run_for(2 * SECOND_US)
+    leader = leader_of(cluster)
+    return cluster, leader, [number for number in range(5) if number != leader]
+
+
+@pytest.mark.parametrize("wish", ["stop", "leave", "evict"])
+@pytest.mark.parametrize("leader_dies", [False, True])
+def test_request_waits_for_a_long_round_whoever_ends_it(wish: str, leader_dies: bool) -> None:
+    cluster, leader, (other, *_, asker) = in_a_long_round()
+    victim = leader if leader_dies else other
+    cluster.crash(victim)
+    cluster.run_for(12 * SECOND_US)
+    ask(cluster, wish, asker, victim)
+    asked_us, before = cluster.agenda.now_us, len(errors_of(cluster, asker))
+    ledger = cluster.hosts[asker].node.ledger
+    rounds = ledger.job.next_round
+    cluster.run_until(lambda: errors_of(cluster, asker)[before:], within_us=200 * SECOND_US)
+    assert ledger.job.next_round == rounds + 1
+    assert errors_of(cluster, asker)[before:] == [""]
+    assert cluster.agenda.now_us - asked_us > 15 * SECOND_US, "or it has not had to wait"
+
+
+@pytest.mark.parametrize("wish", ["stop", "leave", "evict"])
+def test_request_is_given_up_where_the_leader_lives_and_cannot_be_told(wish: str) -> None:
+    cluster, leader, (other, *_, asker) = in_a_long_round()
+    cluster.crash(other)
+    cluster.block(leader, asker)
+    cluster.block(asker, leader)
+    cluster.run_for(12 * SECOND_US)
+    ask(cluster, wish, asker, other)
+    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
+
+
+def test_stop_that_has_failed_is_not_carried_out_by_a_later_leader() -> None:
+    cluster, leader, others = in_a_long_round()
+    cluster.crash(leader)
+    cluster.run_for(8 * SECOND_US)
+    owner = cluster.hosts[others[0]].node._voting.open.active_ballot.owner
+    successor = next(n for n in others if cluster.hosts[n].node_id == owner)
+    other, *_, asker = (n for n in others if n != successor)
+    cluster.block(successor, asker)
+    cluster.block(asker, successor)
+    cluster.run_for(5 * SECOND_US)
+    ask(cluster, "stop", asker, leader)
+    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=200 * SECOND_US)
+    cluster.run_for(240 * SECOND_US)
+    assert cluster.job_state(other) == "running"
+
+
+def test_second_job_does_not_wait_for_the_round_of_a_dead_leader() -> None:
+    cluster, leader, (*_, asker) = in_a_long_round()
+    cluster.crash(leader)
+    cluster.run_for(8 * SECOND_US)
+    cluster.submit(asker)
+    cluster.run_until(lambda: any(errors_of(cluster, asker)), within_us=16 * SECOND_US)
+
+
+@pytest.mark.parametrize("stopper", [0, 1, 2])
+def test_job_that_is_only_preparing_can_be_stopped(stopper: int) -> None:
+    cluster = SimCluster.formed(3, seed=4)
+    cluster.hosts[1].load_us = 30 * SECOND_US
+    job = cluster.submit(0)
+    cluster.run_until(lambda: cluster.job_state(stopper) == "preparing", within_us=5 * SECOND_US)
+    cluster.run_for(SECOND_US)
+    cluster.stop_job(stopper, job)
+    cluster.run_until(lambda: not any(h.workers for h in cluster.hosts), within_us=5 * SECOND_US)
+    cluster.run_for(40 * SECOND_US)
+    assert f"stopped by a user at host-{stopper}" in errors_of(cluster, 0)
+    assert "" in errors_of(cluster, stopper)
+    assert all(cluster.jobs(n) == () for n in range(3))
+
+
+def test_declined_job_leaves_no_worker_behind_though_the_word_of_it_is_lost() -> None:
+    cluster = SimCluster.formed(4, seed=5)
+    cluster.hosts[1].refusal = "no data"
+    cluster.hosts[1].load_us = SECOND_US
+    cluster.loses = Losing(Declined)
+    cluster.submit(2)
+    cluster.run_until(lambda: errors_of(cluster, 2) != [], within_us=20 * SECOND_US)
+    assert errors_of(cluster, 2) == [
+        "host-1 cannot run it: no data\nOr train without it: --without host-1"
+    ]
+    cluster.run_until(
+        lambda: (
+            all(not h.workers for h in cluster.hosts)
+            and all(cluster.jobs(n) == () for n in range(4))
+        ),
+        within_us=30 * SECOND_US,
+    )
+
+
+@pytest.mark.parametrize("victim", [0, 1, 2])
+def test_job_is_refused_when_a_worker_dies_before_the_start(victim: int) -> None:
+    cluster = SimCluster.formed(3, seed=9)
+    slow = 1 if victim == 2 else 2
+    cluster.hosts[slow].load_us = 10 * SECOND_US
+    job = cluster.submit(0)
+    cluster.run_until(
+        lambda: all(cluster.job_state(n) == "preparing" for n in range(3)), within_us=SECOND_US
+    )
+    cluster.run_for(100_000)
+    cluster.hosts[victim].kill_worker(job, "worker died: signal 9")
+    # Not at once: the slow one may have something to say, too.
+    cluster.run_until(lambda: errors_of(cluster, 0) != [], within_us=3 * SECOND_US)
+    # The one where it was submitted cannot be left out.
+    way_out = f"\nOr train without it: --without host-{victim}" if victim else ""
+    why = f"host-{victim} cannot run it: worker died: signal 9"
+    assert errors_of(cluster, 0) == [f"{why}{way_out}"]
+    assert cluster.oracle.rounds == 0
+
+
+def test_member_that_was_not_asked_until_the_start_catches_up() -> None:
+    cluster = SimCluster.formed(3, seed=10)
+    cluster.hosts[1].load_us = 20 * SECOND_US
+    cluster.submit(0, epochs=50)
+    cluster.run_until(lambda: cluster.job_state(2) == "preparing", within_us=SECOND_US)
+    cluster.run_for(SECOND_US)
+    cluster.loses = lambda _host, send: (
+        isinstance(send.message, PrepareJob) and send.to.node == cluster.hosts[2].node_id
+    )
+    cluster.run_until(lambda: finished(cluster, 0, 1, 2), within_us=40 * SECOND_US)
+    assert [n.event for n in cluster.hosts[2].notes].count("state installed") == 1
+    assert len(set(cluster.jobs(0)[-1].digests.values())) == 1
+
+
+def test_leaver_does_not_wait_for_ever_for_members_that_are_not_heard_any_more() -> None:
+    cluster = SimCluster.formed(3, seed=97)
+    cluster.run_for(8 * SECOND_US)
+    names = {status.name: number for number, status in enumerate(cluster.statuses())}
+    leader = names[cluster.status(0).leader or ""]
+    leaver = next(n for n in range(3) if n != leader)
+    request = cluster.leave(leaver)
+    cluster.run_until(
+        lambda: all(len(cluster.status(n).members) == 2 for n in range(3)), within_us=SECOND_US
+    )
+    for number in set(range(3)) - {leaver}:
+        cluster.crash(number)
+    cluster.run_until(lambda: cluster.hosts[leaver].stopped is not None, within_us=20 * SECOND_US)
+    assert [(r.request, r.error) for r in cluster.hosts[leaver].replies] == [(request, "")]
+
+
+@pytest.mark.slow
+def test_member_that_sleeps_does_not_find_every_entry_of_the_meantime_when_it_wakes_up() -> None:
+    cluster = training(3, seed=5, epochs=1000)
+    sleeper = next(number for number in range(3) if number != leader_of(cluster))
+    told: list[int] = []
+
+    def count(host: SimHost, send: Send) -> bool:
+        is_entry = isinstance(send.message, Accept | Commit)
+        if is_entry and send.to == cluster.hosts[sleeper].member.id:
+            told.append(cluster.agenda.now_us)
+        return False
+
+    cluster.loses = count
+    before, asleep_us = cluster.status(leader_of(cluster)).committed, cluster.agenda.now_us
+    cluster.pause(sleeper, for_us=10 * SECOND_US)
+    cluster.run_for(10 * SECOND_US)
+    assert cluster.status(leader_of(cluster)).committed > before + 100
+    assert not [at for at in told if at > asleep_us + 4 * SECOND_US]
+    name = cluster.hosts[sleeper].name
+    cluster.run_until(lambda: has_share(cluster, name), within_us=3 * SECOND_US)

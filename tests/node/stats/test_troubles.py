@@ -1,0 +1,160 @@
+"""A cluster that trains at a fraction of its speed says so, and at whom that lies."""
+
+import pytest
+
+from greedw_p2p.node.effects import Send
+from greedw_p2p.node.status import HealthWarning
+from greedw_p2p.testing.cluster import SimCluster
+from greedw_p2p.testing.host import SimHost
+from greedw_p2p.testing.network import NetworkOptions
+from greedw_p2p.wire.messages import Accept, Heartbeat
+
+pytestmark = pytest.mark.usefixtures("whole_probes")
+
+SECOND_US = 1_000_000
+SLOW_LINKS = NetworkOptions(
+    delay_us_min=5_000, delay_us_max=80_000, jitter_us_max=20_000, bytes_per_us=2
+)
+
+
+def training(hosts: int, seed: int, *, unit_us: int = 200_000) -> SimCluster:
+    cluster = SimCluster.formed(hosts, seed)
+    set_pace(cluster, unit_us)
+    cluster.submit(0, epochs=100_000)
+    cluster.run_until(lambda: cluster.oracle.rounds >= 5, within_us=20 * SECOND_US)
+    return cluster
+
+
+def set_pace(cluster: SimCluster, unit_us: int) -> None:
+    for host in cluster.hosts:
+        host.unit_us = unit_us
+
+
+def concerns_of(cluster: SimCluster) -> list[tuple[HealthWarning, ...]]:
+    return [status.concerns for status in cluster.statuses()]
+
+
+def watched(cluster: SimCluster, seconds: int) -> set[str]:
+    """Let time pass, and return all that any host was concerned about."""
+    told: set[str] = set()
+    for _ in range(seconds):
+        cluster.run_for(SECOND_US)
+        told |= {concern.text for concerns in concerns_of(cluster) for concern in concerns}
+    return told
+
+
+@pytest.mark.slow
+def test_nothing_is_wrong_with_slow_links_a_slow_machine_a_newcomer_and_one_that_is_lost() -> None:
+    cluster = SimCluster(5, 3, SLOW_LINKS)
+    cluster.found()
+    for number in (1, 2, 3):
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2, 3), within_us=30 * SECOND_US)
+    set_pace(cluster, 50_000)
+    cluster.hosts[1].unit_us = 200_000
+    cluster.submit(0, epochs=100_000)
+    assert watched(cluster, 40) == set()
+    cluster.join(4)
+    assert watched(cluster, 40) == set()
+    cluster.crash(2)
+    assert watched(cluster, 10) == set()
+    cluster.restart(2)
+    assert watched(cluster, 40) == set()
+
+
+def test_rounds_that_take_many_times_as_long_as_they_should_are_told_at_every_member() -> None:
+    cluster = training(3, seed=4, unit_us=10_000)
+    proposed: set[tuple[str, str, int]] = set()
+
+    def loses_the_first(host: SimHost, send: Send) -> bool:
+        """Let each entry wait until it is proposed once more."""
+        if not isinstance(send.message, Accept) or send.to == host.member.id:
+            return False
+        key = (host.name, send.to.node, send.message.entry.index)
+        is_first = key not in proposed
+        proposed.add(key)
+        return is_first
+
+    cluster.loses = loses_the_first
+    cluster.run_for(70 * SECOND_US)
+    for concerns in concerns_of(cluster):
+        (concern,) = concerns
+        assert concern.subject == "rounds"
+        assert "by the speeds of machines and links" in concern.text
+    cluster.loses = lambda _host, _send: False
+    set_pace(cluster, 200_000)
+    cluster.run_for(70 * SECOND_US)
+    assert concerns_of(cluster) == [(), (), ()]
+
+
+@pytest.mark.slow
+def test_newcomer_for_which_rounds_have_waited_for_a_minute_is_named() -> None:
+    cluster = SimCluster(4, seed=7)
+    cluster.found()
+    for number in (1, 2):
+        cluster.join(number)
+    cluster.run_until(lambda: cluster.are_members(0, 1, 2), within_us=30 * SECOND_US)
+    set_pace(cluster, 10_000)
+    cluster.submit(0, epochs=100_000)
+    cluster.run_until(lambda: cluster.oracle.rounds >= 5, within_us=20 * SECOND_US)
+    newcomer = cluster.hosts[3]
+    for host in cluster.hosts[:3]:
+        cluster.network.congestion[newcomer.node_id, host.node_id] = 300
+        cluster.network.congestion[host.node_id, newcomer.node_id] = 300
+    cluster.loses = lambda host, send: (
+        host is newcomer and isinstance(send.message, Heartbeat) and send.message.capable
+    )
+    cluster.join(3)
+    told = watched(cluster, 90)
+    assert all("the others wait for host-3, which catches up" in text for text in told)
+    assert told
+
+
+@pytest.mark.slow
+def test_link_that_breaks_again_and_again_is_named_until_it_holds() -> None:
+    cluster = training(3, seed=5)
+    for _ in range(10):
+        cluster.run_for(5 * SECOND_US)
+        cluster.drop_bulk(0, 1)
+        cluster.drop_bulk(0, 2)
+    named = [c for concerns in concerns_of(cluster) for c in concerns if c.subject == "attempts"]
+    assert named
+    assert all("host-0" in concern.text for concern in named)
+    cluster.run_for(125 * SECOND_US)
+    assert concerns_of(cluster) == [(), (), ()]
+
+
+def test_member_that_answers_and_never_says_how_it_is_is_named_by_the_others() -> None:
+    cluster = training(3, seed=6)
+    mute = cluster.hosts[1]
+    cluster.loses = lambda host, send: host is mute and isinstance(send.message, Heartbeat)
+    cluster.run_for(40 * SECOND_US)
+    for number in (0, 2):
+        texts = [concern.text for concern in cluster.status(number).concerns]
+        assert any("host-1 answers, but has not said how it is" in text for text in texts)
+
+
+def test_daemon_whose_clock_does_not_tick_says_so_itself() -> None:
+    cluster = training(2, seed=7)
+    node = cluster.hosts[1].node
+    assert node is not None
+    (concern,) = node.status(cluster.agenda.now_us + 60 * SECOND_US).concerns[:1]
+    assert "greedwd on host-1 has stood still" in concern.text
+    assert concern.advice.startswith("restart greedwd on host-1")
+
+
+def test_member_whose_worker_has_failed_is_told_of_by_itself_the_leader_and_later_all() -> None:
+    cluster = training(3, seed=8)
+    leader = next(n for n in range(3) if cluster.status(0).leader == f"host-{n}")
+    idle, third = (n for n in range(3) if n != leader)
+    job = cluster.jobs(0)[-1].id
+    cluster.hosts[idle].kill_worker(job, "worker died: signal 9\nits last lines")
+    cluster.run_for(30 * SECOND_US)
+    (own,) = cluster.status(idle).concerns
+    assert own.text == f"job {job} goes on without host-{idle}: worker died: signal 9"
+    (told,) = cluster.status(leader).concerns
+    assert told.text == f"the job goes on without host-{idle}: worker died: signal 9"
+    assert cluster.status(third).concerns == ()
+    cluster.run_for(40 * SECOND_US)
+    (concern,) = cluster.status(third).concerns
+    assert concern.text.startswith(f"host-{idle} has not computed for ")
