@@ -185,7 +185,7 @@ def host(directory: Annotated[Path, typer.Argument(help="The lab's directory.")]
         def work(cluster: LocalCluster) -> None:
             conditions = _start_cluster(cluster, nodes, kernel)
             (directory / _READY_FILE).touch()
-            cluster.hurry = True  # the whole lab is removed, so skip graceful leaves
+            cluster.skip_waits = True  # the whole lab is removed, so skip graceful leaves
             _serve(cluster, spec, conditions, kernel)
 
         with_local_cluster(spec.names, work, directory=directory, network=kernel)
