@@ -189,6 +189,7 @@ def _adding(add: Add, vector: Floats, children: int) -> Callable[[], None]:
 
 
 def _told(work: Callable[[], None]) -> str:
+    work()  # the first call compiles the kernel
     times_ms: list[float] = []
     for _ in range(TURNS):
         began = time.thread_time()
