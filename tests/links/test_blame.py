@@ -1,4 +1,4 @@
-"""Whose limit a held flow was: both ends together, message by message."""
+"""Bottleneck attribution for network-limited flows, message by message at both ends."""
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.attribution import (
@@ -16,11 +16,11 @@ from greedw_p2p.links.traffic_summary import BandwidthLevel, summarize_windows
 
 A, B, C, D = (NodeId(f"{number:032x}") for number in range(4))
 FAST = 2_500_000
-"""Bytes in a window of what all nodes and pairs here can do."""
+"""Capacity of every node and link in these tests, in bytes per window."""
 
 
 class End:
-    """A node's end of its flows."""
+    """One node's capacity estimates and bottleneck attributor."""
 
     def __init__(self) -> None:
         self.up, self.down = Capacity(), Capacity()
@@ -31,7 +31,7 @@ class End:
     def sees(
         self, now_us: int = 0, *, windows: int = 5, **flows: tuple[int, int, bool]
     ) -> dict[NodeId, LimitedFlowReport]:
-        """Take in windows of (sent, received, held) with the named nodes."""
+        """Observe windows of (sent, received, limited) per peer and return the reports."""
         by_name = {"a": A, "b": B, "c": C, "d": D}
         window = Window(
             WINDOW_US,
@@ -78,11 +78,11 @@ def _held(nbytes: int, *, own: bool = False, alone: bool = False) -> LimitedFlow
 # -- the sender ------------------------------------------------------------------------------------
 
 
-def test_flows_that_starved_are_told_to_nobody() -> None:
+def test_starved_flows_are_not_reported() -> None:
     assert End().sees(b=(FAST // 9, 0, False), c=(FAST // 9, FAST, False)) == {}
 
 
-def test_a_node_that_sends_all_it_can_says_so_and_is_not_lowered_by_much() -> None:
+def test_sender_at_capacity_reports_itself_as_the_bottleneck_and_keeps_its_estimate() -> None:
     end = End()
     told = end.sees(b=(FAST // 2, 0, True), c=(FAST // 2, 0, True))
     assert all(held.is_sender_limited for held in told.values())
@@ -91,7 +91,7 @@ def test_a_node_that_sends_all_it_can_says_so_and_is_not_lowered_by_much() -> No
     assert end.up.codes == _codes(FAST)
 
 
-def test_a_sender_of_several_held_flows_is_lowered_unless_their_receivers_were_full() -> None:
+def test_sender_of_several_limited_flows_is_lowered_only_by_sender_verdicts() -> None:
     for blame, lowered in (
         (FlowBottleneck.SENDER, True),
         (FlowBottleneck.RECEIVER, False),
@@ -101,12 +101,14 @@ def test_a_sender_of_several_held_flows_is_lowered_unless_their_receivers_were_f
         told = end.sees(b=(FAST // 8, 0, True), c=(FAST // 8, 0, True))
         assert all(held.is_sender_limited for held in told.values())
         for peer, held in told.items():
-            assert end.up.codes == _codes(FAST), "not before everybody has answered"
+            assert end.up.codes == _codes(FAST), (
+                "the estimate must not change before all verdicts arrive"
+            )
             end.is_told(peer, held.number, blame)
         assert end.up.codes == (_codes(FAST // 4) if lowered else _codes(FAST))
 
 
-def test_a_sender_of_one_held_flow_holds_nobody_to_be_the_limit() -> None:
+def test_sender_of_one_limited_flow_does_not_claim_to_be_the_bottleneck() -> None:
     end = End()
     told = end.sees(b=(FAST // 8, 0, True), c=(FAST // 3, 0, False))
     assert {peer: held.is_sender_limited for peer, held in told.items()} == {B: False}
@@ -114,7 +116,7 @@ def test_a_sender_of_one_held_flow_holds_nobody_to_be_the_limit() -> None:
     assert end.up.codes == _codes(FAST)
 
 
-def test_a_leaf_is_lowered_by_its_one_flow_when_the_receiver_says_so() -> None:
+def test_leaf_with_one_flow_is_lowered_by_a_sender_verdict() -> None:
     end = End()
     told = end.sees(b=(FAST // 8, FAST // 8, True))
     assert told[B].has_single_neighbor
@@ -123,7 +125,7 @@ def test_a_leaf_is_lowered_by_its_one_flow_when_the_receiver_says_so() -> None:
     assert end.up.codes == _codes(FAST // 8)
 
 
-def test_answers_of_strangers_and_to_other_numbers_count_for_nothing() -> None:
+def test_verdicts_from_other_peers_or_for_other_reports_are_ignored() -> None:
     end = End()
     told = end.sees(b=(FAST // 8, 0, True))
     end.is_told(C, told[B].number, FlowBottleneck.SENDER)
@@ -131,7 +133,7 @@ def test_answers_of_strangers_and_to_other_numbers_count_for_nothing() -> None:
     assert end.up.codes == _codes(FAST)
 
 
-def test_attempts_of_one_window_each_add_up() -> None:
+def test_windows_of_single_window_attempts_accumulate() -> None:
     end = End()
     for now_us in range(2):
         end.sees(now_us, windows=1, b=(FAST // 8, 0, True))
@@ -144,7 +146,7 @@ def test_attempts_of_one_window_each_add_up() -> None:
 # -- the receiver ----------------------------------------------------------------------------------
 
 
-def test_a_receiver_waits_for_others_to_speak_and_then_answers_all() -> None:
+def test_receiver_waits_for_further_reports_and_then_answers_all() -> None:
     end = End()
     end.sees(b=(0, FAST // 2, False), c=(0, FAST // 2, False))
     end.hears(b=_held(FAST // 2))
@@ -155,7 +157,7 @@ def test_a_receiver_waits_for_others_to_speak_and_then_answers_all() -> None:
     assert end.down.codes == _codes(FAST)
 
 
-def test_a_receiver_of_several_flows_that_nothing_explains_is_the_limit() -> None:
+def test_receiver_of_several_unexplained_flows_is_the_bottleneck() -> None:
     end = End()
     end.sees(b=(0, FAST // 8, False), c=(0, FAST // 8, False))
     end.hears(b=_held(FAST // 8), c=_held(FAST // 8))
@@ -163,7 +165,7 @@ def test_a_receiver_of_several_flows_that_nothing_explains_is_the_limit() -> Non
     assert end.down.codes == _codes(FAST // 4)
 
 
-def test_flows_that_their_senders_explain_do_not_lower_the_receiver() -> None:
+def test_sender_limited_flows_do_not_lower_the_receiver() -> None:
     end = End()
     end.sees(b=(0, FAST // 8, False), c=(0, FAST // 8, False))
     end.hears(b=_held(FAST // 8, own=True), c=_held(FAST // 8, own=True))
@@ -171,7 +173,7 @@ def test_flows_that_their_senders_explain_do_not_lower_the_receiver() -> None:
     assert end.down.codes == _codes(FAST)
 
 
-def test_one_flow_is_put_down_to_the_end_without_another_neighbour() -> None:
+def test_single_flow_is_attributed_to_the_end_without_another_neighbor() -> None:
     hub = End()
     hub.sees(b=(0, FAST // 8, False), c=(0, FAST // 3, False))
     hub.hears(b=_held(FAST // 8, alone=True))
@@ -184,7 +186,7 @@ def test_one_flow_is_put_down_to_the_end_without_another_neighbour() -> None:
     assert hub.down.codes == _codes(FAST)
 
 
-def test_one_flow_between_two_hubs_or_two_leaves_is_put_down_to_the_pair() -> None:
+def test_single_flow_between_two_hubs_or_two_leaves_is_attributed_to_the_pair() -> None:
     for hub in (True, False):
         end = End()
         if hub:
@@ -197,7 +199,7 @@ def test_one_flow_between_two_hubs_or_two_leaves_is_put_down_to_the_pair() -> No
         assert end.down.codes == _codes(FAST)
 
 
-def test_two_flows_that_were_not_held_at_one_time_do_not_lower_the_receiver() -> None:
+def test_two_flows_limited_at_different_times_do_not_lower_the_receiver() -> None:
     end = End()
     windows = [
         Window(WINDOW_US, (FlowWindow(A, 0, *rates), FlowWindow(B, 0, *others)))
@@ -209,7 +211,7 @@ def test_two_flows_that_were_not_held_at_one_time_do_not_lower_the_receiver() ->
     assert end.down.codes == _codes(FAST)
 
 
-def test_a_receiver_that_has_seen_nothing_itself_never_answers() -> None:
+def test_receiver_without_its_own_measurements_never_answers() -> None:
     end = End()
     end.hears(b=_held(FAST // 8))
     assert end.judges(REPORT_WAIT_US) == {}

@@ -24,11 +24,11 @@ def _probed(mbit: float) -> Capacity:
     return capacity
 
 
-def test_nothing_is_known_before_anything_is_measured() -> None:
+def test_capacity_is_unknown_before_any_measurement() -> None:
     assert (Capacity().codes, Capacity().source) == (None, Source.NONE)
 
 
-def test_the_best_pair_holds_until_more_was_reached() -> None:
+def test_best_link_is_the_estimate_until_more_bandwidth_is_observed() -> None:
     capacity = _probed(100)
     assert (capacity.codes, capacity.source) == (_at(100).codes, Source.PROBE)
     capacity.record_lower_bound(_at(60), 0)
@@ -37,7 +37,7 @@ def test_the_best_pair_holds_until_more_was_reached() -> None:
     assert (capacity.codes, capacity.source) == (_at(180).codes, Source.AT_LEAST)
 
 
-def test_one_window_alone_may_be_a_burst_and_the_slower_of_two_counts() -> None:
+def test_single_window_is_ignored_as_a_burst_and_the_slower_of_two_counts() -> None:
     capacity = _probed(100)
     capacity.record_lower_bound(_at(300, windows=1), 0)
     assert capacity.codes == _at(100).codes
@@ -45,7 +45,7 @@ def test_one_window_alone_may_be_a_burst_and_the_slower_of_two_counts() -> None:
     assert capacity.codes == _at(200).codes
 
 
-def test_a_limit_near_what_is_known_refines_it() -> None:
+def test_limit_close_to_the_estimate_refines_it() -> None:
     capacity = _probed(100)
     for _ in range(12):
         assert capacity.record_limit(_at(95, windows=1), 0)
@@ -53,14 +53,14 @@ def test_a_limit_near_what_is_known_refines_it() -> None:
     assert capacity.source is Source.TRAFFIC
 
 
-def test_a_limit_that_may_be_anothers_does_not_pull_the_figure_along() -> None:
+def test_ambiguous_limits_do_not_drag_the_estimate_down() -> None:
     capacity = _probed(100)
     for mbit in (93, 87, 81, 75):
         capacity.record_limit(_at(mbit), 0, is_ambiguous=True)
     assert capacity.codes == _at(100).codes
 
 
-def test_a_far_lower_limit_is_believed_when_enough_windows_in_a_row_say_so() -> None:
+def test_much_lower_limit_is_accepted_after_enough_consecutive_windows() -> None:
     capacity = _probed(200)
     for _ in range(CONFIRMATION_WINDOWS - 1):
         assert capacity.record_limit(_at(20, windows=1), 0)
@@ -69,7 +69,7 @@ def test_a_far_lower_limit_is_believed_when_enough_windows_in_a_row_say_so() -> 
     assert capacity.codes == _at(20).codes
 
 
-def test_windows_on_both_sides_of_a_fast_one_are_not_in_a_row() -> None:
+def test_fast_window_resets_the_count_of_confirming_windows() -> None:
     capacity = _probed(200)
     for _ in range(9):
         capacity.record_limit(_at(20, windows=CONFIRMATION_WINDOWS - 1), 0)
@@ -77,14 +77,14 @@ def test_windows_on_both_sides_of_a_fast_one_are_not_in_a_row() -> None:
     assert capacity.codes == _at(200).codes
 
 
-def test_a_limit_is_withdrawn_when_far_more_is_seen_and_what_was_known_holds_again() -> None:
+def test_much_higher_bandwidth_withdraws_a_limit_and_restores_the_earlier_estimate() -> None:
     capacity = _probed(200)
     capacity.record_limit(_at(20), 0)
     capacity.record_lower_bound(_at(80), 60_000_000)
     assert (capacity.codes, capacity.source) == (_at(200).codes, Source.PROBE)
 
 
-def test_a_limit_moves_up_with_a_little_more() -> None:
+def test_slightly_higher_bandwidth_raises_the_limit() -> None:
     capacity = _probed(200)
     capacity.record_limit(_at(20), 0)
     capacity.record_lower_bound(_at(21), 0)
@@ -93,7 +93,7 @@ def test_a_limit_moves_up_with_a_little_more() -> None:
     assert (capacity.codes, capacity.source) == (_at(24).codes, Source.TRAFFIC)
 
 
-def test_a_limit_that_was_refuted_at_once_is_not_believed_again_for_a_while() -> None:
+def test_quickly_refuted_limit_is_ignored_until_the_refutation_expires() -> None:
     capacity = _probed(200)
     capacity.record_limit(_at(20), 0)
     capacity.record_lower_bound(_at(190), REFUTED_WITHIN_US - 1)
@@ -104,7 +104,7 @@ def test_a_limit_that_was_refuted_at_once_is_not_believed_again_for_a_while() ->
     assert capacity.codes == _at(20).codes
 
 
-def test_a_node_that_recovered_later_and_falls_again_is_believed_at_once() -> None:
+def test_limit_is_accepted_again_immediately_after_a_late_recovery() -> None:
     capacity = _probed(200)
     capacity.record_limit(_at(20), 0)
     capacity.record_lower_bound(_at(190), REFUTED_WITHIN_US)
@@ -112,13 +112,13 @@ def test_a_node_that_recovered_later_and_falls_again_is_believed_at_once() -> No
     assert capacity.codes == _at(20).codes
 
 
-def test_a_limit_beyond_what_processors_manage_is_none() -> None:
+def test_limit_in_the_cpu_bound_range_is_ignored() -> None:
     capacity = _probed(4_000)
     capacity.record_limit(_at(1_500), 0)
     assert capacity.codes == _at(4_000).codes
 
 
-def test_a_limit_far_below_the_pairs_is_checked_now_and_then() -> None:
+def test_limit_far_below_the_best_link_is_checked_periodically() -> None:
     capacity = _probed(200)
     assert not capacity.needs_check(0)
     capacity.record_limit(_at(150), 0)
@@ -130,7 +130,7 @@ def test_a_limit_far_below_the_pairs_is_checked_now_and_then() -> None:
     assert capacity.needs_check(CHECK_AFTER_US)
 
 
-def test_what_nothing_confirms_is_forgotten() -> None:
+def test_unconfirmed_limit_expires() -> None:
     capacity = _probed(200)
     capacity.record_limit(_at(20), 0)
     capacity.expire(EXPIRE_AFTER_US - 1)

@@ -42,7 +42,7 @@ def test_nothing_is_published_before_anything_is_measured() -> None:
     assert _estimator().cells(LinkTable()) == ()
 
 
-def test_the_published_latency_is_half_the_least_round_trip() -> None:
+def test_published_latency_is_half_the_minimum_round_trip_time() -> None:
     estimator = _estimator()
     for rtt_us in (9_000, 2_000, 40_000, 2_500):
         estimator.add_rtt(PEER, rtt_us, 0)
@@ -71,7 +71,7 @@ def test_a_latency_that_has_risen_is_published_after_two_windows() -> None:
     assert latency_us(_only(estimator).latency) == pytest.approx(15_000, rel=0.05)
 
 
-def test_a_latency_moves_only_for_a_change_of_four_tenths() -> None:
+def test_published_latency_changes_only_by_a_factor_of_1_4_or_more() -> None:
     estimator = _estimator()
     for rtt_us in [1_000] * RTT_SAMPLES_MIN + [730]:
         estimator.add_rtt(PEER, rtt_us, 0)
@@ -81,7 +81,7 @@ def test_a_latency_moves_only_for_a_change_of_four_tenths() -> None:
     assert _only(estimator).latency == code_of_latency(345)
 
 
-def test_the_kernels_round_trip_counts_where_heartbeats_only_add_a_wake_up() -> None:
+def test_kernel_rtt_is_used_if_heartbeats_add_only_wakeup_latency() -> None:
     estimator = _estimator()
     estimator.record_kernel_rtt(PEER, 50)
     assert estimator.cells(LinkTable()) == ()
@@ -91,10 +91,12 @@ def test_the_kernels_round_trip_counts_where_heartbeats_only_add_a_wake_up() -> 
     assert _only(estimator).latency == code_of_latency(25)
     for now_us in (RTT_WINDOW_US, 2 * RTT_WINDOW_US, 3 * RTT_WINDOW_US):
         estimator.add_rtt(PEER, 9_000, now_us)
-        assert _only(estimator).latency == code_of_latency(25), "the machines are busy now"
+        assert _only(estimator).latency == code_of_latency(25), (
+            "CPU load must not raise the latency"
+        )
 
 
-def test_a_round_trip_to_something_in_between_does_not_count() -> None:
+def test_kernel_rtt_to_an_intermediate_proxy_is_ignored() -> None:
     estimator = _estimator()
     for now_us in range(RTT_SAMPLES_MIN):
         estimator.add_rtt(PEER, 20_300, now_us)
@@ -102,13 +104,13 @@ def test_a_round_trip_to_something_in_between_does_not_count() -> None:
     assert _only(estimator).latency == code_of_latency(10_150)
 
 
-def test_a_firm_rate_is_published_within_half_a_step() -> None:
+def test_firm_bandwidth_is_published_within_half_a_code_step() -> None:
     estimator = _estimator()
     assert _add_rate(estimator, 6.0) == _code(6.0)
     assert cost_ns_per_mib(_only(estimator).cost) == pytest.approx(1e9 / 6, rel=0.011)
 
 
-def test_noise_within_eight_percent_does_not_change_what_is_published() -> None:
+def test_noise_within_eight_percent_does_not_change_the_published_cell() -> None:
     rng = random.Random(1)  # noqa: S311 - seeded, not secret
     estimator = _estimator()
     for _ in range(4):
@@ -165,13 +167,13 @@ def test_outliers_on_both_sides_do_not_make_the_estimate_jump() -> None:
         assert _add_rate(estimator, 96.0) == _code(24.0)
 
 
-def test_a_burst_gives_way_to_a_larger_probe() -> None:
+def test_larger_probe_replaces_a_burst_sample() -> None:
     estimator = _estimator()
     assert _add_rate(estimator, 400.0, 64 * KIB) < _code(100.0)
     assert _add_rate(estimator, 48.0, 256 * KIB) == _code(48.0)
 
 
-def test_a_short_sample_says_nothing_against_a_firm_value_of_more_bytes() -> None:
+def test_short_sample_does_not_override_a_firm_estimate_from_a_larger_one() -> None:
     estimator = _estimator()
     for _ in range(3):
         _add_rate(estimator, 48.0, 256 * KIB)
@@ -187,7 +189,7 @@ def test_a_link_that_became_faster_is_noticed_by_short_samples_of_the_same_size(
     assert _add_rate(estimator, 100.0, 64 * KIB) == _code(100.0)
 
 
-def test_a_passive_sample_only_ever_shows_a_faster_link() -> None:
+def test_passive_sample_can_only_raise_the_bandwidth() -> None:
     estimator = _estimator()
     assert _add_rate(estimator, 5.0, 10 * MIB, at_least=True) == _code(5.0)
     assert _add_rate(estimator, 20.0, 128 * KIB) == _code(20.0)
@@ -204,7 +206,7 @@ def test_pieces_in_the_same_microsecond_give_the_fastest_code() -> None:
     assert _only(estimator).cost == 0
 
 
-def test_a_forgotten_link_that_comes_back_is_newer_than_before() -> None:
+def test_discarded_link_returns_with_a_higher_version() -> None:
     estimator = _estimator()
     _add_rate(estimator, 24.0)
     before = _only(estimator)
@@ -214,7 +216,7 @@ def test_a_forgotten_link_that_comes_back_is_newer_than_before() -> None:
     assert _only(estimator).version > before.version
 
 
-def test_a_flow_that_the_link_held_back_lowers_it_once_enough_windows_say_so() -> None:
+def test_link_limited_flow_lowers_the_estimate_after_enough_windows() -> None:
     estimator = _estimator()
     for _ in range(3):
         _add_rate(estimator, 24.0)
@@ -224,12 +226,12 @@ def test_a_flow_that_the_link_held_back_lowers_it_once_enough_windows_say_so() -
     estimator.record_limit(PEER, slow)
     assert _only(estimator).cost == _code(6.0)
     assert _only(estimator).source is Source.TRAFFIC
-    # A burst says nothing against that; whatever a firm probe says counts more.
+    # A burst does not override the limit, but a firm probe does.
     assert _add_rate(estimator, 400.0, 64 * KIB) == _code(6.0)
     assert _add_rate(estimator, 24.0, 128 * KIB) == _code(24.0)
 
 
-def test_a_first_look_holds_until_anything_better_is_known() -> None:
+def test_preliminary_estimate_holds_until_a_firm_sample_arrives() -> None:
     estimator = _estimator()
     for mib_per_s in (4_000, 300):
         estimator.record_preliminary(PEER, rate_codes(mib_per_s * MIB, 1_000_000))
@@ -239,7 +241,7 @@ def test_a_first_look_holds_until_anything_better_is_known() -> None:
     assert _only(estimator).cost == _code(24.0)
 
 
-def test_a_rate_between_two_stalls_of_a_flow_does_not_add_up_to_a_lower_one() -> None:
+def test_stalls_separated_by_full_bandwidth_do_not_lower_the_estimate() -> None:
     estimator = _estimator()
     for _ in range(3):
         _add_rate(estimator, 24.0)
@@ -249,7 +251,7 @@ def test_a_rate_between_two_stalls_of_a_flow_does_not_add_up_to_a_lower_one() ->
     assert _only(estimator).cost == _code(24.0)
 
 
-def test_a_cell_about_the_node_says_the_best_of_its_pairs_each_way() -> None:
+def test_node_cell_publishes_the_best_link_in_each_direction() -> None:
     estimator = _estimator()
     assert _add_rate(estimator, 12.0) == _code(12.0)
     told = LinkCell(OTHER, ME, Incarnation(1), 1, 0, _code(48.0), source=Source.PROBE)

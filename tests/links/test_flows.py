@@ -41,27 +41,27 @@ def _measured(
     return meter.take(ended=True)
 
 
-def test_a_flow_that_had_data_in_flight_and_more_waiting_was_held() -> None:
+def test_flow_with_data_in_flight_and_more_queued_is_network_limited() -> None:
     windows = _measured(10, sent=5_000)
     assert [(w.elapsed_us, w.sent_bytes, w.limited_us) for w in windows] == [
         (WINDOW_US, 25_000, WINDOW_US)
     ] * 2
 
 
-def test_a_flow_that_was_idle_now_and_then_was_not_held() -> None:
+def test_partly_idle_flow_is_not_network_limited() -> None:
     assert [w.limited_us for w in _measured(10, sent=5_000, busy_us=17_000)] == [0, 0]
 
 
-def test_a_flow_that_waited_for_the_receivers_window_was_not_held() -> None:
+def test_flow_blocked_by_the_receive_window_is_not_network_limited() -> None:
     assert [w.limited_us for w in _measured(10, sent=5_000, limited_us=3_000)] == [0, 0]
 
 
-def test_a_flow_with_data_in_flight_but_none_waiting_was_not_held() -> None:
-    # Over a long path that is what a sender looks like that waits for its own children.
+def test_flow_with_data_in_flight_but_none_queued_is_not_network_limited() -> None:
+    # On a high-latency path, these are the counters of a sender that waits for its children.
     assert [w.limited_us for w in _measured(10, sent=5_000, waiting=0)] == [0, 0]
 
 
-def test_a_window_begins_when_something_moves_and_ends_when_nothing_does() -> None:
+def test_window_starts_with_traffic_and_ends_when_traffic_stops() -> None:
     meter = FlowMeter()
     reading = ZERO
     for now_us in range(0, 300_000, STEP_US):
@@ -74,11 +74,11 @@ def test_a_window_begins_when_something_moves_and_ends_when_nothing_does() -> No
     assert (window.elapsed_us, window.received_bytes) == (3 * STEP_US, 2_100)
 
 
-def test_a_rest_that_is_too_short_makes_no_window() -> None:
+def test_remainder_below_the_minimum_duration_makes_no_window() -> None:
     assert _measured((WINDOW_US_MIN - 1) // STEP_US, sent=900) == ()
 
 
-def test_stripes_to_one_peer_are_one_flow_and_another_peers_is_another() -> None:
+def test_stripes_are_merged_into_one_flow_per_peer() -> None:
     meter = FlowMeter()
     readings = [ZERO, ZERO._replace(stripe=1), ZERO._replace(peer=OTHER)]
     for step in range(6):
@@ -91,7 +91,7 @@ def test_stripes_to_one_peer_are_one_flow_and_another_peers_is_another() -> None
     ]
 
 
-def test_a_connection_that_took_anothers_place_counts_from_its_own_beginning() -> None:
+def test_replacement_connection_is_counted_from_its_own_start() -> None:
     meter = FlowMeter()
     meter.read([_grown(ZERO, sent=10_000_000, busy_us=9_000_000)], 0)
     reading = ZERO
@@ -101,7 +101,7 @@ def test_a_connection_that_took_anothers_place_counts_from_its_own_beginning() -
     assert sum(window.sent_bytes for window in meter.take(ended=True)) == 250
 
 
-def test_a_new_attempt_does_not_count_what_moved_between_two() -> None:
+def test_traffic_between_attempts_is_not_counted() -> None:
     meter = FlowMeter()
     meter.read([ZERO], 0)
     meter.take(ended=True)
@@ -112,7 +112,7 @@ def test_a_new_attempt_does_not_count_what_moved_between_two() -> None:
     assert sum(window.sent_bytes for window in meter.take(ended=True)) == 50
 
 
-def test_windows_that_nobody_takes_do_not_pile_up() -> None:
+def test_number_of_uncollected_windows_is_bounded() -> None:
     meter, reading = FlowMeter(), ZERO
     for step in range(6 * WINDOWS_MAX * WINDOW_US // STEP_US):
         meter.read([reading], step * STEP_US)
@@ -122,7 +122,9 @@ def test_windows_that_nobody_takes_do_not_pile_up() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 9_000), st.integers(1, 60_000)), max_size=80))
-def test_every_byte_is_in_one_window_but_those_of_the_rest(moves: list[tuple[int, int]]) -> None:
+def test_every_byte_is_in_one_window_except_for_a_short_remainder(
+    moves: list[tuple[int, int]],
+) -> None:
     meter, reading, now_us = FlowMeter(), ZERO, 0
     meter.read([reading], now_us)
     for sent, pause_us in moves:
@@ -137,7 +139,7 @@ def test_every_byte_is_in_one_window_but_those_of_the_rest(moves: list[tuple[int
 
 
 def _series(meter: SeriesMeter, first: int, stop: int) -> list[tuple[Window, ...]]:
-    """Begin attempts of 20 ms, always busy; return the reports."""
+    """Run back-to-back attempts of 20 ms on a busy connection and return the reports."""
     told: list[tuple[Window, ...]] = []
     for step in range(first, stop):
         reading = _grown(ZERO._replace(waiting_bytes=1), sent=5_000 * step, busy_us=STEP_US * step)
@@ -146,13 +148,13 @@ def _series(meter: SeriesMeter, first: int, stop: int) -> list[tuple[Window, ...
     return [windows for windows in told if windows]
 
 
-def test_short_attempts_make_windows_together_in_which_nothing_is_held() -> None:
+def test_short_attempts_are_combined_into_windows_that_are_never_network_limited() -> None:
     reports = _series(SeriesMeter(), 0, 10 * SERIES_WINDOWS + 1)
     found = [[(w.elapsed_us, w.sent_bytes, w.limited_us) for w in windows] for windows in reports]
     assert found == [[(WINDOW_US, 25_000, 0)] * SERIES_WINDOWS] * 2
 
 
-def test_windows_from_before_a_pause_are_not_told_after_it() -> None:
+def test_windows_from_before_a_pause_are_not_reported_after_it() -> None:
     meter, steps = SeriesMeter(), 5 * SERIES_WINDOWS
     assert not _series(meter, 0, steps)
     later = steps + 2 * SERIES_PAUSE_US // STEP_US

@@ -54,7 +54,7 @@ def _cell(writer: NodeId, peer: NodeId, cost: int, version: int = 1) -> LinkCell
 # -- the schedule ------------------------------------------------------------------------------
 
 
-def test_at_most_one_probe_is_due_per_interval_and_pair() -> None:
+def test_at_most_one_probe_is_scheduled_per_interval_and_pair() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable()
     sent: list[tuple[int, NodeId]] = []
     for now_us in range(0, 20_000_000, 50_000):
@@ -77,7 +77,7 @@ def test_nodes_that_start_together_probe_different_receivers() -> None:
         assert sorted(receivers) == sorted(NODES)
 
 
-def test_every_peer_gets_its_turn_in_any_order_of_listing() -> None:
+def test_probe_order_does_not_depend_on_the_order_of_the_peer_list() -> None:
     turns: list[list[NodeId]] = []
     for peers in (NODES, tuple(reversed(NODES))):
         schedule = ProbeSchedule(NODES[1])
@@ -86,7 +86,7 @@ def test_every_peer_gets_its_turn_in_any_order_of_listing() -> None:
     assert turns[0] == turns[1] == [NODES[2], NODES[3], NODES[0]]
 
 
-def test_an_unknown_link_goes_before_one_that_only_needs_a_larger_probe() -> None:
+def test_unknown_link_is_probed_before_one_that_only_needs_a_larger_probe() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable()
     schedule.next_probe([PEER], table, 0)
     table.merge([_cell(PEER, ME, 0)])
@@ -96,7 +96,7 @@ def test_an_unknown_link_goes_before_one_that_only_needs_a_larger_probe() -> Non
 
 
 def _sizes(schedule: ProbeSchedule, table: LinkTable, start_us: int = 0) -> list[int]:
-    """Return the sizes of the probes to PEER that follow each other closely."""
+    """Return the sizes of the probes sent to ``PEER`` within one reprobe interval."""
     sizes: list[int] = []
     for now_us in range(start_us, start_us + REPROBE_AFTER_US, TICK_US):
         probe = schedule.next_probe([PEER], table, now_us)
@@ -118,7 +118,7 @@ def test_probes_of_a_slow_link_stay_small() -> None:
 
 
 @pytest.mark.parametrize(("cost", "probes"), [(0, 6), (code_of_cost(10**9 // 6), 3)])
-def test_a_link_is_rough_until_the_word_of_its_last_first_probe_can_be_back(cost, probes) -> None:
+def test_link_is_provisional_until_its_last_initial_probe_can_be_reported(cost, probes) -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, cost)])
     rough: list[int] = []
     for now_us in range(0, 4 * STALE_AFTER_US, TICK_US):
@@ -166,13 +166,13 @@ def _receive(receiver: ProbeReceiver, pieces: list[Piece], gap_us: int) -> list[
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 7, 32])
-def test_only_the_second_half_is_timed(count: int) -> None:
+def test_only_the_second_half_of_a_probe_is_timed(count: int) -> None:
     pieces = _pieces(Probe(PEER, 9, count, 1_000))
     (sample,) = _receive(ProbeReceiver(), pieces, 10)
     assert sample == Sample((count // 2) * 1_000, (count // 2) * 10)
 
 
-def test_pieces_that_arrive_at_once_take_a_microsecond() -> None:
+def test_pieces_that_arrive_simultaneously_count_as_one_microsecond() -> None:
     (sample,) = _receive(ProbeReceiver(), _pieces(Probe(PEER, 1, 4, 1_000)), 0)
     assert sample.elapsed_us == 1
 
@@ -200,24 +200,26 @@ def test_a_new_probe_of_a_peer_replaces_the_one_in_progress() -> None:
     assert _receive(receiver, first[1:], 10) == []
 
 
-def test_a_second_half_that_was_read_late_is_not_faster_than_the_whole() -> None:
-    # The receiver had no processor until all was there, but for the first piece.
+def test_second_half_that_was_read_late_is_not_faster_than_the_whole_probe() -> None:
+    # The receiver was descheduled after the first piece until all others had arrived.
     receiver, pieces = ProbeReceiver(), _pieces(Probe(PEER, 1, 5, 1_000))
     times = [0, 40_000, 40_010, 40_020, 40_030]
     found = [receiver.record_piece(PEER, p, at) for p, at in zip(pieces, times, strict=True)]
     assert found[-1] == Sample(2_000, 20_015)
 
 
-def test_of_a_sample_and_the_kernels_rate_nearly_the_slower_counts() -> None:
+def test_slower_of_sample_and_kernel_rate_is_used_unless_they_nearly_agree() -> None:
     sample = Sample(1_000_000, 40_000)  # 25 MB/s
     assert combine_with_kernel_rate(sample, 24_000_000) == Sample(1_000_000, 41_666)
     assert combine_with_kernel_rate(sample, 28_000_000) == Sample(1_000_000, 35_714)
     assert combine_with_kernel_rate(sample, 40_000_000) == sample
     assert combine_with_kernel_rate(sample, 6_000_000) == Sample(1_000_000, 166_666)
-    assert combine_with_kernel_rate(sample, 1).elapsed_us < 2**32, "or no message could tell it"
+    assert combine_with_kernel_rate(sample, 1).elapsed_us < 2**32, (
+        "the elapsed time must fit into a message"
+    )
 
 
-def test_probes_of_which_nothing_can_be_made_grow_and_have_to_do_in_the_end() -> None:
+def test_inconclusive_probes_grow_and_are_eventually_accepted() -> None:
     schedule, table = ProbeSchedule(ME), LinkTable([_cell(PEER, ME, code_of_cost(10**9 // 6))])
     sizes: list[int] = []
     for now_us in range(0, 18_000_000, PAIR_INTERVAL_US):
@@ -229,7 +231,7 @@ def test_probes_of_which_nothing_can_be_made_grow_and_have_to_do_in_the_end() ->
     assert len(sizes) == INCONCLUSIVE_PROBES_MAX + PROBES_OF_LAST_SIZE
 
 
-def test_probes_of_a_slow_link_do_not_grow_when_the_kernel_says_nothing_of_them() -> None:
+def test_inconclusive_probes_of_a_slow_link_grow_only_to_256_kib() -> None:
     table = LinkTable([_cell(PEER, ME, code_of_cost(838_860_800))])  # 10 Mbit/s
     schedule, sizes = ProbeSchedule(ME), list[int]()
     for now_us in range(0, 18_000_000, TICK_US):
@@ -240,7 +242,7 @@ def test_probes_of_a_slow_link_do_not_grow_when_the_kernel_says_nothing_of_them(
     assert max(sizes) == 256 * KIB
 
 
-def test_all_probes_of_a_slow_node_together_take_little_of_its_link_while_rounds_run() -> None:
+def test_probes_use_a_small_fraction_of_a_slow_nodes_link_during_rounds() -> None:
     slow, mib_ns = NODES[0], 838_860_800
     cells = _all_at(100)
     cells += [_cell(slow, node, code_of_cost(mib_ns), version=2) for node in NODES[1:]]
@@ -261,7 +263,7 @@ def test_all_probes_of_a_slow_node_together_take_little_of_its_link_while_rounds
 
 
 def _settled_schedule(table: LinkTable, me: NodeId = ME) -> ProbeSchedule:
-    """Return a schedule that has nothing more to probe of itself, two minutes from the start."""
+    """Return a schedule that has run for two minutes and has no probes pending."""
     schedule = ProbeSchedule(me)
     for now_us in range(0, 120_000_000, TICK_US):
         schedule.next_probe(NODES, table, now_us)
@@ -281,7 +283,7 @@ def _all_at(cost: int) -> list[LinkCell]:
 LATER_US = 125_000_000
 
 
-def test_a_limit_of_the_sender_is_tried_with_a_peer_that_had_no_part_in_it() -> None:
+def test_sender_limit_is_checked_with_an_uninvolved_peer() -> None:
     schedule, table = _settled_schedule(LinkTable(_all_at(100))), LinkTable(_all_at(100))
     assert schedule.next_probe(NODES, table, LATER_US) is None
     probe = schedule.next_probe(
@@ -291,7 +293,7 @@ def test_a_limit_of_the_sender_is_tried_with_a_peer_that_had_no_part_in_it() -> 
     assert (probe.peer, probe.is_check_of_sender) == (NODES[3], True)
 
 
-def test_every_other_node_has_its_turn_to_check_what_a_peer_can_receive() -> None:
+def test_nodes_take_turns_to_check_the_download_capacity_of_a_peer() -> None:
     table = LinkTable([*_all_at(100), _about(NODES[0], 200)])
     schedules = {node: _settled_schedule(LinkTable(_all_at(100)), node) for node in NODES[1:]}
     checked: list[NodeId] = []
@@ -306,7 +308,7 @@ def test_every_other_node_has_its_turn_to_check_what_a_peer_can_receive() -> Non
     assert sorted(checked) == list(NODES[1:])
 
 
-def test_what_a_node_says_of_itself_is_checked_only_if_pairs_were_clearly_better() -> None:
+def test_node_cell_is_checked_only_if_its_links_were_clearly_faster() -> None:
     for cost, due in ((110, False), (200, True)):
         table = LinkTable([*_all_at(100), _about(NODES[0], cost)])
         schedule = _settled_schedule(LinkTable(_all_at(100)), NODES[1])
@@ -314,7 +316,7 @@ def test_what_a_node_says_of_itself_is_checked_only_if_pairs_were_clearly_better
         assert any(schedule.next_probe(NODES, table, now_us) for now_us in times) is due
 
 
-def test_while_rounds_run_there_is_little_time_for_anything_but_checks() -> None:
+def test_probes_other_than_checks_are_throttled_during_rounds() -> None:
     sparing = CapacityChecks(is_throttled=True)
     times = range(STALE_AFTER_US + 120_000_000, STALE_AFTER_US + 180_000_000, TICK_US)
     for cells, count in ((_all_at(100), 0), ([], 60_000_000 // THROTTLED_INTERVAL_US)):
@@ -329,7 +331,7 @@ def test_while_rounds_run_there_is_little_time_for_anything_but_checks() -> None
     )
 
 
-def test_a_pair_worse_than_both_ends_is_probed_again_ever_more_rarely() -> None:
+def test_pair_slower_than_both_endpoints_is_reprobed_with_backoff() -> None:
     cells = [*_all_at(100), *(_about(node, 100) for node in NODES)]
     table = LinkTable([cell for cell in cells if (cell.writer, cell.peer) != (PEER, ME)])
     table.merge([_cell(PEER, ME, 200)])
@@ -345,7 +347,7 @@ def test_a_pair_worse_than_both_ends_is_probed_again_ever_more_rarely() -> None:
     assert pauses[-1] >= 4 * pauses[0]
 
 
-def test_a_pair_that_has_become_bad_is_soon_probed_again_however_often_it_was_before() -> None:
+def test_pair_that_became_slow_is_reprobed_soon_regardless_of_earlier_backoff() -> None:
     known = LinkTable([*_all_at(100), *(_about(node, 100) for node in NODES)])
     schedule = ProbeSchedule(ME)
     before = [
@@ -363,13 +365,13 @@ def test_a_pair_that_has_become_bad_is_soon_probed_again_however_often_it_was_be
 
 @dataclass
 class ShapedLink:
-    """A token bucket: a burst passes at once, the rest at the set rate."""
+    """A token bucket: a burst passes immediately and the rest at the configured rate."""
 
     bytes_per_s: float
     burst: int
 
     def arrivals(self, pieces: list[Piece], start_us: int) -> list[int]:
-        """Return when each piece is whole at the receiver."""
+        """Return the time at which each piece has fully arrived at the receiver."""
         sent, times = 0, list[int]()
         for piece in pieces:
             sent += piece.size
@@ -379,7 +381,7 @@ class ShapedLink:
 
 
 class Measured:
-    """Sender, receiver and table of one link, run in steps of a tick."""
+    """The sender, receiver and link table of one link, advanced tick by tick."""
 
     def __init__(self) -> None:
         self.table = LinkTable()
@@ -410,13 +412,13 @@ class Measured:
 
 
 @pytest.mark.parametrize("mbit", [10, 50, 100, 200, 400, 800])
-def test_probes_find_a_shaped_links_rate_within_fifteen_percent(mbit: int) -> None:
+def test_probes_measure_a_shaped_links_bandwidth_within_fifteen_percent(mbit: int) -> None:
     measured = Measured()
     measured.run(ShapedLink(mbit * 125_000.0, burst=50_000), 0, 30_000_000)
     assert measured.rate() == pytest.approx(mbit * 125_000.0, rel=0.15)
 
 
-def test_a_link_that_was_slow_at_first_is_soon_found_fast() -> None:
+def test_initially_slow_link_is_soon_measured_as_fast() -> None:
     measured = Measured()
     slow, fast = (ShapedLink(mbit * 125_000.0, burst=50_000) for mbit in (10, 200))
     measured.run(slow, 0, REPROBE_AFTER_US)
@@ -425,7 +427,7 @@ def test_a_link_that_was_slow_at_first_is_soon_found_fast() -> None:
     assert measured.rate() == pytest.approx(200 * 125_000.0, rel=0.15)
 
 
-def test_first_probes_that_were_all_held_up_by_a_third_are_made_up_for_by_the_next_one() -> None:
+def test_next_probe_corrects_initial_probes_that_were_all_a_third_too_slow() -> None:
     measured = Measured()
     held_up, free = (ShapedLink(mbit * 125_000.0, burst=50_000) for mbit in (6.9, 9.5))
     measured.run(held_up, 0, REPROBE_AFTER_US)
@@ -434,7 +436,7 @@ def test_first_probes_that_were_all_held_up_by_a_third_are_made_up_for_by_the_ne
     assert measured.rate() == pytest.approx(9.5 * 125_000.0, rel=0.05)
 
 
-def test_a_slow_link_that_stays_slow_is_asked_ever_more_rarely() -> None:
+def test_persistently_slow_link_is_reprobed_with_backoff() -> None:
     measured = Measured()
     slow = ShapedLink(10 * 125_000.0, burst=50_000)
     measured.run(slow, 0, REPROBE_AFTER_US)

@@ -21,12 +21,12 @@ COSTS = range(COST_CODE_MAX + 1)
 LATENCIES = range(LATENCY_CODE_MAX + 1)
 
 
-def test_every_code_survives_the_way_to_its_value_and_back() -> None:
+def test_every_code_round_trips_through_its_value() -> None:
     assert [code_of_cost(cost_ns_per_mib(code)) for code in COSTS] == list(COSTS)
     assert [code_of_latency(latency_us(code)) for code in LATENCIES] == list(LATENCIES)
 
 
-def test_values_rise_with_codes_and_double_every_so_many() -> None:
+def test_values_increase_with_codes_and_double_at_a_fixed_interval() -> None:
     for value, codes, step in (
         (cost_ns_per_mib, COSTS, COST_CODES_PER_DOUBLING),
         (latency_us, LATENCIES, LATENCY_CODES_PER_DOUBLING),
@@ -38,7 +38,7 @@ def test_values_rise_with_codes_and_double_every_so_many() -> None:
 
 
 def test_a_code_is_the_exact_root_of_two_rounded_once() -> None:
-    # x rounds 2**(c/n) x base exactly if (x - 1/2)**n <= base**n x 2**c <= (x + 1/2)**n.
+    # x is base x 2**(c/n) rounded if and only if (x - 1/2)**n <= base**n x 2**c <= (x + 1/2)**n.
     for base, value, n in (
         (COST_NS_PER_MIB_FASTEST, cost_ns_per_mib, COST_CODES_PER_DOUBLING),
         (LATENCY_US_SHORTEST, latency_us, LATENCY_CODES_PER_DOUBLING),

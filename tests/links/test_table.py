@@ -7,7 +7,8 @@ from greedw_p2p.links.table import LinkTable
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(4))
 
-# Few values, so that equal versions with different codes, as a cloned writer makes, are common.
+# Small value ranges make equal versions with different codes common, as a cloned writer would
+# produce them.
 CELLS = st.builds(
     LinkCell,
     writer=st.sampled_from(NODES),
@@ -58,7 +59,7 @@ def test_merge_reports_exactly_the_cells_that_changed_and_nothing_twice(
 
 
 @given(CELL_LISTS, CELL_LISTS)
-def test_what_is_newer_than_another_table_is_what_that_table_would_change(
+def test_newer_than_returns_exactly_the_cells_that_a_merge_would_change(
     mine: list[LinkCell], theirs: list[LinkCell]
 ) -> None:
     table, other = LinkTable(mine), LinkTable(theirs)
@@ -66,7 +67,7 @@ def test_what_is_newer_than_another_table_is_what_that_table_would_change(
     assert other.merge(table.cells()) == newer
 
 
-def test_a_later_life_of_the_writer_counts_more_than_any_version() -> None:
+def test_later_incarnation_of_the_writer_wins_over_any_version() -> None:
     table = LinkTable([_cell(0, 1, life=1, version=99, cost=5)])
     table.merge([_cell(0, 1, life=2, version=1, cost=7)])
     found = table.get(writer=NODES[0], peer=NODES[1])
@@ -75,13 +76,13 @@ def test_a_later_life_of_the_writer_counts_more_than_any_version() -> None:
     assert table.merge([_cell(0, 1, life=1, version=100)]) == ()
 
 
-def test_forgetting_a_node_drops_what_it_wrote_and_what_was_written_of_it() -> None:
+def test_discarding_a_node_drops_its_cells_as_writer_and_as_peer() -> None:
     table = LinkTable([_cell(0, 1), _cell(1, 0), _cell(2, 1), _cell(2, 0)])
     table.discard({NODES[1]})
     assert table.cells() == (_cell(2, 0),)
     assert table.nodes() == {NODES[0], NODES[2]}
 
 
-def test_cells_of_others_than_members_are_not_offered_as_news() -> None:
+def test_newer_than_omits_cells_of_non_members() -> None:
     table = LinkTable([_cell(0, 1), _cell(0, 2), _cell(2, 0), _cell(1, 0)])
     assert table.newer_than((), NODES[:2]) == (_cell(0, 1), _cell(1, 0))

@@ -1,4 +1,4 @@
-"""Nodes that measure a fluid network while all-reduces run over it find out what it can do."""
+"""Capacity estimation from all-reduce traffic on a fluid network model."""
 
 from collections.abc import Sequence
 
@@ -37,27 +37,29 @@ def _probed(network: FluidNetwork) -> Bed:
 # -- a network that stays as it is -----------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("carried", "believed"), [(900, 900), (20, 100)])
-def test_short_attempts_raise_what_probes_have_found_and_never_lower_it(
-    carried: int, believed: int
+@pytest.mark.parametrize(("carried", "estimated"), [(900, 900), (20, 100)])
+def test_short_attempts_can_raise_probed_estimates_but_never_lower_them(
+    carried: int, estimated: int
 ) -> None:
     bed = _probed(_network([100] * 3))
     nbytes = int(carried * MBIT * WINDOW_US)
     window = Window(WINDOW_US, (FlowWindow(NODES[1], nbytes, nbytes, 0),))
     bed.saw_series(0, [window] * SERIES_WINDOWS)
     found = [rate / MBIT for rate in (bed.up(0), bed.down(0), bed.pair(1, 0), bed.pair(2, 0))]
-    assert found == pytest.approx([believed] * 3 + [100], rel=0.05)
+    assert found == pytest.approx([estimated] * 3 + [100], rel=0.05)
 
 
 @pytest.mark.parametrize("mbit", [50, 200, 900])
-def test_links_are_measured_whose_ends_knew_their_limits_of_rounds_before(mbit: int) -> None:
+def test_new_links_are_probed_even_if_their_endpoints_have_limits_from_earlier_rounds(
+    mbit: int,
+) -> None:
     bed = Bed(_network([mbit] * 4))
     bed.is_probing = False  # as if node 3 joined later
     for _ in range(4):
         bed.all_reduce(MIDDLING * mbit // 200, [(0, 0, 0)])
     bed.is_probing = True
     bed.idle(12_000_000)
-    found = [bed.pair(*way) / MBIT for n in range(3) for way in ((3, n), (n, 3))]
+    found = [bed.pair(*direction) / MBIT for n in range(3) for direction in ((3, n), (n, 3))]
     assert found == pytest.approx([mbit] * 6, rel=0.1)
     assert not any(node.has_provisional_links() for node in bed.nodes)
 
@@ -72,7 +74,7 @@ def _trees(draw: st.DrawFn, count: int) -> tuple[int, ...]:
 @pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(st.data())
-def test_whatever_the_trees_no_capacity_that_probes_found_is_lowered(data: st.DataObject) -> None:
+def test_traffic_over_any_trees_never_lowers_a_probed_capacity(data: st.DataObject) -> None:
     count = data.draw(st.integers(3, 7))
     rates = [data.draw(st.sampled_from((50, 75, 100, 200, 400))) for _ in range(count)]
     bed = _probed(_network(rates))
@@ -86,23 +88,25 @@ def test_whatever_the_trees_no_capacity_that_probes_found_is_lowered(data: st.Da
             assert 0.93 * best[node] * MBIT <= found <= 1.05 * rates[node] * MBIT
 
 
-def test_sender_to_two_full_receivers_is_not_taken_for_the_limit() -> None:
+def test_sender_to_two_saturated_receivers_is_not_taken_for_the_bottleneck() -> None:
     bed = _probed(_network([50, 50, 100, 75, 50, 50]))
     for _ in range(3):
-        # Node 3 sends 25 Mbit/s to node 0 and 37.5 to node 2, which is all that they have left.
+        # Node 3 sends 25 Mbit/s to node 0 and 37.5 Mbit/s to node 2, which is all of their
+        # remaining download capacity.
         bed.all_reduce(3_000_000, [(0, 0, 1, 2, 1, 2), (0, 2, 4, 0, 5, 0)])
         assert bed.up(3) >= 0.93 * 75 * MBIT
 
 
-def test_what_the_network_held_back_is_found_by_traffic_alone() -> None:
+def test_bottlenecks_are_measured_from_traffic_without_probes() -> None:
     bed = Bed(_network([50, *[200] * 7]))
     bed.is_probing = False
     for _ in range(3):
         bed.all_reduce(MIDDLING, [(1, 1, 1, 1, 2, 2, 3, 3)])
-    # The slow node both ways, and node 2's downlink, on which two leaves begin at once.
+    # The bottlenecks are both directions of the slow node, and the downlink of node 2, to which two
+    # leaves start sending simultaneously.
     for found, mbit in ((bed.up(0), 50), (bed.down(0), 50), (bed.down(2), 200)):
         assert found == pytest.approx(mbit * MBIT, rel=0.05)
-    # All the rest are lower bounds, and never more than what is true.
+    # The other estimates are lower bounds and never exceed the true capacity.
     for node in range(1, 8):
         assert bed.up(node) <= 1.03 * 200 * MBIT
         assert bed.down(node) <= 1.03 * 200 * MBIT
@@ -119,7 +123,7 @@ def test_double_stars_of_equal_nodes_show_every_uplink_and_downlink() -> None:
         assert bed.down(node) == pytest.approx(100 * MBIT, rel=0.1)
 
 
-def test_noise_of_eight_percent_seldom_changes_what_is_published() -> None:
+def test_noise_of_eight_percent_rarely_changes_the_published_cells() -> None:
     bed = Bed(_network([*[200] * 4, 100, 100, 50, 50]))
     bed.jitter(0.08)
     bed.probe_all()
@@ -133,17 +137,19 @@ def test_noise_of_eight_percent_seldom_changes_what_is_published() -> None:
 # -- a network that changes ------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("way", ["up", "down"])
-def test_a_leaf_that_became_slow_and_comes_back_is_seen_within_two_rounds_each(way: str) -> None:
+@pytest.mark.parametrize("direction", ["up", "down"])
+def test_slowdown_and_recovery_of_a_leaf_are_each_detected_within_two_rounds(
+    direction: str,
+) -> None:
     bed = _probed(_network([200] * 8))
     leaf = 7
     for mbit in (20, 200):
-        (bed.network.up if way == "up" else bed.network.down)[leaf] = mbit * MBIT
+        (bed.network.up if direction == "up" else bed.network.down)[leaf] = mbit * MBIT
         for _ in range(2):
             bed.all_reduce(MIDDLING, [BINARY])
         bed.idle(300_000)
         for node in range(8):
-            up, down = (mbit if (node, of) == (leaf, way) else 200 for of in ("up", "down"))
+            up, down = (mbit if (node, of) == (leaf, direction) else 200 for of in ("up", "down"))
             assert bed.up(node) == pytest.approx(up * MBIT, rel=0.1)
             assert bed.down(node) == pytest.approx(down * MBIT, rel=0.1)
         for other in range(7):
@@ -151,7 +157,7 @@ def test_a_leaf_that_became_slow_and_comes_back_is_seen_within_two_rounds_each(w
             assert bed.pair(other, leaf) > 150 * MBIT, "the node is slow, not its links"
 
 
-def test_a_hub_that_became_slow_is_told_from_its_neighbours_within_two_rounds() -> None:
+def test_slow_hub_is_distinguished_from_its_neighbors_within_two_rounds() -> None:
     bed = _probed(_network([200] * 8))
     bed.network.up[3] = bed.network.down[3] = 20 * MBIT
     for _ in range(2):
@@ -160,7 +166,7 @@ def test_a_hub_that_became_slow_is_told_from_its_neighbours_within_two_rounds() 
     for other in (0, 1, 2, 4, 5, 6, 7):
         assert bed.up(other) == pytest.approx(200 * MBIT, rel=0.1)
         assert bed.down(other) == pytest.approx(200 * MBIT, rel=0.1)
-    # With a plan in which it is a leaf, its uplink is seen, too.
+    # A plan in which node 3 is a leaf also measures its uplink.
     for _ in range(2):
         bed.all_reduce(MIDDLING, [(0, 0, 0, 0, 1, 2, 2, 4)])
     assert bed.up(3) == pytest.approx(20 * MBIT, rel=0.1)
@@ -173,25 +179,25 @@ def _ring(count: int) -> list[FluidTree]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ways", [("up", "down"), ("up",), ("down",)])
-def test_a_node_of_a_ring_that_became_slow_is_told_from_its_links_in_the_next_round(
-    ways: tuple[str, ...],
+@pytest.mark.parametrize("directions", [("up", "down"), ("up",), ("down",)])
+def test_slow_ring_node_is_distinguished_from_its_links_in_the_next_round(
+    directions: tuple[str, ...],
 ) -> None:
     bed = _probed(_network([200] * 8))
     bed.run(_ring(8))
     rates = {"up": bed.network.up, "down": bed.network.down}
     for mbit in (20, 200):
-        for way in ways:
-            rates[way][3] = mbit * MBIT
+        for direction in directions:
+            rates[direction][3] = mbit * MBIT
         bed.run(_ring(8))
-        bed.idle(300_000)  # which the next round takes at least
+        bed.idle(300_000)  # the minimum duration of the next round
         for node in range(8):
-            for way, found in (("up", bed.up(node)), ("down", bed.down(node))):
-                expected = mbit if node == 3 and way in ways else 200
+            for direction, found in (("up", bed.up(node)), ("down", bed.down(node))):
+                expected = mbit if node == 3 and direction in directions else 200
                 assert found == pytest.approx(expected * MBIT, rel=0.1)
 
 
-def test_a_link_of_a_ring_that_became_slow_is_not_put_down_to_its_ends() -> None:
+def test_slow_ring_link_is_not_attributed_to_its_endpoints() -> None:
     network = _network([200] * 8)
     bed = _probed(network)
     bed.run(_ring(8))
@@ -208,7 +214,7 @@ def test_a_link_of_a_ring_that_became_slow_is_not_put_down_to_its_ends() -> None
             assert bed.down(node) == pytest.approx(200 * MBIT, rel=0.1)
 
 
-def test_a_cut_that_was_halved_is_seen_on_the_pair_that_crosses_it_and_on_no_node() -> None:
+def test_halved_cut_is_attributed_to_the_crossing_pair_and_not_to_any_node() -> None:
     network = _network([200] * 8)
     bed = _probed(network)
     for mbit in (60, 30, 60):
@@ -216,15 +222,15 @@ def test_a_cut_that_was_halved_is_seen_on_the_pair_that_crosses_it_and_on_no_nod
         for _ in range(2):
             bed.all_reduce(MIDDLING, [SITES])
         bed.idle(300_000)
-        # What comes back is no more than what went up, so that way is never full.
+        # The broadcast cannot outpace the reduction, so the reverse direction is never saturated.
         assert bed.pair(4, 0) == pytest.approx(mbit * MBIT, rel=0.1)
         for node in range(8):
             assert bed.up(node) == pytest.approx(200 * MBIT, rel=0.1)
             assert bed.down(node) == pytest.approx(200 * MBIT, rel=0.1)
 
 
-def test_a_wrong_blame_is_mended_by_a_probe_by_another_way() -> None:
-    # Two flows cross to one node: nobody can tell by them that it is not the node that is slow.
+def test_wrong_attribution_is_corrected_by_a_probe_over_another_path() -> None:
+    # Two flows cross the cut to the same node, which is indistinguishable from a slow node.
     network = _network([200] * 5)
     bed = _probed(network)
     network.cuts = [(frozenset((0, 1)), 40 * MBIT)]

@@ -1,4 +1,4 @@
-"""A test bed: nodes that measure a fluid network while all-reduces run over it."""
+"""Testbed in which nodes measure a fluid network model while all-reduces run over it."""
 
 import random
 from collections.abc import Iterable, Sequence
@@ -36,11 +36,11 @@ MEMBERS = tuple(
 NODES = tuple(member.node for member in MEMBERS)
 
 MBIT = 0.125
-"""Bytes per microsecond."""
+"""One Mbit/s in bytes per microsecond."""
 
 
 class Bed:
-    """Nodes, their network, and time; gossip takes a tick."""
+    """Link monitors, their network and a simulated clock. Gossip takes one tick."""
 
     def __init__(self, network: FluidNetwork, seed: int = 1) -> None:
         self.network = network
@@ -59,30 +59,30 @@ class Bed:
         self._is_round = False
 
     def jitter(self, part: float) -> None:
-        """Let all rates vary, from one tenth of a second to the next, by so much either way."""
+        """Vary all bandwidths randomly by up to the fraction ``part`` every 100 ms."""
         self._jitter = part
 
     def probe_all(self) -> None:
-        """Let the nodes probe until nothing is due."""
+        """Advance time until no node has a probe pending."""
         sent = -1
         while sent != len(self.probes):
             sent = len(self.probes)
             self.idle(2_000_000)
 
     def idle(self, duration_us: int) -> None:
-        """Let time go by without traffic."""
+        """Advance time without round traffic."""
         for _ in range(duration_us // STEP_US):
             self._pass()
 
     def all_reduce(
         self, nbytes: int, trees: Sequence[tuple[int, ...]], *, window_bytes: float = 8e6
     ) -> int:
-        """Run a round; return how long it took, in microseconds."""
+        """Run a round over equally weighted trees and return its duration in microseconds."""
         part = nbytes / len(trees)
         return self.run([FluidTree(part, parents) for parents in trees], window_bytes)
 
     def run(self, stripes: Sequence[FluidTree], window_bytes: float = 8e6) -> int:
-        """Run a round of these stripes; return how long it took, in microseconds."""
+        """Run a round over ``stripes`` and return its duration in microseconds."""
         self._running = FluidAllReduce(
             self.network,
             stripes,
@@ -95,7 +95,7 @@ class Bed:
         while not self._running.is_done:
             self._running.step()
             self._pass()
-            assert self.now_us - start_us < 600_000_000, "the all-reduce does not end"
+            assert self.now_us - start_us < 600_000_000, "the all-reduce did not finish"
         took_us = self.now_us - start_us
         self._running, self._is_round = None, False
         for number in range(len(self.nodes)):
@@ -108,36 +108,36 @@ class Bed:
         return took_us
 
     def saw_series(self, node: int, windows: Sequence[Window]) -> None:
-        """Tell a node what a series of short attempts has carried."""
+        """Report the traffic windows of a series of short attempts to a node."""
         self.nodes[node].record_traffic(TrafficSeen(tuple(windows), is_series=True))
         self._publish(node)
 
-    # -- what is published -------------------------------------------------------------------
+    # -- published estimates -----------------------------------------------------------------
 
     def cell(self, writer: int, peer: int) -> LinkCell | None:
-        """Return the newest word about a way or a node, as its writer has published it."""
+        """Return the newest cell that ``writer`` published about a link or about itself."""
         return self._contexts[writer].links.get(writer=NODES[writer], peer=NODES[peer])
 
     def up(self, node: int) -> float:
-        """Return what a node says that it can send, in bytes per microsecond."""
+        """Return a node's published upload capacity in bytes per microsecond."""
         cell = self.cell(node, node)
         assert cell is not None
         return _rate(cell.sent_cost)
 
     def down(self, node: int) -> float:
-        """Return what a node says that it can receive."""
+        """Return a node's published download capacity in bytes per microsecond."""
         cell = self.cell(node, node)
         assert cell is not None
         return _rate(cell.cost)
 
     def pair(self, sender: int, receiver: int) -> float:
-        """Return what is said of a way."""
+        """Return the published bandwidth of a link direction in bytes per microsecond."""
         cell = self.cell(receiver, sender)
         assert cell is not None
         return _rate(cell.cost)
 
     def versions(self) -> list[int]:
-        """Return how often each node has published something."""
+        """Return the highest cell version that each node has published."""
         return [
             max(cell.version for cell in context.links.cells() if cell.writer == context.me.node)
             for context in self._contexts
@@ -182,7 +182,7 @@ class Bed:
         self._deliver()
 
     def _deliver(self) -> None:
-        """Carry messages until no more are sent; each takes no time, probes theirs."""
+        """Deliver messages until no more are sent. Only probes take time."""
         waiting = True
         while waiting:
             waiting = False
@@ -216,7 +216,9 @@ class Bed:
                 node.record_delivery_rate(DeliveryRateSeen(who.node, rate))
                 node.on_message(who, message, quiet=False)
             case _:
-                assert isinstance(message, MeasurementMessage), "measuring sends nothing else"
+                assert isinstance(message, MeasurementMessage), (
+                    "link monitors send only measurement messages"
+                )
                 node.on_message(who, message, quiet=not self._is_round)
                 self._publish(receiver)
 

@@ -50,14 +50,14 @@ SPEC = JobSpec(
     momentum=0.9,
     seed=1,
 )
-"""Three rounds an epoch: of 4, 4 and 2 samples."""
+"""A job with three rounds per epoch, of 4, 4 and 2 samples."""
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 4))
 RANGE = re.compile(r"samples (\d+) to (\d+) are (missing|doubled|not of this round)")
 
 
 class Counting(NamedTuple):
-    """A round as an entry counts it: parts are (node's number, start, units)."""
+    """A round as recorded by an entry. Each part is (node number, start, units)."""
 
     round: int
     parts: tuple[tuple[int, int, int], ...]
@@ -111,7 +111,7 @@ usual = rounds.map(right)
 
 @st.composite
 def spoilt(draw: st.DrawFn) -> list[Counting]:
-    """Return the rounds in order, some left out, doubled, moved, or with other parts."""
+    """Draw the job's rounds with some omitted, duplicated, moved or given other parts."""
     sequence = [right(number) for number in range(SPEC.rounds)]
     for _ in range(draw(st.integers(0, 4))):
         at = draw(st.integers(0, len(sequence) - 1))
@@ -132,7 +132,7 @@ first_rounds = st.integers(0, 5)
 
 
 def expected_faults(spec: JobSpec, sequence: list[Counting]) -> list[tuple[int, int, FaultKind]]:
-    """Say what is wrong, from the plain list of what was counted."""
+    """Compute the expected faults directly from the list of counted rounds."""
     found: list[tuple[int, int, FaultKind]] = []
     seen: list[int] = []
     for index, step in enumerate(sequence):
@@ -156,7 +156,7 @@ def expected_faults(spec: JobSpec, sequence: list[Counting]) -> list[tuple[int, 
 
 @settings(max_examples=150)
 @given(sequence=sequences, first_round=first_rounds)
-def test_trail_names_each_round_that_is_not_counted_once_in_order_with_its_own_samples(
+def test_trail_flags_each_round_not_counted_once_in_order_with_its_own_samples(
     sequence: list[Counting], first_round: int
 ) -> None:
     spec = msgspec.structs.replace(SPEC, first_round=first_round)
@@ -166,7 +166,7 @@ def test_trail_names_each_round_that_is_not_counted_once_in_order_with_its_own_s
 
 @settings(max_examples=150)
 @given(sequence=sequences, first_round=first_rounds, done=st.integers(0, SPEC.rounds))
-def test_audit_is_complete_only_where_each_sample_was_counted_once(
+def test_audit_is_complete_only_if_each_sample_was_counted_once(
     sequence: list[Counting], first_round: int, done: int
 ) -> None:
     spec = msgspec.structs.replace(SPEC, first_round=first_round)
@@ -265,7 +265,7 @@ def test_entries_of_a_whole_job_fold_into_a_complete_trail_of_one_run() -> None:
     assert [(node.name, node.samples) for node in report.nodes] == [("1", 12), ("2", 28)]
 
 
-def test_trail_begins_anew_with_each_job_and_is_kept_by_other_entries() -> None:
+def test_trail_restarts_with_each_job_and_is_kept_by_other_entries() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
     trail = trail_of(SPEC, [right(0)])
     assert trail_after(trail, job, entry_of(EntryKind.CONFIG, job)) == trail
@@ -274,7 +274,7 @@ def test_trail_begins_anew_with_each_job_and_is_kept_by_other_entries() -> None:
     assert trail_after(None, None, entry_of(EntryKind.CONFIG, None)) is None
 
 
-def test_job_of_which_nobody_told_what_was_counted_has_an_unknown_trail() -> None:
+def test_job_without_a_received_trail_has_an_unknown_audit() -> None:
     job = JobState.started(SPEC, StateDigest(b"s"))
     after = job.after_round(1.0)
     assert trail_after(None, job, entry_of(EntryKind.ROUND, after, right(0))) is None
@@ -310,7 +310,7 @@ def test_trail_stays_bounded_and_incomplete_with_more_gaps_than_it_holds() -> No
     assert not report_of(spec, trail, 2 * RUNS_MAX).complete
 
 
-def test_samples_of_the_least_nodes_are_kept_together_where_there_are_too_many() -> None:
+def test_smallest_contributors_are_merged_when_there_are_too_many_nodes() -> None:
     spec = msgspec.structs.replace(SPEC, samples=NODES_MAX + 20, batch=NODES_MAX + 20)
     parts = tuple(
         Contribution(MemberId(NodeId(f"{number + 1:032x}"), Incarnation(1)), number, 1)
@@ -332,11 +332,11 @@ def test_audit_of_a_million_epochs_is_quick_and_short() -> None:
     assert len(pack(whole)) < 200
 
 
-# -- what a node was only told ---------------------------------------------------------------------
+# -- unwitnessed rounds ----------------------------------------------------------------------------
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 9)), max_size=200))
-def test_rounds_that_a_node_was_told_of_are_all_those_it_jumped_over(
+def test_unwitnessed_ranges_cover_all_rounds_that_a_node_skipped(
     moves: list[tuple[bool, int]],
 ) -> None:
     spec = msgspec.structs.replace(SPEC, epochs=1_000)

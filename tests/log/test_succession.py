@@ -1,4 +1,4 @@
-"""The choice of a lineage's successor: who may choose, and what."""
+"""Recovery consensus: which node sets qualify, and which successor they choose."""
 
 from dataclasses import dataclass, field
 from itertools import chain, combinations
@@ -80,12 +80,12 @@ def restarted(number: int, durable: Durable, base: Checkpoint | None = None) -> 
     return SuccessorPromise(member(number, 2), durable, base)
 
 
-# -- who may choose -----------------------------------------------------------------------------
+# -- qualifying sets ----------------------------------------------------------------------------
 
 
 @dataclass
 class Machine:
-    """What the model keeps of a node: its life, its disk, and what its memory says is committed."""
+    """A model node: its incarnation, durable record and in-memory commit index."""
 
     life: int = 1
     disk: Durable = field(default_factory=lambda: record(None))
@@ -101,7 +101,7 @@ class Machine:
 
 
 class Model:
-    """A log of configs alone: each is accepted by some members, and chosen if they are a quorum."""
+    """A model log that holds only configs. A config is chosen once a quorum accepts it."""
 
     def __init__(self, size: int) -> None:
         self.machines = {number: Machine() for number in range(1, size + 1)}
@@ -114,7 +114,7 @@ class Model:
         return member(number, self.machines[number].life)
 
     def living(self, of: Config, index: int) -> list[int]:
-        """Return the members that are alive and know the log up to the entry."""
+        """Return the running members that know the log up to entry ``index``."""
         return [
             n
             for n, machine in self.machines.items()
@@ -122,7 +122,7 @@ class Model:
         ]
 
     def propose(self, members: list[int], voters: set[int], learners: set[int]) -> None:
-        """Let some members accept the change to other members, and some learn that it is chosen."""
+        """Propose a config that ``voters`` accept and, if it is chosen, ``learners`` learn."""
         now, index = self.chosen[-1], len(self.chosen) - 1
         after = Config(tuple(self.life(n) for n in members))
         if after == now:
@@ -154,7 +154,7 @@ class Model:
 
 @settings(max_examples=300)
 @given(data=st.data(), size=st.integers(1, 5))
-def test_no_two_sets_that_qualify_are_apart_and_none_qualifies_while_a_quorum_lives(
+def test_qualifying_sets_intersect_and_none_qualifies_while_a_quorum_is_alive(
     data: st.DataObject, size: int
 ) -> None:
     model = Model(size)
@@ -173,12 +173,12 @@ def test_no_two_sets_that_qualify_are_apart_and_none_qualifies_while_a_quorum_li
         assert sets == []
 
 
-def test_everybody_restarted_qualifies() -> None:
+def test_all_members_qualify_after_a_full_restart() -> None:
     lives = {node(n): Incarnation(2) for n in (1, 2, 3)}
     assert qualifies(required_configs([record(config(1, 2, 3))]), lives)
 
 
-def test_a_config_that_was_only_accepted_must_have_ended_too() -> None:
+def test_accepted_but_uncommitted_config_also_needs_a_proven_dead_quorum() -> None:
     shrunk = config(1, 4)
     records = [record(config(1, 2, 3), 5, (6, shrunk)), record(config(1, 2, 3), 5)]
     assert required_configs(records) == (config(1, 2, 3), shrunk)
@@ -192,7 +192,7 @@ def test_an_accepted_config_below_the_newest_committed_one_does_not_matter() -> 
     assert required_configs(records) == (config(1, 2, 3),)
 
 
-def test_nobody_qualifies_where_no_config_is_known() -> None:
+def test_no_set_qualifies_if_no_config_is_known() -> None:
     assert not qualifies(required_configs([record(None)]), {node(1): Incarnation(9)})
 
 
@@ -202,7 +202,7 @@ def test_members_that_are_silent_or_alive_are_not_proven_dead() -> None:
     assert not qualifies(needed, {node(1): Incarnation(2), node(2): Incarnation(1)})
 
 
-def test_senior_half_that_restarted_qualifies_and_the_junior_half_does_not() -> None:
+def test_restarted_half_qualifies_only_if_it_has_the_oldest_member() -> None:
     needed = required_configs([record(config(1, 2))])
     assert qualifies(needed, {node(1): Incarnation(2), node(2): Incarnation(1)})
     assert not qualifies(needed, {node(2): Incarnation(2), node(1): Incarnation(1)})
@@ -211,7 +211,7 @@ def test_senior_half_that_restarted_qualifies_and_the_junior_half_does_not() -> 
 # -- votes --------------------------------------------------------------------------------------
 
 
-def test_promise_refuses_lower_ballots_and_repeats_itself_for_the_same_one() -> None:
+def test_promise_refuses_lower_ballots_and_is_idempotent() -> None:
     first = with_promise(record(config(1)), Ballot(3, node(2)))
     assert first is not None
     assert with_promise(first, Ballot(3, node(2))) == first
@@ -219,7 +219,7 @@ def test_promise_refuses_lower_ballots_and_repeats_itself_for_the_same_one() -> 
     assert with_promise(first, Ballot(3, node(3))) is not None
 
 
-def test_acceptance_promises_too_and_is_refused_below_a_promise() -> None:
+def test_acceptance_implies_a_promise_and_is_refused_below_a_promise() -> None:
     durable = record(config(1, 2, 3))
     value = campaign(*(restarted(n, durable) for n in (1, 2, 3))).choose()
     vote = with_accepted(durable, Ballot(4, node(1)), value)
@@ -235,10 +235,10 @@ def test_successor_of_another_lineage_is_not_accepted() -> None:
     assert with_accepted(other, Ballot(4, node(1)), value) is None
 
 
-# -- what is chosen -----------------------------------------------------------------------------
+# -- the chosen value ---------------------------------------------------------------------------
 
 
-def test_choice_goes_on_from_the_newest_state_whose_holder_is_first_and_leads() -> None:
+def test_successor_resumes_from_the_newest_state_and_its_holder_is_first_and_leads() -> None:
     durable = record(config(1, 2, 3))
     chosen = campaign(
         restarted(1, durable, base_at(4, config(1, 2, 3))),
@@ -253,7 +253,7 @@ def test_choice_goes_on_from_the_newest_state_whose_holder_is_first_and_leads() 
     assert chosen.new != OLD
 
 
-def test_state_of_an_older_lineage_is_taken_only_where_there_is_none_of_this_one() -> None:
+def test_state_of_an_older_lineage_is_used_only_if_the_current_lineage_has_none() -> None:
     later = Durable(OLD, EntryIndex(9), config(1, 2), ancestors=(Ancestor(OLDER, forced=False),))
     ancient = base_at(50, config(1, 2), OLDER)
     young = base_at(9, config(1, 2))
@@ -283,7 +283,7 @@ def test_value_accepted_at_the_highest_ballot_is_proposed_unchanged() -> None:
     assert not again.is_new
 
 
-def test_new_value_is_the_holders_first_and_a_found_one_everybodys() -> None:
+def test_new_value_goes_to_the_state_holder_first_and_an_adopted_value_to_all() -> None:
     durable = record(config(1, 2, 3))
     fresh = campaign(
         restarted(1, durable), restarted(2, durable, base_at(3, config(1))), restarted(3, durable)
@@ -299,7 +299,7 @@ def test_new_value_is_the_holders_first_and_a_found_one_everybodys() -> None:
     assert len(found.pending_voters()) == 3
 
 
-def test_choice_is_made_when_those_who_accepted_qualify_and_not_before() -> None:
+def test_value_is_chosen_exactly_when_its_acceptors_qualify() -> None:
     durable = record(config(1, 2, 3))
     alive = SuccessorPromise(member(4), durable, None)
     made = campaign(restarted(1, durable), restarted(2, durable), restarted(3, durable), alive)
@@ -311,7 +311,7 @@ def test_choice_is_made_when_those_who_accepted_qualify_and_not_before() -> None
     assert made.on_ack(node(3))
 
 
-def test_every_ballot_begins_another_lineage() -> None:
+def test_every_ballot_creates_a_distinct_lineage() -> None:
     durable = record(config(1))
     made: set[LineageId] = set()
     for number in (1, 2):
@@ -322,17 +322,18 @@ def test_every_ballot_begins_another_lineage() -> None:
     assert len(made) == 4
 
 
-def test_lives_in_the_way_are_those_whose_end_is_enough() -> None:
+def test_blocking_members_are_the_running_members_whose_restart_would_suffice() -> None:
     shrunk = record(config(1, 2, 3), 5, (6, config(1)))
     alive = SuccessorPromise(member(1), shrunk, None)
     both = (restarted(2, record(config(1, 2, 3), 5)), restarted(3, shrunk))
     assert campaign(alive, *both).blocking_members() == (member(1).id,)
-    # Two of three are alive: their quorum may live, and one that restarted changes nothing.
+    # Two of three members are alive, so their quorum may be alive. A single restarted member
+    # changes nothing.
     assert campaign(alive, SuccessorPromise(member(2), shrunk, None)).blocking_members() != ()
     assert campaign(restarted(3, shrunk)).blocking_members() == ()
 
 
-def test_operators_choice_needs_a_majority_of_those_who_answered() -> None:
+def test_forced_recovery_needs_a_majority_of_the_respondents() -> None:
     durable = record(config(1, 2, 3, 4, 5))
     made = campaign(*(SuccessorPromise(member(n), durable, None) for n in (4, 5)), forced=True)
     value = made.choose()
@@ -343,17 +344,17 @@ def test_operators_choice_needs_a_majority_of_those_who_answered() -> None:
 
 
 @pytest.mark.parametrize("forced", [False, True])
-def test_choice_survives_the_wire(forced: bool) -> None:
+def test_chosen_value_round_trips_through_the_codec(forced: bool) -> None:
     durable = record(config(1, 2, 3))
     made = campaign(*(restarted(n, durable) for n in (1, 2, 3)), forced=forced)
     value = made.choose()
     assert unpack(pack(value), type(value)) == value
 
 
-# -- the record ---------------------------------------------------------------------------------
+# -- the durable record -------------------------------------------------------------------------
 
 
-def test_record_forgets_nothing_newer_when_a_node_follows_from_behind() -> None:
+def test_record_keeps_newer_state_when_a_lagging_node_commits_older_entries() -> None:
     former = record(config(1, 2), 9, (12, config(2)))
     assert former.with_committed(EntryIndex(7), config(1, 2, 3)) == former
     assert former.with_committed(EntryIndex(11), config(1, 2)).accepted == former.accepted
@@ -361,7 +362,7 @@ def test_record_forgets_nothing_newer_when_a_node_follows_from_behind() -> None:
     assert (later.index, later.accepted) == (12, None)
 
 
-def test_vote_on_the_very_entry_takes_the_place_of_what_was_accepted_there() -> None:
+def test_vote_on_the_same_entry_replaces_the_accepted_config() -> None:
     former = record(config(1, 2), 9, (12, config(2)))
     assert former.with_vote(EntryIndex(11), config(1, 2), None).accepted is None
     assert former.with_vote(EntryIndex(10), config(1, 2), None).accepted == former.accepted
@@ -369,7 +370,7 @@ def test_vote_on_the_very_entry_takes_the_place_of_what_was_accepted_there() -> 
     assert former.with_vote(EntryIndex(11), config(1, 2), change).accepted == change
 
 
-def test_record_remembers_a_bounded_number_of_lineages_that_can_be_read_again() -> None:
+def test_record_keeps_a_bounded_number_of_ancestors_and_stays_decodable() -> None:
     durable = record(config(1))
     for number in range(300):
         older = (*durable.ancestors, Ancestor(durable.lineage, forced=number == 299))

@@ -1,4 +1,4 @@
-"""Acceptor and proposer of one entry: examples of each rule, and a property over random runs."""
+"""Acceptor and proposer of one entry: examples of each rule and a randomized safety test."""
 
 import random
 
@@ -121,7 +121,7 @@ def test_value_of_the_highest_accepted_ballot_is_taken_over_unchanged() -> None:
         proposer.propose(low)
 
 
-def test_promises_of_strangers_and_of_other_lives_do_not_count() -> None:
+def test_promises_of_non_members_and_other_incarnations_do_not_count() -> None:
     proposer = Proposer(member(1).node, config(3), member(1).node)
     own = proposer.start_higher(None)
     reborn = MemberId(member(2).node, Incarnation(2))
@@ -132,7 +132,7 @@ def test_promises_of_strangers_and_of_other_lives_do_not_count() -> None:
     assert proposer.on_promise(member(2).id, own, none)
 
 
-def test_acknowledgements_of_another_ballot_or_life_do_not_count() -> None:
+def test_acknowledgements_of_another_ballot_or_incarnation_do_not_count() -> None:
     proposer = Proposer(member(1).node, config(3), member(1).node)
     own = proposer.start_leading()
     proposer.propose(entry(1))
@@ -143,17 +143,15 @@ def test_acknowledgements_of_another_ballot_or_life_do_not_count() -> None:
     assert proposer.on_ack(member(2).id, own)
 
 
-def test_half_of_the_members_is_a_quorum_only_with_the_senior_one() -> None:
+def test_half_of_the_members_is_a_quorum_only_with_the_oldest_member() -> None:
     assert config(4).is_quorum(ids(1, 4))
     assert not config(4).is_quorum(ids(3, 4))
     assert config(4).is_quorum(ids(2, 3, 4))
 
 
 @given(seed=st.integers(0, 2**32), count=st.integers(1, 5))
-def test_no_two_values_are_ever_chosen_whatever_the_order_of_messages(
-    seed: int, count: int
-) -> None:
-    """Several proposers race over one entry; messages are lost, doubled and reordered."""
+def test_at_most_one_value_is_chosen_in_any_message_order(seed: int, count: int) -> None:
+    """Race several proposers for one entry with lost, duplicated and reordered messages."""
     rng = random.Random(seed)  # noqa: S311 - a test is seeded, not secret
     race = Race(count, rng)
     for _ in range(120):
@@ -162,7 +160,7 @@ def test_no_two_values_are_ever_chosen_whatever_the_order_of_messages(
 
 
 class Race:
-    """Acceptors and proposers of one entry over a network that keeps every message it was given."""
+    """Acceptors and proposers of one entry, on a network that can redeliver any message."""
 
     def __init__(self, count: int, rng: random.Random) -> None:
         self.rng = rng
@@ -194,7 +192,7 @@ class Race:
     def _propose(self, number: int) -> None:
         proposer = self.proposers[number]
         assert proposer.ballot is not None
-        # Every fresh value is another one: which leader it names tells them apart.
+        # New values name their proposer as leader, so different proposers have different values.
         value = proposer.value or entry(number + 1, len(self.config.members))
         proposer.propose(value)
         for voter in self.config.ids:

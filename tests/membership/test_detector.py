@@ -1,4 +1,4 @@
-"""The failure detector, fed with every mixture of words, silence, answers and own lag."""
+"""The failure detector under arbitrary mixes of activity, silence, responses and stalls."""
 
 from collections.abc import Sequence
 
@@ -29,7 +29,7 @@ lags = st.lists(st.integers(0, 12 * TICK_US), min_size=1, max_size=120)
 
 
 def judged(detector: FailureDetector, now_us: int, **confirmed: int) -> tuple[MemberId, ...]:
-    """Judge, ask who is late as the node does, and return who is suspected now."""
+    """Run detection, ping the late peers as a node does, and return the suspected peers."""
     found = detector.detect(now_us, {A: confirmed.get("by", 0)})
     for peer in found.late:
         detector.record_ping(peer, now_us)
@@ -37,23 +37,23 @@ def judged(detector: FailureDetector, now_us: int, **confirmed: int) -> tuple[Me
 
 
 def silent_until_suspected(detector: FailureDetector, *, by: int = 0, from_us: int = 0) -> int:
-    """Return for how long A, heard at ``from_us``, is silent before it is suspected."""
+    """Return the microseconds of silence, from ``from_us``, until A is suspected."""
     for now_us in range(from_us, from_us + SILENCE_US_MAX + 20 * TICK_US, TICK_US):
         if A in judged(detector, now_us, by=by):
             return now_us - from_us
     raise AssertionError("a silent peer was never suspected")
 
 
-@given(words=ticks_of_words, lag_us=lags, answer_us=st.integers(0, TICK_US))
-def test_peer_that_answers_is_never_suspected_whatever_else_happens(
-    words: list[set[MemberId]], lag_us: list[int], answer_us: int
+@given(active_peers=ticks_of_words, lag_us=lags, answer_us=st.integers(0, TICK_US))
+def test_peer_that_responds_to_pings_is_never_suspected(
+    active_peers: list[set[MemberId]], lag_us: list[int], answer_us: int
 ) -> None:
-    """A says nothing of its own accord, but answers; the others come and go; the loop lags."""
+    """A only responds to pings, while other peers are intermittent and the loop lags."""
     detector = FailureDetector()
     for peer in PEERS:
         detector.watch(peer, 0)
     now_us = 0
-    for number, spoken in enumerate(words):
+    for number, spoken in enumerate(active_peers):
         lag = lag_us[number % len(lag_us)]
         now_us += TICK_US + lag
         detector.record_stall(now_us, lag)
@@ -68,22 +68,22 @@ def test_peer_that_answers_is_never_suspected_whatever_else_happens(
 
 
 @given(
-    words=st.lists(st.sets(st.sampled_from((B, C, D))), min_size=1, max_size=20),
+    active_peers=st.lists(st.sets(st.sampled_from((B, C, D))), min_size=1, max_size=20),
     rtts=st.lists(st.integers(0, 60_000_000), max_size=20),
-    troubles=st.integers(0, 20),
+    penalty=st.integers(0, 20),
     confirmations=st.integers(0, 9),
 )
 def test_silent_peer_is_always_suspected_within_the_bound(
-    words: list[set[MemberId]], rtts: list[int], troubles: int, confirmations: int
+    active_peers: list[set[MemberId]], rtts: list[int], penalty: int, confirmations: int
 ) -> None:
     detector = FailureDetector()
     for peer in PEERS:
         detector.watch(peer, 0)
     for rtt_us in rtts:
         detector.record_rtt(A, rtt_us, 0)
-    detector.health.penalize(0, troubles)
+    detector.health.penalize(0, penalty)
     for now_us in range(0, SILENCE_US_MAX + 8 * TICK_US, TICK_US):
-        for peer in sorted(words[now_us // TICK_US % len(words)]):
+        for peer in sorted(active_peers[now_us // TICK_US % len(active_peers)]):
             detector.record_activity(peer, now_us)
         if A in judged(detector, now_us, by=confirmations):
             return
@@ -93,7 +93,7 @@ def test_silent_peer_is_always_suspected_within_the_bound(
 @given(
     steps=st.lists(
         st.tuples(
-            st.sampled_from(("heard", "measured", "reached", "doubt", "sleep", "judge")),
+            st.sampled_from(("activity", "measured", "reached", "doubt", "sleep", "judge")),
             st.sampled_from(PEERS),
             st.integers(0, 3 * TICK_US),
         ),
@@ -101,7 +101,7 @@ def test_silent_peer_is_always_suspected_within_the_bound(
     ),
     order=st.permutations(PEERS),
 )
-def test_judgements_depend_on_what_happened_alone(
+def test_detection_does_not_depend_on_the_order_in_which_peers_are_watched(
     steps: list[tuple[str, MemberId, int]], order: Sequence[MemberId]
 ) -> None:
     one, other = FailureDetector(), FailureDetector()
@@ -114,7 +114,7 @@ def test_judgements_depend_on_what_happened_alone(
         found: list[object] = []
         for detector in (one, other):
             match what:
-                case "heard":
+                case "activity":
                     found.append(detector.record_activity(peer, now_us))
                 case "measured":
                     detector.record_rtt(peer, figure, now_us - figure)
@@ -142,7 +142,7 @@ def test_healthy_node_suspects_after_eight_ticks_and_sooner_with_each_confirmati
     assert times[CONFIRMATIONS] == times[-1] == SUSPECT_US_MIN
 
 
-def test_peer_that_others_reach_is_given_up_soonest_and_told_apart() -> None:
+def test_indirectly_reachable_peer_gets_the_shortest_timeout_and_is_reported_separately() -> None:
     detector = FailureDetector()
     detector.watch(A, 0)
     for now_us in range(0, SUSPECT_US_MIN, TICK_US):
@@ -153,7 +153,7 @@ def test_peer_that_others_reach_is_given_up_soonest_and_told_apart() -> None:
     assert detector.reachable_via(A, SUSPECT_US_MIN + 60_000_000) == ()
 
 
-def test_peer_is_not_suspected_before_it_was_asked_and_had_time_to_answer() -> None:
+def test_peer_is_not_suspected_before_it_was_pinged_and_had_time_to_respond() -> None:
     detector = FailureDetector()
     detector.watch(A, 0)
     detector.record_rtt(A, 100_000, 0)
@@ -163,7 +163,7 @@ def test_peer_is_not_suspected_before_it_was_asked_and_had_time_to_answer() -> N
     assert judged(detector, later_us + 3 * TICK_US) == (A,)
 
 
-def test_long_round_trips_stretch_the_time_to_suspicion_and_short_ones_do_not() -> None:
+def test_only_long_round_trips_extend_the_suspicion_timeout() -> None:
     quick, slow = FailureDetector(), FailureDetector()
     for detector, rtt_us in ((quick, 200), (slow, 2_000_000)):
         detector.watch(A, 0)
@@ -173,7 +173,7 @@ def test_long_round_trips_stretch_the_time_to_suspicion_and_short_ones_do_not() 
     assert SUSPECT_US < silent_until_suspected(slow) < 5 * SUSPECT_US
 
 
-def test_what_was_on_its_way_while_a_link_was_cut_does_not_make_the_next_silence_longer() -> None:
+def test_messages_delayed_by_a_link_outage_do_not_extend_the_next_suspicion_timeout() -> None:
     detector = FailureDetector()
     detector.watch(A, 0)
     detector.record_rtt(A, 200, 0)
@@ -184,7 +184,7 @@ def test_what_was_on_its_way_while_a_link_was_cut_does_not_make_the_next_silence
     assert silent_until_suspected(detector, from_us=cut_us) == SUSPECT_US
 
 
-def test_jitter_makes_a_peer_late_later() -> None:
+def test_jitter_extends_the_deadline_for_a_heartbeat() -> None:
     steady, jittery = FailureDetector(), FailureDetector()
     for number in range(30):
         steady.record_rtt(A, 50_000, 0)
@@ -197,14 +197,14 @@ def test_jitter_makes_a_peer_late_later() -> None:
     assert jittery.detect(at_us, {}).late == ()
 
 
-def test_time_in_which_this_node_stood_still_is_not_silence_of_others() -> None:
+def test_local_stall_does_not_count_as_silence_of_peers() -> None:
     detector = FailureDetector()
     detector.watch(A, 0)
     detector.record_stall(60_000_000, 60_000_000 - TICK_US)
     assert detector.detect(60_000_000, {}).late == ()
 
 
-def test_lag_of_this_node_stretches_suspicions_within_bounds_and_wears_off() -> None:
+def test_local_lag_extends_the_suspicion_timeout_within_bounds_and_decays() -> None:
     times: list[int] = []
     for lags in ((), (100 * TICK_US,), (2 * TICK_US, 2 * TICK_US)):
         detector = FailureDetector()
@@ -224,26 +224,26 @@ def test_lag_of_this_node_stretches_suspicions_within_bounds_and_wears_off() -> 
     assert silent_until_suspected(healed, from_us=later_us) == SUSPECT_US
 
 
-def test_missed_answer_of_a_peer_that_lives_makes_this_node_wait_longer_for_others() -> None:
+def test_missed_response_of_a_live_peer_raises_the_local_health_multiplier() -> None:
     detector = FailureDetector()
     detector.watch(A, 0)
     detector.record_ping(A, 2 * TICK_US)
     assert not detector.record_activity(A, SUSPECT_US - 1)
     assert detector.health.multiplier == 2
-    # One that was suspected was cut off, or dead to all.
+    # A peer that was suspected was partitioned or down, so the local node is not penalized.
     returned = FailureDetector()
     returned.watch(A, 0)
     assert silent_until_suspected(returned) == SUSPECT_US
     assert returned.record_activity(A, SUSPECT_US + 1)
     assert returned.health.multiplier == 1
-    # A silence that never ends says nothing of this node.
+    # Permanent silence is no evidence about the local node's health.
     silent = FailureDetector()
     silent.watch(A, 0)
     silent_until_suspected(silent)
     assert silent.health.multiplier == 1
 
 
-def test_after_a_sleep_only_answers_to_what_is_said_since_count() -> None:
+def test_after_a_sleep_only_responses_to_newer_requests_verify_a_peer() -> None:
     detector = FailureDetector()
     detector.watch(A, 0)
     detector.mark_all_unverified(1000)
@@ -255,7 +255,7 @@ def test_after_a_sleep_only_answers_to_what_is_said_since_count() -> None:
     assert not detector.is_unverified(A)
 
 
-def test_life_with_a_successor_is_given_up_at_once_unless_it_answers() -> None:
+def test_replaced_incarnation_is_suspected_after_one_tick_unless_it_responds() -> None:
     detector = FailureDetector()
     for peer in (A, B):
         detector.watch(peer, 0)
@@ -271,10 +271,12 @@ def test_life_with_a_successor_is_given_up_at_once_unless_it_answers() -> None:
 @given(
     steps=st.lists(st.tuples(st.integers(0, 4), st.integers(0, 10 * HEALTH_DECAY_US)), max_size=50)
 )
-def test_health_stays_within_its_bounds_and_ends_in_health(steps: list[tuple[int, int]]) -> None:
+def test_health_multiplier_stays_within_bounds_and_decays_to_one(
+    steps: list[tuple[int, int]],
+) -> None:
     health, now_us = LocalHealth(), 0
-    for troubles, pause_us in steps:
-        health.penalize(now_us, troubles)
+    for penalty, pause_us in steps:
+        health.penalize(now_us, penalty)
         assert 1 <= health.multiplier <= MULTIPLIER_MAX
         now_us += pause_us
         health.decay(now_us)
@@ -284,7 +286,9 @@ def test_health_stays_within_its_bounds_and_ends_in_health(steps: list[tuple[int
 
 
 @given(samples=st.lists(st.integers(0, 10**9), min_size=1, max_size=50))
-def test_smoothed_round_trip_stays_between_the_least_and_the_greatest(samples: list[int]) -> None:
+def test_smoothed_round_trip_stays_between_the_minimum_and_maximum_sample(
+    samples: list[int],
+) -> None:
     round_trip = SmoothedRoundTrip()
     for sample in samples:
         round_trip.add(sample)

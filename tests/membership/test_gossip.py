@@ -1,4 +1,4 @@
-"""Rumours, their dissemination, and how a node hears its peers."""
+"""Gossip updates, their dissemination, peer reachability and the heartbeat schedule."""
 
 import itertools
 import random
@@ -51,26 +51,26 @@ rumours = st.builds(
 )
 
 
-@given(words=st.lists(rumours, max_size=12), data=st.data())
-def test_roster_ends_up_the_same_whatever_the_order_of_rumours(
-    words: list[GossipUpdate], data: st.DataObject
+@given(updates=st.lists(rumours, max_size=12), data=st.data())
+def test_roster_converges_regardless_of_the_order_of_updates(
+    updates: list[GossipUpdate], data: st.DataObject
 ) -> None:
-    shuffled = data.draw(st.permutations(words))
+    shuffled = data.draw(st.permutations(updates))
     one, other = Roster(member(9)), Roster(member(9))
-    one.merge(tuple(words))
+    one.merge(tuple(updates))
     for rumour in shuffled:
         other.merge((rumour, rumour))
     assert one.all_updates() == other.all_updates()
 
 
-def test_later_life_replaces_an_earlier_one_even_if_that_has_left() -> None:
+def test_later_incarnation_replaces_an_earlier_one_that_has_left() -> None:
     roster = Roster(member(9))
     roster.merge((GossipUpdate(member(1), 0, Liveness.LEFT),))
     assert roster.merge((GossipUpdate(member(1, 2), 0, Liveness.ALIVE),)) == (member(1, 2),)
     assert roster.merge((GossipUpdate(member(1), 5, Liveness.ALIVE),)) == ()
 
 
-def test_life_that_has_left_does_not_come_back_by_a_higher_word() -> None:
+def test_incarnation_that_has_left_is_not_revived_by_a_higher_version() -> None:
     roster = Roster(member(9))
     roster.merge((GossipUpdate(member(1), 0, Liveness.LEFT),))
     roster.merge((GossipUpdate(member(1), 7, Liveness.ALIVE),))
@@ -79,7 +79,7 @@ def test_life_that_has_left_does_not_come_back_by_a_higher_word() -> None:
     assert rumour.liveness is Liveness.LEFT
 
 
-def test_suspected_node_refutes_with_a_higher_word() -> None:
+def test_suspected_node_refutes_with_a_higher_version() -> None:
     me, other = Roster(member(1)), Roster(member(2))
     other.record_alive(member(1))
     other.declare(member(1), Liveness.SUSPECT)
@@ -89,7 +89,7 @@ def test_suspected_node_refutes_with_a_higher_word() -> None:
     assert rumour == GossipUpdate(member(1), 1, Liveness.ALIVE)
 
 
-def test_news_is_told_a_bounded_number_of_times_least_told_first() -> None:
+def test_updates_are_transmitted_a_bounded_number_of_times_least_transmitted_first() -> None:
     queue: TransmitQueue[str, str] = TransmitQueue()
     queue.put("a", "A")
     assert queue.take(1, group_size=2) == ("A",)
@@ -100,14 +100,14 @@ def test_news_is_told_a_bounded_number_of_times_least_told_first() -> None:
     assert len(queue) == 0
 
 
-def test_news_is_told_no_more_often_in_the_largest_cluster_than_all_need_to_hear_it() -> None:
+def test_retransmissions_are_capped_in_the_largest_cluster() -> None:
     queue: TransmitQueue[str, str] = TransmitQueue()
     queue.put("a", "A")
     told = itertools.takewhile(bool, (queue.take(1, group_size=MEMBERS_MAX) for _ in range(100)))
     assert len(list(told)) == RETRANSMITS_MAX
 
 
-def test_rumour_reaches_everybody_through_gossip_alone() -> None:
+def test_update_reaches_every_node_through_gossip_alone() -> None:
     rng = random.Random(3)  # noqa: S311 - a test is seeded, not secret
     rosters = [Roster(member(number)) for number in range(32)]
     for tick in range(60):
@@ -117,11 +117,11 @@ def test_rumour_reaches_everybody_through_gossip_alone() -> None:
         if all(len(roster.all_updates()) == 32 for roster in rosters):
             assert tick < 40
             return
-    raise AssertionError("some node never heard of another")
+    raise AssertionError("some roster never received every node's update")
 
 
 def asked_until_suspected(peers: Peers, from_us: int) -> int:
-    """Return when the first peer is suspected, of peers that are asked and do not answer."""
+    """Ping late peers, which never respond, and return the time of the first suspicion."""
     for now_us in range(from_us, from_us + 100 * TICK_US, TICK_US):
         late, suspected = peers.detect_failures(now_us)
         for peer in late:
@@ -129,10 +129,10 @@ def asked_until_suspected(peers: Peers, from_us: int) -> int:
         if suspected:
             assert [peer.member for peer in suspected] == [member(1)]
             return now_us
-    raise AssertionError("nobody was suspected")
+    raise AssertionError("no peer was suspected")
 
 
-def test_peer_is_suspected_after_silence_and_alive_when_it_speaks_again() -> None:
+def test_peer_is_suspected_after_silence_and_alive_after_its_next_message() -> None:
     peers = Peers(member(9).id)
     peers.record_connect(member(1), 0)
     now_us = asked_until_suspected(peers, 0)
@@ -145,7 +145,7 @@ def test_peer_is_suspected_after_silence_and_alive_when_it_speaks_again() -> Non
     assert not peers.record_message(member(1).id, heartbeat(), now_us + 3)
 
 
-def test_bytes_that_come_in_keep_a_peer_alive_whose_heartbeats_are_stuck_behind_them() -> None:
+def test_incoming_bytes_keep_a_peer_alive_while_its_heartbeats_are_queued_behind_them() -> None:
     peers = Peers(member(9).id)
     peers.record_connect(member(1), 0)
     for now_us in range(0, 80 * TICK_US, TICK_US):
@@ -158,7 +158,7 @@ def test_bytes_that_come_in_keep_a_peer_alive_whose_heartbeats_are_stuck_behind_
     assert peers.is_reachable(member(1).id)
 
 
-def test_others_that_do_not_hear_a_peer_either_confirm_its_silence() -> None:
+def test_confirmations_from_other_nodes_shorten_the_suspicion_timeout() -> None:
     me, silent = member(9), member(1)
     peers = Peers(me.id)
     for number in range(1, 5):
@@ -172,10 +172,10 @@ def test_others_that_do_not_hear_a_peer_either_confirm_its_silence() -> None:
         if suspected:
             assert now_us == SUSPECT_AFTER_TICKS * TICK_US // 2
             return
-    raise AssertionError("nobody was suspected")
+    raise AssertionError("no peer was suspected")
 
 
-def test_peer_that_only_others_reach_is_neither_suspected_nor_reachable() -> None:
+def test_indirectly_reachable_peer_is_neither_suspected_nor_reachable() -> None:
     peers = Peers(member(9).id)
     peers.record_connect(member(1), 0)
     peers.record_disconnect(member(1).id, "connection reset by peer")
@@ -188,20 +188,20 @@ def test_peer_that_only_others_reach_is_neither_suspected_nor_reachable() -> Non
     assert peers.condition(member(1).id) is Condition.FAILED
 
 
-def test_after_a_sleep_nobody_is_reachable_before_it_answers() -> None:
+def test_after_a_sleep_no_peer_is_reachable_until_it_responds() -> None:
     peers = Peers(member(9).id)
     for number in (1, 2):
         peers.record_connect(member(number), 0)
     peers.mark_all_unverified(500)
     assert peers.condition(member(1).id) is Condition.UNKNOWN
-    peers.record_message(member(1).id, heartbeat(), 600)  # sent before, perhaps
+    peers.record_message(member(1).id, heartbeat(), 600)  # may have been sent before the sleep
     assert not peers.is_reachable(member(1).id)
     assert peers.record_response(member(1).id, 500, 700)
     assert peers.is_reachable(member(1).id)
     assert not peers.is_reachable(member(2).id)
 
 
-def test_answer_to_what_was_never_said_is_none() -> None:
+def test_response_to_a_request_that_was_never_sent_is_ignored() -> None:
     peers = Peers(member(9).id)
     peers.record_connect(member(1), 0)
     peers.mark_all_unverified(500)
@@ -210,7 +210,7 @@ def test_answer_to_what_was_never_said_is_none() -> None:
     assert not peers.is_reachable(member(1).id)
 
 
-def test_closed_connection_fails_the_peer_at_once_and_a_later_life_replaces_it() -> None:
+def test_closed_connection_fails_the_peer_immediately_and_a_later_incarnation_replaces_it() -> None:
     peers = Peers(member(9).id)
     peers.record_connect(member(1), 0)
     assert peers.record_disconnect(member(1).id, "end of file")
@@ -222,7 +222,7 @@ def test_closed_connection_fails_the_peer_at_once_and_a_later_life_replaces_it()
     assert not peers.record_connect(member(1), 6)
 
 
-def test_quorum_is_heard_only_both_ways() -> None:
+def test_reaching_a_quorum_requires_reachability_in_both_directions() -> None:
     me = member(9)
     peers = Peers(me.id)
     config = Config((member(1), member(2), me))
@@ -235,7 +235,7 @@ def test_quorum_is_heard_only_both_ways() -> None:
     assert not peers.reaches_quorum(config)
 
 
-# -- who hears a heartbeat in which tick
+# -- the heartbeat schedule
 
 
 USUAL = msgspec.structs.replace(heartbeat(), capable=True)
@@ -246,21 +246,23 @@ def members(count: int) -> tuple[MemberId, ...]:
 
 
 def settled(me: MemberId, peers: tuple[MemberId, ...]) -> HeartbeatSchedule:
-    """Return the schedule of a node whose condition everybody has heard."""
+    """Return a schedule that has already sent the node's status to all peers."""
     schedule = HeartbeatSchedule(me.node)
     assert schedule.recipients(USUAL, peers, None) == peers
     return schedule
 
 
 @given(count=st.integers(1, HEARTBEATS_PER_TICK))
-def test_everybody_hears_every_heartbeat_of_a_small_cluster(count: int) -> None:
+def test_every_peer_gets_every_heartbeat_in_a_small_cluster(count: int) -> None:
     me, *others = members(count + 1)
     schedule = settled(me, tuple(others))
     assert all(schedule.recipients(USUAL, tuple(others), None) == tuple(others) for _ in range(8))
 
 
 @given(count=st.integers(HEARTBEATS_PER_TICK + 1, MEMBERS_MAX - 1))
-def test_each_peer_of_a_large_cluster_has_its_turn_and_the_leader_every_one(count: int) -> None:
+def test_peers_of_a_large_cluster_take_turns_and_the_leader_gets_every_heartbeat(
+    count: int,
+) -> None:
     me, *others = members(count + 1)
     leader = others[-1]
     schedule = settled(me, tuple(others))
@@ -271,7 +273,7 @@ def test_each_peer_of_a_large_cluster_has_its_turn_and_the_leader_every_one(coun
     assert max(map(len, ticks)) <= HEARTBEATS_PER_TICK + 1
 
 
-def test_all_hear_at_once_that_a_node_cannot_compute_any_more_and_that_it_can_again() -> None:
+def test_change_of_compute_capability_is_sent_to_all_peers_immediately() -> None:
     me, *others = members(MEMBERS_MAX)
     schedule = settled(me, tuple(others))
     lost = msgspec.structs.replace(USUAL, capable=False)
@@ -281,10 +283,10 @@ def test_all_hear_at_once_that_a_node_cannot_compute_any_more_and_that_it_can_ag
     assert schedule.recipients(USUAL, tuple(others), None) == tuple(others)
 
 
-def test_all_hear_each_heartbeat_of_a_node_that_catches_up() -> None:
+def test_node_that_is_catching_up_sends_every_heartbeat_to_all_peers() -> None:
     me, *others = members(MEMBERS_MAX)
     schedule = settled(me, tuple(others))
-    for follows in ({"wants_in": True}, {"pace_us": 5}):
+    for follows in ({"requests_admission": True}, {"min_round_interval_us": 5}):
         behind = msgspec.structs.replace(USUAL, **follows)
         assert schedule.recipients(behind, tuple(others), None) == tuple(others)
         assert schedule.recipients(behind, tuple(others), None) == tuple(others)

@@ -1,7 +1,7 @@
-"""Networks for tests: shaped beds as they are measured, and random ones.
+"""Test networks: link cells as measured on the bandwidth-shaped testbeds.
 
-A shaped link delivers 0.956 of the rate that it is set to (1448 of 1514 bytes), so that is what its
-ends find.
+A shaped link delivers 0.956 of its configured bandwidth (1448 of 1514 bytes), so its endpoints
+measure that lower value.
 """
 
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ SHAPED = {
     "two_sites8": [400] * 8,
     "spread16": [*[400] * 2, *[300] * 2, *[200] * 4, *[100] * 4, *[75] * 2, *[50] * 2],
 }
-"""Set rates of the nodes, Mbit/s each way."""
+"""Configured bandwidth of each node, in Mbit/s per direction."""
 
 CUT_MBIT = 60
 LATENCY_CODE = 4
@@ -34,7 +34,7 @@ def ids(count: int) -> tuple[NodeId, ...]:
 
 
 def code_of(mbit: int) -> int:
-    """Return the code of what a link delivers that is set to a rate."""
+    """Return the cost code measured on a link that is shaped to ``mbit`` Mbit/s."""
     return code_of_cost(MIB * 8_000_000 // (mbit * 956))
 
 
@@ -46,7 +46,7 @@ def cells_of(
     cut_mbit: int = CUT_MBIT,
     version: int = 1,
 ) -> tuple[LinkCell, ...]:
-    """Return what is found where the nodes have these rates, and a cut lies between sites."""
+    """Return the measured cells for the given node bandwidths and a cut between sites."""
     down = up if down is None else down
     nodes = ids(len(up))
     cells: list[LinkCell] = []
@@ -70,12 +70,12 @@ def bed_cells(name: str, *, cut_mbit: int = CUT_MBIT, version: int = 1) -> tuple
 
 
 def bed(name: str) -> Network:
-    """Return the network that is found on a shaped bed."""
+    """Return the network as measured on a shaped testbed."""
     return Network.of(ids(len(SHAPED[name])), bed_cells(name))
 
 
 def bound_s(name: str, nbytes: int) -> float:
-    """Return the bound by the set rates, as the bed's own tool has it."""
+    """Return the lower bound from the configured bandwidths, as the testbed computes it."""
     rates = SHAPED[name]
     slowest = min(*rates, CUT_MBIT) if name == "two_sites8" else min(rates)
     mbit = nbytes * 8 / 1e6
@@ -83,7 +83,7 @@ def bound_s(name: str, nbytes: int) -> float:
 
 
 def assert_spans(parents: Parents) -> int:
-    """Assert that there is one root and every node is below it; return it."""
+    """Assert that the tree has one root and spans all nodes, and return the root."""
     (root,) = (node for node, parent in enumerate(parents) if node == parent)
     for start in range(len(parents)):
         node = start
@@ -94,7 +94,7 @@ def assert_spans(parents: Parents) -> int:
 
 
 def assert_whole(stripes: Sequence[Stripe], count: int) -> None:
-    """Assert that every stripe is a tree up and a tree down over all nodes, from one root."""
+    """Assert that each stripe's up and down trees span all nodes and share a root."""
     assert stripes
     for stripe in stripes:
         assert len(stripe.up.parents) == len(stripe.down.parents) == count

@@ -1,4 +1,4 @@
-"""How much work a function does: the lines of Python that it runs, the same on every machine."""
+"""Machine-independent measure of work: the number of Python lines executed."""
 
 import sys
 from collections.abc import Callable
@@ -7,10 +7,10 @@ from typing import Any
 
 
 def lines_run(function: Callable[[], object]) -> int:
-    """Return how many lines ``function`` runs, those of the functions it calls included.
+    """Return the number of lines that ``function`` and its callees execute.
 
-    Compiled loops count as the line that calls them. A time would tell as much about the machine
-    and what else runs on it as about the code.
+    A compiled loop counts as the one line that calls it. Elapsed time would depend on the machine
+    and its load as much as on the code.
     """
     lines = 0
 

@@ -1,7 +1,7 @@
-"""Prints, as JSON, the digests of the plans of some views, each built from shuffled inputs.
+"""Print the plan digests of several views as JSON, each built from shuffled inputs.
 
-Run as a script, because a plan must not depend on PYTHONHASHSEED either, and only a process of its
-own has another one:
+This is a script because a plan must not depend on PYTHONHASHSEED either, and changing the hash seed
+needs a separate process:
 
     python tests/plan/plan_digests.py SEED SHUFFLES
 """
@@ -24,11 +24,11 @@ CASES = {
     "unequal nodes, growth": (7, 120, False),
     "slow pairs, growth": (11, 120, True),
 }
-"""Nodes, spread of their cost codes, whether two sites are joined by slow pairs."""
+"""Per case: node count, spread of the cost codes, and whether slow pairs join two sites."""
 
 
 def inputs(name: str) -> tuple[list[Member], list[LinkCell], list[RoundReport]]:
-    """Return members, cells and reports of a case: always the same."""
+    """Return the members, cells and reports of a case, seeded by its name."""
     count, spread, slow_pairs = CASES[name]
     rng = random.Random(name)  # noqa: S311 - seeded, not secret
     nodes = [NodeId(f"{rng.getrandbits(128):032x}") for _ in range(count)]
@@ -59,7 +59,7 @@ def inputs(name: str) -> tuple[list[Member], list[LinkCell], list[RoundReport]]:
 
 
 def plan_digest(name: str, rng: random.Random) -> str:
-    """Return the digests of a view and four plans from inputs shuffled anew."""
+    """Shuffle the inputs and return the digests of the resulting view and four plans."""
     members, cells, reports = inputs(name)
     for part in (members, cells, reports):
         rng.shuffle(part)
@@ -90,7 +90,7 @@ def main() -> None:
         name = tuple(CASES)[shuffle % len(CASES)]
         found[name].add(plan_digest(name, rng))
     result = {name: sorted(digests) for name, digests in found.items()}
-    print(json.dumps(result, indent=1))  # noqa: T201 - this is what it is run for
+    print(json.dumps(result, indent=1))  # noqa: T201 - the script's output
 
 
 if __name__ == "__main__":

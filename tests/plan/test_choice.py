@@ -1,4 +1,4 @@
-"""When other stripes take the place of those in force, and when they do not."""
+"""Stripe selection: when new stripes replace the current ones, and when they do not."""
 
 import random
 from collections.abc import Sequence
@@ -67,7 +67,7 @@ def test_each_style_has_its_stripes_and_keeps_its_leader(style: PlanStyle) -> No
 
 
 @pytest.mark.parametrize("count", [5, 6, 8, 12])
-def test_a_ring_is_as_fast_whoever_leads(count: int) -> None:
+def test_ring_has_the_same_predicted_time_with_any_leader(count: int) -> None:
     network = Network.of(ids(count), cells_of([200] * count))
     (ring,) = scored_candidates(network, Traffic(MIDDLING, PlanStyle.RING))
     led = ring.stripes
@@ -79,13 +79,13 @@ def test_a_ring_is_as_fast_whoever_leads(count: int) -> None:
 
 
 @pytest.mark.parametrize("style", [PlanStyle.GREEDY, PlanStyle.STRIPED, PlanStyle.AUTO])
-def test_an_inner_node_that_falls_to_a_tenth_is_a_leaf_at_once_and_comes_back_at_once(
+def test_inner_node_becomes_a_leaf_at_a_tenth_of_its_bandwidth_and_recovers_immediately(
     style: PlanStyle,
 ) -> None:
     view = _view(bed_cells("homogeneous8"), Traffic(MIDDLING, style))
     inner = next(node for node in range(8) if _ends(view, node) > 1)
     rates = [20 if node == inner else 200 for node in range(8)]
-    # Only its own word says so; the pairs are as they were.
+    # Only the node cells report the drop; the pair cells are unchanged.
     words = [cell for cell in cells_of(rates, version=2) if cell.is_node_cell]
     fallen = _after(view, words)
     load = loads_of(fallen.stripes, Network.of(NODES, fallen.links, fallen.since))
@@ -97,7 +97,7 @@ def test_an_inner_node_that_falls_to_a_tenth_is_a_leaf_at_once_and_comes_back_at
     assert predict(again.stripes, network, view.traffic) * 100 <= 108 * first
 
 
-def test_a_cut_that_is_halved_or_opened_is_followed() -> None:
+def test_stripes_adapt_when_a_cut_is_halved_removed_or_restored() -> None:
     view = _view(bed_cells("two_sites8"))
     for version, mbit, style in ((2, 30, "halved"), (3, 400, "gone"), (4, 60, "back")):
         cells = bed_cells("two_sites8", cut_mbit=mbit, version=version)
@@ -110,7 +110,7 @@ def test_a_cut_that_is_halved_or_opened_is_followed() -> None:
 
 @pytest.mark.parametrize("name", [name for name in SHAPED if len(SHAPED[name]) == 8])
 @pytest.mark.parametrize("style", [PlanStyle.AUTO, PlanStyle.GREEDY])
-def test_noise_of_a_dead_band_changes_nothing(name: str, style: PlanStyle) -> None:
+def test_noise_within_the_dead_band_rarely_changes_the_stripes(name: str, style: PlanStyle) -> None:
     rng = random.Random(name)  # noqa: S311 - seeded, not secret
     cells = bed_cells(name)
     view = _view(cells, Traffic(MIDDLING, style))
@@ -132,13 +132,13 @@ def test_noise_of_a_dead_band_changes_nothing(name: str, style: PlanStyle) -> No
     assert changes <= 2
 
 
-def test_automatic_plans_have_several_stripes_where_they_help_and_one_where_they_do_not() -> None:
+def test_automatic_plans_use_several_stripes_only_where_they_help() -> None:
     assert len(select_for_network(bed("homogeneous8"), RUNNING, ())) == 4
     for name in ("one_slow8", "hetero8", "two_sites8", "spread16"):
         assert len(select_for_network(bed(name), Traffic(LARGE), ())) == 1
 
 
-def test_other_members_or_traffic_are_planned_for_anew() -> None:
+def test_change_of_members_or_traffic_triggers_replanning() -> None:
     view = _view(bed_cells("hetero8"))
     ring = next_view(view, CONFIG, ViewDelta(), Traffic(MIDDLING, PlanStyle.RING))
     assert len(ring.stripes) == 4
@@ -152,7 +152,7 @@ def test_other_members_or_traffic_are_planned_for_anew() -> None:
     )
 
 
-def test_costs_are_known_since_the_entry_that_brought_them() -> None:
+def test_view_records_the_entry_at_which_each_cost_last_changed() -> None:
     view = _view(bed_cells("hetero8"))
     assert set(view.since) == {1}
     moved = msgspec.structs.replace(view.links[3], version=2, cost=view.links[3].cost + 1)
@@ -162,7 +162,7 @@ def test_costs_are_known_since_the_entry_that_brought_them() -> None:
     assert view.since == (1, 1, 1, 3, *[1] * (len(view.links) - 4))
 
 
-def test_figures_of_an_unchanged_view_are_kept_and_those_of_a_changed_one_are_not() -> None:
+def test_plan_estimates_are_cached_until_the_view_changes() -> None:
     view = _view(bed_cells("hetero8"))
     plan = make_plan(view, NODES, 8, MIDDLING)
     quiet = next_view(view, CONFIG, ViewDelta(), RUNNING)
@@ -176,7 +176,7 @@ def test_figures_of_an_unchanged_view_are_kept_and_those_of_a_changed_one_are_no
     )
 
 
-def test_where_the_processor_is_the_limit_only_large_sums_are_divided_among_stripes() -> None:
+def test_cpu_bound_network_stripes_only_large_gradients() -> None:
     cells = cells_of([9_000] * 8)
     assert Network.of(NODES, cells).is_cpu_bound
     assert len(_view(cells, Traffic(800_000)).stripes) == 1

@@ -1,4 +1,4 @@
-"""One view gives one plan: whatever the order of the inputs, whatever PYTHONHASHSEED."""
+"""A view determines one plan, regardless of input order and PYTHONHASHSEED."""
 
 import json
 import os
@@ -10,13 +10,13 @@ import pytest
 
 HASH_SEEDS = ("0", "1", "42")
 SHUFFLES = 75
-"""Five of each case in each process: an order that matters would show in half of them."""
+"""Five shuffles per case and process. An order dependence would show in half of them."""
 
 SCRIPT = Path(__file__).with_name("plan_digests.py")
 
-# Of the view, of the plan over all members, of one without one of them, and of two later attempts
-# without it that must not use some edge, the second as a star. A change here means that nodes of
-# this version and of the one before cannot plan together: raise PROTOCOL_VERSION.
+# Digests of the view, the plan over all members, the plan without one member, and two later
+# attempts without that member that must avoid an edge (the second as a star). A change means that
+# nodes of this version and the previous one compute different plans: raise PROTOCOL_VERSION.
 GOLDEN: dict[str, str] = {
     "equal nodes, exact search": (
         "058a2a2826230e9a3ca58f39828b7f77 09843eccc65f1c81fc822664f6222587 "
@@ -48,7 +48,7 @@ GOLDEN: dict[str, str] = {
 
 @pytest.fixture(scope="module")
 def digests() -> list[dict[str, list[str]]]:
-    """Return what each process found: for each case its distinct digests."""
+    """Return the distinct digests of each case, for each process."""
     share = str(SHUFFLES // len(HASH_SEEDS))
     processes = [
         subprocess.Popen(
@@ -74,7 +74,5 @@ def test_shuffled_inputs_and_three_hash_seeds_give_one_plan_per_view(
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_the_plans_of_this_version_are_the_known_ones(
-    name: str, digests: list[dict[str, list[str]]]
-) -> None:
+def test_plans_match_the_golden_digests(name: str, digests: list[dict[str, list[str]]]) -> None:
     assert digests[0][name] == [GOLDEN[name]]

@@ -33,7 +33,7 @@ def _report(node: int, units: int, compute_us: int, fixed_us: int = 0) -> RoundR
 
 
 def _cells(codes: Mapping[int, int], version: int = 1) -> tuple[LinkCell, ...]:
-    """Return all cells among nodes that each have their cost code in both directions."""
+    """Return all pair cells for nodes with the given cost code in both directions."""
     return tuple(
         LinkCell(NODES[a], NODES[b], Incarnation(1), version, 8, max(codes[a], codes[b]))
         for a in codes
@@ -57,7 +57,7 @@ def _shares(view: View, units: int) -> list[int]:
 # -- members --------------------------------------------------------------------------------------
 
 
-def test_genesis_of_one_node_is_a_tree_of_one_for_entry_one() -> None:
+def test_genesis_view_of_one_node_has_entry_one_and_a_single_node_tree() -> None:
     view = genesis_view(_config([4]))
     assert view.entry == 1
     assert view.members == (NODES[4],)
@@ -65,7 +65,7 @@ def test_genesis_of_one_node_is_a_tree_of_one_for_entry_one() -> None:
     assert preferred_root(view) == NODES[4]
 
 
-def test_a_joiner_enters_the_tree_and_one_that_left_leaves_no_trace() -> None:
+def test_joining_node_enters_the_tree_and_departed_node_is_fully_removed() -> None:
     view = genesis_view(_config([2, 0]))
     config = _config([2, 0, 1])
     view = next_view(view, config, ViewDelta(_cells({0: 5, 1: 30, 2: 9})), IDLE)
@@ -78,7 +78,7 @@ def test_a_joiner_enters_the_tree_and_one_that_left_leaves_no_trace() -> None:
     assert after.entry == 4
 
 
-def test_cells_and_reports_of_strangers_do_not_enter_the_view() -> None:
+def test_cells_and_reports_of_non_members_are_ignored() -> None:
     config = _config([0, 1])
     delta = ViewDelta(_cells({0: 5, 1: 5, 7: 5}), (_report(7, 5, 5),))
     view = next_view(genesis_view(config), config, delta, IDLE)
@@ -123,12 +123,12 @@ def _known(compute_us: int, fixed_us: int = 0) -> tuple[View, Config]:
 
 
 def _figures(view: View, node: int) -> tuple[int, ...]:
-    """Return the figures of a speed that plans go by."""
+    """Return the fields of a node's speed that planning uses."""
     speed = _speed(view, node)
     return speed.unit_ns, speed.fixed_ns, speed.outlier_ns, speed.outliers
 
 
-def test_of_long_rounds_each_counts_as_much_as_the_two_before_it_in_an_estimate() -> None:
+def test_each_long_round_contributes_a_third_to_the_speed_estimate() -> None:
     config = _config([0])
     view = genesis_view(config)
     for compute_us, unit_ns in (
@@ -141,20 +141,20 @@ def test_of_long_rounds_each_counts_as_much_as_the_two_before_it_in_an_estimate(
         assert _speed(view, 0).unit_ns == pytest.approx(unit_ns, rel=1e-6)
 
 
-def test_one_of_many_short_rounds_moves_an_estimate_by_hardly_anything() -> None:
+def test_single_short_round_barely_moves_the_speed_estimate() -> None:
     config = _config([0])
     view = genesis_view(config)
     for _ in range(200):
         view = _with_reports(view, config, _report(0, 100, 2_000))
     view = _with_reports(view, config, _report(0, 100, 2_200))
     assert 20_000 < _speed(view, 0).unit_ns < 20_020
-    # Yet the machine's speed is what it has become, some seconds later.
+    # The estimate still converges to the new speed within a few seconds.
     for _ in range(400):
         view = _with_reports(view, config, _report(0, 100, 2_200))
     assert _speed(view, 0).unit_ns == pytest.approx(22_000, rel=0.03)
 
 
-def test_a_report_that_is_off_by_more_than_a_quarter_counts_as_a_quarter() -> None:
+def test_deviation_of_a_report_is_clamped_to_a_quarter() -> None:
     view, config = _known(800_000)
     quarter = _speed(_with_reports(view, config, _report(0, 100, 1_000_000)), 0).unit_ns
     assert 8_700_000 < quarter < 8_800_000
@@ -162,18 +162,18 @@ def test_a_report_that_is_off_by_more_than_a_quarter_counts_as_a_quarter() -> No
     assert _speed(after, 0).unit_ns == pytest.approx(quarter, rel=0.01)
 
 
-def test_the_fixed_cost_is_taken_off_and_kept_in_its_ratio_to_the_pace() -> None:
+def test_fixed_cost_is_subtracted_and_keeps_its_ratio_to_the_unit_time() -> None:
     config = _config([0])
     view = _with_reports(genesis_view(config), config, _report(0, 60, 900, 300))
     assert _figures(view, 0) == (10_000, 300_000, 0, 0)
-    # All of it takes 1.2 times as long.
+    # Both the fixed part and the per-unit part take 1.2 times as long.
     view = _with_reports(view, config, _report(0, 60, 1_080, 360))
     unit_ns, fixed_ns, *_ = _figures(view, 0)
     assert 11_000 < unit_ns < 11_200
     assert fixed_ns == pytest.approx(30 * unit_ns, abs=30)
 
 
-def test_a_fixed_cost_beyond_the_whole_time_leaves_a_pace_of_at_least_one() -> None:
+def test_fixed_cost_above_the_compute_time_leaves_a_unit_time_of_one_nanosecond() -> None:
     config = _config([0, 1])
     reports = _report(0, 60, 900, 2**62 - 1), _report(1, 60, 900, 900)
     view = _with_reports(genesis_view(config), config, *reports)
@@ -191,7 +191,8 @@ def test_two_slow_reports_in_a_row_are_held_back_and_the_third_makes_the_speed_j
         assert _speed(held, 0).outliers == count
     back = _with_reports(held, config, _report(0, 100, 10_000, 2_000))
     assert _figures(back, 0) == _figures(view, 0)
-    # To the nearer of the newest two: in the round of the first it may have been slow for a part.
+    # The speed jumps to the closer of the last two reports. The first slow round may have been slow
+    # only in part.
     jumped = _with_reports(held, config, _report(0, 100, 21_000, 4_200))
     assert _figures(jumped, 0) == (168_000, 4_200_000, 0, 0)
 
@@ -201,11 +202,11 @@ def test_two_slow_reports_in_a_row_are_held_back_and_the_third_makes_the_speed_j
     [
         (40_000, 38_000, 380_000),
         (26_000, 38_000, 380_000),
-        (24_000, 35_000, 100_000),  # the first one is not slow enough
-        (26_000, 40_000, 100_000),  # they are not alike
+        (24_000, 35_000, 100_000),  # the first report is not slow enough
+        (26_000, 40_000, 100_000),  # the two reports are not similar
     ],
 )
-def test_two_reports_that_are_much_slower_and_alike_make_the_speed_jump(
+def test_two_similar_and_much_slower_reports_make_the_speed_jump(
     first_us: int, second_us: int, unit_ns: int
 ) -> None:
     config = _config([0])
@@ -216,7 +217,7 @@ def test_two_reports_that_are_much_slower_and_alike_make_the_speed_jump(
     assert _speed(view, 0).unit_ns == unit_ns
 
 
-def test_one_far_faster_report_makes_the_speed_jump_at_once() -> None:
+def test_one_much_faster_report_makes_the_speed_jump_immediately() -> None:
     config = _config([0])
     view = _with_reports(genesis_view(config), config, _report(0, 100, 10_000))
     view = _with_reports(view, config, _report(0, 100, 40_000))
@@ -232,7 +233,7 @@ def test_slow_reports_that_are_not_in_a_row_do_not_make_the_speed_jump() -> None
         assert _speed(view, 0).unit_ns == 100_000
 
 
-def test_reports_without_units_or_time_say_nothing() -> None:
+def test_reports_without_units_or_time_are_ignored() -> None:
     config = _config([0, 1])
     view = _with_reports(genesis_view(config), config, _report(0, 0, 50), _report(1, 50, 0))
     assert view.speeds == ()
@@ -250,7 +251,7 @@ def test_shares_follow_speeds_after_the_first_round() -> None:
 
 
 def _rounds_until_shares_move(compute_us: int, fixed_us: int = 0) -> int | None:
-    """Return after how many rounds a node that takes so long has another half of the samples."""
+    """Return the number of rounds until the shares become unequal, or None if never."""
     config = _config([0, 1])
     calm = _report(0, 500, fixed_us + 50_000, fixed_us)
     view = _with_reports(genesis_view(config), config, calm)
@@ -261,15 +262,15 @@ def _rounds_until_shares_move(compute_us: int, fixed_us: int = 0) -> int | None:
     return None
 
 
-def test_shares_move_at_once_for_much_a_round_later_for_less_and_never_for_little() -> None:
+def test_shares_move_immediately_for_large_gains_later_for_small_and_never_for_tiny() -> None:
     assert _rounds_until_shares_move(200_000) == 1
-    # Splitting 528 to 472 saves 5.7 %, once a quarter of a second of computing says that it does.
+    # A split of 528 to 472 saves 5.7 %. It is adopted after 0.25 s of measured compute time.
     assert _rounds_until_shares_move(56_000) == 5
     # Splitting 510 to 490 would save 1.9 %.
     assert _rounds_until_shares_move(52_000) is None
 
 
-def test_the_gain_is_counted_in_the_whole_finish_time_of_the_round() -> None:
+def test_gain_is_relative_to_the_finish_time_including_the_fixed_cost() -> None:
     assert _rounds_until_shares_move(56_000, 200_000) is None
 
 
@@ -282,12 +283,12 @@ def test_a_node_that_became_four_times_slower_has_its_new_share_after_two_rounds
     assert _shares(view, 100) == [80, 20]
 
 
-def test_all_finish_together_with_the_time_for_applying_the_result_before() -> None:
+def test_shares_account_for_the_time_to_apply_the_previous_result() -> None:
     config = _config([0, 1])
     quick = RoundReport(NODES[0], 50, 5_000, 0, 0, 0, 0, apply_us=1_000)
     slow = RoundReport(NODES[1], 50, 20_000, 0, 0, 0, 0, apply_us=4_000)
     view = _with_reports(genesis_view(config), config, quick, slow)
-    # 86 x 0.1 + 1 = 14 x 0.4 + 4 ms; by the time for samples alone it would be 80 and 20.
+    # 86 x 0.1 + 1 = 14 x 0.4 + 4 ms. Without the apply time the shares would be 80 and 20.
     assert [speed.fixed_ns for speed in view.speeds] == [1_000_000, 4_000_000]
     assert _shares(view, 100) == [86, 14]
 
@@ -296,7 +297,7 @@ FIXED_US, UNIT_US = 200, 7
 
 
 def _round(view: View, config: Config, delays: Sequence[float]) -> View:
-    """Fold a round whose nodes took their time by the fixed cost and the shares, times a delay."""
+    """Fold a round in which each node takes its nominal time multiplied by its delay."""
     reports: list[RoundReport] = []
     for node, (share, delay) in enumerate(zip(_shares(view, 256), delays, strict=True)):
         compute_us = int((FIXED_US + share * UNIT_US) * delay)
@@ -305,8 +306,9 @@ def _round(view: View, config: Config, delays: Sequence[float]) -> View:
     return _with_reports(view, config, *reports)
 
 
-def test_shares_of_equal_nodes_come_back_to_equal_from_any_start() -> None:
-    # With the fixed cost taken for pace, few units made a node look slow, and keep its few units.
+def test_shares_of_equal_nodes_converge_to_equal_from_a_skewed_start() -> None:
+    # If the fixed cost counted as per-unit time, a node with few units would look slow and keep its
+    # small share.
     config = _config(range(4))
     view = genesis_view(config)
     start = (_report(n, 64, compute_us) for n, compute_us in enumerate((300, 500, 800, 3_000)))
@@ -343,9 +345,9 @@ def _measured(codes: Mapping[int, int]) -> tuple[View, Config]:
     return next_view(genesis_view(config), config, ViewDelta(_cells(codes)), IDLE), config
 
 
-def test_the_tree_stays_while_a_new_one_is_less_than_eight_percent_better() -> None:
-    # A hub of three ends costs 3 x c(160). With the others at 176 a chain is 5.7 % better, at
-    # 172 it is 13.5 % better.
+def test_tree_is_kept_while_a_new_one_is_less_than_eight_percent_better() -> None:
+    # A hub of degree three costs 3 x c(160). A chain is 5.7 % better with the other nodes at code
+    # 176, and 13.5 % better at code 172.
     def news(code: int, version: int) -> ViewDelta:
         return ViewDelta(_cells({0: 160, 1: 160, 2: code, 3: code, 4: code}, version))
 
@@ -373,7 +375,7 @@ def _ends(view: View, node: int) -> int:
     return sum(NODES[node] in (edge.node, edge.parent) for edge in edges)
 
 
-def test_leadership_does_not_wander_while_costs_change_a_little() -> None:
+def test_preferred_root_is_stable_under_small_cost_changes() -> None:
     view, config = _measured(dict.fromkeys(range(8), 160))
     root = preferred_root(view)
     for version in range(2, 30):
@@ -387,14 +389,14 @@ def test_the_founder_stays_root_when_a_second_node_joins() -> None:
     assert preferred_root(view) == NODES[5]
 
 
-def test_an_entry_without_news_changes_nothing_but_the_entry() -> None:
+def test_entry_without_new_measurements_changes_only_the_entry_index() -> None:
     view, config = _measured({0: 40, 1: 50, 2: 44, 3: 61})
     after = next_view(view, config, ViewDelta(view.links), IDLE)
     assert after == msgspec.structs.replace(view, entry=after.entry)
     assert after.entry == view.entry + 1
 
 
-def test_shares_stay_equal_where_the_job_says_so_and_speeds_are_known_all_the_same() -> None:
+def test_equal_shares_setting_keeps_shares_equal_but_still_tracks_speeds() -> None:
     config = _config(range(4))
     view = genesis_view(config)
     for shares, expected in ((Shares.EQUAL, [16] * 4), (Shares.ADAPTIVE, [24, 24, 11, 5])):

@@ -1,4 +1,4 @@
-"""Who follows first when one trains alone: the fastest quorum, whatever links the others have."""
+"""First followers in single-node mode: the fastest quorum, regardless of slower links."""
 
 import pytest
 
@@ -17,23 +17,27 @@ def of(*mbits: float) -> tuple[View, Config]:
     return view_on(mbits), config_of(len(mbits))
 
 
-def test_the_fastest_that_make_a_quorum_with_the_trainer_follow_first() -> None:
+def test_first_followers_are_the_fastest_nodes_that_form_a_quorum_with_the_trainer() -> None:
     view, config = of(FAST, SLOW, FAST, FAST, SLOW)
     assert first_followers(view, config, NODES[0], NODES) == (NODES[2], NODES[3])
     assert first_followers(view, config, NODES[0], (NODES[1], NODES[3])) == (NODES[3], NODES[1])
-    assert first_followers(view, config, NODES[0], (NODES[4],)) == (NODES[4],), "too few are here"
+    assert first_followers(view, config, NODES[0], (NODES[4],)) == (NODES[4],), (
+        "too few members are present"
+    )
 
 
-def test_half_of_the_members_suffice_with_the_senior_one() -> None:
+def test_half_of_the_members_suffice_with_the_oldest_member() -> None:
     view, config = of(FAST, FAST, FAST, FAST)
     assert first_followers(view, config, NODES[0], NODES) == (NODES[1],)
-    assert len(first_followers(view, config, NODES[3], NODES)) == 1, "the senior one is the first"
+    assert len(first_followers(view, config, NODES[3], NODES)) == 1, (
+        "the oldest member is the first follower"
+    )
     slow_senior, _ = of(SLOW, FAST, FAST, FAST)
     assert first_followers(slow_senior, config, NODES[3], NODES) == (NODES[1], NODES[2])
 
 
 @pytest.mark.parametrize("count", range(1, 8))
-def test_first_followers_are_the_smallest_quorum_whoever_is_senior(count: int) -> None:
+def test_first_followers_are_the_smallest_quorum_for_any_trainer(count: int) -> None:
     view, config = of(*[FAST] * count)
     config = Config(config.members[::-1])
     for me in config.nodes:
@@ -42,13 +46,13 @@ def test_first_followers_are_the_smallest_quorum_whoever_is_senior(count: int) -
         assert 1 + len(first) == max(config.quorum_size, len({me, config.nodes[0]}))
 
 
-def test_the_senior_one_of_two_has_nothing_to_hand_over() -> None:
+def test_oldest_of_two_members_has_no_state_transfer_cost() -> None:
     view, _ = of(FAST, FAST)
     junior, senior = state_transfer_costs(network_of(view), NODES[1]).values()
     assert junior > senior == 0
 
 
-def test_a_stretch_is_twice_as_long_as_the_first_followers_need_to_fetch_the_one_before() -> None:
+def test_segment_lasts_twice_as_long_as_the_state_transfer_to_the_first_followers() -> None:
     view, config = of(*[FAST / 4] * 3)
     assert segment_us(view, config, NODES[0], 100_000) == 2_000_000
     assert segment_us(view, config, NODES[0], STATE_BYTES) == pytest.approx(25_600_000, rel=0.1)
@@ -56,24 +60,24 @@ def test_a_stretch_is_twice_as_long_as_the_first_followers_need_to_fetch_the_one
     assert segment_us(alone, only, NODES[0], STATE_BYTES) == 2_000_000
 
 
-def test_a_large_state_is_copied_seldom_even_if_nobody_fetches_it() -> None:
+def test_large_state_lengthens_segments_even_without_followers() -> None:
     assert segment_us(*of(FAST), NODES[0], 400 << 20) == 20_000_000
 
 
-def test_many_followers_get_the_state_more_seldom_however_fast_their_links_are() -> None:
+def test_many_followers_lengthen_segments_even_on_fast_links() -> None:
     many = of(*[10 * FAST] * 7)
     assert segment_us(*many, NODES[0], 10 << 20) == 12_500_000
     assert segment_us(*many, NODES[0], 400 << 20) == 60_000_000
 
 
-def test_one_on_a_slow_link_does_not_make_stretches_longer() -> None:
+def test_one_follower_on_a_slow_link_does_not_lengthen_segments() -> None:
     view, config = of(FAST, FAST, FAST)
     slow, _ = of(FAST, SLOW, FAST)
     both = (segment_us(each, config, NODES[0], STATE_BYTES) for each in (view, slow))
     assert len({*both}) == 1
 
 
-def test_those_who_fetch_at_once_share_what_the_trainer_sends() -> None:
+def test_concurrent_followers_share_the_upload_bandwidth_of_the_trainer() -> None:
     few, many = of(*[FAST / 4] * 3), of(*[FAST / 4] * 7)
     assert segment_us(*many, NODES[0], STATE_BYTES) == pytest.approx(
         3 * segment_us(*few, NODES[0], STATE_BYTES), rel=0.01

@@ -54,20 +54,20 @@ def solo_after(
     return select(current, costs, send_costs).solo
 
 
-def test_the_fastest_trains_alone_where_all_together_take_longer() -> None:
-    known = speeds(100, 50, 200)  # 10, 5 and 20 ms a round
+def test_fastest_node_trains_solo_if_data_parallel_rounds_take_longer() -> None:
+    known = speeds(100, 50, 200)  # 10, 5 and 20 ms per round
     assert solo_after(None, NODES[:3], known, TRAFFIC, 8 * MS) == NODES[1]
     assert solo_after(None, NODES[:3], known, TRAFFIC, 4 * MS) is None
 
 
-@pytest.mark.parametrize("together_ms", [4.7, 5.3])
-def test_what_is_in_force_stays_where_the_other_way_is_hardly_sooner(together_ms: float) -> None:
-    known, together = speeds(100, 50, 200), int(together_ms * MS)
+@pytest.mark.parametrize("parallel_ms", [4.7, 5.3])
+def test_current_mode_is_kept_if_the_other_is_only_slightly_faster(parallel_ms: float) -> None:
+    known, together = speeds(100, 50, 200), int(parallel_ms * MS)
     for before in (None, NODES[1]):
         assert solo_after(before, NODES[:3], known, TRAFFIC, together) == before
 
 
-def test_another_one_takes_over_only_if_it_is_clearly_faster() -> None:
+def test_solo_trainer_is_replaced_only_by_a_clearly_faster_node() -> None:
     assert solo_after(NODES[0], NODES[:2], speeds(100, 90), TRAFFIC, 90 * MS) == NODES[0]
     assert solo_after(NODES[0], NODES[:2], speeds(100, 50), TRAFFIC, 90 * MS) == NODES[1]
 
@@ -75,7 +75,7 @@ def test_another_one_takes_over_only_if_it_is_clearly_faster() -> None:
 def after_stretches(
     view: View, count: int, unit_us: dict[NodeId, int]
 ) -> tuple[View, list[NodeId]]:
-    """Let whoever is chosen train so many stretches; return who is chosen after each."""
+    """Run ``count`` solo segments and return the view and the trainer chosen after each."""
     chosen = []
     for _ in range(count):
         told = RoundReport(
@@ -86,8 +86,10 @@ def after_stretches(
     return view, chosen
 
 
-@pytest.mark.parametrize("unit_us", [140, 160, 200])  # all were timed at 100
-def test_nobody_takes_over_whose_speed_was_measured_in_a_shorter_moment(unit_us: int) -> None:
+@pytest.mark.parametrize("unit_us", [140, 160, 200])  # all nodes were measured at 100 us
+def test_solo_trainer_is_not_replaced_by_a_node_measured_only_in_a_short_burst(
+    unit_us: int,
+) -> None:
     view = view_of(20)
     first, pace = view.solo_trainer, dict.fromkeys(NODES, unit_us)
     view, chosen = after_stretches(view, 30, pace)
@@ -97,7 +99,7 @@ def test_nobody_takes_over_whose_speed_was_measured_in_a_shorter_moment(unit_us:
     assert view.solo_trainer not in (None, first)
 
 
-def test_work_stays_with_one_that_is_slow_for_a_moment_now_and_then() -> None:
+def test_solo_trainer_is_kept_through_occasional_short_slowdowns() -> None:
     view = view_of(20)
     first = view.solo_trainer
     for unit_us in (100, 250) * 10:
@@ -107,7 +109,7 @@ def test_work_stays_with_one_that_is_slow_for_a_moment_now_and_then() -> None:
 
 
 @pytest.mark.parametrize("later_us", [50, 200])
-def test_one_that_was_relieved_is_tried_again_and_stays_only_if_it_is_fast(later_us: int) -> None:
+def test_replaced_solo_trainer_is_retried_and_kept_only_if_it_is_fast(later_us: int) -> None:
     view = view_of(20)
     first, pace = view.solo_trainer, dict.fromkeys(NODES, 100)
     view, _ = after_stretches(view, 3, pace | {first: 50})
@@ -121,7 +123,7 @@ def test_one_that_was_relieved_is_tried_again_and_stays_only_if_it_is_fast(later
 
 
 def timed(*unit_us: int) -> View:
-    """Return the view with which a job begins on slow links."""
+    """Return the view at the start of a job on slow links, with the given unit times."""
     config = config_of(len(unit_us))
     idle = next_view(view_of(20, len(unit_us)), config, ViewDelta(), Traffic())
     told = tuple(
@@ -130,11 +132,11 @@ def timed(*unit_us: int) -> View:
     return next_view(idle, config, ViewDelta((), told), TRAFFIC_OF_VIEWS)
 
 
-def test_a_job_begins_on_the_fastest_though_shares_would_be_equal() -> None:
+def test_job_starts_on_the_fastest_node_even_if_shares_would_be_equal() -> None:
     assert timed(125, 125, 100).solo_trainer == NODES[2]
 
 
-def test_the_other_of_two_takes_over_from_one_that_waits_for_a_core() -> None:
+def test_solo_trainer_with_long_run_queue_waits_is_replaced_by_the_other_of_two_nodes() -> None:
     view = timed(100, 160)
     crowded = RoundReport(NODES[0], 150, 75_000, 0, 0, 0, 0, waited_us=60_000, solo_rounds=30)
     for _ in range(3):
@@ -143,7 +145,7 @@ def test_the_other_of_two_takes_over_from_one_that_waits_for_a_core() -> None:
     assert view.solo_trainer == NODES[1]
 
 
-def test_the_fastest_stays_whatever_part_of_its_round_is_fixed() -> None:
+def test_fastest_node_stays_solo_trainer_regardless_of_its_fixed_cost() -> None:
     view = timed(100, 250, 135)
     told = RoundReport(NODES[0], 150, 15_000, 7_500, 0, 0, 0, solo_rounds=100)
     for _ in range(20):
@@ -151,21 +153,21 @@ def test_the_fastest_stays_whatever_part_of_its_round_is_fixed() -> None:
         assert view.solo_trainer == NODES[0]
 
 
-def test_one_that_was_slow_from_its_first_stretch_on_is_tried_again() -> None:
+def test_node_that_was_slow_from_its_first_segment_is_retried() -> None:
     pace = dict(zip(NODES, (50, 200, 200), strict=False))
     view, _ = after_stretches(timed(*pace.values()), 5, pace | {NODES[0]: 900})
     assert view.solo_trainer != NODES[0]
     assert after_stretches(view, 400, pace)[0].solo_trainer == NODES[0]
 
 
-def test_of_those_that_are_about_as_fast_the_one_that_sends_fastest_is_chosen() -> None:
+def test_fastest_uploader_is_chosen_among_nodes_of_similar_speed() -> None:
     known, uploads = speeds(95, 100, 120), (400, 100, 50)
     assert solo_after(None, NODES[:3], known, TRAFFIC, 90 * MS, uploads) == NODES[1]
     assert solo_after(NODES[0], NODES[:3], known, TRAFFIC, 90 * MS, uploads) == NODES[0]
 
 
-def test_in_a_short_job_a_faster_machine_gains_less_than_its_slow_link_costs() -> None:
-    known, together = speeds(100, 80), 90 * MS  # 10 and 8 ms a round
+def test_faster_node_on_a_slow_link_is_chosen_only_for_long_jobs() -> None:
+    known, together = speeds(100, 80), 90 * MS  # 10 and 8 ms per round
     seconds = (1_000 * MS, 2_500 * MS)
     for rounds, best in ((400, NODES[0]), (4_000, NODES[1])):
         handing = [ns // rounds for ns in seconds]
@@ -174,17 +176,17 @@ def test_in_a_short_job_a_faster_machine_gains_less_than_its_slow_link_costs() -
     for rounds, best in ((100, NODES[0]), (4_000, NODES[1])):
         handing = [ns // rounds for ns in seconds]
         chosen = solo_after(NODES[0], NODES[:2], much_slower, TRAFFIC, together, (), handing)
-        assert chosen == best, "who takes over has to get the state first"
+        assert chosen == best, "a new solo trainer must fetch the state first"
 
 
-def test_nobody_trains_alone_whose_host_pauses_or_whose_speed_is_not_known() -> None:
+def test_paused_or_unmeasured_node_is_never_the_solo_trainer() -> None:
     paused, slow = speeds(10, 100)
     paused = msgspec.structs.replace(paused, allowed_percent=0)
     assert set(solo_times(NODES[:3], (paused, slow), TRAFFIC)) == {NODES[1]}
     assert solo_after(None, NODES[:3], (), TRAFFIC, 90 * MS) is None
 
 
-def test_a_lone_member_always_does_unless_the_job_says_no() -> None:
+def test_single_member_trains_solo_unless_the_job_disables_it() -> None:
     config = config_of(1)
     view = next_view(genesis_view(config), config, ViewDelta(), TRAFFIC)
     assert view.solo_trainer == NODES[0]
@@ -196,7 +198,7 @@ def report(node: NodeId, *, round_us: int = 0, compute_us: int = 5_000) -> Round
     return RoundReport(node, 50, compute_us, 0, 0, 0, 0, round_us)
 
 
-def test_what_rounds_take_beyond_expectation_is_learnt_and_forgotten_slowly() -> None:
+def test_round_time_surplus_is_learned_and_decays_slowly() -> None:
     reports = [report(node, round_us=30_000) for node in NODES[:2]]
     first = next_surplus(None, reports, 10 * MS, is_solo=False)
     assert first == 10 * MS // 4  # the first round may be late for any reason
@@ -217,7 +219,7 @@ def config_of(count: int) -> Config:
 
 
 def view_of(mbit: float, count: int = 3) -> View:
-    """Return the view of equal nodes that send and receive at a rate, after one round."""
+    """Return the view after one round of equal nodes on ``mbit`` Mbit/s links."""
     config = config_of(count)
     cost = code_of_cost(round(2**20 * 8 * 1000 / mbit))
     links = tuple(
@@ -232,7 +234,7 @@ def view_of(mbit: float, count: int = 3) -> View:
 
 
 @pytest.mark.parametrize(("mbit", "chosen"), [(4_000, None), (20, NODES[2])])
-def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
+def test_final_state_transfer_is_free_on_the_node_that_submitted_the_job(
     mbit: float, chosen: NodeId | None
 ) -> None:
     config, ahead = config_of(3), RemainingWork(rounds=10, state_bytes=2**30)
@@ -242,22 +244,25 @@ def test_handing_the_last_state_over_does_not_count_where_the_job_was_started(
     assert next_view(idle, config, delta, TRAFFIC_OF_VIEWS, ahead).solo_trainer == chosen
 
 
-def test_one_trains_alone_and_leads_on_slow_links_and_all_together_on_fast_ones() -> None:
+def test_slow_links_select_a_solo_trainer_as_leader_and_fast_links_data_parallel_mode() -> None:
     slow, fast = view_of(20), view_of(4_000)
     assert slow.solo_trainer in slow.members
     assert preferred_root(slow) == slow.solo_trainer
     assert fast.solo_trainer is None
     assert preferred_root(fast) == fast.root
     for view in (slow, fast):
-        ways = estimate_modes(view)
-        assert ways is not None
-        is_sooner = min(ways.solo_ns.values()) < ways.active_ns
+        estimates = estimate_modes(view)
+        assert estimates is not None
+        is_sooner = min(estimates.solo_ns.values()) < estimates.active_ns
         assert is_sooner == (view.solo_trainer is not None)
 
 
 def after_rounds(view: View, rounds: list[tuple[int, int]]) -> list[NodeId | None]:
-    """Share rounds of so many microseconds, and so many for the first node's part, until one trains
-    alone. Return who does so after each."""
+    """Run data-parallel rounds until a solo trainer is chosen.
+
+    Each round is a pair of the round time and the first node's compute time, in microseconds.
+    Return the solo trainer, or None, after each round.
+    """
     chosen = []
     for round_us, compute_us in rounds:
         reports = [report(node, round_us=round_us) for node in NODES[1:3]]
@@ -269,15 +274,15 @@ def after_rounds(view: View, rounds: list[tuple[int, int]]) -> list[NodeId | Non
     return chosen
 
 
-USUAL = (10_000, 5_000)  # a round takes one of them alone 15 ms
+USUAL = (10_000, 5_000)  # a solo round takes 15 ms
 
 
 @pytest.mark.parametrize(
     "odd",
     [[(10_000, 2_000)], [(300_000, 5_000)], [(5_000_000, 5_000)], [(30_000, 5_000)] * 5],
-    ids=["one seems fast", "a late round", "a very late round", "cold rounds"],
+    ids=["one node seems fast", "a late round", "a very late round", "cold rounds"],
 )
-def test_rounds_stay_shared_through_what_does_not_last(odd: list[tuple[int, int]]) -> None:
+def test_data_parallel_mode_survives_transient_anomalies(odd: list[tuple[int, int]]) -> None:
     rounds = ([USUAL] * 10 + odd) * 3 + [USUAL] * 10
     assert after_rounds(view_of(4_000), rounds) == [None] * len(rounds)
 
@@ -285,7 +290,7 @@ def test_rounds_stay_shared_through_what_does_not_last(odd: list[tuple[int, int]
 @pytest.mark.parametrize(
     ("lasting", "count"), [((20_000, 5_000), 8), ((500_000, 5_000), 2), ((10_000, 1_000), 8)]
 )
-def test_shared_rounds_end_soon_where_they_keep_losing(
+def test_data_parallel_mode_ends_soon_if_it_is_persistently_slower(
     lasting: tuple[int, int], count: int
 ) -> None:
     chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [lasting] * 20)
@@ -294,14 +299,14 @@ def test_shared_rounds_end_soon_where_they_keep_losing(
 
 
 @pytest.mark.parametrize(("round_us", "ends"), [(15_200, False), (15_900, True)])
-def test_shared_rounds_may_be_only_a_little_slower_than_one_machine(
+def test_data_parallel_rounds_may_be_only_slightly_slower_than_solo_rounds(
     round_us: int, ends: bool
 ) -> None:
     chosen = after_rounds(view_of(4_000), [USUAL] * 10 + [(round_us, 5_000)] * 40)
     assert (chosen[-1] is not None) == ends
 
 
-def test_what_rounds_lost_without_a_member_is_forgotten_when_it_tells_its_speed() -> None:
+def test_surplus_is_reset_when_a_member_first_reports_its_speed() -> None:
     view = view_of(4_000)
     others = tuple(speed for speed in view.speeds if speed.node != NODES[2])
     view = msgspec.structs.replace(view, solo_trainer=NODES[0], surplus_ns=20 * MS)
@@ -311,8 +316,8 @@ def test_what_rounds_lost_without_a_member_is_forgotten_when_it_tells_its_speed(
     assert next_view(without, config_of(3), told, TRAFFIC_OF_VIEWS).solo_trainer is None
 
 
-def test_rounds_are_not_shared_again_where_that_does_not_pay_before_the_end() -> None:
-    known, members = speeds(100, 100, 100), NODES[:3]  # 10 ms a round
+def test_data_parallel_mode_is_not_resumed_if_the_transfer_outweighs_the_remaining_gain() -> None:
+    known, members = speeds(100, 100, 100), NODES[:3]  # 10 ms per round
     assert solo_after(NODES[0], members, known, TRAFFIC, 6 * MS, transfers=[MS] * 3) is None
     assert solo_after(NODES[0], members, known, TRAFFIC, 6 * MS, transfers=[4 * MS] * 3) == NODES[0]
 
@@ -322,7 +327,7 @@ def test_rounds_are_not_shared_again_where_that_does_not_pay_before_the_end() ->
     st.integers(0, 10**9),
     st.sampled_from([None, *NODES[:4]]),
 )
-def test_the_same_figures_give_the_same_answer_again(
+def test_mode_selection_is_idempotent(
     unit_us: list[int], together: int, before: NodeId | None
 ) -> None:
     members = NODES[: len(unit_us)]
@@ -332,7 +337,7 @@ def test_the_same_figures_give_the_same_answer_again(
     assert solo_after(chosen, members, known, TRAFFIC, together) == chosen
 
 
-def test_plans_that_are_compared_are_never_left_for_one_node() -> None:
+def test_baseline_plan_styles_disable_single_node_mode() -> None:
     assert Traffic(style=PlanStyle.RING).solo_units == 0
 
 
@@ -343,7 +348,7 @@ UNIT_US = 1_000
 
 
 def cells(mbits: Sequence[float], latencies: Sequence[int] = ()) -> tuple[LinkCell, ...]:
-    """Return what is measured between nodes that send and receive at these rates."""
+    """Return the measured cells of nodes with the given bandwidths in Mbit/s."""
     costs = [code_of_cost(round(2**20 * 8 * 1000 / mbit)) for mbit in mbits]
     far = latencies or [0] * len(costs)
     return tuple(
@@ -381,7 +386,7 @@ def ways(view: View) -> ModeEstimates:
     return found
 
 
-def test_a_node_with_a_slow_link_rests_while_the_others_train() -> None:
+def test_node_with_a_slow_link_is_on_standby_while_the_others_train() -> None:
     view = view_on([1000, 1000, 1000, 10])
     assert view.solo_trainer is None
     assert view.standby == NODES[3:4]
@@ -390,25 +395,25 @@ def test_a_node_with_a_slow_link_rests_while_the_others_train() -> None:
     assert 2 * found.active_ns < min(found.solo_ns.values())
 
 
-def test_a_node_that_is_far_away_rests_as_well() -> None:
+def test_node_with_high_latency_is_on_standby() -> None:
     assert view_on([1000] * 4, latencies=[0, 0, 0, 120]).standby == NODES[3:4]
 
 
-def test_nobody_rests_where_links_are_alike_or_sending_takes_little() -> None:
+def test_no_standby_if_links_are_equal_or_communication_is_negligible() -> None:
     assert view_on([1000] * 4).active_set is None
     assert view_on([20] * 4).active_set is None
     much = msgspec.structs.replace(STANDBY_TRAFFIC, solo_units=40_000, standby_units=40_000)
     assert view_on([1000, 1000, 1000, 100], traffic=much).active_set is None
 
 
-def test_nobody_rests_whom_the_others_need_or_where_the_user_said_who_takes_part() -> None:
+def test_no_standby_if_the_quorum_needs_the_node_or_the_user_fixed_the_participants() -> None:
     slow = [1000, 10, 10, 10]
     assert view_on(slow).standby == ()
     fixed = msgspec.structs.replace(STANDBY_TRAFFIC, solo_units=0, standby_units=0)
     assert view_on([1000, 1000, 1000, 10], traffic=fixed).standby == ()
 
 
-def test_those_who_train_have_a_plan_among_themselves_and_one_of_them_leads() -> None:
+def test_active_set_has_its_own_plan_and_contains_the_leader() -> None:
     view = view_on([1000, 1000, 10, 1000])
     awake = (*NODES[:2], NODES[3])
     assert preferred_root(view) in awake
@@ -421,7 +426,7 @@ def test_those_who_train_have_a_plan_among_themselves_and_one_of_them_leads() ->
     assert make_plan(shown, awake, 400, STANDBY_TRAFFIC.nbytes).stripes == plan.stripes
 
 
-def test_who_rests_comes_back_when_its_link_is_as_fast_as_the_others() -> None:
+def test_standby_member_becomes_active_when_its_link_is_as_fast_as_the_others() -> None:
     view = view_on([1000, 1000, 1000, 10])
     config = config_of(4)
     newer = tuple(
@@ -431,7 +436,7 @@ def test_who_rests_comes_back_when_its_link_is_as_fast_as_the_others() -> None:
     assert view.standby == ()
 
 
-def test_a_group_of_which_one_has_gone_is_chosen_anew() -> None:
+def test_active_set_is_reselected_when_one_of_its_members_leaves() -> None:
     view = view_on([1000, 1000, 1000, 1000, 10])
     assert view.standby == NODES[4:5]
     config = config_of(5)
@@ -442,7 +447,7 @@ def test_a_group_of_which_one_has_gone_is_chosen_anew() -> None:
 
 
 @given(st.lists(st.sampled_from([5, 50, 500, 1000]), min_size=2, max_size=8), st.data())
-def test_who_trains_is_a_quorum_and_no_way_is_clearly_sooner(
+def test_active_set_is_a_quorum_and_no_other_mode_is_clearly_faster(
     mbits: list[int], data: st.DataObject
 ) -> None:
     view = view_on(mbits)
@@ -452,7 +457,7 @@ def test_who_trains_is_a_quorum_and_no_way_is_clearly_sooner(
     found = ways(view)
     in_force = found.active_ns if view.solo_trainer is None else found.solo_ns[view.solo_trainer]
     assert in_force <= 1.25 * min(found.active_ns, found.all_ns, *found.solo_ns.values())
-    # Whoever gets the view from another node has nothing kept with it, and must conclude the same.
+    # A node that receives the view has none of its cached values and must get the same result.
     copied = msgspec.structs.replace(view)
     news = reports_of(config.nodes, data.draw(st.integers(1, 5_000)))
     after = next_view(view, config, news, STANDBY_TRAFFIC)

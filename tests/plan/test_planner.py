@@ -29,7 +29,7 @@ SMALL, MIDDLING, LARGE = 800_000, 6_650_000, 100_000_000
 
 
 def _view(mbits: Sequence[int]) -> View:
-    """Return the view of nodes whose links have these rates, both ways, all measured."""
+    """Return a fully measured view of nodes with the given symmetric bandwidths."""
     count = len(mbits)
     config = Config(
         tuple(
@@ -114,7 +114,7 @@ def view_edges(view: View) -> list[tuple[NodeId, NodeId]]:
     return [(e.node, e.parent) for e in view.tree.edges_of(view.members) if e.node != e.parent]
 
 
-def test_the_tree_in_force_is_used_even_where_another_would_be_better() -> None:
+def test_plan_uses_the_current_tree_even_if_another_would_be_better() -> None:
     view = _view(BEDS["one slow"])
     chain = genesis_view(
         Config(
@@ -146,7 +146,7 @@ def test_larger_gradients_travel_in_larger_chunks_over_a_gigabit() -> None:
     assert sizes == [64 * KIB, 128 * KIB, 256 * KIB]
 
 
-def test_chunks_follow_a_cut_but_no_slow_pair_that_is_avoided() -> None:
+def test_chunk_size_depends_on_a_cut_but_not_on_an_avoidable_slow_pair() -> None:
     crossing = [(a, b) for a in range(4) for b in range(4) if a // 2 != b // 2]
     slow_pairs = [], [(0, 1), (1, 0)], crossing
     views = [view_of([(1000, 1000)] * 4, pairs=dict.fromkeys(some, 50)) for some in slow_pairs]
@@ -154,13 +154,13 @@ def test_chunks_follow_a_cut_but_no_slow_pair_that_is_avoided() -> None:
     assert sizes == [128, 128, 32]
 
 
-def test_send_buffers_grow_on_towards_those_of_links_without_a_limit() -> None:
+def test_send_buffers_grow_with_bandwidth_up_to_the_size_for_unshaped_links() -> None:
     views = [_view([mbit] * 2) for mbit in (200, 1000, 2000, FAST)]
     sizes = [make_plan(view, view.members, 8, MIDDLING).send_buffers[0] for view in views]
     assert sizes == pytest.approx([128 * KIB, MIB / 2, MIB, MIB], rel=0.1)
 
 
-def test_the_window_holds_what_the_measurements_ask_for() -> None:
+def test_window_is_at_least_the_size_that_benchmarks_require() -> None:
     # Equal nodes at 200 Mbit: a chain moves the gradient at half of 25 MB/s.
     slow = _view(BEDS["homogeneous"])
     plan = make_plan(slow, slow.members, 8, LARGE)
@@ -187,15 +187,16 @@ def test_the_send_buffers_of_the_busiest_node_hold_ten_to_twenty_milliseconds(be
     assert 0.010 <= max(held_s) <= 0.020
 
 
-def test_the_bound_is_the_known_one_of_the_measured_beds() -> None:
-    # M = 6.65 MB at 95.6 % of 200 and 50 Mbit: 0.4657 s where all are equal, 1.065 s with one slow.
+def test_bound_matches_the_known_values_of_the_testbeds() -> None:
+    # M = 6.65 MB at 95.6 % of 200 and 50 Mbit/s: 0.4657 s with equal nodes, 1.065 s with one slow
+    # node.
     for mbits, bound_s in (([191] * 8, 0.4657 * 1.0), ([48, *[191] * 7], 1.065 * 1.04)):
         view = _view(mbits)
         plan = make_plan(view, view.members, 8, MIDDLING)
         assert plan.bound_ns == pytest.approx(bound_s * 1e9, rel=0.06)
 
 
-def test_the_plan_of_one_slow_node_is_within_a_tenth_of_the_bound() -> None:
+def test_plan_with_one_slow_node_is_within_ten_percent_of_the_bound() -> None:
     view = _view(BEDS["one slow"])
     plan = make_plan(view, view.members, 8, MIDDLING)
     assert plan.predicted_ns < 1.10 * plan.bound_ns
@@ -222,7 +223,7 @@ def test_planning_a_thousand_nodes_runs_no_loop_over_their_million_pairs() -> No
         view = View(EntryIndex(1), nodes, cells, marks, (), (), (), traffic, stripes)
         plans.append(make_plan(view, nodes, 10_000, LARGE))
 
-    # Seen: 820,000 lines, which is 0.07 s; there are 40,000 cells.
+    # Measured: 820,000 lines (0.07 s) for 40,000 cells.
     assert lines_run(decide_and_plan) < 1_200_000
     assert len(_edges(plans[0])) == 999
 
@@ -231,7 +232,7 @@ def test_planning_a_thousand_nodes_runs_no_loop_over_their_million_pairs() -> No
 
 
 def _neighbours_in_a_plan(count: int) -> tuple[View, tuple[NodeId, NodeId]]:
-    """Return a view, and a pair of nodes that its tree joins."""
+    """Return a view and a pair of nodes that are adjacent in its tree."""
     view = _view([100 + 10 * n for n in range(count)])
     edge = next(e for e in view.tree.edges_of(view.members) if e.node != e.parent)
     return view, (edge.node, edge.parent)
@@ -252,7 +253,7 @@ def test_an_edge_to_avoid_is_not_in_the_tree(count: int) -> None:
     star=st.booleans(),
     data=st.data(),
 )
-def test_a_tree_avoids_what_it_must_wherever_one_that_does_exists(
+def test_tree_avoids_the_given_edges_whenever_such_a_tree_exists(
     count: int,
     star: bool,
     data: st.DataObject,
@@ -276,7 +277,7 @@ def test_a_tree_avoids_what_it_must_wherever_one_that_does_exists(
         assert not _edges(plan) & {frozenset(pair) for pair in avoid}
 
 
-def test_a_star_sends_everything_to_the_root_but_over_edges_to_avoid() -> None:
+def test_star_attaches_every_node_to_the_root_except_over_avoided_edges() -> None:
     view = _view([200] * 6)
     root, far, *others = view.members
     plan = make_plan(view, view.members, 50, SMALL, root, avoid=[(far, root)], star=True)
@@ -284,7 +285,7 @@ def test_a_star_sends_everything_to_the_root_but_over_edges_to_avoid() -> None:
     assert plan.tree.parent_of(plan.nodes, far) == others[0]
 
 
-def test_who_stays_keeps_its_samples_in_the_plan_without_the_others() -> None:
+def test_remaining_nodes_keep_their_samples_when_a_node_drops_out() -> None:
     view = _view(BEDS["unequal"])
     whole = make_plan(view, view.members, 128, SMALL)
     rest = view.members[1:]

@@ -1,4 +1,4 @@
-"""The model against reality: times that were measured on shaped networks."""
+"""Validation of the prediction model against times measured on shaped networks."""
 
 import random
 from fractions import Fraction
@@ -18,7 +18,8 @@ from greedw_p2p.view import Stripe, Traffic
 
 from .beds import LARGE, MIDDLING, SHAPED, SMALL, bed, bound_s, cells_of, ids
 
-# Seconds, medians, of a spike with static plans: ring stripes, four trees, else one greedy tree.
+# Median seconds, measured with a prototype and static plans: ring stripes, four trees, or else one
+# greedy tree.
 MEASURED = {
     ("homogeneous8", PlanStyle.RING): (0.0601, 0.500, 7.60),
     ("homogeneous8", PlanStyle.STRIPED): (0.063, 0.508, 7.66),
@@ -50,7 +51,8 @@ def test_predicted_times_are_within_ten_percent_of_measured_ones(
 
 
 def test_times_on_equal_unshaped_nodes_are_within_a_quarter_of_measured_ones() -> None:
-    # The processors are the limit there, which differ: two cores for four nodes in this case.
+    # These runs are CPU-bound, so they depend on the machine. This one had two cores for four
+    # nodes.
     network = Network.of(ids(4), cells_of([9_000] * 4))
     for style, measured_s in (
         (PlanStyle.RING, 0.177),
@@ -63,14 +65,14 @@ def test_times_on_equal_unshaped_nodes_are_within_a_quarter_of_measured_ones() -
 
 
 @pytest.mark.parametrize("name", SHAPED)
-def test_bound_is_the_known_one_with_what_shaped_links_deliver(name: str) -> None:
+def test_bound_matches_the_analytic_bound_at_the_delivered_bandwidth(name: str) -> None:
     bound = bound_ns_per_mib(bed(name)) * LARGE / MIB / 1e9
-    # Codes are 2.2 % apart.
+    # Adjacent cost codes are 2.2 % apart.
     assert bound == pytest.approx(bound_s(name, LARGE) / 0.956, rel=0.012)
 
 
 @pytest.mark.parametrize("name", SHAPED)
-def test_the_best_plan_is_predicted_within_the_goals_of_the_bound(name: str) -> None:
+def test_best_plan_is_predicted_within_the_target_ratio_of_the_bound(name: str) -> None:
     network = bed(name)
     for nbytes, ratio in ((SMALL, 1.15), (MIDDLING, 1.12), (LARGE, 1.10)):
         best = min(option.predicted_ns for option in scored_candidates(network, Traffic(nbytes)))
@@ -78,7 +80,7 @@ def test_the_best_plan_is_predicted_within_the_goals_of_the_bound(name: str) -> 
 
 
 def _loads(stripes: tuple[Stripe, ...], count: int) -> tuple[list[Fraction], list[Fraction]]:
-    """Return how many times the gradient each node sends and receives, edge by edge."""
+    """Return each node's sent and received volume in gradients, summed edge by edge."""
     total = sum(stripe.weight for stripe in stripes)
     sent, received = [Fraction(0)] * count, [Fraction(0)] * count
     for stripe in stripes:
@@ -95,7 +97,7 @@ def _loads(stripes: tuple[Stripe, ...], count: int) -> tuple[list[Fraction], lis
 
 
 @pytest.mark.parametrize("name", SHAPED)
-def test_every_option_has_the_load_that_it_claims_and_no_less_time(name: str) -> None:
+def test_candidate_loads_match_their_edges_and_bound_the_predicted_time(name: str) -> None:
     network = bed(name)
     for style in PlanStyle:
         for option in scored_candidates(network, Traffic(MIDDLING, style)):
@@ -123,7 +125,7 @@ def test_one_tree_crosses_the_cut_once_each_way_and_the_ring_twice() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 7, 40])
-def test_compiled_loops_return_what_the_plain_ones_do(
+def test_compiled_loops_match_the_python_reference(
     count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(count)  # noqa: S311 - seeded, not secret

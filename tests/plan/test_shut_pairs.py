@@ -1,4 +1,4 @@
-"""Pairs that cannot connect: no plan of any style uses one, and every prediction knows."""
+"""Unreachable pairs: no plan of any style uses one, and predictions account for them."""
 
 import random
 from collections.abc import Sequence
@@ -28,12 +28,12 @@ Pairs = set[tuple[int, int]]
 
 
 def closed(count: int, open_nodes: int = 1) -> Pairs:
-    """Return the pairs of nodes behind routers: all but the first ones."""
+    """Return all pairs of nodes behind NAT. The first ``open_nodes`` nodes are public."""
     return set(combinations(range(open_nodes, count), 2))
 
 
 def shut(cells: Sequence[LinkCell], pairs: Pairs) -> tuple[LinkCell, ...]:
-    """Return the cells with some pairs shut, as one end of each has found out."""
+    """Return the cells with ``pairs`` marked unreachable by one endpoint of each."""
     nodes = sorted({cell.writer for cell in cells})
     wanted = {(nodes[one], nodes[other]) for one, other in pairs}
     return tuple(
@@ -67,7 +67,7 @@ def view_of(cells: tuple[LinkCell, ...], count: int, traffic: Traffic) -> View:
 
 @st.composite
 def half_open_networks(draw: st.DrawFn) -> tuple[tuple[LinkCell, ...], int, Pairs]:
-    """Draw a network in which pairs are shut, but a random tree holds all nodes together."""
+    """Draw a network with unreachable pairs that a random spanning tree keeps connected."""
     count = draw(st.integers(2, 9))
     rng = random.Random(draw(st.integers(0, 10_000)))  # noqa: S311 - seeded, not secret
     joined = {(rng.randrange(node), node) for node in range(1, count)}
@@ -80,7 +80,7 @@ def half_open_networks(draw: st.DrawFn) -> tuple[tuple[LinkCell, ...], int, Pair
 
 
 @given(half_open_networks(), st.sampled_from(PlanStyle), st.sampled_from([0, 1_000, MIDDLING]))
-def test_no_tree_of_any_style_ever_joins_two_nodes_that_cannot_connect(
+def test_no_tree_of_any_style_uses_an_unreachable_pair(
     network: tuple[tuple[LinkCell, ...], int, Pairs], style: PlanStyle, nbytes: int
 ) -> None:
     cells, count, pairs = network
@@ -96,7 +96,7 @@ def test_no_tree_of_any_style_ever_joins_two_nodes_that_cannot_connect(
 
 
 @given(half_open_networks(), st.data())
-def test_no_attempt_uses_such_a_pair_whoever_leads_or_is_missing_unless_it_is_told_to(
+def test_no_attempt_uses_an_unreachable_pair_while_its_participants_are_connected(
     network: tuple[tuple[LinkCell, ...], int, Pairs], data: st.DataObject
 ) -> None:
     cells, count, pairs = network
@@ -112,7 +112,7 @@ def test_no_attempt_uses_such_a_pair_whoever_leads_or_is_missing_unless_it_is_to
     assert not (hangs_together and plan_edges(plan, view.members) & pairs)
 
 
-def test_one_open_node_is_the_hub_and_the_bound_knows_that_all_passes_through_it() -> None:
+def test_single_open_node_is_the_hub_and_determines_the_bound() -> None:
     rates = [400, *[100] * 5]
     everywhere = bound_ns_per_mib(Network.of(ids(6), cells_of(rates)))
     network = Network.of(ids(6), shut(cells_of(rates), closed(6)))
@@ -131,7 +131,7 @@ def test_two_open_nodes_share_the_work_and_one_of_them_leads() -> None:
     assert stripes[0].up.parents[0] == 0 or stripes[0].up.parents[1] == 1
 
 
-def test_stripes_in_force_are_given_up_when_one_of_their_pairs_is_shut_and_kept_otherwise() -> None:
+def test_current_stripes_are_replaced_only_if_one_of_their_pairs_becomes_unreachable() -> None:
     traffic, cells = Traffic(MIDDLING, PlanStyle.GREEDY), cells_of([100] * 5)
     before = select_stripes(ids(5), cells, traffic, ())
     used = sorted(edges(before))
@@ -140,7 +140,7 @@ def test_stripes_in_force_are_given_up_when_one_of_their_pairs_is_shut_and_kept_
     assert used[0] not in edges(select_stripes(ids(5), shut(cells, {used[0]}), traffic, before))
 
 
-def test_members_that_no_tree_can_join_are_told_apart_and_planned_for_as_if_all_could() -> None:
+def test_disconnected_groups_are_detected_and_planned_as_if_fully_connected() -> None:
     cells = shut(cells_of([100] * 4), {(0, 2), (0, 3), (1, 2), (1, 3)})
     network = Network.of(ids(4), cells)
     assert network.groups == ((0, 1), (2, 3))
@@ -148,9 +148,7 @@ def test_members_that_no_tree_can_join_are_told_apart_and_planned_for_as_if_all_
     assert_whole(select_stripes(ids(4), cells, Traffic(MIDDLING), ()), 4)
 
 
-def test_pair_that_either_end_says_to_be_shut_is_shut_both_ways_and_its_old_rate_is_forgotten() -> (
-    None
-):
+def test_pair_marked_by_either_end_is_unreachable_both_ways_and_its_bandwidth_is_ignored() -> None:
     word = LinkCell(ids(3)[2], ids(3)[1], Incarnation(1), 9, 4, 9, is_unreachable=True)
     cells = [c for c in cells_of([100] * 3) if (c.writer, c.peer) != (word.writer, word.peer)]
     network = Network.of(ids(3), [*cells, word])
@@ -161,7 +159,7 @@ def test_pair_that_either_end_says_to_be_shut_is_shut_both_ways_and_its_old_rate
 
 
 @pytest.mark.parametrize("open_nodes", [1, 2])
-def test_sixty_four_members_behind_routers_are_planned_for_in_no_time(open_nodes: int) -> None:
+def test_plan_for_sixty_four_members_behind_nat_avoids_unreachable_pairs(open_nodes: int) -> None:
     rng = random.Random(1)  # noqa: S311 - seeded, not secret
     rates = [rng.choice([50, 100, 400]) for _ in range(64)]
     rates[:2] = [1_000, 1_000]

@@ -1,4 +1,4 @@
-"""The machine of one node, event by event."""
+"""One node's reduction state machine, tested event by event."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -63,12 +63,12 @@ def root_with_parts(own: Part, child: Part, **changes: Any) -> list[Action]:
     return feed(machine, [OwnChunksReady(0), OwnFinished(own), ChildFinished(0, child)])
 
 
-def test_root_takes_parts_that_are_exactly_the_round_whatever_their_order() -> None:
+def test_root_accepts_parts_that_cover_the_round_exactly_in_any_order() -> None:
     actions = root_with_parts(part((0, 3, 1)), part((1, 0, 3)))
     assert [type(action) for action in actions] == [SendResultSummary, Finish]
 
 
-def test_root_takes_several_runs_of_a_participant_that_took_over_work_of_others() -> None:
+def test_root_accepts_several_ranges_from_a_participant_that_took_over_work() -> None:
     own, child = part((0, 4, 2), (0, 0, 1), (0, 7, 1)), part((1, 6, 1), (1, 1, 3))
     (_, finish) = root_with_parts(own, child, total_units=8)
     assert isinstance(finish, Finish)
@@ -76,32 +76,32 @@ def test_root_takes_several_runs_of_a_participant_that_took_over_work_of_others(
     assert finish.part.contributions == own.contributions + child.contributions
 
 
-def test_root_takes_a_participant_without_units() -> None:
+def test_root_accepts_a_participant_without_units() -> None:
     assert root_with_parts(part((0, 0, 4)), part((1, 4, 0)))
 
 
 @pytest.mark.parametrize(
-    ("own", "child", "said"),
+    ("own", "child", "message"),
     [
         (part((0, 0, 4)), part(), "lacks 00000000/1"),
-        (part((0, 0, 1)), part((1, 2, 2)), "leave a hole at 1"),
+        (part((0, 0, 1)), part((1, 2, 2)), "leave a gap at 1"),
         (part((0, 0, 1)), part((1, 1, 2)), "3 units were summed, the round has 4"),
         (part((0, 0, 2)), part((1, 2, 3)), "5 units were summed, the round has 4"),
-        (part((0, 1, 1)), part((1, 2, 2)), "leave a hole at 0"),
+        (part((0, 1, 1)), part((1, 2, 2)), "leave a gap at 0"),
     ],
 )
 def test_root_refuses_missing_contributors_and_missing_units(
-    own: Part, child: Part, said: str
+    own: Part, child: Part, message: str
 ) -> None:
-    with pytest.raises(ContributionError, match=said) as caught:
+    with pytest.raises(ContributionError, match=message) as caught:
         root_with_parts(own, child)
     assert caught.value.child is None
 
 
 @pytest.mark.parametrize(
-    ("child", "said"),
+    ("child", "message"),
     [
-        (part((1, 2, 2), (2, 4, 0)), "takes no part"),
+        (part((1, 2, 2), (2, 4, 0)), "is not a participant"),
         (part((0, 0, 2), (1, 2, 2)), "in the sum twice"),
         (part((1, 2, 1), (1, 0, 0)), "in the sum twice"),
         (part((1, 0, 0), (1, 0, 0)), "in the sum twice"),
@@ -110,20 +110,22 @@ def test_root_refuses_missing_contributors_and_missing_units(
         (part((1, 1, 3)), "overlap at 1"),
     ],
 )
-def test_strangers_and_doubles_are_refused_and_the_child_is_named(child: Part, said: str) -> None:
-    with pytest.raises(ContributionError, match=said) as caught:
+def test_non_participants_and_duplicates_are_refused_and_the_child_is_named(
+    child: Part, message: str
+) -> None:
+    with pytest.raises(ContributionError, match=message) as caught:
         root_with_parts(part((0, 0, 2)), child)
     assert caught.value.child == 0
 
 
-def test_an_older_life_of_a_participant_is_a_stranger() -> None:
+def test_other_incarnation_of_a_participant_is_refused() -> None:
     older = MemberId(member(1).node, Incarnation(2))
     stale = Part((Contribution(older, 2, 2),), Tally(1, 1.0, 1))
-    with pytest.raises(ContributionError, match="00000000/2 takes no part"):
+    with pytest.raises(ContributionError, match="00000000/2 is not a participant"):
         root_with_parts(part((0, 0, 2)), stale)
 
 
-def test_an_inner_node_refuses_a_double_before_it_reaches_the_root() -> None:
+def test_inner_node_refuses_a_duplicate_before_it_reaches_the_root() -> None:
     machine = StripeAttempt(
         shape(chunks=0, children=2, is_root=False, participants=(member(0), member(1)))
     )
@@ -133,7 +135,7 @@ def test_an_inner_node_refuses_a_double_before_it_reaches_the_root() -> None:
     assert caught.value.child == 1
 
 
-def test_root_alone_sums_only_its_own_part() -> None:
+def test_root_without_children_sums_only_its_own_part() -> None:
     machine = StripeAttempt(shape(children=0, down_children=0, participants=(member(0),)))
     events: list[Event] = [OwnChunksReady(1), OwnChunksReady(2), OwnFinished(part((0, 0, 4)))]
     actions = feed(machine, events)
@@ -150,7 +152,7 @@ def test_a_chunk_is_summed_when_the_last_part_of_it_arrives_and_not_before() -> 
     assert machine.handle(ChildChunkArrived(1)) == [Reduce(0, 1)]
 
 
-def test_a_full_child_may_be_read_again_after_the_sum_and_only_then() -> None:
+def test_child_without_free_slots_is_resumed_only_after_a_chunk_is_summed() -> None:
     machine = StripeAttempt(shape(chunks=4, receive_slots=2))
     assert feed(machine, [ChildChunkArrived(0), ChildChunkArrived(0)]) == []
     assert not machine.has_free_slot(0)
@@ -158,7 +160,7 @@ def test_a_full_child_may_be_read_again_after_the_sum_and_only_then() -> None:
     assert machine.has_free_slot(0)
 
 
-def test_a_leaf_sends_again_for_each_chunk_that_comes_back() -> None:
+def test_leaf_sends_one_more_chunk_for_each_result_chunk() -> None:
     machine = StripeAttempt(
         shape(chunks=3, children=0, down_children=0, is_root=False, window_chunks=1)
     )
@@ -168,7 +170,7 @@ def test_a_leaf_sends_again_for_each_chunk_that_comes_back() -> None:
     assert machine.handle(ResultChunkArrived()) == [Reduce(2, 3)]
 
 
-def test_a_node_without_children_in_the_tree_up_sends_its_own_and_passes_the_result_down() -> None:
+def test_leaf_of_the_reduce_tree_sends_its_own_part_and_forwards_the_result() -> None:
     machine = StripeAttempt(shape(chunks=2, children=0, down_children=2, is_root=False))
     assert feed(machine, [OwnChunksReady(2), OwnFinished(part((0, 0, 4)))]) == [
         Reduce(0, 2),
@@ -185,16 +187,14 @@ def test_a_node_without_children_in_the_tree_up_sends_its_own_and_passes_the_res
     ]
 
 
-def test_a_node_without_children_in_the_tree_down_sums_and_passes_nothing_down() -> None:
+def test_leaf_of_the_broadcast_tree_sums_and_forwards_nothing() -> None:
     machine = StripeAttempt(shape(chunks=1, children=1, down_children=0, is_root=False))
     events: list[Event] = [OwnChunksReady(1), ChildChunkArrived(0), ResultChunkArrived()]
     assert feed(machine, events) == [Reduce(0, 1)]
 
 
-def test_a_node_that_sums_keeps_to_its_window_too_and_passes_a_result_on_before_it_goes_on() -> (
-    None
-):
-    # Its children may have the result long before, by another way.
+def test_inner_node_respects_its_window_and_forwards_a_result_before_summing_more() -> None:
+    # Its children may receive the result much earlier, over another path.
     machine = StripeAttempt(shape(chunks=3, is_root=False, window_chunks=1))
     arrivals: list[Event] = [OwnChunksReady(3), *[ChildChunkArrived(0)] * 3]
     assert feed(machine, arrivals) == [Reduce(0, 1)]
@@ -219,14 +219,14 @@ def test_a_node_that_sums_keeps_to_its_window_too_and_passes_a_result_on_before_
         [OwnChunksReady(2), ChildChunkArrived(0), ResultFinished(Tally(1, 1.0, 1))],
     ],
 )
-def test_what_a_peer_cannot_send_yet_or_any_more_is_its_fault(events: list[Event]) -> None:
+def test_premature_or_surplus_message_raises_a_peer_error(events: list[Event]) -> None:
     machine = StripeAttempt(shape(is_root=False))
     feed(machine, events[:-1])
     with pytest.raises(PeerError):
         machine.handle(events[-1])
 
 
-def test_waiting_names_the_children_that_are_behind() -> None:
+def test_wait_state_names_the_children_that_are_behind() -> None:
     machine = StripeAttempt(shape(children=3))
     feed(machine, [OwnChunksReady(2), ChildChunkArrived(1)])
     waiting = machine.wait_state()

@@ -1,4 +1,4 @@
-"""The digest of a result: the same from its whole bytes and from stripes in any order."""
+"""A result has the same digest whether hashed at once or stripe by stripe in any order."""
 
 import random
 
@@ -20,7 +20,7 @@ def bytes_for(layout: BucketLayout) -> memoryview:
     return memoryview(rng.bytes(layout.nbytes))
 
 
-def test_digest_is_the_hash_of_the_hashes_of_blocks_and_empty_for_nothing() -> None:
+def test_digest_is_the_hash_of_the_block_hashes_and_empty_for_no_content() -> None:
     content = bytes_for(BucketLayout((BLOCK + 16,)))
     parts = bytes(content[:BLOCK_BYTES]), bytes(content[BLOCK_BYTES:])
     hashes = b"".join(xxhash.xxh3_128_digest(part) for part in parts)
@@ -36,7 +36,7 @@ def test_digest_is_the_hash_of_the_hashes_of_blocks_and_empty_for_nothing() -> N
     chunk_bytes=st.sampled_from([40_000, 65_536, BLOCK_BYTES]),
     rng=st.randoms(use_true_random=False),
 )
-def test_digest_does_not_depend_on_stripes_nor_on_the_order_in_which_they_come(
+def test_digest_does_not_depend_on_the_stripes_or_their_arrival_order(
     sizes: list[int], weights: list[int], chunk_bytes: int, rng: random.Random
 ) -> None:
     travelling = list(range(len(sizes)))
@@ -52,7 +52,7 @@ def test_digest_does_not_depend_on_stripes_nor_on_the_order_in_which_they_come(
     for stripe in order:
         hashed.stripes[stripe].advance(queues[stripe].pop(0).nbytes)
     assert hashed.digest() == content_digest(content)
-    # A stripe's digest is as good whichever order it came in, and tells a single flipped bit.
+    # A stripe's digest does not depend on how it is interleaved with other stripes.
     for stripe, part in enumerate(parts):
         alone = ContentHash(content, parts)
         for span in part.chunks(chunk_bytes):
@@ -60,7 +60,7 @@ def test_digest_does_not_depend_on_stripes_nor_on_the_order_in_which_they_come(
         assert alone.stripes[stripe].digest() == hashed.stripes[stripe].digest()
 
 
-def test_a_stripe_digest_tells_a_flipped_bit_of_that_stripe_only() -> None:
+def test_stripe_digest_detects_a_flipped_bit_in_its_own_stripe_only() -> None:
     layout = BucketLayout((4 * BLOCK, 16))
     parts = layout.split_into_stripes((1, 2))
     content = bytearray(bytes_for(layout))
@@ -86,12 +86,12 @@ def test_the_digest_of_the_only_stripe_is_that_of_the_result() -> None:
     assert hashed.stripes[0].digest() == hashed.digest() == content_digest(bytes_for(layout))
 
 
-def test_the_digest_of_a_result_that_is_not_whole_is_not_given() -> None:
+def test_digest_of_an_incomplete_result_or_stripe_is_refused() -> None:
     layout = BucketLayout((2 * BLOCK,))
     hashed = ContentHash(bytes_for(layout), layout.split_into_stripes((1, 1)))
     hashed.stripes[0].advance(BLOCK_BYTES)
     assert hashed.stripes[0].digest()
-    with pytest.raises(AssertionError, match="not whole"):
+    with pytest.raises(AssertionError, match="the result is incomplete"):
         hashed.digest()
-    with pytest.raises(AssertionError, match="not whole"):
+    with pytest.raises(AssertionError, match="the stripe is incomplete"):
         hashed.stripes[1].digest()

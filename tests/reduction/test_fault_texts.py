@@ -29,7 +29,7 @@ def test_equal_causes_are_merged_and_exceptions_come_first() -> None:
     assert (first.is_numeric, second.is_numeric) == (False, True)
 
 
-def test_long_fault_is_cut_between_lines_unless_it_has_only_one() -> None:
+def test_long_fault_is_truncated_at_a_line_break_unless_it_has_only_one_line() -> None:
     def sent(fault: str) -> str:
         return Tally(1, 0.0, 0, fault=fault).with_truncated_fault().fault
 

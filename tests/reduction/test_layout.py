@@ -20,7 +20,7 @@ weights = st.lists(st.integers(1, 1000), min_size=1, max_size=9)
 
 
 @given(layout=layouts, weights=weights)
-def test_stripes_are_aligned_runs_that_follow_one_another_and_fill_every_bucket(
+def test_stripes_are_aligned_contiguous_runs_that_cover_every_bucket(
     layout: BucketLayout, weights: list[int]
 ) -> None:
     parts = layout.split_into_stripes(weights)
@@ -40,7 +40,7 @@ def test_stripes_are_aligned_runs_that_follow_one_another_and_fill_every_bucket(
 
 
 @given(layout=layouts, weights=weights)
-def test_runs_travel_in_the_order_of_their_buckets(
+def test_runs_are_sent_in_the_send_order_of_their_buckets(
     layout: BucketLayout, weights: list[int]
 ) -> None:
     for part in layout.split_into_stripes(weights):
@@ -88,7 +88,7 @@ def test_only_the_last_chunk_of_a_bucket_is_shorter(
                 assert span.nbytes == chunk_bytes // 4 * 4
 
 
-def test_boundaries_are_those_of_the_agreed_rule() -> None:
+def test_stripe_boundaries_match_the_pinned_values() -> None:
     one, two, three = BucketLayout((160, 32)).split_into_stripes((1, 1, 2))
     assert [(run.bucket, run.start, run.stop) for run in one.runs] == [(0, 0, 32)]
     assert [(run.bucket, run.start, run.stop) for run in two.runs] == [(0, 32, 80), (1, 160, 176)]
@@ -124,14 +124,14 @@ def test_an_empty_layout_has_no_chunks() -> None:
 
 
 @pytest.mark.parametrize("elements", [0, -16, 15, 17])
-def test_a_bucket_off_the_alignment_is_refused(elements: int) -> None:
+def test_misaligned_bucket_is_refused(elements: int) -> None:
     with pytest.raises(ValueError, match="bucket 1 has"):
         BucketLayout((16, elements))
 
 
 @pytest.mark.parametrize("order", [(0,), (0, 0), (1, 2), (0, 1, 2)])
-def test_an_order_that_is_none_of_the_buckets_is_refused(order: tuple[int, ...]) -> None:
-    with pytest.raises(ValueError, match="no order of 2 buckets"):
+def test_order_that_is_not_a_permutation_of_the_buckets_is_refused(order: tuple[int, ...]) -> None:
+    with pytest.raises(ValueError, match="is not an order of 2 buckets"):
         BucketLayout((16, 16), order=order)
 
 

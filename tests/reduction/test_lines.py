@@ -1,4 +1,4 @@
-"""Lines of 8-bit numbers: what they keep of floats, and that sums of them do not depend on cuts."""
+"""Int8 block quantization: its precision, and sums that do not depend on chunking."""
 
 import math
 from itertools import pairwise
@@ -29,7 +29,7 @@ def compiled() -> None:
 
 
 def numbers(size: int, seed: int) -> Vector:
-    """Random floats with exponents far apart."""
+    """Return random floats with widely varying exponents."""
     rng = np.random.default_rng(seed)
     return (rng.standard_normal(size) * np.exp2(rng.integers(-40, 40, size))).astype(np.float32)
 
@@ -51,7 +51,7 @@ def lines_in(values: Vector) -> list[Vector]:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_packing_and_unpacking_are_bit_equal_to_numpy(size: int) -> None:
+def test_quantization_and_dequantization_are_bit_equal_to_numpy(size: int) -> None:
     for seed, special in enumerate((0.0, -0.0, 1e-45, 3e38, *SPECIAL)):
         values = numbers(size, seed)
         values[size // 2] = special
@@ -68,7 +68,7 @@ def test_packing_and_unpacking_are_bit_equal_to_numpy(size: int) -> None:
 
 @few
 @given(st.lists(floats, min_size=1, max_size=150))
-def test_each_number_comes_back_to_within_half_a_step_of_its_line(found: list[float]) -> None:
+def test_quantization_error_is_at_most_half_a_step_of_the_block(found: list[float]) -> None:
     values = np.array(found, np.float32)
     back = unpacked(packed(values), len(values))
     for own, other in zip(lines_in(values), lines_in(back), strict=True):
@@ -79,7 +79,7 @@ def test_each_number_comes_back_to_within_half_a_step_of_its_line(found: list[fl
         )
 
 
-def test_the_greatest_and_the_smallest_floats_keep_their_digits_and_what_is_less_is_zero() -> None:
+def test_extreme_magnitudes_keep_their_precision_and_smaller_ones_become_zero() -> None:
     for most in (1.7e38, 1.0, 1e-30, 2e-36):
         back = unpacked(packed(np.array([most, -most / 2, 0], np.float32)), 3)
         np.testing.assert_allclose(back, [most, -most / 2, 0], rtol=0.01)
@@ -88,7 +88,7 @@ def test_the_greatest_and_the_smallest_floats_keep_their_digits_and_what_is_less
 
 @few
 @given(st.lists(floats, min_size=1, max_size=60))
-def test_packing_what_was_unpacked_changes_no_number(found: list[float]) -> None:
+def test_requantizing_dequantized_values_gives_the_same_integers(found: list[float]) -> None:
     once = packed(np.array(found, np.float32))
     again = packed(unpacked(once, len(found)))
     assert once.view(np.int8)[4:].tolist() == again.view(np.int8)[4:].tolist()
@@ -96,7 +96,7 @@ def test_packing_what_was_unpacked_changes_no_number(found: list[float]) -> None
 
 @few
 @given(size=st.integers(1, 400), data=st.data(), special=st.sampled_from(SPECIAL))
-def test_what_is_not_finite_shows_in_its_line_and_no_other_and_in_every_sum(
+def test_non_finite_value_affects_only_its_block_and_propagates_to_sums(
     size: int, data: st.DataObject, special: float
 ) -> None:
     values, place = numbers(size, size), data.draw(st.integers(0, size - 1))
@@ -112,7 +112,7 @@ def test_what_is_not_finite_shows_in_its_line_and_no_other_and_in_every_sum(
         assert (np.isnan(unpacked(total, size)) == (line == place // 60)).all()
 
 
-def test_a_sum_beyond_the_greatest_float_is_not_finite() -> None:
+def test_sum_above_the_largest_float_is_not_finite() -> None:
     huge = packed(np.full(60, 1.6e38, np.float32))
     total = np.empty_like(huge)
     quantization.sum_quantized_parts(total, huge, [huge])
@@ -120,7 +120,10 @@ def test_a_sum_beyond_the_greatest_float_is_not_finite() -> None:
 
 
 def stacked(size: int, parts: int, seed: int) -> tuple[Vector, Vector]:
-    """Return an own vector and slots of children, each with a few floats as they are behind it."""
+    """Return a node's own vector and its children's slots.
+
+    Each vector ends with 20 unquantized floats.
+    """
     vectors = []
     for number in range(parts + 1):
         exact = np.empty(2 * ALIGNED_FLOATS, np.float32)
@@ -146,9 +149,7 @@ def test_a_sum_is_bit_equal_to_numpy(parts: int, divisor: int) -> None:
 
 @few
 @given(data=st.data(), size=st.integers(1, 900), parts=st.integers(0, 3))
-def test_a_sum_has_the_same_bits_however_it_is_cut(
-    data: st.DataObject, size: int, parts: int
-) -> None:
+def test_sum_is_bit_equal_for_any_chunking(data: st.DataObject, size: int, parts: int) -> None:
     own, slots = stacked(size, parts, size)
     whole, cut = np.zeros((2, own.size), np.float32)
     quantization.sum_quantized_slots(whole, own, slots, 1, 0, own.size, np.float32(7))
@@ -160,7 +161,7 @@ def test_a_sum_has_the_same_bits_however_it_is_cut(
     assert cut.tobytes() == whole.tobytes()
 
 
-def test_what_travels_as_it_is_is_summed_as_floats_are() -> None:
+def test_unquantized_values_are_summed_as_floats() -> None:
     parts = [numbers(20, seed) for seed in range(3)]
     vectors = [np.empty(2 * ALIGNED_FLOATS, np.float32) for _ in parts]
     for values, vector in zip(parts, vectors, strict=True):
@@ -172,7 +173,7 @@ def test_what_travels_as_it_is_is_summed_as_floats_are() -> None:
     assert not quantization.is_finite(vectors[1])
 
 
-def test_nothing_compiles_when_a_tree_changes() -> None:
+def test_changing_the_number_of_children_compiles_no_new_kernel() -> None:
     before = count_kernels()
     for parts in range(4):
         own, slots = stacked(100, parts, 1)
@@ -184,7 +185,7 @@ def test_nothing_compiles_when_a_tree_changes() -> None:
     ("total", "own", "slot", "start", "stop"),
     [(32, 48, 0, 0, 48), (48, 32, 0, 0, 48), (48, 48, 2, 0, 16), (48, 48, 0, 8, 24)],
 )
-def test_a_range_beyond_any_operand_or_within_a_line_is_refused(
+def test_range_beyond_an_operand_or_not_aligned_to_blocks_is_refused(
     total: int, own: int, slot: int, start: int, stop: int
 ) -> None:
     given_ = (

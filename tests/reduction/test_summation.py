@@ -20,7 +20,7 @@ def compiled() -> None:
 
 
 def numbers(*shape: int, seed: int) -> Vector:
-    """Random floats with exponents far apart."""
+    """Return random floats with widely varying exponents."""
     rng = np.random.default_rng(seed)
     scale = np.exp2(rng.integers(-30, 30, shape))
     return (rng.standard_normal(shape) * scale).astype(np.float32)
@@ -42,14 +42,14 @@ def test_sum_is_bit_equal_to_numpy_for_all_small_sizes_odd_offsets_and_several_b
             assert total.tobytes() == expected.tobytes(), f"size {size} at {offset}"
 
 
-def test_what_is_outside_of_the_range_stays_as_it_is() -> None:
+def test_elements_outside_the_range_are_unchanged() -> None:
     total = np.full(10, 7, np.float32)
     ones = np.ones(10, np.float32)
     summation.sum_slots(total, ones, np.ones((1, 1, 4), np.float32), 0, 3, 6, ONE)
     assert total.tolist() == [7, 7, 7, 2, 2, 2, 7, 7, 7, 7]
 
 
-def test_sum_depends_on_the_order_of_the_parts_as_it_must() -> None:
+def test_sum_adds_the_parts_in_the_given_order() -> None:
     big, one = 2.0**24, 1.0
     total, own = np.zeros(1, np.float32), np.full(1, big, np.float32)
     for order, expected in (([one, -big], 0.0), ([-big, one], 1.0)):
@@ -60,7 +60,7 @@ def test_sum_depends_on_the_order_of_the_parts_as_it_must() -> None:
         assert total[0] == expected
 
 
-def test_sum_in_place_of_the_own_part_is_the_same() -> None:
+def test_in_place_sum_gives_the_same_result() -> None:
     own, slots = numbers(65, seed=1), numbers(5, 1, 65, seed=2)
     expected = np.empty_like(own)
     summation.sum_slots(expected, own, slots, 0, 0, 65, np.float32(3))
@@ -76,7 +76,7 @@ def test_division_rounds_once(divisor: int) -> None:
     assert total.tobytes() == (own / np.float32(divisor)).tobytes()
 
 
-def test_not_a_number_and_infinity_are_passed_on() -> None:
+def test_nan_and_infinity_propagate() -> None:
     own = np.array([np.nan, np.inf, np.inf, 1], np.float32)
     other = np.array([[[1, -np.inf, 1, 1]]], np.float32)
     total = np.empty(4, np.float32)
@@ -107,7 +107,7 @@ def test_whole_vectors_of_unequal_length_are_refused(lengths: tuple[int, ...]) -
 
 
 def integers(*shape: int, seed: int) -> Vector:
-    """Random int64 of any size, in memory of floats."""
+    """Return random int64 values of any magnitude, viewed as float32."""
     shifts = np.random.default_rng(seed).integers(0, 63, shape)
     drawn = np.random.default_rng(seed + 1).integers(-(2**63), 2**63 - 1, shape, endpoint=True)
     return (drawn >> shifts).view(np.float32)
@@ -127,7 +127,7 @@ def test_integer_sum_is_equal_to_numpy_for_all_small_sizes_and_several_blocks(pa
 
 
 @given(st.lists(st.integers(-(2**63), 2**63 - 1), min_size=1, max_size=5))
-def test_an_integer_sum_is_exact_or_overflown_for_good(numbers: list[int]) -> None:
+def test_integer_sum_is_exact_or_permanently_marked_as_overflowed(numbers: list[int]) -> None:
     vectors = [np.array([number], np.int64).view(np.float32) for number in numbers]
     total = np.empty(2, np.float32)
     summation.sum_integer_parts(total, vectors[0], vectors[1:])
@@ -137,7 +137,9 @@ def test_an_integer_sum_is_exact_or_overflown_for_good(numbers: list[int]) -> No
 
 
 @pytest.mark.parametrize(("start", "stop"), [(1, 4), (0, 3), (0, 10)])
-def test_half_an_integer_or_one_beyond_the_memory_is_refused(start: int, stop: int) -> None:
+def test_range_that_splits_an_integer_or_exceeds_the_buffer_is_refused(
+    start: int, stop: int
+) -> None:
     eight = np.zeros(8, np.float32)
     with pytest.raises(AssertionError):
         summation.sum_integer_slots(eight, eight, eight.reshape(1, 1, 8), 0, start, stop)

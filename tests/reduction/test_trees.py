@@ -1,4 +1,4 @@
-"""A whole stripe of an attempt, driven over simulated queues in random order."""
+"""One stripe of an attempt on all nodes, run over simulated queues in random order."""
 
 import pickle
 from collections import deque
@@ -38,7 +38,7 @@ from greedw_p2p.reduction.parts import Contribution, Part, Tally
 
 Vector = NDArray[np.float32]
 CHUNK = 3
-"""Elements of a simulated chunk."""
+"""Number of elements in a simulated chunk."""
 
 
 def member(number: int) -> MemberId:
@@ -54,7 +54,7 @@ Frame = Vector | Part | Tally
 
 @dataclass
 class SimNode:
-    """A machine with its memory, and its places in both trees."""
+    """A node's state machine, its buffers, and its position in both trees."""
 
     number: int
     up_parent: int | None
@@ -79,10 +79,10 @@ class SimNode:
 
 
 class SimTree:
-    """Nodes 0..n-1, node 0 the root; every step is one that a real shell could take.
+    """Nodes 0..n-1 with node 0 as the root. Each step is one that real I/O could cause.
 
-    ``wires`` holds what is on the way, by sender and receiver: one queue for both trees, as where
-    both use one connection.
+    ``wires`` holds the frames in flight, keyed by sender and receiver. Both trees share one queue,
+    as they do when they share a connection.
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class SimTree:
         return Part((own,), figures_of(number))
 
     def steps(self, *, reading_results: bool = True) -> list[Callable[[], None]]:
-        """Return everything that may happen next."""
+        """Return all steps that are possible next."""
         found: list[Callable[[], None]] = [
             partial(self.compute, node) for node in self.nodes if not node.own_done
         ]
@@ -167,7 +167,7 @@ class SimTree:
         else:
             place = node.up_children.index(sender)
             slot = node.machine.next_chunk_of(place) % node.shape.receive_slots
-            assert node.slots[place][slot] is None, "a chunk that was not summed is overwritten"
+            assert node.slots[place][slot] is None, "a chunk was overwritten before it was summed"
             node.slots[place][slot] = frame
             self.handle(node, ChildChunkArrived(place))
 
@@ -175,7 +175,7 @@ class SimTree:
         for action in node.machine.handle(event):
             self.perform(node, action)
         if node.up_parent is not None:
-            assert node.sent_up - node.returned <= self.window, "a node ran out of its window"
+            assert node.sent_up - node.returned <= self.window, "a node exceeded its window"
 
     def send(self, node: SimNode, to: int | None, frame: Frame) -> None:
         assert to is not None
@@ -210,7 +210,7 @@ class SimTree:
             for slots in node.slots:
                 slot = chunk % node.shape.receive_slots
                 part = slots[slot]
-                assert part is not None, "summed before it arrived"
+                assert part is not None, "a chunk was summed before it arrived"
                 total += part
                 slots[slot] = None
             node.result[chunk] = total / self.divisor if node.shape.is_root else total
@@ -225,13 +225,13 @@ class SimTree:
             self.send(node, child, node.result[chunk][np.newaxis].copy())
 
     def run(self, choose: Callable[[int], int]) -> None:
-        """Take random steps until nothing can happen."""
+        """Take random steps until no step is possible."""
         while steps := self.steps():
             steps[choose(len(steps))]()
             self.check_wires()
 
     def check_wires(self) -> None:
-        """Check that what is on the way is bounded by the window, on every edge of each tree."""
+        """Check that the window bounds the frames in flight on every edge of each tree."""
         for queue in self.wires.values():
             results = sum(1 for f in queue if isinstance(f, Tally) or self.is_any_result(f))
             assert results <= self.window + 1, "more than a window of results on an edge"
@@ -241,7 +241,7 @@ class SimTree:
         return not isinstance(frame, Part | Tally) and self.is_result(frame)
 
     def expected(self) -> Vector:
-        """Return the sum in the order of the tree up, divided once."""
+        """Return the sum in the order of the reduce tree, divided once."""
 
         def subtree(node: SimNode) -> Vector:
             total = node.own.copy()
@@ -261,7 +261,7 @@ class SimTree:
         return subtree(self.nodes[0])
 
     def check_end(self) -> None:
-        """Check that every node has the whole sum, once, and nothing is left anywhere."""
+        """Check that every node has the complete sum and that no frame is in flight."""
         expected = self.expected().tobytes()
         for node in self.nodes:
             assert node.finish is not None, f"node {node.number} waits: {node.machine.wait_state()}"
@@ -290,7 +290,7 @@ def rooted_trees(count: int) -> list[tuple[int, ...]]:
 
 @st.composite
 def parents(draw: st.DrawFn, count: int) -> list[int]:
-    """Draw a tree over nodes in any order, so that both trees of a stripe differ in shape too."""
+    """Draw a tree over shuffled nodes, so that a stripe's two trees can differ in shape."""
     order = [0, *draw(st.permutations(range(1, count)))]
     found = [0] * count
     for at in range(1, count):
@@ -316,7 +316,7 @@ def trees(draw: st.DrawFn) -> SimTree:
 
 @settings(deadline=None, max_examples=200)
 @given(tree=trees(), rng=st.randoms(use_true_random=False))
-def test_every_pair_of_trees_ends_with_the_sum_in_tree_order_on_every_node_in_any_order_of_events(
+def test_every_node_gets_the_sum_in_tree_order_for_any_trees_and_event_order(
     tree: SimTree, rng: Any
 ) -> None:
     tree.run(rng.randrange)
@@ -326,7 +326,7 @@ def test_every_pair_of_trees_ends_with_the_sum_in_tree_order_on_every_node_in_an
 @pytest.mark.slow
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("window", [1, 2])
-def test_every_pair_of_trees_of_four_nodes_ends_with_every_node_always_or_never_the_first_to_act(
+def test_all_tree_pairs_of_four_nodes_finish_under_extreme_and_random_schedules(
     window: int, slots: int
 ) -> None:
     pairs = list(product(rooted_trees(4), repeat=2))
@@ -344,11 +344,11 @@ def test_every_pair_of_trees_of_four_nodes_ends_with_every_node_always_or_never_
 
 
 @pytest.mark.parametrize(("up", "down"), list(product(rooted_trees(3), repeat=2)))
-def test_three_nodes_come_to_an_end_in_every_order_of_events(
+def test_three_nodes_finish_in_every_order_of_events(
     up: tuple[int, ...], down: tuple[int, ...]
 ) -> None:
     first = SimTree(up, down, chunks=2, window=1, slots=1, units=[1, 1, 1])
-    # Steps are named by their places, so a copy of a tree can take those of the original.
+    # Steps are identified by index, so a copy of a tree can take the steps of the original.
     seen, open_ends, ends = {state_of(first)}, [first], 0
     while open_ends:
         tree = open_ends.pop()
@@ -356,9 +356,9 @@ def test_three_nodes_come_to_an_end_in_every_order_of_events(
         if not count:
             tree.check_end()
             ends += 1
-        whole = pickle.dumps(tree)  # a copy is made so in a fifth of the time of deepcopy
+        whole = pickle.dumps(tree)  # copies five times as fast as deepcopy
         for place in range(count):
-            other: SimTree = pickle.loads(whole)  # noqa: S301 - our own
+            other: SimTree = pickle.loads(whole)  # noqa: S301 - pickled above
             other.steps()[place]()
             other.check_wires()
             if state_of(other) not in seen:
@@ -369,7 +369,7 @@ def test_three_nodes_come_to_an_end_in_every_order_of_events(
 
 
 def state_of(tree: SimTree) -> tuple[object, ...]:
-    """Return all that decides what may still happen, bytes aside."""
+    """Return the state that determines the possible future steps, without the data."""
     nodes = [
         (
             node.own_ready,
@@ -381,7 +381,7 @@ def state_of(tree: SimTree) -> tuple[object, ...]:
         )
         for node in tree.nodes
     ]
-    # Part before part: which summary a node waits for cannot be seen from its counters.
+    # Include the frame types: a node's counters do not show which summary it waits for.
     wires = [
         (way, *(type(frame).__name__ + str(getattr(frame, "ndim", "")) for frame in queue))
         for way, queue in sorted(tree.wires.items())
@@ -392,7 +392,7 @@ def state_of(tree: SimTree) -> tuple[object, ...]:
 
 @settings(deadline=None, max_examples=50)
 @given(tree=trees(), rng=st.randoms(use_true_random=False), silent=st.integers(0, 7))
-def test_nobody_finishes_while_one_participant_is_silent(
+def test_no_node_finishes_while_one_participant_is_silent(
     tree: SimTree, rng: Any, silent: int
 ) -> None:
     node = tree.nodes[silent % len(tree.nodes)]
@@ -406,7 +406,7 @@ def test_nobody_finishes_while_one_participant_is_silent(
 
 @settings(deadline=None, max_examples=50)
 @given(tree=trees(), rng=st.randoms(use_true_random=False))
-def test_nobody_leaves_its_window_when_results_are_never_read(tree: SimTree, rng: Any) -> None:
+def test_no_node_exceeds_its_window_when_results_are_never_read(tree: SimTree, rng: Any) -> None:
     while steps := tree.steps(reading_results=False):
         steps[rng.randrange(len(steps))]()
     for node in tree.nodes[1:]:

@@ -1,4 +1,4 @@
-"""Any record, drawn from its declared fields and bounds."""
+"""Hypothesis strategies for records, derived from their declared fields and bounds."""
 
 from functools import cache
 from typing import Any
@@ -16,7 +16,7 @@ from greedw_p2p.wire.codec import KIND_OF
 
 ALL_TYPES = sorted(KIND_OF, key=lambda kind: KIND_OF[kind])
 
-# One number instead of 32 letters, each drawn for itself: most records are made of ids.
+# Drawing one integer is faster than drawing 32 characters, and most records consist of ids.
 _hex_ids = st.integers(0, 2**128 - 1).map("{:032x}".format)
 
 
@@ -78,7 +78,7 @@ def _struct(info: types.StructType) -> st.SearchStrategy[Any]:
         fields["members"] = nodes.map(lambda chosen: tuple(sorted(chosen)))
         fields["since"] = fields["entry"]
         return st.builds(_view, **fields)
-    if info.cls is JobSpec:  # which has one round at least, and does not begin after its last
+    if info.cls is JobSpec:  # a job has at least one round and cannot start after its last
         fields["first_round"] = st.integers(0, 1)
     if info.cls is Config:
         members = st.lists(
@@ -92,5 +92,5 @@ def _struct(info: types.StructType) -> st.SearchStrategy[Any]:
 
 
 def _view(*, links: tuple[LinkCell, ...], since: EntryIndex, **others: Any) -> View:
-    """Return a view that says of each of its links since when it holds."""
+    """Return a view with one ``since`` entry per link."""
     return View(links=links, since=(since,) * len(links), **others)

@@ -147,7 +147,7 @@ def test_heartbeat_has_the_documented_bytes() -> None:
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(max_examples=10, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
-def test_message_round_trips_in_the_bytes_of_the_reference(
+def test_message_round_trips_and_matches_the_reference_msgpack_bytes(
     kind: type[Record], data: st.DataObject
 ) -> None:
     message = data.draw(strategy_of(kind))
@@ -170,18 +170,18 @@ def test_encode_counts_the_bytes_of_a_body_of_wider_elements() -> None:
     assert len(frame.body) == 64
 
 
-# -- what a peer may get wrong -----------------------------------------------------------------
+# -- malformed input ---------------------------------------------------------------------------
 
 
 def test_kind_of_another_connection_is_refused_by_name() -> None:
     header = pack(Welcome(_member(0), b"process1"))
-    with pytest.raises(MalformedMessageError, match=r"a Welcome is not taken here.*PartChunk"):
+    with pytest.raises(MalformedMessageError, match=r"a Welcome is not allowed here.*PartChunk"):
         decode(KIND_OF[Welcome], header, BULK_TYPES)
 
 
 @pytest.mark.parametrize("number", [0, 9, 70, 255])
 def test_unknown_kind_is_refused_by_number(number: int) -> None:
-    with pytest.raises(MalformedMessageError, match=f"kind {number} is not taken"):
+    with pytest.raises(MalformedMessageError, match=f"kind {number} is not allowed here"):
         decode(number, b"\x90", CONTROL_TYPES)
 
 
@@ -201,7 +201,7 @@ def test_truncated_or_extended_header_is_refused_by_name(
 @pytest.mark.parametrize("kind", ALL_TYPES, ids=lambda kind: kind.__name__)
 @settings(max_examples=10, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
-def test_altered_header_is_refused_or_is_the_message_it_says(
+def test_altered_header_is_refused_or_decodes_to_a_valid_message(
     kind: type[Record], data: st.DataObject
 ) -> None:
     header = bytearray(pack(data.draw(strategy_of(kind))))
@@ -227,11 +227,11 @@ def test_garbage_header_is_refused(garbage: bytes) -> None:
 BOMBS = {
     "nested arrays that each announce 65,536 elements": (NEST * 200_000)[: 1 * MIB],
     "arrays nested a million deep": b"\x91" * (1 * MIB),
-    "a map that announces four thousand million pairs": b"\xdf\xff\xff\xff\xff" * 1_000,
+    "a map that announces four billion pairs": b"\xdf\xff\xff\xff\xff" * 1_000,
     "a string that announces four gigabytes": b"\x9a\xdb\xff\xff\xff\xff",
     "bytes that announce four gigabytes": b"\x9a\x00\xc6\xff\xff\xff\xff",
     "an extension type": b"\xc9\xff\xff\xff\xff\x01",
-    "an array that announces four thousand million elements": b"\xdd\xff\xff\xff\xff\x00",
+    "an array that announces four billion elements": b"\xdd\xff\xff\xff\xff\x00",
 }
 
 
@@ -302,7 +302,7 @@ def test_control_header_shorter_than_a_lineage_is_refused() -> None:
         (Bytes(b"\x01" * 16, 200, 100), 1),
     ],
 )
-def test_body_of_another_size_than_the_message_says_is_refused(
+def test_body_that_differs_from_the_declared_size_is_refused(
     message: ControlMessage | ContentMessage, body_bytes: int
 ) -> None:
     frame = _cut(type(message), encode_control(LINEAGE, message, body_bytes) + bytes(body_bytes))
@@ -318,7 +318,7 @@ def test_body_of_another_size_than_the_message_says_is_refused(
         (Bytes(b"\x01" * 16, 500, 0), 0),
     ],
 )
-def test_body_of_the_size_that_the_message_says_is_taken(
+def test_body_of_the_declared_size_is_accepted(
     message: ContentMessage | ControlMessage, body_bytes: int
 ) -> None:
     frame = _cut(type(message), encode_control(LINEAGE, message, body_bytes) + bytes(body_bytes))
@@ -329,12 +329,12 @@ def test_body_of_the_size_that_the_message_says_is_taken(
 
 
 def _member(number: int) -> Member:
-    """A member whose packed form is the longest of ordinary ones."""
+    """Return a member with the longest encoding that occurs in practice."""
     address = Address("2001:0db8:0000:0000:0000:0000:0000:0001", 65_535)
     return Member(NodeId(f"{number:032x}"), Incarnation(2**62 - 1), "n" * NAME_CHARS_MAX, address)
 
 
-def test_join_answer_with_all_members_a_cluster_may_have_fits_its_limit() -> None:
+def test_join_response_of_the_largest_cluster_fits_its_limit() -> None:
     members = tuple(_member(number) for number in range(MEMBERS_MAX))
     answer = JoinAccepted(ClusterId("ab" * 16), "c" * NAME_CHARS_MAX, LINEAGE, members, None)
     frames = FrameDecoder(JOIN_ANSWER_LIMITS).feed(encode(answer))
@@ -348,7 +348,7 @@ def largest_report(node: NodeId) -> RoundReport:
     )
 
 
-def test_summary_of_all_members_a_cluster_may_have_fits_the_bulk_limit() -> None:
+def test_summary_of_the_largest_cluster_fits_the_bulk_limit() -> None:
     most = 2**62 - 1
     nodes = [NodeId(f"{number:032x}") for number in range(MEMBERS_MAX)]
     summary = PartSummary(
@@ -364,7 +364,7 @@ def test_summary_of_all_members_a_cluster_may_have_fits_the_bulk_limit() -> None
     assert len(encode(summary)) < BULK_LIMITS.header_bytes_max
 
 
-def test_entry_of_all_members_a_cluster_may_have_fits_the_control_limit() -> None:
+def test_entry_of_the_largest_cluster_fits_the_control_limit() -> None:
     config = Config(tuple(_member(number) for number in range(MEMBERS_MAX)))
     reports = tuple(largest_report(node) for node in config.nodes)
     entry = Entry(

@@ -59,7 +59,7 @@ def test_stream_yields_the_frames_when_it_comes_byte_by_byte(sent: list[Frame]) 
 
 
 @given(frame=frames, data=st.data())
-def test_truncated_frame_yields_nothing_and_shows_what_is_held(
+def test_truncated_frame_yields_nothing_and_counts_as_pending_bytes(
     frame: Frame, data: st.DataObject
 ) -> None:
     whole = packed(frame)
@@ -123,14 +123,14 @@ def test_short_prefix_is_refused(data: bytes) -> None:
         (FIELD_MAX, FIELD_MAX, "header of 4294967295 bytes"),
     ],
 )
-def test_announced_length_beyond_the_limit_is_refused_with_both_figures(
+def test_announced_length_beyond_the_limit_is_refused_and_named_in_the_error(
     header_bytes: int, body_bytes: int, named: str
 ) -> None:
     with pytest.raises(FrameTooLargeError, match=named):
         FrameDecoder(LIMITS).feed(pack_prefix(16, header_bytes, body_bytes))
 
 
-def test_frame_at_the_limits_is_taken() -> None:
+def test_frame_at_the_limits_is_accepted() -> None:
     frame = Frame(7, bytes(LIMITS.header_bytes_max), bytes(LIMITS.body_bytes_max))
     assert FrameDecoder(LIMITS).feed(packed(frame)) == [frame]
 
@@ -145,7 +145,7 @@ def test_decoder_stays_failed_after_its_first_error(good: Frame) -> None:
     assert str(second.value) == str(first.value)
 
 
-def test_decoder_that_failed_is_freed_without_a_search_for_cycles() -> None:
+def test_failed_decoder_is_freed_without_the_cycle_collector() -> None:
     gc.collect()
     gc.disable()
     try:
@@ -176,7 +176,7 @@ def test_decoder_holds_no_more_than_one_frame_of_a_long_stream() -> None:
     decoder = FrameDecoder(limits)
     tracemalloc.start()
     try:
-        for _ in range(40):  # 10 MiB altogether, in pieces that never end where a frame ends
+        for _ in range(40):  # 10 MiB in total, in pieces that do not align with frames
             for start in range(0, len(stream), 5_000):
                 decoder.feed(stream[start : start + 5_000])
         held, peak = tracemalloc.get_traced_memory()

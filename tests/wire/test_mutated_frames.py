@@ -1,6 +1,6 @@
-"""Frames that were altered on their way, by the thousand: each is refused, or is what it says.
+"""Fuzz test: each mutated frame is refused or decodes to a valid message.
 
-``GREEDW_FUZZ`` multiplies their number: ``GREEDW_FUZZ=20`` tries a million.
+``GREEDW_FUZZ`` multiplies the number of frames: ``GREEDW_FUZZ=20`` tries about a million.
 """
 
 import os
@@ -41,10 +41,10 @@ MESSAGES_OF_EACH_KIND: Final = 4
 
 BODY: Final = b"\x00\x00\x80\x3f" * 25
 TELLING_BYTES: Final = b"\x00\x01\x7f\x80\x8f\x90\x9f\xc0\xc1\xc6\xc9\xca\xcb\xcf\xdb\xdd\xdf\xff"
-"""Least and most of numbers, and what msgpack begins its types with."""
+"""Boundary values of integers, and msgpack type markers."""
 
 MEMORY_BYTES_MAX: Final = 256 * KIB
-"""Beyond the frame itself, several times: errors quote a little of what they refuse."""
+"""Memory allowed on top of four times the frame size. Errors quote part of the input."""
 
 
 def altered(frame: bytes, rng: random.Random) -> bytes:
@@ -83,7 +83,7 @@ def read_as_handshake(frame: Frame) -> Record:
 
 
 def receive(stream: bytes, cut: int, kind: type[Record]) -> list[Record]:
-    """Take the bytes as a connection for this kind of message does, in two parts."""
+    """Decode the stream in two pieces, as the connection for this message kind would."""
     limits, read = BULK_LIMITS, read_as_bulk
     if kind in CONTROL_TYPES:
         limits, read = CONTROL_LIMITS, read_as_control
@@ -109,7 +109,7 @@ def peak_of(call: Callable[[], None]) -> int:
     suppress_health_check=[HealthCheck.too_slow],
 )
 @given(data=st.data(), seed=st.integers(0, 2**32 - 1))
-def test_altered_frame_is_refused_or_is_a_message_in_little_memory(
+def test_altered_frame_is_refused_or_decoded_in_bounded_memory(
     kind: type[Record], data: st.DataObject, seed: int
 ) -> None:
     message = data.draw(strategy_of(kind))
@@ -118,8 +118,8 @@ def test_altered_frame_is_refused_or_is_a_message_in_little_memory(
         whole = encode_control(LINEAGE, message, len(body)) + body
     else:
         whole = encode(message, body) + body
-    rng = random.Random(seed)  # noqa: S311 - seeded, guards nothing
-    # Before memory is measured, which makes all that is allocated meanwhile slow.
+    rng = random.Random(seed)  # noqa: S311 - seeded, not secret
+    # Build the inputs first, because tracemalloc slows down every allocation.
     streams = [altered(whole, rng) for _ in range(MUTANTS_OF_EACH)]
     cuts = [rng.randrange(len(stream) + 1) for stream in streams]
 

@@ -1,4 +1,4 @@
-"""Sites and what lies between them, found from measurements of pairs."""
+"""Detection of sites and the cuts between them from pairwise measurements."""
 
 from collections.abc import Iterable
 
@@ -19,7 +19,7 @@ CUT_NS = cost_ns_per_mib(code_of(CUT_MBIT))
 def _changed(
     cells: Iterable[LinkCell], source: int, target: int, code: int, told_by: Source = Source.PROBE
 ) -> list[LinkCell]:
-    """Return the cells with another cost from one node to another."""
+    """Return the cells with the cost from ``source`` to ``target`` replaced."""
     return [
         msgspec.structs.replace(cell, cost=code, source=told_by)
         if (cell.peer, cell.writer) == (NODES[source], NODES[target])
@@ -33,7 +33,7 @@ def _since(cells: Iterable[LinkCell], source: int, target: int, entry: int) -> l
     return [entry if (cell.peer, cell.writer) == pair else 1 for cell in cells]
 
 
-def test_two_sites_are_told_apart_and_share_one_cut_that_bounds_them() -> None:
+def test_two_sites_are_detected_and_their_cut_sets_the_bound() -> None:
     network = bed("two_sites8")
     assert network.cuts.site_of == (0, 0, 0, 0, 1, 1, 1, 1)
     assert network.cuts.costs == ((0, CUT_NS), (CUT_NS, 0))
@@ -47,7 +47,7 @@ def test_unequal_nodes_are_one_site(name: str) -> None:
     assert not network.has_slow_pairs
 
 
-def test_what_transfers_show_of_one_pair_holds_for_the_whole_cut_and_its_direction() -> None:
+def test_traffic_measurement_of_one_pair_applies_to_the_whole_cut_in_that_direction() -> None:
     halved = code_of(CUT_MBIT // 2)
     cells = _changed(bed_cells("two_sites8"), 1, 6, halved, Source.TRAFFIC)
     network = Network.of(NODES, cells, _since(cells, 1, 6, 9))
@@ -55,7 +55,7 @@ def test_what_transfers_show_of_one_pair_holds_for_the_whole_cut_and_its_directi
     assert {int(ns) for ns in network.slow_pair[:4, 4:].flat} == {cost_ns_per_mib(halved)}
 
 
-def test_probe_across_a_cut_tells_that_it_is_faster_and_never_that_it_is_slower() -> None:
+def test_probe_across_a_cut_can_raise_its_bandwidth_but_never_lower_it() -> None:
     known = _changed(bed_cells("two_sites8"), 1, 6, code_of(CUT_MBIT), Source.TRAFFIC)
     for mbit, expected in ((CUT_MBIT // 3, CUT_MBIT), (2 * CUT_MBIT, 2 * CUT_MBIT)):
         cells = _changed(known, 2, 5, code_of(mbit))
@@ -63,7 +63,7 @@ def test_probe_across_a_cut_tells_that_it_is_faster_and_never_that_it_is_slower(
         assert network.cuts.costs == ((0, cost_ns_per_mib(code_of(expected))), (CUT_NS, 0))
 
 
-def test_pairs_that_were_not_measured_cross_the_cut_all_the_same() -> None:
+def test_unmeasured_pairs_between_sites_get_the_cost_of_the_cut() -> None:
     cells = bed_cells("two_sites8")
     for source in range(4):
         for target in range(4, 8):
@@ -75,7 +75,7 @@ def test_pairs_that_were_not_measured_cross_the_cut_all_the_same() -> None:
     assert bool((network.slow_pair[:4, 4:] == CUT_NS).all())
 
 
-def test_one_slow_pair_makes_no_sites() -> None:
+def test_one_slow_pair_does_not_create_sites() -> None:
     cells = _changed(bed_cells("homogeneous8"), 2, 5, code_of(20))
     network = Network.of(NODES, cells)
     assert network.cuts.count == 1
@@ -90,12 +90,12 @@ def test_cuts_of_a_site_add_up_in_the_bound() -> None:
     network = Network.of(ids(9), cells_of([800] * 9, sites=[0, 0, 0, 1, 1, 1, 2, 2, 2]))
     assert network.cuts.count == 3
     assert crossing_ns_per_mib(network.cuts) == pytest.approx(CUT_NS // 2, rel=1e-6)
-    # Nothing is known to be slow between the first site and the last.
+    # No cut is known between the first site and the last.
     chain = Cuts((0, 1, 2), ((0, 90, 0), (90, 0, 30), (0, 30, 0)))
     assert crossing_ns_per_mib(chain) == 90 * 30 // (90 + 30)
 
 
-def test_a_nodes_own_word_counts_and_its_best_pair_where_it_gave_none() -> None:
+def test_node_capacity_comes_from_its_node_cell_or_else_its_best_pair() -> None:
     told = Network.of(NODES, cells_of([200] * 7 + [50], [200] * 8))
     assert told.upload[7] == cost_ns_per_mib(code_of(50))
     assert told.download[7] == cost_ns_per_mib(code_of(200))
@@ -104,7 +104,7 @@ def test_a_nodes_own_word_counts_and_its_best_pair_where_it_gave_none() -> None:
     assert Network.of(NODES, silent).download == told.download
 
 
-def test_nodes_that_the_processor_limits_are_all_equal() -> None:
+def test_cpu_bound_nodes_all_have_the_same_cost() -> None:
     network = Network.of(NODES, cells_of([3_000, 9_000, 4_000, 3_500, 5_000, 9_000, 8_000, 7_000]))
     assert network.is_cpu_bound
     assert len({*network.upload, *network.download}) == 1

@@ -15,14 +15,14 @@ def _cell(source: int, target: int, cost: int, latency: int = CODE_UNKNOWN) -> L
     return LinkCell(NODES[target], NODES[source], Incarnation(1), 1, latency, cost)
 
 
-def test_a_nodes_capacity_is_its_best_rate_each_way_and_its_cost_the_worse_way() -> None:
+def test_node_capacity_is_its_best_bandwidth_per_direction_and_cost_the_slower_direction() -> None:
     network = Network.of(NODES[:3], [_cell(0, 1, 20), _cell(0, 2, 30), _cell(1, 0, 40)])
     assert network.upload[0] == cost_ns_per_mib(20)
     assert network.download[0] == cost_ns_per_mib(40)
     assert network.cost[0] == cost_ns_per_mib(40)
 
 
-def test_an_unmeasured_node_counts_as_the_best_one_known_not_better() -> None:
+def test_unmeasured_node_gets_the_cost_of_the_best_measured_node() -> None:
     network = Network.of(NODES[:4], [_cell(0, 1, 50), _cell(1, 0, 44), _cell(2, 0, CODE_UNKNOWN)])
     assert network.cost[3] == cost_ns_per_mib(44)
     assert network.upload[2] == cost_ns_per_mib(44)
@@ -36,7 +36,7 @@ def test_a_network_without_measurements_counts_as_fast_and_equal() -> None:
     assert {int(us) for us in network.hop_us.flat} == {0, 2 * latency_us(CODE_UNKNOWN) + HOP_US}
 
 
-def test_a_pair_is_slow_only_if_clearly_below_what_both_ends_can_do() -> None:
+def test_pair_is_slow_only_if_clearly_below_the_capacity_of_both_endpoints() -> None:
     cells = [_cell(a, b, 90) for a in range(4) for b in range(4) if a != b and {a, b} != {0, 1}]
     for above, is_slow in ((24, False), (25, True)):
         network = Network.of(NODES[:4], [*cells, _cell(0, 1, 90 + above), _cell(1, 0, 90)])

@@ -1,4 +1,4 @@
-"""Shares where machines are busy with more than one thing: noise is none of their speed."""
+"""Shares on busy machines: timing noise must not be mistaken for a speed difference."""
 
 import random
 from collections.abc import Sequence
@@ -15,14 +15,17 @@ from greedw_p2p.view import RoundReport, Traffic, View, ViewDelta
 BATCH = 256
 FIXED_UNITS = 12
 JITTER = 0.1
-"""Of a computation of two milliseconds that has a core, as measured; of longer ones it is less."""
+"""Measured relative jitter of a 2 ms computation on a free core. Longer ones vary less."""
 
 SLICE_US = 4_000
 
 
 @dataclass
 class Machine:
-    """``unit_us`` for a sample; for what it computes it waits ``crowding`` times as long."""
+    """A machine that needs ``unit_us`` per sample.
+
+    Its run-queue wait is ``crowding`` times its compute time.
+    """
 
     unit_us: float
     crowding: float = 0.0
@@ -44,7 +47,7 @@ def shares_of(view: View) -> list[int]:
 
 
 class Rounds:
-    """Rounds of machines: each one's time varies, and now and then it waits for a core."""
+    """Simulated rounds with compute-time jitter and random run-queue waits."""
 
     def __init__(self, machines: Sequence[Machine], seed: int) -> None:
         self.machines = list(machines)
@@ -53,7 +56,7 @@ class Rounds:
         self._rng = random.Random(seed)  # noqa: S311 - seeded, not secret
 
     def run(self, count: int) -> list[list[int]]:
-        """Let so many rounds pass; return the shares after each."""
+        """Run ``count`` rounds and return the shares after each."""
         return [self._next() for _ in range(count)]
 
     def _next(self) -> list[int]:
@@ -73,7 +76,7 @@ class Rounds:
         return shares_of(self.view)
 
     def _waited_us(self, mean_us: float) -> int:
-        """Return the time of as many waits, of a slice each, as chance brings."""
+        """Return the total of a Poisson-distributed number of waits of one time slice each."""
         waited_us, left_us = 0.0, self._rng.expovariate(1) * SLICE_US
         while left_us < mean_us:
             waited_us += self._rng.uniform(0.5, 1.5) * SLICE_US
@@ -82,7 +85,7 @@ class Rounds:
 
 
 def idle_part(machines: Sequence[Machine], shares: Sequence[int]) -> float:
-    """Return which part of a round the machines wait for the last one, on average."""
+    """Return the mean fraction of a round that machines spend waiting for the slowest."""
     ends = [
         (FIXED_UNITS + share) * machine.unit_us * (1 + machine.crowding)
         for machine, share in zip(machines, shares, strict=True)
@@ -91,22 +94,22 @@ def idle_part(machines: Sequence[Machine], shares: Sequence[int]) -> float:
 
 
 @pytest.mark.parametrize("count", [2, 4, 8])
-def test_equal_nodes_that_share_busy_cores_have_equal_shares_for_minutes(count: int) -> None:
-    # At twenty rounds a second. Each computes two milliseconds, and waits none, four or more.
+def test_equal_nodes_on_busy_cores_keep_equal_shares_for_minutes(count: int) -> None:
+    # 20 rounds per second. Each node computes for 2 ms and waits 0 ms, 4 ms or longer.
     rounds = Rounds([Machine(25, crowding=1.0)] * count, seed=3)
     shown = rounds.run(2_400)[5:]
     unequal = [shares for shares in shown if 10 * max(shares) > 11 * min(shares) + 10]
     assert not unequal
 
 
-def test_unequal_machines_have_their_shares_from_the_second_round_on_however_crowded() -> None:
+def test_unequal_machines_are_balanced_from_the_second_round_despite_run_queue_waits() -> None:
     machines = [Machine(2_000 / speed, crowding=0.5) for speed in (1, 1, 0.5, 0.25)]
     for shares in Rounds(machines, seed=5).run(60)[1:]:
         assert idle_part(machines, shares) <= 0.08
 
 
-def test_a_machine_that_is_busy_with_something_else_as_well_counts_as_slower() -> None:
-    # Long rounds tell at once, short ones in some seconds.
+def test_machine_with_background_load_counts_as_slower() -> None:
+    # Long rounds reveal the load immediately; short rounds need a few seconds.
     for unit_us, known_after in ((2_000, 3), (25, 150)):
         machines = [Machine(unit_us), Machine(unit_us), Machine(unit_us, crowding=3.0)]
         *_, shares = Rounds(machines, seed=7).run(known_after)
@@ -114,20 +117,20 @@ def test_a_machine_that_is_busy_with_something_else_as_well_counts_as_slower() -
         assert shares[2] < shares[0] // 2
 
 
-def test_a_machine_that_others_keep_busy_no_more_has_its_share_back() -> None:
+def test_machine_regains_its_share_when_background_load_ends() -> None:
     rounds = Rounds([Machine(2_000), Machine(2_000, crowding=3.0)], seed=9)
     assert rounds.run(5)[-1][1] < BATCH // 3
     rounds.machines[1] = rounds.machines[0]
     assert min(rounds.run(12)[-1]) >= BATCH * 9 // 20
 
 
-def test_machines_that_differ_by_a_sixth_are_told_apart_when_they_are_known_well() -> None:
+def test_speeds_that_differ_by_a_sixth_are_distinguished_after_enough_rounds() -> None:
     machines = [Machine(25), Machine(25), Machine(25 * 7 / 6)]
     *_, shares = Rounds(machines, seed=11).run(100)
     assert idle_part(machines, shares) <= 0.04
 
 
-def test_a_speed_that_an_older_release_kept_goes_on_as_what_it_was() -> None:
+def test_speeds_stored_by_an_older_release_give_the_same_shares() -> None:
     rounds = Rounds([Machine(2_000), Machine(4_000)], seed=13)
     shares = rounds.run(4)[-1]
     old = [type(s)(s.node, s.unit_ns, s.fixed_ns, 0, 0) for s in rounds.view.speeds]

@@ -11,11 +11,11 @@ from greedw_p2p.view import Speed
 NODES = tuple(NodeId(f"{number:032x}") for number in range(8))
 
 PACES = st.tuples(st.integers(0, 50), st.integers(1, 40))
-"""fixed_ns and unit_ns; small, so that ties are common."""
+"""Pairs of ``fixed_ns`` and ``unit_ns``, kept small so that ties are common."""
 
 
 def _splits(units: int, count: int) -> Iterator[list[int]]:
-    """Yield every way to give ``units`` to ``count`` nodes, at least one each."""
+    """Yield every split of ``units`` among ``count`` nodes with at least one unit each."""
     if count == 1:
         yield [units]
         return
@@ -88,7 +88,7 @@ def test_shares_are_in_proportion_to_speed() -> None:
     assert [quota.units for quota in quotas] == [80, 20]
 
 
-def test_a_fixed_cost_is_made_up_for_by_fewer_units() -> None:
+def test_node_with_a_fixed_cost_gets_fewer_units() -> None:
     speeds = [Speed(NODES[0], 100, 0, 0, 0), Speed(NODES[1], 100, 2_000, 0, 0)]
     quotas = allocate(NODES[:2], 100, speeds)
     assert [quota.units for quota in quotas] == [60, 40]
@@ -103,7 +103,7 @@ def test_a_node_of_unknown_speed_counts_as_the_median_of_the_known() -> None:
 
 @st.composite
 def shrinking(draw: st.DrawFn) -> list[list[NodeId]]:
-    """Draw the participants of some attempts, each list a part of the one before, in any order."""
+    """Draw the participants of successive attempts, each a shuffled subset of the last."""
     lists = [draw(st.lists(st.sampled_from(NODES), min_size=1, unique=True))]
     for _ in range(draw(st.integers(0, 4))):
         stay = draw(st.lists(st.sampled_from(lists[-1]), min_size=1, unique=True))
@@ -123,7 +123,7 @@ def units_of(spans: tuple[NodeUnits, ...], node: NodeId) -> set[int]:
 
 
 @given(shrinking(), st.integers(0, 60), st.data())
-def test_spans_cover_the_units_once_and_survivors_keep_theirs_however_participants_drop_out(
+def test_spans_cover_each_unit_once_and_survivors_keep_theirs_when_participants_drop_out(
     lists: list[list[NodeId]], units: int, data: st.DataObject
 ) -> None:
     speeds = drawn_speeds(data)
@@ -150,7 +150,7 @@ def test_spans_do_not_depend_on_the_order_of_participants_and_speeds(
     assert again == spans_for_attempt(lists, units, speeds)
 
 
-def test_what_a_lost_node_had_is_shared_out_by_speed() -> None:
+def test_units_of_a_lost_node_are_redistributed_by_speed() -> None:
     speeds = [Speed(NODES[0], 1_000, 0, 0, 0), Speed(NODES[1], 3_000, 0, 0, 0)]
     first = spans_for_attempt([NODES[:3]], 120, speeds)
     lost = units_of(first, NODES[2])
@@ -162,39 +162,39 @@ def test_what_a_lost_node_had_is_shared_out_by_speed() -> None:
 
 @given(
     units=st.integers(0, 200),
-    grain=st.integers(1, 20),
+    micro_batch_size=st.integers(1, 20),
     speeds=st.lists(
         st.builds(Speed, st.sampled_from(NODES), *[st.integers(1, 99)] * 4), max_size=8
     ),
     lost=st.permutations(NODES),
     count=st.integers(0, 7),
 )
-def test_runs_begin_at_whole_grains_and_cover_all_units_whoever_is_lost(
-    units: int, grain: int, speeds: list[Speed], lost: list[NodeId], count: int
+def test_spans_start_at_micro_batch_boundaries_and_cover_all_units_after_any_node_loss(
+    units: int, micro_batch_size: int, speeds: list[Speed], lost: list[NodeId], count: int
 ) -> None:
     lists = [NODES, *(lost[number:] for number in range(1, count + 1))]
-    spans = spans_for_attempt(lists, units, speeds, grain)
+    spans = spans_for_attempt(lists, units, speeds, micro_batch_size)
     reached = 0
     for span in spans:
         assert span.node in lists[-1]
         if span.units:
             assert span.start == reached
-            assert span.start % grain == 0
+            assert span.start % micro_batch_size == 0
             reached += span.units
     assert reached == units
 
 
-def test_a_node_four_times_as_fast_gets_four_times_the_grains() -> None:
+def test_node_four_times_as_fast_gets_four_times_the_micro_batches() -> None:
     speeds = [Speed(NODES[0], 4_000, 0, 0, 0), Speed(NODES[1], 1_000, 0, 0, 0)]
     spans = spans_for_attempt([NODES[:2]], 155, speeds, 16)
     assert [(span.start, span.units) for span in spans] == [(0, 32), (32, 123)]
 
 
-# -- what is allowed ------------------------------------------------------------------------------
+# -- share limits ---------------------------------------------------------------------------------
 
 
 @given(st.lists(PACES, min_size=1, max_size=6), st.integers(0, 60), st.integers(1, 100))
-def test_nobody_gets_more_than_the_bound_unless_all_together_could_not_do_it(
+def test_no_share_exceeds_the_limit_unless_the_limited_shares_cannot_cover_all_units(
     paces: list[tuple[int, int]], units: int, most_percent: int
 ) -> None:
     shares = split(paces, units, most_percent)
@@ -205,13 +205,13 @@ def test_nobody_gets_more_than_the_bound_unless_all_together_could_not_do_it(
         assert shares == split(paces, units)
 
 
-def test_what_is_above_the_bound_goes_to_the_others_by_their_speeds() -> None:
+def test_units_above_the_limit_go_to_the_other_nodes_by_speed() -> None:
     assert split([(0, 1), (0, 10), (0, 20)], 120) == [105, 10, 5]
     assert split([(0, 1), (0, 10), (0, 20)], 120, 50) == [60, 40, 20]
     assert split([(0, 1), (0, 10), (0, 20)], 120, 10) == [40, 40, 40]
 
 
-def test_a_node_that_pauses_gets_nothing_while_another_one_works() -> None:
+def test_paused_node_gets_no_units_while_another_node_works() -> None:
     speeds = [
         Speed(node, 10, 5, 0, 0, allowed)
         for node, allowed in zip(NODES, (0, 50, 100), strict=False)

@@ -1,4 +1,4 @@
-"""Speeds that members tell: whatever they say, plans stay whole, and who said it is known."""
+"""Reported speeds: plans stay valid for any report, and implausible ones are flagged."""
 
 import msgspec
 import pytest
@@ -30,7 +30,7 @@ def report(
 
 
 @given(st.lists(st.tuples(ANYTHING, ANYTHING, ANYTHING, ANYTHING), min_size=6, max_size=6))
-def test_whatever_members_tell_the_view_can_be_sent_and_all_units_are_shared_out(
+def test_any_reports_give_an_encodable_view_and_a_plan_that_covers_all_units(
     told: list[tuple[int, int, int, int]],
 ) -> None:
     view = genesis_view(CONFIG)
@@ -43,21 +43,21 @@ def test_whatever_members_tell_the_view_can_be_sent_and_all_units_are_shared_out
 
 
 @pytest.mark.parametrize("compute_us", [0, 1, 2**62 - 1])
-def test_a_speed_that_no_machine_has_is_named_and_the_others_are_not(compute_us: int) -> None:
+def test_only_the_report_with_an_impossible_speed_is_flagged(compute_us: int) -> None:
     reports = [report(0, 64, 64_000), report(1, 64, 50_000), report(2, 64, compute_us)]
     assert [wrong.node for wrong in implausible_reports(reports)] == [NODES[2]]
 
 
-def test_who_needs_longer_than_a_day_to_apply_a_result_is_named() -> None:
+def test_apply_time_above_one_day_is_flagged() -> None:
     reports = [report(0, 64, 64_000), report(1, 64, 50_000, apply_us=86_400_000_001)]
     assert [wrong.node for wrong in implausible_reports(reports)] == [NODES[1]]
 
 
-def test_who_claims_to_take_no_time_counts_as_the_fastest_machine_that_there_could_be() -> None:
+def test_near_zero_compute_time_is_clamped_to_the_maximum_speed_ratio() -> None:
     told = reported_speeds([report(0, 64, 64_000), report(1, 64, 50_000), report(2, 64, 1)])
     assert told[NODES[2]].unit_ns == 50_000 * 1000 // 64 // SPEED_RATIO_MAX
     assert told[NODES[0]].is_plausible
 
 
-def test_machines_a_hundred_times_apart_are_believed() -> None:
+def test_speeds_a_hundred_times_apart_are_plausible() -> None:
     assert not implausible_reports([report(0, 500, 50_000), report(1, 5, 50_000), report(2, 0, 0)])

@@ -9,7 +9,7 @@ def stripe(up: tuple[int, ...], down: tuple[int, ...] | None = None) -> Stripe:
 
 
 def ring(count: int) -> list[Stripe]:
-    """Stripe s is summed along s+1, s+2, ..., s and spread along s, s+1, ..., s-1."""
+    """Return a ring: stripe s reduces along s+1, ..., s and broadcasts along s, ..., s-1."""
     stripes: list[Stripe] = []
     for root in range(count):
         up = [(node + 1) % count for node in range(count)]
@@ -19,7 +19,7 @@ def ring(count: int) -> list[Stripe]:
     return stripes
 
 
-def test_one_tree_goes_by_its_form() -> None:
+def test_single_tree_is_classified_by_its_shape() -> None:
     assert shape_of([stripe((0, 0, 0, 1, 1))]) is TreeShape.TREE
     assert shape_of([stripe((1, 1, 1, 1, 1))]) is TreeShape.STAR
     assert shape_of([stripe((0, 0, 1, 2, 3))]) is TreeShape.CHAIN
@@ -29,7 +29,7 @@ def test_one_tree_goes_by_its_form() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 3, 8])
-def test_rotated_chains_are_a_ring_and_stop_to_be_one_if_one_of_them_turns(count: int) -> None:
+def test_rotated_chains_are_a_ring_unless_one_is_reversed(count: int) -> None:
     stripes = ring(count)
     assert shape_of(stripes) is TreeShape.RING
     assert shape_of(stripes[:1]) is not TreeShape.RING
@@ -38,7 +38,7 @@ def test_rotated_chains_are_a_ring_and_stop_to_be_one_if_one_of_them_turns(count
         assert shape_of([turned, *stripes[1:]]) is not TreeShape.RING
 
 
-def test_several_trees_have_a_form_if_it_is_the_same_one() -> None:
+def test_several_trees_have_a_shape_only_if_they_all_share_it() -> None:
     stars = [stripe((root,) * 4) for root in range(4)]
     assert shape_of(stars) is TreeShape.STAR
     assert shape_of([*stars, stripe((0, 0, 1, 2))]) is TreeShape.MIXED
@@ -46,7 +46,7 @@ def test_several_trees_have_a_form_if_it_is_the_same_one() -> None:
     assert shape_of([stripe((0, 0, 0, 0), (0, 0, 1, 2))]) is TreeShape.MIXED
 
 
-def test_form_in_words_says_how_many_stripes_there_are() -> None:
+def test_shape_description_includes_the_stripe_count() -> None:
     assert describe_shape(TreeShape.TREE, 1) == "one tree"
     assert describe_shape(TreeShape.RING, 8) == "8 ring stripes"
     assert describe_shape(TreeShape.STAR, 4) == "4 stars"

@@ -1,4 +1,4 @@
-"""Striped trees on random networks: near the bound, whole, and no more crossings than needed."""
+"""Striped trees on random networks: valid, near the bound, with minimal cut crossings."""
 
 from collections.abc import Sequence
 
@@ -46,7 +46,7 @@ def with_sites(draw: st.DrawFn) -> Network:
 @given(up=st.lists(rates, min_size=2, max_size=24), count=st.sampled_from([1, 2, 4, 8]))
 @example(up=[200] * 8, count=4)
 @example(up=[10] + [2_000] * 20, count=8)
-def test_striped_trees_are_within_a_stripes_part_of_the_bound(up: list[int], count: int) -> None:
+def test_striped_trees_are_within_one_stripe_of_the_bound(up: list[int], count: int) -> None:
     network = _network(up)
     trees = striped_trees(network, network.cost, count)
     assert trees is not None
@@ -58,7 +58,7 @@ def test_striped_trees_are_within_a_stripes_part_of_the_bound(up: list[int], cou
 
 @settings(max_examples=40)
 @given(network=lopsided(), count=st.sampled_from([1, 2, 4]))
-def test_separate_trees_are_within_a_stripes_part_of_the_bound_whatever_the_directions(
+def test_separate_trees_are_within_one_stripe_of_the_bound_on_asymmetric_links(
     network: Network, count: int
 ) -> None:
     pairs = separate_trees(network, count)
@@ -71,7 +71,7 @@ def test_separate_trees_are_within_a_stripes_part_of_the_bound_whatever_the_dire
 
 @settings(max_examples=40)
 @given(network=with_sites(), count=st.sampled_from([1, 2, 4]))
-def test_each_stripe_joins_the_sites_with_as_few_crossings_as_there_are_sites_but_one(
+def test_each_stripe_connects_the_sites_with_the_minimum_number_of_crossings(
     network: Network, count: int
 ) -> None:
     trees = striped_trees(network, network.cost, count)
@@ -93,7 +93,7 @@ def test_stripes_of_three_sites_spread_over_the_three_cuts() -> None:
     assert loads.bottleneck_ns_per_mib(network) * 2 < 3 * bound_ns_per_mib(network)
 
 
-def test_four_trees_of_equal_nodes_are_double_stars_that_load_all_alike() -> None:
+def test_four_trees_of_equal_nodes_are_double_stars_with_equal_loads() -> None:
     network = bed("homogeneous8")
     trees = striped_trees(network, network.cost, 4)
     assert trees is not None
@@ -102,7 +102,7 @@ def test_four_trees_of_equal_nodes_are_double_stars_that_load_all_alike() -> Non
     assert loads.up == loads.down == (7,) * 8
 
 
-# -- what is chosen -------------------------------------------------------------------------------
+# -- candidate selection --------------------------------------------------------------------------
 
 networks = st.one_of(
     st.lists(rates, min_size=2, max_size=12).map(_network), lopsided(), with_sites()
@@ -111,7 +111,7 @@ networks = st.one_of(
 
 @settings(max_examples=60)
 @given(network=networks, nbytes=sizes)
-def test_the_best_of_all_is_predicted_no_worse_than_any_baseline_nor_better_than_the_bound(
+def test_best_candidate_is_predicted_between_the_bound_and_every_baseline(
     network: Network, nbytes: int
 ) -> None:
     found = scored_candidates(network, Traffic(nbytes))
@@ -127,7 +127,9 @@ def test_the_best_of_all_is_predicted_no_worse_than_any_baseline_nor_better_than
 
 @settings(max_examples=30)
 @given(network=networks, nbytes=sizes)
-def test_greedy_is_one_tree_and_striped_are_several(network: Network, nbytes: int) -> None:
+def test_greedy_style_has_one_stripe_and_striped_style_has_several(
+    network: Network, nbytes: int
+) -> None:
     assert all(
         len(o.stripes) == 1 for o in scored_candidates(network, Traffic(nbytes, PlanStyle.GREEDY))
     )
@@ -145,7 +147,7 @@ def _only(network: Network, style: PlanStyle) -> tuple[Stripe, ...]:
     return option.stripes
 
 
-def test_ring_sends_everything_on_to_the_next_node_and_loads_all_alike() -> None:
+def test_ring_sends_only_to_the_next_node_and_loads_all_nodes_equally() -> None:
     stripes = _only(bed("homogeneous8"), PlanStyle.RING)
     assert len(stripes) == 4
     ups = {edge for stripe in stripes for edge in _edges(stripe.up.parents)}
@@ -158,7 +160,7 @@ def test_ring_sends_everything_on_to_the_next_node_and_loads_all_alike() -> None
 
 
 @pytest.mark.parametrize("count", [*range(2, 10), 64])
-def test_ring_of_any_length_loads_all_alike_with_the_least_there_is(count: int) -> None:
+def test_ring_of_any_length_gives_every_node_the_minimum_load(count: int) -> None:
     network = _network([10] * count)
     stripes = _only(network, PlanStyle.RING)
     loads = loads_of(stripes, network)
@@ -166,7 +168,7 @@ def test_ring_of_any_length_loads_all_alike_with_the_least_there_is(count: int) 
     assert loads.up == loads.down == (least,) * count
 
 
-def test_baselines_have_the_forms_of_their_names() -> None:
+def test_each_baseline_style_has_the_expected_shape() -> None:
     network = bed("hetero8")
     (star,) = _only(network, PlanStyle.STAR)
     assert len(_edges(star.up.parents)) == max(degrees(star.up.parents)) == 7
@@ -195,8 +197,9 @@ def test_small_messages_get_flat_trees_and_large_ones_do_not() -> None:
     assert depth_in_hops(found[LARGE].up.parents) == 6
 
 
-def test_nodes_that_send_badly_are_parents_on_the_way_up_only() -> None:
-    # Half of them send well, the other half receive well: one tree for both ways is twice as slow.
+def test_nodes_with_slow_uploads_are_parents_only_in_the_reduce_tree() -> None:
+    # Half of the nodes have fast uploads and the other half fast downloads, so one tree for both
+    # directions takes twice as long.
     network = _network([400] * 4 + [50] * 4, [50] * 4 + [400] * 4)
     found = scored_candidates(network, Traffic(LARGE, PlanStyle.GREEDY))
     best = min(found, key=lambda option: option.predicted_ns)

@@ -1,4 +1,4 @@
-"""The tree against an independent oracle: every labelled tree, made from Pruefer sequences."""
+"""Tree construction against an oracle that enumerates all trees by Pruefer sequence."""
 
 import random
 from collections.abc import Iterator, Sequence
@@ -82,7 +82,7 @@ def _hub_load(edges: Edges, network: Network) -> int:
 
 
 def _depth(edges: Edges, network: Network) -> int:
-    """Return the least, over all roots, of the distance to the furthest node."""
+    """Return the minimum over all roots of the distance to the farthest node."""
     count = len(network)
     far = 10**15
     distance = [[0 if a == b else far for b in range(count)] for a in range(count)]
@@ -128,7 +128,7 @@ def networks(draw: st.DrawFn, *, slow_pairs: bool, latencies: bool) -> Network:
 
 @settings(max_examples=60, deadline=None)
 @given(networks(slow_pairs=True, latencies=True))
-def test_tree_has_the_least_bottleneck_of_all_trees_with_slow_pairs(network: Network) -> None:
+def test_tree_has_the_minimum_bottleneck_even_with_slow_pairs(network: Network) -> None:
     parents = build_tree(network)
     _assert_spans(parents)
     best = min(_bottleneck(edges, network) for edges in TREES[len(network)])
@@ -138,7 +138,7 @@ def test_tree_has_the_least_bottleneck_of_all_trees_with_slow_pairs(network: Net
 
 @settings(max_examples=30, deadline=None)
 @given(networks(slow_pairs=False, latencies=True))
-def test_tree_is_the_shallowest_of_those_that_load_their_hubs_least(network: Network) -> None:
+def test_tree_is_the_shallowest_among_those_with_minimum_hub_load(network: Network) -> None:
     trees = TREES[len(network)]
     best = min(_bottleneck(edges, network) for edges in trees)
     within = [edges for edges in trees if _bottleneck(edges, network) == best]
@@ -170,7 +170,7 @@ def test_tree_of_seven_nodes_is_grown_within_a_fifth_of_the_optimum() -> None:
 
 
 @pytest.mark.parametrize("count", [3, 4, 5, 6, 8, 9, 20, 65])
-def test_equal_nodes_form_the_chain_that_is_rooted_in_its_middle(count: int) -> None:
+def test_equal_nodes_form_a_chain_rooted_in_the_middle(count: int) -> None:
     network = _network([10] * count)
     parents = build_tree(network)
     _assert_spans(parents)
@@ -179,16 +179,16 @@ def test_equal_nodes_form_the_chain_that_is_rooted_in_its_middle(count: int) -> 
     assert eccentricities(parents, network.hop_rows)[root] == count // 2 * 100
 
 
-# -- larger networks, where no oracle goes -----------------------------------------------------
+# -- networks too large for the oracle ---------------------------------------------------------
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.integers(1, 60), min_size=2, max_size=40))
-def test_spare_ends_cannot_be_handed_out_with_a_lesser_maximum(costs: list[int]) -> None:
+def test_optimal_degrees_minimize_the_maximum_load(costs: list[int]) -> None:
     ends = optimal_degrees(costs)
     assert sum(ends) == 2 * len(costs) - 2
     load = max(end * cost for end, cost in zip(ends, costs, strict=True))
-    # One less, and the most ends that fit do not suffice for a tree.
+    # With any lower load, the maximum degrees that fit are too small for a tree.
     fits = [(load - 1) // cost for cost in costs]
     assert min(fits) < 1 or sum(fits) < 2 * len(costs) - 2
 
@@ -213,7 +213,7 @@ def test_grown_trees_keep_the_optimal_bottleneck_without_slow_pairs(
 
 @settings(max_examples=40, deadline=None)
 @given(networks(slow_pairs=True, latencies=True))
-def test_grown_and_repaired_trees_keep_to_caps_and_budget(network: Network) -> None:
+def test_grown_and_repaired_trees_respect_caps_and_budget(network: Network) -> None:
     budget = 4 * max(network.cost)
     caps = caps_within(network.cost, budget)
     grown = grow(network, caps, budget)
@@ -232,7 +232,8 @@ def test_grown_and_repaired_trees_keep_to_caps_and_budget(network: Network) -> N
 def test_growth_and_exact_search_agree_for_all_but_a_few_networks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # The exact search decides small cases; this keeps what decides the large ones honest.
+    # The exact search handles small networks. It is the reference for the growth heuristic, which
+    # handles large ones.
     rng = random.Random(11)  # noqa: S311 - seeded, not secret
     missed, deeper = 0, 0.0
     for _ in range(100):
@@ -257,13 +258,13 @@ def test_growth_and_exact_search_agree_for_all_but_a_few_networks(
     assert deeper < 1.1
 
 
-def test_a_slow_node_is_a_leaf_and_limits_the_rate_alone() -> None:
+def test_slow_node_is_a_leaf_and_the_only_bottleneck() -> None:
     costs = [160 if node == 3 else 40 for node in range(8)]
     network = _network(costs)
     parents = build_tree(network)
     assert degrees(parents)[3] == 1
     assert bottleneck_ns_per_mib(parents, network) == 160
-    # Hubs stay at half of the bottleneck, rather than one hub for all.
+    # Hub loads stay within half of the bottleneck, so no single hub serves all nodes.
     assert max(degrees(parents)) * 40 <= 80
 
 
@@ -283,7 +284,7 @@ def test_two_sites_are_joined_by_one_edge() -> None:
 
 
 def _random_network(rng: random.Random, count: int) -> Network:
-    """Return unequal nodes with latencies, two pairs in five slow: the hardest kind to plan."""
+    """Return the hardest kind of network: unequal nodes, latencies and 40 % slow pairs."""
     hops = [[0] * count for _ in range(count)]
     slow = [[0] * count for _ in range(count)]
     for a in range(count):
@@ -294,8 +295,8 @@ def _random_network(rng: random.Random, count: int) -> Network:
 
 
 @pytest.mark.parametrize("count", [6, 7, 8, 16, 24, 32, 48, 64])
-def test_trees_of_up_to_64_nodes_do_not_hold_up_the_daemons_loop(count: int) -> None:
-    # Seen: up to 110,000 lines, which is 2 to 3 ms.
+def test_building_trees_of_up_to_64_nodes_does_not_block_the_event_loop(count: int) -> None:
+    # Measured: up to 110,000 lines (2 to 3 ms).
     growth.warm()
     rng = random.Random(count)  # noqa: S311 - seeded, not secret
     for _ in range(7):
