@@ -1,4 +1,4 @@
-"""Settings that every test folder shares."""
+"""Settings and fixtures shared by all test directories."""
 
 import gc
 import logging
@@ -15,17 +15,17 @@ from hypothesis import settings
 
 from tests.support.forked_process import ForkedPopen, fork_server
 
-# A first call may compile a kernel, and the machines that run this are busy: time is no property.
-# Fifty examples, not a hundred: each run draws others.
+# No deadline: a first call may compile a kernel, and test machines are often busy. Fifty examples
+# instead of the default 100 suffice, because each run draws different ones.
 settings.register_profile("greedw", deadline=None, max_examples=50)
 settings.load_profile("greedw")
 
-# A shell without job control ignores SIGINT for what runs in its background, and children inherit
-# that; here they must be interrupted as a person would do it. SIGHUP the same, under nohup.
+# A shell without job control ignores SIGINT in background commands, as nohup does SIGHUP, and
+# children inherit that. Restore the defaults so that tests can interrupt their subprocesses.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# The developer's own node must stay out of it.
+# Isolate the tests from the developer's own node.
 os.environ.pop("GREEDW_STATE_DIR", None)
 os.environ["GREEDW_CONFIG"] = os.devnull
 os.environ.pop("NOTIFY_SOCKET", None)
@@ -37,7 +37,7 @@ WITHOUT_KERNELS = frozenset(
 
 
 def names_a_file(config: pytest.Config) -> bool:
-    """Whether files or tests were asked for by name: somebody is at work on these."""
+    """Return whether the command line names specific files or tests."""
     return any(
         "::" in argument or (config.invocation_params.dir / argument).is_file()
         for argument in config.args
@@ -46,23 +46,27 @@ def names_a_file(config: pytest.Config) -> bool:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Have the summary say what was left out for want of a package or a right."""
+    """List skipped tests in the summary, to show missing packages or privileges."""
     config.option.reportchars += "s"
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Three processes, of which one waits for real daemons most of the time.
+    """Use three processes, one of which mostly waits for real daemons.
 
-    A single one where they would only be waited for, or take the terminal.
+    Run without xdist on a single core, for named files (worker startup would dominate), or if the
+    run needs the terminal.
     """
-    alone = names_a_file(config) or config.option.capture == "no" or config.option.trace
-    return 0 if alone or len(os.sched_getaffinity(0)) < 2 else 3
+    is_serial = names_a_file(config) or config.option.capture == "no" or config.option.trace
+    return 0 if is_serial or len(os.sched_getaffinity(0)) < 2 else 3
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Look for no garbage among what all tests have loaded, now or later: it took a third."""
+    """Exclude objects created by test collection from garbage collection.
+
+    Scanning them took a third of the time.
+    """
     gc.disable()
     try:
         return (yield)
@@ -75,20 +79,22 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_make_collect_report(
     collector: pytest.Collector,
 ) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Have each process begin with other folders: what one has compiled, the others load."""
+    """Start each process in different directories, so they share compiled kernels."""
     report = yield
-    told = getattr(collector.config, "workerinput", None)
-    if told is not None and isinstance(collector, pytest.Dir):
-        first = len(report.result) * int(told["workerid"][2:]) // told["workercount"]
+    worker_input = getattr(collector.config, "workerinput", None)
+    if worker_input is not None and isinstance(collector, pytest.Dir):
+        first = (
+            len(report.result) * int(worker_input["workerid"][2:]) // worker_input["workercount"]
+        )
         report.result[:] = report.result[first:] + report.result[:first]
     return report
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave slow tests out, unless -m says what to run or they were asked for by name."""
+    """Deselect slow tests, unless ``-m`` is given or tests are requested by name."""
     if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: item.path)  # all processes must have them in one order
+        items.sort(key=lambda item: item.path)  # xdist requires the same order in all processes
     if names_a_file(config):
         return
     slow = [item for item in items if item.get_closest_marker("slow")]
@@ -100,11 +106,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def spread(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return the tests in an order that keeps the processors busy; those of a file stay together.
+    """Order the tests to keep the CPUs busy. The tests of a file stay together.
 
-    The first file starts daemons, which compile all kernels where none are kept yet. Meanwhile the
-    others test what needs none. After that the rest of the files that wait for daemons come evenly
-    among those that compute, the longest first, and none at the end.
+    The first file starts daemons, which compile all kernels if the cache is empty. Meanwhile the
+    other processes run tests that need no kernels. The remaining files that wait for daemons are
+    spread evenly among the CPU-bound files, longest first, and none is placed at the end.
     """
     files: dict[Path, list[pytest.Item]] = {}
     for item in items:
@@ -125,32 +131,35 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node) -> None:
-    """Take the figure from a process that ran tests: each of them collected them all."""
-    left_out = getattr(node, "workeroutput", {}).get("slow_left_out", 0)
-    node.config.stash[SLOW_LEFT_OUT] = left_out or node.config.stash.get(SLOW_LEFT_OUT, 0)
+    """Read the number of deselected slow tests from a worker. Each worker collects all tests."""
+    deselected = getattr(node, "workeroutput", {}).get("slow_left_out", 0)
+    node.config.stash[SLOW_LEFT_OUT] = deselected or node.config.stash.get(SLOW_LEFT_OUT, 0)
 
 
 def pytest_terminal_summary(
     terminalreporter: pytest.TerminalReporter, config: pytest.Config
 ) -> None:
-    if left_out := config.stash.get(SLOW_LEFT_OUT, 0):
-        tests = "1 slow test" if left_out == 1 else f"{left_out} slow tests"
-        terminalreporter.write_line(f"{tests} left out: pytest -m slow runs them")
+    if deselected := config.stash.get(SLOW_LEFT_OUT, 0):
+        tests = "1 slow test" if deselected == 1 else f"{deselected} slow tests"
+        terminalreporter.write_line(
+            f"{tests} deselected; to include slow tests, use pytest -m slow"
+        )
 
 
 @pytest.fixture(scope="session")
 def fork() -> Generator[None]:
-    """Let ``ForkedPopen`` fork our programs from a process that has loaded the code."""
+    """Let ``ForkedPopen`` fork greedw's programs from a process that has imported the code."""
     with forking():
         yield
 
 
 @contextmanager
 def forking(*libraries: str) -> Generator[None]:
-    """Fork them from a process that has loaded these libraries as well."""
+    """Run a fork server that has also imported ``libraries``."""
     programs = ["greedw_daemon", "greedw_daemon.worker.main", "greedw_cli"]
     kinds = ["mnist-2nn", "mnist-cnn", "text-cnn", "pagerank"]
-    # What workers are told, and Python reads early: none could be forked from a process without it.
+    # Workers get these variables and Python reads them at startup, so the fork server needs them
+    # too.
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONHASHSEED", "0")
         patch.setenv("PYTHONUNBUFFERED", "1")
@@ -160,13 +169,13 @@ def forking(*libraries: str) -> Generator[None]:
 
 @pytest.fixture
 def fork_workers(fork: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a daemon's code that runs in this process fork its workers as well."""
+    """Make daemon code that runs in the test process fork its workers too."""
     monkeypatch.setattr(subprocess, "Popen", ForkedPopen)
 
 
 @pytest.fixture(autouse=True)
 def _own_environment() -> Generator[None]:
-    """Remove what libraries leave there: no process could be forked in the place of one started."""
+    """Restore the environment. Variables that libraries leave behind would prevent forking."""
     before = dict(os.environ)
     yield
     if dict(os.environ) != before:
@@ -176,7 +185,7 @@ def _own_environment() -> Generator[None]:
 
 @pytest.fixture(autouse=True)
 def _own_logs() -> Generator[None]:
-    """Let no test's log set-up reach the next: tests of what is logged read it from stdout."""
+    """Reset logging after each test, because tests of log output read it from stdout."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield

@@ -1,4 +1,4 @@
-"""What other programs may import of the library."""
+"""The names that the ``greedw_p2p`` package exports."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ import pytest
 import greedw_p2p
 
 
-def test_every_name_that_the_library_offers_is_there() -> None:
+def test_every_exported_name_resolves() -> None:
     assert {getattr(greedw_p2p, name).__name__ for name in greedw_p2p.__all__} == set(
         greedw_p2p.__all__
     )
@@ -16,7 +16,7 @@ def test_every_name_that_the_library_offers_is_there() -> None:
         greedw_p2p.Nodes  # noqa: B018
 
 
-def test_library_loads_nothing_before_it_is_asked_for() -> None:
+def test_package_imports_its_modules_lazily() -> None:
     program = (
         "import sys, greedw_p2p; print(sum(name.startswith('greedw') for name in sys.modules))"
     )

@@ -1,4 +1,4 @@
-"""The rules of the house that no linter knows, and proof that each of these checks can fail."""
+"""Project conventions that no linter checks, and tests that each check can fail."""
 
 import ast
 import re
@@ -12,18 +12,19 @@ ROOT = Path(__file__).parent.parent
 FUNCTION_LINES_MAX = 100
 LONG_FILE = 300
 SUBJECT_LINES = 60
-"""In a long file, parts of so many lines that do not know each other are two subjects."""
+"""Minimum size, in lines, at which an unconnected part of a long file counts as a subject."""
 
 FRAGMENT_LINES = 40
 ENTRANCES = {"greedw_cli.app"}
-"""Short on purpose: they run before anything else is loaded."""
+"""Modules that are deliberately short because they run before anything else is imported."""
 
 PACKAGES = ("greedw_p2p", "daemon/greedw_daemon", "cli/greedw_cli")
 IMPURE = ("data", "jobs", "kernels", "models", "optim", "programs")
-"""Packages of the library that compute; everything else in it is the core."""
+"""The library's numerical packages. The rest of the library is the core."""
 
 INTEGERS_ONLY = ("config.py", "ids.py", "view.py", "log", "plan")
-"""Where no float may take part: equal on every host, or two nodes build two trees."""
+"""Modules that must not use floats. Their results must be equal on every host, or nodes would build
+different trees."""
 
 EXECUTES_DATA = {"cloudpickle", "code", "dill", "joblib", "marshal", "pickle", "shelve", "yaml"}
 NAMES_THAT_SAY_NOTHING = {
@@ -37,8 +38,8 @@ ORDER_DOES_NOT_MATTER = {
 Finding = tuple[int, str]
 
 
-def python_files(*folders: str) -> list[Path]:
-    return sorted(path for folder in folders for path in (ROOT / folder).rglob("*.py"))
+def python_files(*directories: str) -> list[Path]:
+    return sorted(path for directory in directories for path in (ROOT / directory).rglob("*.py"))
 
 
 def core_files() -> list[Path]:
@@ -67,7 +68,7 @@ def check(files: Iterable[Path], rule: Callable[[ast.Module], Iterator[Finding]]
 
 
 def executes_data(tree: ast.Module) -> Iterator[Finding]:
-    """Anything that can turn a peer's or a file's bytes into code."""
+    """Find constructs that can execute bytes from a peer or a file as code."""
     for node in ast.walk(tree):
         match node:
             case ast.Import(names=names):
@@ -90,7 +91,7 @@ def executes_data(tree: ast.Module) -> Iterator[Finding]:
 
 
 def unseeded_randomness(tree: ast.Module) -> Iterator[Finding]:
-    """Any use of ``random`` but for the class ``random.Random`` with a seed."""
+    """Find uses of ``random`` other than a seeded ``random.Random``."""
     for node in ast.walk(tree):
         match node:
             case ast.ImportFrom(module="random", names=names):
@@ -104,13 +105,13 @@ def unseeded_randomness(tree: ast.Module) -> Iterator[Finding]:
                 | ast.Name(id="Random"),
                 args=[],
             ):
-                yield node.lineno, "makes a Random without a seed"
+                yield node.lineno, "creates a Random without a seed"
             case _:
                 pass
 
 
 def depends_on_the_process(tree: ast.Module) -> Iterator[Finding]:
-    """Values that differ between two processes that hold equal data."""
+    """Find values that differ between two processes with equal data."""
     for node in ast.walk(tree):
         match node:
             case ast.Call(func=ast.Name(id="hash" | "id" as name)):
@@ -120,7 +121,7 @@ def depends_on_the_process(tree: ast.Module) -> Iterator[Finding]:
 
 
 def floats(tree: ast.Module) -> Iterator[Finding]:
-    """Float literals, conversions and true division; annotations are let through."""
+    """Find float literals, conversions and true division. Annotations are allowed."""
     for node in ast.walk(tree):
         match node:
             case ast.Constant(value=float(value)):
@@ -134,11 +135,11 @@ def floats(tree: ast.Module) -> Iterator[Finding]:
 
 
 def iterates_a_set(tree: ast.Module) -> Iterator[Finding]:
-    """Iteration over something that is plainly a set, where its order can be seen.
+    """Find iteration over an evident set where the order is observable.
 
-    Knows literals, comprehensions, ``set(...)``, set operators on those, and names that the same
-    file binds or annotates as sets. A hint, not a proof: plans are also compared across processes
-    with different hash seeds.
+    Recognizes literals, comprehensions, ``set(...)``, set operators on these, and names that the
+    same file binds or annotates as sets. This is a heuristic; other tests compare plans across
+    processes with different hash seeds.
     """
     names = set(_names_of_sets(tree))
     harmless = set(_in_order_free_calls(tree))
@@ -198,10 +199,10 @@ def _is_set(node: ast.expr, names: set[str]) -> bool:
 
 
 def _in_order_free_calls(tree: ast.Module) -> Iterator[ast.expr]:
-    """Generators that are the one argument of a call whose result does not show their order."""
+    """Yield the sole arguments of calls whose result does not depend on iteration order."""
     for node in ast.walk(tree):
         match node:
-            # With a key, the first of equals wins: then the order shows.
+            # With a key, the first of equal items wins, so the order is observable.
             case ast.Call(func=ast.Name(id=name), args=[only], keywords=keywords) if (
                 name in ORDER_DOES_NOT_MATTER and not keywords
             ):
@@ -211,7 +212,7 @@ def _in_order_free_calls(tree: ast.Module) -> Iterator[ast.expr]:
 
 
 def long_functions(tree: ast.Module) -> Iterator[Finding]:
-    """Functions whose statements take more than ``FUNCTION_LINES_MAX`` lines, docstring aside."""
+    """Find functions longer than ``FUNCTION_LINES_MAX`` lines, excluding the docstring."""
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             body = node.body[1:] if ast.get_docstring(node) else node.body
@@ -221,7 +222,7 @@ def long_functions(tree: ast.Module) -> Iterator[Finding]:
 
 
 def several_subjects(tree: ast.Module) -> Iterator[Finding]:
-    """Long files with parts that know nothing of each other, each large enough for its own."""
+    """Find long files with several unconnected parts, each large enough for its own file."""
     if max((node.end_lineno or 0 for node in tree.body), default=0) <= LONG_FILE:
         return
     defined = _defined(tree)
@@ -231,7 +232,7 @@ def several_subjects(tree: ast.Module) -> Iterator[Finding]:
             continue
         names = {n.id for n in ast.walk(node) if isinstance(n, ast.Name)}
         names |= {n.name for n in [node] if isinstance(n, ast.ClassDef | ast.FunctionDef)}
-        # Annotations in quotes are names too.
+        # Quoted annotations also refer to names.
         names |= {str(n.value) for n in ast.walk(node) if isinstance(n, ast.Constant)}
         names &= defined
         nodes = [node]
@@ -242,7 +243,7 @@ def several_subjects(tree: ast.Module) -> Iterator[Finding]:
     sizes = {min(n.lineno for n in nodes): sum(map(_lines, nodes)) for _, nodes in groups}
     large = {line: size for line, size in sizes.items() if size >= SUBJECT_LINES}
     if len(large) > 1:
-        yield from ((line, f"a subject of its own, {size} lines") for line, size in large.items())
+        yield from ((line, f"a separate subject of {size} lines") for line, size in large.items())
 
 
 def _lines(node: ast.stmt) -> int:
@@ -260,7 +261,7 @@ def _is_bound(statement: ast.stmt, node: ast.AST) -> bool:
 
 
 Imports = dict[str, tuple[int, set[str]]]
-"""By module: how many lines it has, and what it imports, within functions as well."""
+"""Line count and imported modules of each module, including imports inside functions."""
 
 
 def imports_of(files: Iterable[Path]) -> Imports:
@@ -296,13 +297,13 @@ def _imported(tree: ast.Module, known: set[str]) -> Iterator[str]:
 
 
 def fragments(imports: Imports) -> list[str]:
-    """Short files that one other file alone imports, in the same folder: they belong into it."""
+    """Find short modules whose only importer is in the same package and should absorb them."""
     users: dict[str, list[str]] = {module: [] for module in imports}
     for module, (_, wanted) in imports.items():
         for each in wanted:
             users[each].append(module)
     return [
-        f"{module} belongs into {users[module][0]}"
+        f"{module} belongs in {users[module][0]}"
         for module, (lines, _) in imports.items()
         if lines < FRAGMENT_LINES
         and len(users[module]) == 1
@@ -312,7 +313,7 @@ def fragments(imports: Imports) -> list[str]:
 
 
 def circles(imports: Imports) -> list[str]:
-    """Modules that import each other, if only in the end."""
+    """Return the modules that are part of an import cycle."""
     left = {module: set(wanted) for module, (_, wanted) in imports.items()}
     while free := [module for module, wanted in left.items() if not wanted & left.keys()]:
         for module in free:
@@ -323,7 +324,7 @@ def circles(imports: Imports) -> list[str]:
     return sorted(left)
 
 
-# -- the house keeps them ----------------------------------------------------------------------
+# -- the project follows the rules -------------------------------------------------------------
 
 
 def test_functions_fit_on_two_screens() -> None:
@@ -338,11 +339,11 @@ def test_no_file_is_a_fragment_of_another() -> None:
     assert fragments(imports_of(python_files(*PACKAGES))) == []
 
 
-def test_imports_make_no_circle() -> None:
+def test_imports_have_no_cycle() -> None:
     assert circles(imports_of(python_files(*PACKAGES))) == []
 
 
-def test_a_name_means_one_thing() -> None:
+def test_public_class_names_are_unique() -> None:
     homes: dict[str, list[str]] = {}
     for path in python_files(*PACKAGES):
         for node in parsed(path).body:
@@ -351,16 +352,16 @@ def test_a_name_means_one_thing() -> None:
     assert {name: where for name, where in homes.items() if len(where) > 1} == {}
 
 
-def test_modules_have_names_that_say_something() -> None:
+def test_modules_have_descriptive_names() -> None:
     names = {path.relative_to(ROOT): path.stem for path in python_files(*PACKAGES)}
     assert [path for path, name in names.items() if name in NAMES_THAT_SAY_NOTHING] == []
 
 
-def test_nothing_can_turn_bytes_into_code() -> None:
+def test_no_code_executes_data() -> None:
     assert check(python_files(*PACKAGES), executes_data) == []
 
 
-def test_core_draws_only_from_a_seeded_generator_it_was_given() -> None:
+def test_core_uses_only_seeded_random_generators() -> None:
     assert check(core_files(), unseeded_randomness) == []
 
 
@@ -372,7 +373,7 @@ def test_core_never_iterates_a_set() -> None:
     assert check(core_files(), iterates_a_set) == []
 
 
-def test_what_is_agreed_is_computed_in_integers() -> None:
+def test_agreed_values_are_computed_in_integers() -> None:
     files = [
         path
         for path in core_files()
@@ -382,7 +383,7 @@ def test_what_is_agreed_is_computed_in_integers() -> None:
     assert check(files, floats) == []
 
 
-def test_nothing_unfinished_is_marked_in_the_code() -> None:
+def test_code_has_no_todo_markers() -> None:
     marks = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
     found = [
         path.relative_to(ROOT)
@@ -392,15 +393,15 @@ def test_nothing_unfinished_is_marked_in_the_code() -> None:
     assert found == []
 
 
-# -- and the checks can fail -------------------------------------------------------------------
+# -- each check can fail -----------------------------------------------------------------------
 
 
 def _many(name: str) -> str:
-    """Functions that call each other, on so many lines that two such families are two subjects."""
+    """Return source for a chain of functions, long enough that two chains are two subjects."""
     return "".join(f"def {name}{i}():\n    {name}{i + 1}()\n" for i in range(LONG_FILE // 4 + 1))
 
 
-def test_files_that_import_each_other_are_found() -> None:
+def test_import_cycle_is_found() -> None:
     circle = {"a": (9, {"b"}), "b": (9, {"c", "d"}), "c": (9, {"b"}), "d": (9, set())}
     assert circles(circle) == ["b", "c"]
     assert circles(circle | {"c": (9, {"d"})}) == []
@@ -408,7 +409,7 @@ def test_files_that_import_each_other_are_found() -> None:
 
 def test_short_file_with_one_user_is_a_fragment() -> None:
     one: Imports = {"p.a": (99, {"p.b"}), "p.b": (9, set())}
-    assert fragments(one) == ["p.b belongs into p.a"]
+    assert fragments(one) == ["p.b belongs in p.a"]
     assert fragments(one | {"p.c": (99, {"p.b"})}) == []
     assert fragments({"q.a": (99, {"p.b"}), "p.b": (9, set())}) == []
 
@@ -443,7 +444,7 @@ def test_short_file_with_one_user_is_a_fragment() -> None:
         (iterates_a_set, "def plan(nodes: set[int]): return nodes.pop()"),
     ],
 )
-def test_breach_of_a_rule_is_found(
+def test_rule_violation_is_found(
     rule: Callable[[ast.Module], Iterator[Finding]], source: str
 ) -> None:
     assert list(rule(ast.parse(source))) != []
@@ -463,7 +464,7 @@ def test_breach_of_a_rule_is_found(
         (iterates_a_set, "queue: list[int] = []\nqueue.pop()"),
     ],
 )
-def test_keeping_a_rule_is_no_breach(
+def test_conforming_code_is_not_reported(
     rule: Callable[[ast.Module], Iterator[Finding]], source: str
 ) -> None:
     assert list(rule(ast.parse(source))) == []

@@ -35,12 +35,14 @@ ALPHABET = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 
 
 @given(invitations)
-def test_token_reads_back_as_what_was_written(invitation: Invitation) -> None:
+def test_token_round_trips(invitation: Invitation) -> None:
     assert parse_token(format_token(invitation)) == invitation
 
 
 @given(invitations, st.data())
-def test_token_ignores_case_blanks_and_dashes(invitation: Invitation, data: st.DataObject) -> None:
+def test_token_ignores_case_whitespace_and_dashes(
+    invitation: Invitation, data: st.DataObject
+) -> None:
     plain = format_token(invitation).replace("-", "")
     pieces = [
         data.draw(st.sampled_from([c, c.upper(), f" {c}", f"{c}\n", f"-{c}"]), label=c)
@@ -61,20 +63,20 @@ def test_token_ignores_case_blanks_and_dashes(invitation: Invitation, data: st.D
     ],
 )
 @pytest.mark.parametrize("dash", ["-", "\u2013", "\u2011", " ", "-\n> "])
-def test_token_is_found_in_what_stands_around_it(written: str, dash: str) -> None:
+def test_token_is_extracted_from_surrounding_text(written: str, dash: str) -> None:
     token = format_token(SAMPLE).replace("-", dash)
     assert parse_token(extract_token(written.format(token))) == SAMPLE
 
 
-def test_what_has_no_sound_token_is_named_as_before() -> None:
+def test_invalid_token_in_surrounding_text_is_refused_with_the_reason() -> None:
     token = format_token(SAMPLE)
-    for text, told in (
+    for text, reason in (
         ("no token", "does not begin with gw1-"),
         (f"take {token[:-3]}", "cut short"),
         (f"take {token}-qqqq now", "checksum|length"),
         (f"take {token[:-1]}o now", "is 'o'"),
     ):
-        with pytest.raises(TokenError, match=told):
+        with pytest.raises(TokenError, match=reason):
             parse_token(extract_token(text))
 
 
@@ -90,10 +92,10 @@ def test_any_single_changed_character_is_detected(
 
 
 @given(invitations, st.data())
-def test_two_changed_characters_are_named_as_a_typo(
+def test_two_changed_characters_are_reported_as_a_typo(
     invitation: Invitation, data: st.DataObject
 ) -> None:
-    # Not in the prefix, which is named otherwise, nor in the two characters of the length.
+    # Skip the prefix, whose errors have their own message, and the two length characters.
     token = list(format_token(invitation).replace("-", ""))
     first, second = data.draw(
         st.lists(st.integers(5, len(token) - 1), min_size=2, max_size=2, unique=True)
@@ -104,8 +106,9 @@ def test_two_changed_characters_are_named_as_a_typo(
         parse_token("".join(token))
 
 
-def test_no_error_of_one_or_two_characters_passes_the_code_at_any_position() -> None:
-    # The code is linear: an error passes if its syndrome is 0, two errors if theirs are equal.
+def test_checksum_detects_every_error_of_one_or_two_characters() -> None:
+    # The code is linear: one error is undetected if its syndrome is 0, and two errors are
+    # undetected if their syndromes are equal.
     longest = Invitation(
         ClusterId("0" * 32), bytes(8), bytes(16), tuple(Address("2001:db8::1", 1) for _ in range(8))
     )
@@ -131,13 +134,13 @@ def _step(remainder: int, value: int) -> int:
 
 
 @given(st.integers(0, 60))
-def test_truncated_token_is_named_as_cut_short(kept: int) -> None:
+def test_truncated_token_is_reported_as_cut_short(kept: int) -> None:
     plain = format_token(SAMPLE).replace("-", "")
     with pytest.raises(TokenError, match="cut short"):
         parse_token(plain[: 3 + kept])
 
 
-def test_swapped_neighbours_are_detected() -> None:
+def test_swapped_adjacent_characters_are_detected() -> None:
     plain = format_token(SAMPLE).replace("-", "")
     for at in range(3, len(plain) - 1):
         swapped = plain[:at] + plain[at + 1] + plain[at] + plain[at + 2 :]
@@ -146,7 +149,7 @@ def test_swapped_neighbours_are_detected() -> None:
                 parse_token(swapped)
 
 
-def test_token_of_another_version_is_named() -> None:
+def test_token_of_another_version_is_reported() -> None:
     body = format_token(SAMPLE)[3:]
     with pytest.raises(TokenVersionError, match="newer greedw"):
         parse_token("gw2" + body)
@@ -164,13 +167,13 @@ def test_token_of_another_version_is_named() -> None:
         ("gw1-bbbb", "character 4 .* is 'b'"),
     ],
 )
-def test_text_that_is_no_token_is_refused_with_the_reason(text: str, words: str) -> None:
+def test_text_that_is_not_a_token_is_refused_with_the_reason(text: str, words: str) -> None:
     with pytest.raises(TokenError, match=words):
         parse_token(text)
 
 
 @given(st.text(max_size=80))
-def test_any_text_is_an_invitation_or_a_token_error(text: str) -> None:
+def test_arbitrary_text_raises_only_token_error(text: str) -> None:
     for candidate in (text, "gw1-" + text):
         with pytest.raises(TokenError):
             parse_token(candidate)
@@ -188,8 +191,8 @@ def test_secret_is_not_printed_with_its_invitation() -> None:
     assert repr(SAMPLE.secret) not in repr(SAMPLE)
 
 
-def test_proof_holds_for_its_connection_alone() -> None:
-    said: dict[str, Any] = {
+def test_proof_is_valid_only_for_its_connection() -> None:
+    arguments: dict[str, Any] = {
         "cluster": ClusterId("c" * 32),
         "inviter": NodeId("a" * 32),
         "challenge": b"c" * 16,
@@ -204,6 +207,9 @@ def test_proof_holds_for_its_connection_alone() -> None:
         "public_key": b"d" * 33,
     }
     key = hash_of_secret(SAMPLE.secret)
-    proofs = {compute_proof(key, **(said | {name: other})) for name, other in others.items()}
-    proofs |= {compute_proof(key, **said), compute_proof(hash_of_secret(bytes(16)), **said)}
+    proofs = {compute_proof(key, **(arguments | {name: other})) for name, other in others.items()}
+    proofs |= {
+        compute_proof(key, **arguments),
+        compute_proof(hash_of_secret(bytes(16)), **arguments),
+    }
     assert len(proofs) == len(others) + 2

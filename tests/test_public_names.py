@@ -110,7 +110,7 @@ def test_console_entry_points_are_unchanged_and_callable() -> None:
 
 
 @pytest.mark.parametrize("kinds", [(), pytest.param(TRIAL_KINDS, marks=pytest.mark.slow)])
-def test_trial_answers_as_the_daemon_of_an_earlier_release_expects(
+def test_trial_output_is_what_the_daemon_of_an_earlier_release_expects(
     kinds: tuple[str, ...], tmp_path: Path
 ) -> None:
     # A copy of what the upgrader of protocol 11 runs and accepts. Do not call the current upgrader:

@@ -1,4 +1,4 @@
-"""Records, ids and the config: what every other part takes for granted."""
+"""Records, IDs and the config, on which all other modules depend."""
 
 from collections.abc import Callable
 from typing import cast
@@ -48,7 +48,7 @@ def test_record_round_trips_to_equal_bytes(config: Config) -> None:
 
 
 @given(config=configs)
-def test_bytes_are_those_of_the_reference_implementation_of_msgpack(config: Config) -> None:
+def test_encoding_matches_the_reference_implementation_of_msgpack(config: Config) -> None:
     assert pack(config) == _packb(msgspec.to_builtins(config, builtin_types=(bytes,)))
 
 
@@ -62,7 +62,7 @@ def test_digest_is_the_same_on_every_host() -> None:
     assert digest(Ballot(7, NodeId("0a" * 16))).hex() == "73a629d40e8de00f845cc53e933f6fe1"
 
 
-def test_bytes_of_a_config_that_lists_a_node_twice_are_refused() -> None:
+def test_encoded_config_with_a_duplicate_node_is_refused() -> None:
     twice = config_of(1).members * 2
     packed = b"\x91\x92" + b"".join(pack(member) for member in twice)
     with pytest.raises(MalformedMessageError, match="listed twice"):
@@ -70,7 +70,7 @@ def test_bytes_of_a_config_that_lists_a_node_twice_are_refused() -> None:
 
 
 @pytest.mark.parametrize("count", [0, MEMBERS_MAX + 1])
-def test_bytes_of_a_config_of_a_size_out_of_bounds_are_refused(count: int) -> None:
+def test_encoded_config_with_an_invalid_size_is_refused(count: int) -> None:
     members = b"".join(pack(member) for member in config_of(count).members)
     with pytest.raises(MalformedMessageError, match="length"):
         unpack(b"\x91\xdc" + count.to_bytes(2, "big") + members, Config)
@@ -96,7 +96,7 @@ def test_exactly_one_of_a_set_and_its_complement_is_a_quorum(
 
 
 @given(config=configs, data=st.data())
-def test_any_two_quorums_meet(config: Config, data: st.DataObject) -> None:
+def test_any_two_quorums_intersect(config: Config, data: st.DataObject) -> None:
     subsets = st.sets(st.sampled_from(config.ids)).filter(config.is_quorum)
     assert data.draw(subsets) & data.draw(subsets)
 
@@ -122,7 +122,7 @@ def test_adding_voters_never_loses_a_quorum(config: Config, data: st.DataObject)
         (5, [0, 1], False),
     ],
 )
-def test_quorum_is_a_majority_or_half_with_the_senior(
+def test_quorum_is_a_majority_or_half_with_the_oldest_member(
     count: int, voters: list[int], *, holds: bool
 ) -> None:
     config = config_of(count)
@@ -130,7 +130,7 @@ def test_quorum_is_a_majority_or_half_with_the_senior(
 
 
 @given(config=configs)
-def test_quorum_size_is_what_suffices_with_the_senior_and_one_less_does_not(
+def test_quorum_size_is_the_smallest_quorum_that_includes_the_oldest_member(
     config: Config,
 ) -> None:
     size = config.quorum_size
@@ -138,7 +138,7 @@ def test_quorum_size_is_what_suffices_with_the_senior_and_one_less_does_not(
     assert not config.is_quorum(config.ids[: size - 1])
 
 
-def test_votes_of_another_life_or_of_strangers_do_not_count() -> None:
+def test_votes_of_other_incarnations_and_non_members_do_not_count() -> None:
     config = config_of(3)
     older = [MemberId(node, Incarnation(2)) for node in config.nodes]
     strangers = [MemberId(NodeId(f"{number:032x}"), Incarnation(1)) for number in (7, 8, 9)]
@@ -150,7 +150,7 @@ def test_voters_may_come_from_an_iterator() -> None:
     assert config.is_quorum(iter(config.ids[2:]))
 
 
-def test_vote_given_twice_counts_once() -> None:
+def test_duplicate_vote_counts_once() -> None:
     config = config_of(3)
     assert not config.is_quorum([config.ids[1], config.ids[1]])
 
@@ -159,7 +159,9 @@ def test_vote_given_twice_counts_once() -> None:
 
 
 @given(config=configs, data=st.data())
-def test_change_keeps_seniority_and_appends_joiners(config: Config, data: st.DataObject) -> None:
+def test_change_keeps_the_member_order_and_appends_joiners(
+    config: Config, data: st.DataObject
+) -> None:
     removed = data.draw(st.sets(st.sampled_from(config.ids), max_size=len(config.ids) - 1))
     taken = set(config.nodes)
     joined = data.draw(
@@ -174,7 +176,7 @@ def test_change_keeps_seniority_and_appends_joiners(config: Config, data: st.Dat
     assert changed.members == (*kept, *joined)
 
 
-def test_newer_life_of_a_member_replaces_the_older_one_as_the_most_junior() -> None:
+def test_new_incarnation_replaces_the_old_one_as_the_newest_member() -> None:
     config = config_of(3)
     first = config.members[0]
     again = Member(first.node, Incarnation(2), first.name, first.address)
@@ -184,18 +186,18 @@ def test_newer_life_of_a_member_replaces_the_older_one_as_the_most_junior() -> N
     assert again.id in changed
 
 
-def test_removal_of_an_older_life_leaves_the_newer_one() -> None:
+def test_removing_another_incarnation_keeps_the_member() -> None:
     config = config_of(2)
     older = MemberId(config.nodes[1], Incarnation(9))
     assert config.changed(removed=[older]) == config
 
 
-def test_member_is_found_by_its_node_only() -> None:
+def test_member_is_found_by_node_id() -> None:
     config = config_of(3)
     assert config.find(config.nodes[2]) is config.members[2]
     assert config.find(NodeId("ff" * 16)) is None
 
 
-def test_address_shows_as_a_dialler_would_write_it() -> None:
+def test_address_is_formatted_as_host_and_port() -> None:
     assert str(Address("127.0.0.1", 4790)) == "127.0.0.1:4790"
     assert str(Address("::1", 4790)) == "[::1]:4790"

@@ -1,4 +1,4 @@
-"""A node of a lab that is ten times slower, on a clock of the test's own."""
+"""Fixtures for a lab node with a slowdown of 10, on a fake clock."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +11,7 @@ from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeC
 
 @dataclass
 class Clock:
-    """Time that passes by working and by sleeping."""
+    """A fake clock that advances only through simulated work and sleep."""
 
     worked_ns: int = 0
     slept_ns: int = 0
@@ -32,7 +32,7 @@ class Clock:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> LabNodeContext:
+def lab_node(tmp_path: Path) -> LabNodeContext:
     Conditions.create(tmp_path / "conditions", {"a": NodeConditions(slowdown=10)})
     return LabNodeContext("a", Conditions(tmp_path / "conditions"))
 

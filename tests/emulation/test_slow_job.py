@@ -1,4 +1,4 @@
-"""A job as a slower machine computes it, on a clock of the test's own."""
+"""A job on an emulated slower machine, on a fake clock."""
 
 from collections.abc import Callable
 
@@ -26,7 +26,7 @@ STATE = np.zeros(64, np.uint8)
 
 
 class TimedJob:
-    """A job that takes as long as ``COST`` says, half of a computation for each bucket."""
+    """A job with the timing of ``COST``. Each of its two buckets takes half of a computation."""
 
     layout = LAYOUT
 
@@ -65,7 +65,7 @@ class TimedJob:
 
 
 class TimedEarlyJob(TimedJob):
-    """It reads each bucket of the state before it computes that of the gradient."""
+    """A speculative job that waits for each state bucket before computing its gradient."""
 
     def apply_bucket(
         self,
@@ -95,39 +95,39 @@ class TimedEarlyJob(TimedJob):
         return Tally(count, 0.5 * count, 1)
 
 
-def test_a_slow_job_computes_the_same_and_every_step_takes_its_time(
-    spec: JobSpec, place: LabNodeContext, clock: Clock
+def test_slow_job_gives_the_same_results_and_every_step_is_slowed_down(
+    spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    job = with_slowdown(TimedJob(clock), spec, place, COST)
-    told: list[tuple[int, float]] = []
+    job = with_slowdown(TimedJob(clock), spec, lab_node, COST)
+    ready_times: list[tuple[int, float]] = []
 
     def ready(bucket: int) -> None:
-        told.append((bucket, clock.now_ms))
+        ready_times.append((bucket, clock.now_ms))
 
     assert job.compute(STATE, 0, 0, 20, gradient=VECTOR, ready=ready) == Tally(20, 10.0, 1)
-    assert told == [(0, pytest.approx(100, abs=1)), (1, pytest.approx(200, abs=1))]
+    assert ready_times == [(0, pytest.approx(100, abs=1)), (1, pytest.approx(200, abs=1))]
     job.apply(STATE, 0, VECTOR, STATE)
     assert clock.now_ms == pytest.approx(280, abs=1)
     assert job.evaluate(STATE, 0, 100) == Tally(100, 50.0, 2)
     assert clock.now_ms == pytest.approx(1280, abs=2)
 
 
-def test_a_change_of_the_lab_holds_in_the_middle_of_a_computation(
-    spec: JobSpec, place: LabNodeContext, clock: Clock
+def test_changed_slowdown_takes_effect_during_a_computation(
+    spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    job = with_slowdown(TimedJob(clock), spec, place, COST)
+    job = with_slowdown(TimedJob(clock), spec, lab_node, COST)
 
     def ready(bucket: int) -> None:
-        place.conditions.set("a", NodeConditions(slowdown=1))
+        lab_node.conditions.set("a", NodeConditions(slowdown=1))
 
     job.compute(STATE, 0, 0, 20, gradient=VECTOR, ready=ready)
     assert clock.now_ms == pytest.approx(100 + 10, abs=1)
 
 
-def test_what_is_applied_in_the_middle_of_a_computation_is_no_part_of_its_samples_time(
-    spec: JobSpec, place: LabNodeContext, clock: Clock
+def test_buckets_applied_during_a_computation_do_not_count_as_sample_time(
+    spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
-    job = with_slowdown(TimedEarlyJob(clock), spec, place, COST)
+    job = with_slowdown(TimedEarlyJob(clock), spec, lab_node, COST)
     assert isinstance(job, SpeculativeJob)
     aside: list[float] = []
 
@@ -141,30 +141,32 @@ def test_what_is_applied_in_the_middle_of_a_computation_is_no_part_of_its_sample
     assert clock.now_ms - sum(aside) == pytest.approx(200, abs=1)
 
 
-def test_only_a_job_that_can_begin_early_can_do_so_when_it_is_slow(
-    spec: JobSpec, place: LabNodeContext, clock: Clock
+def test_slow_job_is_speculative_only_if_the_wrapped_job_is(
+    spec: JobSpec, lab_node: LabNodeContext, clock: Clock
 ) -> None:
     jobs: list[Job] = [TimedJob(clock), TimedEarlyJob(clock)]
-    assert [isinstance(with_slowdown(job, spec, place, None), SpeculativeJob) for job in jobs] == [
+    assert [
+        isinstance(with_slowdown(job, spec, lab_node, None), SpeculativeJob) for job in jobs
+    ] == [
         False,
         True,
     ]
 
 
-@given(first=st.integers(0, 500), count=st.integers(0, 300), grain=st.integers(1, 100))
-def test_held_out_samples_are_scored_once_in_whole_grains(
-    place_of_all: LabNodeContext, first: int, count: int, grain: int
+@given(first=st.integers(0, 500), count=st.integers(0, 300), micro_batch=st.integers(1, 100))
+def test_held_out_samples_are_evaluated_once_in_whole_micro_batches(
+    shared_node: LabNodeContext, first: int, count: int, micro_batch: int
 ) -> None:
-    inner, start = TimedJob(Clock()), first * grain
-    slow = SlowJob(inner, CpuSlowdown(place_of_all), grain)
+    inner, start = TimedJob(Clock()), first * micro_batch
+    slow = SlowJob(inner, CpuSlowdown(shared_node), micro_batch)
     assert slow.evaluate(STATE, start, count).samples == count
     assert [sample for part in inner.scored for sample in part] == list(range(start, start + count))
-    assert all(len(part) and part.start % grain == 0 for part in inner.scored)
+    assert all(len(part) and part.start % micro_batch == 0 for part in inner.scored)
 
 
 @pytest.fixture(scope="module")
-def place_of_all(tmp_path_factory: pytest.TempPathFactory) -> LabNodeContext:
-    """A place where nothing is slowed down, for all examples of a test."""
+def shared_node(tmp_path_factory: pytest.TempPathFactory) -> LabNodeContext:
+    """Return a node without slowdown that all Hypothesis examples of a test share."""
     path = tmp_path_factory.mktemp("lab") / "conditions"
     return LabNodeContext("a", Conditions.create(path, {"a": NodeConditions()}))
 

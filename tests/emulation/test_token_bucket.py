@@ -1,4 +1,4 @@
-"""A token bucket lets no more pass than it may, and nobody wait longer than it must."""
+"""A token bucket never exceeds its rate and never delays a message longer than necessary."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,45 +9,45 @@ BURST = 64_000
 
 RATES = st.integers(1_000, 2_000_000_000)
 ASKED = st.lists(st.tuples(st.integers(0, SECOND_NS), st.integers(1, BURST)), min_size=1)
-"""Pauses before messages, and their sizes."""
+"""The pause before each message, and its size."""
 
 
-def passed(bucket: TokenBucket, asked: list[tuple[int, int]]) -> list[tuple[int, int, int]]:
-    """Return when each message asked, when it passed, and its size."""
-    told: list[tuple[int, int, int]] = []
+def passed(bucket: TokenBucket, messages: list[tuple[int, int]]) -> list[tuple[int, int, int]]:
+    """Return each message's request time, send time and size."""
+    sent: list[tuple[int, int, int]] = []
     now_ns = full_ns = 0
-    for pause_ns, nbytes in asked:
+    for pause_ns, nbytes in messages:
         now_ns += pause_ns
         full_ns, due_ns = bucket.take(full_ns, nbytes, now_ns)
-        told.append((now_ns, due_ns, nbytes))
-    return told
+        sent.append((now_ns, due_ns, nbytes))
+    return sent
 
 
 @given(RATES, ASKED)
-def test_never_more_passes_in_any_stretch_than_the_rate_and_a_burst(
-    rate: int, asked: list[tuple[int, int]]
+def test_bytes_in_any_interval_never_exceed_the_rate_plus_a_burst(
+    rate: int, messages: list[tuple[int, int]]
 ) -> None:
-    told = passed(TokenBucket(rate, BURST), asked)
-    for first, (_, begin_ns, _) in enumerate(told):
+    sent = passed(TokenBucket(rate, BURST), messages)
+    for first, (_, begin_ns, _) in enumerate(sent):
         total = 0
-        for _, due_ns, nbytes in told[first:]:
+        for _, due_ns, nbytes in sent[first:]:
             total += nbytes
             assert total * SECOND_NS <= rate * (due_ns - begin_ns) + BURST * SECOND_NS
 
 
 @given(RATES, ASKED)
-def test_nobody_waits_longer_than_for_the_bytes_before_and_in_the_order_of_asking(
-    rate: int, asked: list[tuple[int, int]]
+def test_messages_pass_in_order_and_wait_only_for_earlier_bytes(
+    rate: int, messages: list[tuple[int, int]]
 ) -> None:
-    told = passed(TokenBucket(rate, BURST), asked)
-    assert [due_ns for _, due_ns, _ in told] == sorted(due_ns for _, due_ns, _ in told)
-    free_ns = 0  # when a link of this rate, without any burst, would have sent all
-    for now_ns, due_ns, nbytes in told:
+    sent = passed(TokenBucket(rate, BURST), messages)
+    assert [due_ns for _, due_ns, _ in sent] == sorted(due_ns for _, due_ns, _ in sent)
+    free_ns = 0  # when a link at this rate, without bursts, would be idle again
+    for now_ns, due_ns, nbytes in sent:
         free_ns = max(free_ns, now_ns) + -(-nbytes * SECOND_NS // rate)
         assert now_ns <= due_ns <= free_ns
 
 
-def test_a_full_bucket_gives_a_burst_at_once_and_then_the_rate() -> None:
+def test_full_bucket_allows_an_immediate_burst_and_then_the_rate() -> None:
     bucket = TokenBucket(1_000_000, 10_000)
     full_ns, due_ns = bucket.take(0, 10_000, 5)
     assert due_ns == 5

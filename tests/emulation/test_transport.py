@@ -1,4 +1,4 @@
-"""A transport that stands for a slow link, over a real connection."""
+"""A transport that emulates a slow link over a real connection."""
 
 import asyncio
 import time
@@ -17,7 +17,7 @@ from greedw_daemon.system.tcp_info import tcp_info_of
 WAIT_S: Final = 20.0
 MBIT: Final = 16.0
 NBYTES: Final = 400_000
-"""Take 0.2 s at that rate."""
+"""Payload size that takes 0.2 s at ``MBIT``."""
 
 
 Scene = Callable[[SlowTransport, asyncio.StreamReader, Conditions], Awaitable[None]]
@@ -57,7 +57,9 @@ def play(tmp_path: Path) -> Callable[[Scene], None]:
     return run
 
 
-def test_bytes_arrive_whole_in_order_and_at_the_rate(play: Callable[[Scene], None]) -> None:
+def test_bytes_arrive_complete_in_order_and_at_the_configured_bandwidth(
+    play: Callable[[Scene], None],
+) -> None:
     async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         data = bytes(range(250)) * (NBYTES // 250)
         begin_s = time.monotonic()
@@ -71,53 +73,57 @@ def test_bytes_arrive_whole_in_order_and_at_the_rate(play: Callable[[Scene], Non
     play(scene)
 
 
-def test_a_link_goes_on_while_the_process_stands_still(play: Callable[[Scene], None]) -> None:
+def test_link_keeps_its_bandwidth_while_the_process_is_stalled(
+    play: Callable[[Scene], None],
+) -> None:
     async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         begin_s = time.monotonic()
         slow.write(bytes(5 * NBYTES))  # 1 s
         for _part in range(4):
             await reader.readexactly(NBYTES)
-            time.sleep(0.15)  # noqa: ASYNC251 - that is what this is about
+            time.sleep(0.15)  # noqa: ASYNC251 - blocks the loop on purpose
         await reader.readexactly(NBYTES)
-        told = tcp_info_of(slow)
-        assert told is not None
-        assert told.delivery_rate * 8 / 1e6 == pytest.approx(MBIT, rel=0.1)
-        assert time.monotonic() - begin_s < 1.35, "1 s, and 1.6 s if nothing left meanwhile"
+        info = tcp_info_of(slow)
+        assert info is not None
+        assert info.delivery_rate * 8 / 1e6 == pytest.approx(MBIT, rel=0.1)
+        assert time.monotonic() - begin_s < 1.35, (
+            "expected 1 s; 1.6 s if the link idled during stalls"
+        )
 
     play(scene)
 
 
-def test_the_kernel_seems_to_have_seen_a_slow_link(play: Callable[[Scene], None]) -> None:
+def test_tcp_info_reflects_the_emulated_link(play: Callable[[Scene], None]) -> None:
     async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         begin_s = time.monotonic()
         slow.write(bytes(NBYTES))
         await reader.readexactly(NBYTES)
         elapsed_s = time.monotonic() - begin_s
-        told = tcp_info_of(slow)
-        assert told is not None
-        assert told.acked_bytes >= NBYTES
-        assert told.busy_us - told.window_limited_us > 0.9 * elapsed_s * 1e6
-        assert told.delivery_rate * 8 / 1e6 < 1.1 * MBIT
+        info = tcp_info_of(slow)
+        assert info is not None
+        assert info.acked_bytes >= NBYTES
+        assert info.busy_us - info.window_limited_us > 0.9 * elapsed_s * 1e6
+        assert info.delivery_rate * 8 / 1e6 < 1.1 * MBIT
 
     play(scene)
 
 
-def test_no_rate_is_told_before_anything_has_passed_that_waited(
+def test_no_delivery_rate_is_reported_before_queued_data_has_passed(
     play: Callable[[Scene], None],
 ) -> None:
     async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
         for _time in range(2):
             slow.write(bytes(NBYTES // 4))
-            told = tcp_info_of(slow)
-            assert told is not None
-            assert told.delivery_rate == 0
+            info = tcp_info_of(slow)
+            assert info is not None
+            assert info.delivery_rate == 0
             await reader.readexactly(NBYTES // 4)
-            await asyncio.sleep(0.05)  # it sees that nothing waits any more
+            await asyncio.sleep(0.05)  # let the transport notice that its queue is empty
 
     play(scene)
 
 
-def test_a_small_message_of_another_connection_waits_for_a_piece_and_not_for_all(
+def test_small_message_on_another_connection_waits_for_only_one_piece(
     play: Callable[[Scene], None], tmp_path: Path
 ) -> None:
     async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:
@@ -131,18 +137,20 @@ def test_a_small_message_of_another_connection_waits_for_a_piece_and_not_for_all
     play(scene)
 
 
-def test_a_change_holds_for_what_waits_already(play: Callable[[Scene], None]) -> None:
-    async def scene(slow: SlowTransport, reader: asyncio.StreamReader, told: Conditions) -> None:
-        told.set("a", NodeConditions(0.5, 0))
+def test_bandwidth_change_applies_to_queued_data(play: Callable[[Scene], None]) -> None:
+    async def scene(
+        slow: SlowTransport, reader: asyncio.StreamReader, conditions: Conditions
+    ) -> None:
+        conditions.set("a", NodeConditions(0.5, 0))
         slow.write(bytes(8 * NBYTES))  # 51 s
         await reader.readexactly(1000)
-        told.set("a", NodeConditions())
+        conditions.set("a", NodeConditions())
         await reader.readexactly(8 * NBYTES - 1000)
 
     play(scene)
 
 
-def test_what_waits_is_dropped_with_an_abort_and_nothing_can_be_written_after_it(
+def test_abort_drops_queued_data_and_ignores_later_writes(
     play: Callable[[Scene], None],
 ) -> None:
     async def scene(slow: SlowTransport, reader: asyncio.StreamReader, _: Conditions) -> None:

@@ -1,4 +1,4 @@
-"""Forked processes: they find everything as those do that are started, and leave as little."""
+"""Forked processes see the same environment as spawned ones, and leave nothing behind."""
 
 import json
 import os
@@ -22,7 +22,7 @@ def texts(name):
 def open_file(link):
     try:
         leads_to = os.readlink(link)
-    except FileNotFoundError:  # that of the folder itself
+    except FileNotFoundError:  # the descriptor of the directory listing
         return ""
     return "" if leads_to.startswith("socket:") else f"{link.name} {leads_to.partition(':')[0]}"
 
@@ -48,31 +48,31 @@ if __name__ == "__main__":
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory):
-    """Let a module be loaded from here, and a fork server have loaded it."""
-    folder = tmp_path_factory.mktemp("modules")
-    (folder / "looks.py").write_text(LOOKS)
+def directory(tmp_path_factory):
+    """Yield a directory with an importable module that a fork server has loaded."""
+    directory = tmp_path_factory.mktemp("modules")
+    (directory / "looks.py").write_text(LOOKS)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ForkedPopen, "server", None)  # what other tests have comes back afterwards
-        patch.setenv("PYTHONPATH", str(folder))
+        patch.setattr(ForkedPopen, "server", None)  # restores the server of other tests afterwards
+        patch.setenv("PYTHONPATH", str(directory))
         patch.setenv("PYTHONUNBUFFERED", "1")
         with fork_server(["looks"]):
-            yield folder
+            yield directory
 
 
-def started(popen, folder, *arguments, **options):
+def started(popen, directory, *arguments, **options):
     command = [sys.executable, "-P", "-m", "looks", *arguments]
     piped = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    return popen(command, text=True, cwd=folder, **piped, **options)
+    return popen(command, text=True, cwd=directory, **piped, **options)
 
 
 def is_forked(process):
-    """Only one that was forked has a fork server of its own."""
+    """Return whether the process was forked, in which case it has its own fork server."""
     return any(map(is_fork_server, map(int, process.stdout.readline().split())))
 
 
 @pytest.mark.parametrize("place", [{"process_group": 0}, {"start_new_session": True}, {}])
-def test_forked_process_finds_all_as_a_started_one_does(folder, place):
+def test_forked_process_sees_the_same_environment_as_a_spawned_one(directory, place):
     found = []
     for popen in (subprocess.Popen, ForkedPopen):
         read, write = os.pipe()
@@ -80,7 +80,7 @@ def test_forked_process_finds_all_as_a_started_one_does(folder, place):
         os.close(write)
         environment = os.environ | {"GREEDW_MINE": "yes"}
         options = {"env": environment, "pass_fds": (read,)} | place
-        with started(popen, folder, "look", str(read), **options) as process:
+        with started(popen, directory, "look", str(read), **options) as process:
             os.close(read)
             out, err = process.communicate("given", 20)
         assert (process.returncode, err) == (7, "grüße\n")
@@ -90,15 +90,15 @@ def test_forked_process_finds_all_as_a_started_one_does(folder, place):
     assert true["parent"] == os.getpid()
 
 
-def test_process_is_started_where_libraries_could_have_been_told_something_else(folder):
+def test_process_is_spawned_if_its_environment_could_configure_libraries_differently(directory):
     for change, forks in (({}, True), ({"TERM": "x"}, True), ({"NUMBA_OPT": "0"}, False)):
-        with started(ForkedPopen, folder, "wait", env=os.environ | change) as process:
+        with started(ForkedPopen, directory, "wait", env=os.environ | change) as process:
             assert is_forked(process) is forks, change
             process.kill()
 
 
-def test_fork_server_of_a_process_ends_with_it(folder):
-    with started(ForkedPopen, folder, "wait") as process:
+def test_fork_server_of_a_process_ends_with_it(directory):
+    with started(ForkedPopen, directory, "wait") as process:
         (server,) = map(int, process.stdout.readline().split())
         assert Path(f"/proc/{server}").exists()
         process.send_signal(signal.SIGKILL)
@@ -106,4 +106,4 @@ def test_fork_server_of_a_process_ends_with_it(folder):
     until_s = time.monotonic() + 5
     while Path(f"/proc/{server}/fd").exists() and time.monotonic() < until_s:
         os.sched_yield()
-    assert is_fork_server(server), "nothing is known of it"
+    assert is_fork_server(server), "the PID is still recognized as a fork server's"

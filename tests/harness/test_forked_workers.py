@@ -1,4 +1,4 @@
-"""Workers can be forked: to start one costs a second, and the tests start hundreds."""
+"""Workers must be forkable: spawning one takes a second, and the tests start hundreds."""
 
 import sys
 
@@ -9,7 +9,7 @@ from tests.support.forked_process import ForkedPopen
 
 
 @pytest.mark.usefixtures("fork")
-def test_nothing_that_a_worker_is_told_keeps_it_from_being_forked():
+def test_worker_environment_does_not_prevent_forking():
     command = [sys.executable, "-P", "-m", "greedw_daemon.worker.main"]
     assert ForkedPopen.server is not None
     assert ForkedPopen.server.can_start(command, worker_environment(1))

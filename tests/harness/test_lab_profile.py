@@ -1,4 +1,4 @@
-"""What machines a profile gives a lab, and what is said of one that cannot be used."""
+"""The machines that a lab profile defines, and the errors for invalid profiles."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ def test_machines_are_repeated_until_there_are_enough() -> None:
     assert {node.up_mbit for node in nodes.values()} == {200}
 
 
-def test_a_file_in_toml_is_as_good_as_one_in_json(tmp_path: Path) -> None:
+def test_toml_and_json_profiles_are_equivalent(tmp_path: Path) -> None:
     toml, json = tmp_path / "a.toml", tmp_path / "a.json"
     toml.write_text("nodes = [{ count = 2, up_mbit = 50, down_mbit = 100 }, { slow = 4 }]")
     json.write_text('{"nodes": [{"count": 2, "up_mbit": 50, "down_mbit": 100}, {"slow": 4}]}')
@@ -32,8 +32,8 @@ def test_a_file_in_toml_is_as_good_as_one_in_json(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ('{"nodes": []}', "nodes must name a machine"),
-        ('{"nodes": [{"slow": 0.5}]}', "times slower"),
+        ('{"nodes": []}', "nodes must contain at least one machine"),
+        ('{"nodes": [{"slow": 0.5}]}', "slowdown must be from 1 to"),
         ('{"nodes": [{"up_mbit": -1}]}', "Mbit/s"),
         ('{"nodes": [{"count": 0}]}', "count must be"),
         ('{"nodes": [{"speed": 2}]}', "speed"),
@@ -41,7 +41,7 @@ def test_a_file_in_toml_is_as_good_as_one_in_json(tmp_path: Path) -> None:
         ("nodes", "a.json"),
     ],
 )
-def test_a_profile_that_cannot_be_used_is_named_with_the_reason(
+def test_invalid_profile_is_refused_with_its_path_and_the_reason(
     tmp_path: Path, text: str, complaint: str
 ) -> None:
     file = tmp_path / "a.json"
@@ -51,14 +51,14 @@ def test_a_profile_that_cannot_be_used_is_named_with_the_reason(
     assert str(file) in str(caught.value)
 
 
-def test_a_name_that_is_neither_profile_nor_file_gets_the_list() -> None:
+def test_unknown_profile_name_lists_the_built_in_profiles() -> None:
     with pytest.raises(ConfigError) as caught:
         load_profile("heterogenous")
     assert "heterogeneous-machines" in caught.value.hint
 
 
 @given(st.integers(0, 1000), st.integers(0, 1000))
-def test_changing_rates_follow_from_seed_and_number_alone(seed: int, number: int) -> None:
+def test_changing_bandwidths_depend_only_on_seed_and_number(seed: int, number: int) -> None:
     changes = ChangingLinks(mbit=(20.0, 200.0), seed=seed)
     rates = changes.bandwidths(number, NAMES)
     assert rates == changes.bandwidths(number, NAMES)
@@ -66,7 +66,7 @@ def test_changing_rates_follow_from_seed_and_number_alone(seed: int, number: int
     assert all(20 <= rate <= 200 for rate in rates.values())
 
 
-def test_a_lab_slows_all_down_by_no_less_than_its_machine_needs() -> None:
+def test_common_slowdown_applies_only_when_the_lab_exceeds_the_host() -> None:
     assert common_slowdown({"a": NodeConditions(slowdown=1000)}) == 1
     crowd = {str(number): NodeConditions() for number in range(1000)}
     assert common_slowdown(crowd) > 1

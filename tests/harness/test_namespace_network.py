@@ -1,4 +1,4 @@
-"""The network of namespaces, where the machine allows it: what passes, and what is left behind."""
+"""The namespace network, if the host allows it: partitions, bandwidth limits and cleanup."""
 
 import subprocess
 import sys
@@ -44,7 +44,7 @@ def network() -> Iterator[FaultyNamespaces]:
 
 
 def placed(network: FaultyNamespaces, name: str) -> tuple[list[str], str, str]:
-    """Return how a daemon is started, and where the others reach it."""
+    """Return the command prefix that runs Python on a node, and the node's host and port."""
     daemon = DaemonProcess(name, Path("nowhere"), tag="")
     network.before_start(daemon)
     port = daemon.listen.rpartition(":")[2]
@@ -53,7 +53,7 @@ def placed(network: FaultyNamespaces, name: str) -> tuple[list[str], str, str]:
 
 @pytest.fixture
 def at_b(network: FaultyNamespaces) -> Iterator[tuple[str, str]]:
-    """Serve echoes at b."""
+    """Run an echo server on b."""
     prefix, host, port = placed(network, "b")
     with subprocess.Popen(
         [*prefix, SERVE, host, port], stdout=subprocess.PIPE, text=True
@@ -67,7 +67,7 @@ def at_b(network: FaultyNamespaces) -> Iterator[tuple[str, str]]:
 def call(
     network: FaultyNamespaces, name: str, target: tuple[str, str], *, wait_s: float, size: int = 1
 ) -> float | None:
-    """Return how long an echo of b took, or None where it did not come."""
+    """Return the round-trip time of an echo from b in seconds, or None if it failed."""
     prefix, _, _ = placed(network, name)
     done = subprocess.run(
         [*prefix, CALL, *target, str(wait_s), str(size)],
@@ -79,7 +79,7 @@ def call(
     return float(done.stdout) if done.returncode == 0 else None
 
 
-def test_partition_is_silent_between_its_groups_only_and_heals(
+def test_partition_drops_traffic_only_between_its_groups_and_heals(
     network: FaultyNamespaces, at_b: tuple[str, str]
 ) -> None:
     assert call(network, "a", at_b, wait_s=5) is not None
@@ -90,7 +90,9 @@ def test_partition_is_silent_between_its_groups_only_and_heals(
     assert call(network, "a", at_b, wait_s=5) is not None
 
 
-def test_limit_is_kept_and_lifted(network: FaultyNamespaces, at_b: tuple[str, str]) -> None:
+def test_bandwidth_limit_is_enforced_and_can_be_lifted(
+    network: FaultyNamespaces, at_b: tuple[str, str]
+) -> None:
     network.limit("a", 8.0)
     limited_s = call(network, "a", at_b, wait_s=5, size=500_000)
     assert limited_s is not None
@@ -105,5 +107,5 @@ def test_network_leaves_nothing_behind(network: FaultyNamespaces) -> None:
     network.partition("a", "b")
     network.close()
     for command in (["ip", "netns"], ["ip", "-brief", "link"]):
-        told = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        assert network.tag not in told
+        listing = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        assert network.tag not in listing

@@ -1,4 +1,4 @@
-"""The network of relays between daemons: what passes, what does not, and how fast."""
+"""The relay network between daemons: forwarding, partitions, latency and bandwidth limits."""
 
 import contextlib
 import socket
@@ -37,25 +37,25 @@ def daemon_b(network: RelayNetwork) -> Iterator[socket.socket]:
 
 @pytest.fixture
 def dial(network: RelayNetwork, daemon_b: socket.socket) -> Iterator[Callable[[str], Ends]]:
-    """Connect to b by its relay; return the dialler's end and, with the Hello read, the other."""
+    """Yield a function that connects to b's relay, consumes the Hello and returns both ends."""
     with contextlib.ExitStack() as stack:
 
         def connect(name: str) -> Ends:
-            dialler = stack.enter_context(call(network, name))
+            client = stack.enter_context(call(network, name))
             accepted = stack.enter_context(daemon_b.accept()[0])
             accepted.settimeout(PASS_S)
             size = len(hello_of(name))
             assert receive(accepted, size) == hello_of(name)
-            return dialler, accepted
+            return client, accepted
 
         yield connect
 
 
 def call(network: RelayNetwork, name: str) -> socket.socket:
     address = network.address_of("b")
-    dialler = socket.create_connection((address.host, address.port), PASS_S)
-    dialler.sendall(hello_of(name))
-    return dialler
+    client = socket.create_connection((address.host, address.port), PASS_S)
+    client.sendall(hello_of(name))
+    return client
 
 
 def hello_of(name: str) -> bytes:
@@ -83,20 +83,22 @@ def is_silent(end: socket.socket) -> bool:
     return False
 
 
-def test_bytes_pass_both_ways_and_each_end_is_closed_by_itself(dial: Callable[[str], Ends]) -> None:
-    dialler, accepted = dial("a")
+def test_bytes_pass_in_both_directions_and_each_direction_closes_separately(
+    dial: Callable[[str], Ends],
+) -> None:
+    client, accepted = dial("a")
     payload = bytes(range(256)) * 2000
-    dialler.sendall(payload)
+    client.sendall(payload)
     assert receive(accepted, len(payload)) == payload
-    dialler.shutdown(socket.SHUT_WR)
+    client.shutdown(socket.SHUT_WR)
     assert accepted.recv(1) == b""
     accepted.sendall(b"still open")
-    assert receive(dialler, 10) == b"still open"
+    assert receive(client, 10) == b"still open"
     accepted.close()
-    assert dialler.recv(1) == b""
+    assert client.recv(1) == b""
 
 
-def test_partition_is_silent_and_what_waited_passes_when_it_heals(
+def test_partition_holds_data_and_delivers_it_after_healing(
     network: RelayNetwork, dial: Callable[[str], Ends]
 ) -> None:
     of_a, at_b = dial("a")
@@ -128,26 +130,26 @@ def test_end_of_file_and_reset_do_not_pass_a_partition(
         assert at_b.recv(1) == b""
 
 
-def test_one_way_that_is_held_leaves_the_other_open(
+def test_holding_one_direction_leaves_the_other_open(
     network: RelayNetwork, dial: Callable[[str], Ends]
 ) -> None:
-    dialler, accepted = dial("a")
+    client, accepted = dial("a")
     network.hold("b", "a")
-    dialler.sendall(b"there")
+    client.sendall(b"there")
     assert receive(accepted, 5) == b"there"
     accepted.sendall(b"back")
-    assert is_silent(dialler)
+    assert is_silent(client)
     network.heal()
-    assert receive(dialler, 4) == b"back"
+    assert receive(client, 4) == b"back"
 
 
 def test_cut_resets_connections_and_refuses_new_ones_until_it_heals(
     network: RelayNetwork, dial: Callable[[str], Ends]
 ) -> None:
-    dialler, accepted = dial("a")
+    client, accepted = dial("a")
     of_c, at_b = dial("c")
     network.cut("a", "b")
-    for end in (dialler, accepted):
+    for end in (client, accepted):
         with pytest.raises(ConnectionResetError):
             end.recv(1)
     with pytest.raises(ConnectionResetError), call(network, "a") as refused:
@@ -155,34 +157,34 @@ def test_cut_resets_connections_and_refuses_new_ones_until_it_heals(
     of_c.sendall(b"c")
     assert receive(at_b, 1) == b"c"
     network.heal()
-    dialler, accepted = dial("a")
-    dialler.sendall(b"again")
+    client, accepted = dial("a")
+    client.sendall(b"again")
     assert receive(accepted, 5) == b"again"
 
 
-def test_dial_is_reset_while_the_daemon_does_not_listen(
+def test_connection_is_reset_while_the_daemon_is_not_listening(
     network: RelayNetwork, daemon_b: socket.socket
 ) -> None:
     daemon_b.close()
-    with call(network, "a") as dialler, pytest.raises(ConnectionResetError):
-        dialler.recv(1)
+    with call(network, "a") as client, pytest.raises(ConnectionResetError):
+        client.recv(1)
 
 
-def test_delay_holds_each_byte_back_and_not_the_rate(
+def test_delay_adds_latency_without_limiting_bandwidth(
     network: RelayNetwork, dial: Callable[[str], Ends]
 ) -> None:
-    dialler, accepted = dial("a")
+    client, accepted = dial("a")
     network.delay("a", "b", 0.1)
     begin_s = time.monotonic()
-    dialler.sendall(bytes(2_000_000))
+    client.sendall(bytes(2_000_000))
     assert receive(accepted, 1)
-    # The relay's loop has a clock of whole milliseconds.
+    # The relay's event loop has a clock resolution of 1 ms.
     assert time.monotonic() - begin_s >= 0.09
     assert len(receive(accepted, 1_999_999)) == 1_999_999
-    # Thirty pieces of 64 KiB, each 0.1 s after the one before, would take three.
+    # If the delay accumulated over the 30 pieces of 64 KiB, they would take 3 s.
     assert time.monotonic() - begin_s < 2.5
     accepted.sendall(b"at once")
-    assert receive(dialler, 7) == b"at once"
+    assert receive(client, 7) == b"at once"
 
 
 def test_limit_of_a_node_is_shared_by_its_connections(
@@ -191,9 +193,10 @@ def test_limit_of_a_node_is_shared_by_its_connections(
     first, second = dial("a"), dial("a")
     network.limit("a", 8.0)
     begin_s = time.monotonic()
-    for dialler, _ in (first, second):
-        dialler.sendall(bytes(100_000))
+    for client, _ in (first, second):
+        client.sendall(bytes(100_000))
     for _, accepted in (first, second):
         assert len(receive(accepted, 100_000)) == 100_000
-    # 0.2 s at 1 MB/s, less what a limit makes up for after a pause; alone, each would take 0.1.
+    # 0.2 s at 1 MB/s, minus the burst allowed after a pause. With separate limits it would be 0.1
+    # s.
     assert 0.15 <= time.monotonic() - begin_s < 3

@@ -1,4 +1,4 @@
-"""Real daemons on loopback, and the real command: nothing here stands in for anything."""
+"""Fixtures for end-to-end tests: real daemons on loopback and the real CLI, without mocks."""
 
 import contextlib
 import json
@@ -34,7 +34,7 @@ class Answer:
     err: str
 
     def json(self) -> dict[str, Any]:
-        """Return stdout as the one object that it must be."""
+        """Check that the command succeeded, and parse its stdout as one JSON object."""
         assert self.code == 0, self
         answer: dict[str, Any] = json.loads(self.out)
         return answer
@@ -46,12 +46,12 @@ def _command_of(arguments: tuple[object, ...]) -> list[str]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _fork(fork: None) -> None:
-    """Let what the fixtures below start be forked from a process that has loaded the code."""
+    """Fork the processes of the fixtures below from a server that has imported the code."""
 
 
 @pytest.fixture(scope="session")
 def greedw() -> Callable[..., Answer]:
-    """Run the command in a process of its own."""
+    """Return a function that runs the CLI in a subprocess and waits for it."""
 
     def run(*arguments: object, given: str = "", limit_s: float = COMMAND_S) -> Answer:
         piped = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -68,7 +68,7 @@ def greedw() -> Callable[..., Answer]:
 
 @pytest.fixture
 def start_greedw() -> Iterator[Callable[..., subprocess.Popen[str]]]:
-    """Start the command in a process group of its own, as a shell does."""
+    """Yield a function that starts the CLI in its own process group, as a shell does."""
     started: list[subprocess.Popen[str]] = []
 
     def start(*arguments: object, **options: Any) -> subprocess.Popen[str]:
@@ -91,8 +91,8 @@ def closing(cluster: LocalCluster) -> Generator[LocalCluster]:
     try:
         yield cluster
     finally:
-        sys.stdout.write(cluster.log_tails(40))  # pytest shows it with a failure
-        for daemon in cluster.daemons.values():  # to leave one after another takes seconds
+        sys.stdout.write(cluster.log_tails(40))  # pytest shows this output on failure
+        for daemon in cluster.daemons.values():  # a graceful shutdown takes seconds
             daemon.signal(signal.SIGKILL)
         cluster.close()
     assert cluster.leftovers() == []
@@ -100,7 +100,7 @@ def closing(cluster: LocalCluster) -> Generator[LocalCluster]:
 
 @pytest.fixture
 def prepare() -> Iterator[Callable[..., LocalCluster]]:
-    """Prepare clusters; whatever was started is ended, and must leave nothing."""
+    """Yield a factory of unstarted clusters. Teardown stops them and checks for leftovers."""
     with contextlib.ExitStack() as stack:
 
         def make(*names: str) -> LocalCluster:
@@ -111,7 +111,7 @@ def prepare() -> Iterator[Callable[..., LocalCluster]]:
 
 @pytest.fixture
 def form(prepare: Callable[..., LocalCluster]) -> Callable[..., LocalCluster]:
-    """Start daemons and make them one cluster; options are a daemon's environment."""
+    """Return a factory of running clusters; keyword arguments are per-daemon environments."""
 
     def make(*names: str, **environments: dict[str, str]) -> LocalCluster:
         cluster = prepare(*names)
@@ -126,7 +126,7 @@ def form(prepare: Callable[..., LocalCluster]) -> Callable[..., LocalCluster]:
 
 @pytest.fixture(scope="module")
 def four() -> Iterator[LocalCluster]:
-    """Serve a module's tests with one cluster of four, none of which dies."""
+    """Yield a cluster of four that a module's tests share. Tests must not kill its daemons."""
     with closing(LocalCluster(["a", "b", "c", "d"], popen=ForkedPopen)) as cluster:
         cluster.start()
         cluster.form()
@@ -135,7 +135,7 @@ def four() -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[LocalCluster]:
-    """Serve a module's tests with one cluster of two, none of which dies."""
+    """Yield a cluster of two that a module's tests share. Tests must not kill its daemons."""
     with closing(LocalCluster(["a", "b"], popen=ForkedPopen)) as cluster:
         cluster.start()
         cluster.form()
@@ -144,7 +144,10 @@ def pair() -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def networked() -> Iterator[Callable[..., LocalCluster]]:
-    """Form clusters whose network, relays by default, can fail; logs tell of every commit."""
+    """Yield a factory of clusters on a fault-injecting network, by default of relays.
+
+    The daemons log at debug level, which includes every commit.
+    """
     with contextlib.ExitStack() as stack:
 
         def make(
@@ -153,9 +156,11 @@ def networked() -> Iterator[Callable[..., LocalCluster]]:
             network: DaemonNetwork | None = None,
             slowdown: float | dict[str, float] | None = None,
         ) -> LocalCluster:
-            told = {"GREEDW_LOG_LEVEL": "debug"}
+            environment = {"GREEDW_LOG_LEVEL": "debug"}
             connected = network or RelayNetwork(names)
-            cluster = LocalCluster(names, environment=told, network=connected, popen=ForkedPopen)
+            cluster = LocalCluster(
+                names, environment=environment, network=connected, popen=ForkedPopen
+            )
             stack.enter_context(closing(cluster))
             if slowdown is not None:
                 each = slowdown if isinstance(slowdown, dict) else dict.fromkeys(names, slowdown)
@@ -169,21 +174,23 @@ def networked() -> Iterator[Callable[..., LocalCluster]]:
 
 @pytest.fixture(scope="session")
 def write_digits() -> Callable[[Path, int], Path]:
-    """Write a folder of IDX files with some of the embedded digits, from ``first`` on."""
+    """Return a function that writes embedded digits as IDX files, starting at ``first``."""
 
-    def write(folder: Path, first: int) -> Path:
+    def write(directory: Path, first: int) -> Path:
         embedded = load_digits("")
-        folder.mkdir()
-        _write_part(folder, "train", embedded.train, first, SMALL_SAMPLES)
-        _write_part(folder, "t10k", embedded.held_out, first, SMALL_HELD_OUT)
-        return folder
+        directory.mkdir()
+        _write_part(directory, "train", embedded.train, first, SMALL_SAMPLES)
+        _write_part(directory, "t10k", embedded.held_out, first, SMALL_HELD_OUT)
+        return directory
 
     return write
 
 
-def _write_part(folder: Path, prefix: str, digits: Digits, first: int, count: int) -> None:
+def _write_part(directory: Path, prefix: str, digits: Digits, first: int, count: int) -> None:
     images = digits.images[first : first + count].tobytes()
     labels = digits.labels[first : first + count].tobytes()
     header = struct.pack(">IIII", 0x803, count, SIDE, SIDE)
-    (folder / f"{prefix}-images-idx3-ubyte").write_bytes(header + images)
-    (folder / f"{prefix}-labels-idx1-ubyte").write_bytes(struct.pack(">II", 0x801, count) + labels)
+    (directory / f"{prefix}-images-idx3-ubyte").write_bytes(header + images)
+    (directory / f"{prefix}-labels-idx1-ubyte").write_bytes(
+        struct.pack(">II", 0x801, count) + labels
+    )

@@ -1,4 +1,4 @@
-"""Machines that can only dial out: two with a firewall like a home router's, and an open one."""
+"""Two outbound-only machines behind home-router firewalls, and one reachable machine."""
 
 import shutil
 import subprocess
@@ -45,7 +45,7 @@ def _routers_are_possible() -> bool:
 
 
 def _close(network: FaultyNamespaces, name: str) -> subprocess.CompletedProcess[str]:
-    """Let nobody dial a machine; what it has dialled itself passes both ways."""
+    """Block incoming connections to a machine. Its outbound connections work normally."""
     command = [*network.prefix_of(name), "nft", "-f", "-"]
     return subprocess.run(command, input=ROUTER, text=True, capture_output=True, check=False)
 
@@ -60,43 +60,43 @@ def cluster() -> Iterator[LocalCluster]:
         assert closed.returncode == 0, closed.stderr
     with closing(LocalCluster(NAMES, network=network)) as made:
         made.start()
-        made.call(made.first, "init", "the cluster to be founded", name="home")
+        made.call(made.first, "init", "the cluster to be created", name="home")
         for name in CLOSED:
             made.join(name, by=OPEN)
         yield made
 
 
-def test_two_machines_behind_routers_train_with_an_open_one_and_everybody_knows_how(
+def test_outbound_only_machines_train_through_a_reachable_one_and_are_reported(
     cluster: LocalCluster,
 ) -> None:
     office, den, loft = cluster.daemons.values()
     cluster.wait_for(
         lambda: alive_members(office.status()) == sorted(NAMES), SETTLED_S, "three members"
     )
-    # Of the six links between three machines the two between those behind routers are none.
+    # Of the six directed links, the two between the outbound-only machines do not exist.
     cluster.wait_for(
         lambda: {d.call("topology")["links_wanted"] for d in (office, den, loft)} == {4},
         SETTLED_S,
-        "everybody to know who cannot connect",
+        "all nodes to learn of the unreachable pair",
     )
-    with pytest.raises(DaemonError, match="no tree joins"):
+    with pytest.raises(DaemonError, match="no tree connects"):
         den.call("foresee", changes=["drop=office"])
 
     job = Training.start(cluster, office, batch=1000)
-    told = job.wait_for_end((office, den, loft), TRAIN_S)
-    assert {each["state"] for each in told.values()} == {"finished"}
-    assert len({each["digests"][name] for name, each in told.items()}) == 1
+    ended = job.wait_for_end((office, den, loft), TRAIN_S)
+    assert {each["state"] for each in ended.values()} == {"finished"}
+    assert len({each["digests"][name] for name, each in ended.items()}) == 1
     assert all(OPEN in (e["node"], e["parent"]) for e in loft.call("topology")["edges"])
 
     for daemon in (den, loft):
-        assert "only dial out" in dials_only_line(ControlClient(daemon.state_dir, 20))
+        assert "only connect outbound" in dials_only_line(ControlClient(daemon.state_dir, 20))
     assert dials_only_line(ControlClient(office.state_dir, 20)) == ""
     found = {finding.subject: finding for finding in daemon_findings(den.state_dir)}
     assert found["port"].verdict is Verdict.OK
-    assert found["port"].text.startswith("dials out only: 198.18.0.2:7946 cannot be dialled by off")
+    assert found["port"].text.startswith("outbound only: 198.18.0.2:7946 is not reachable from off")
     assert "port 7946" in found["port"].advice
 
-    # Who does not answer any more is not ok, however well the link was known.
+    # A peer that stops responding gets a warning, even if its link was measured before.
     office.freeze()
     found = {finding.subject: finding for finding in daemon_findings(den.state_dir)}
     office.thaw()
@@ -104,7 +104,7 @@ def test_two_machines_behind_routers_train_with_an_open_one_and_everybody_knows_
     assert found["clock"].verdict is Verdict.WARN
 
 
-def test_machine_whose_packets_are_lost_freezes_and_is_taken_back_when_they_pass_again(
+def test_partitioned_machine_freezes_and_rejoins_when_the_partition_heals(
     cluster: LocalCluster,
 ) -> None:
     cluster.wait_for_members(NAMES, SETTLED_S)
@@ -112,7 +112,10 @@ def test_machine_whose_packets_are_lost_freezes_and_is_taken_back_when_they_pass
     cluster.network.partition([lost.name], [daemon.name for daemon in others])
     try:
         cluster.wait_for(
-            lambda: lost.status()["state"] == "frozen", SETTLED_S, "it to freeze", log_source=lost
+            lambda: lost.status()["state"] == "frozen",
+            SETTLED_S,
+            "the partitioned node to freeze",
+            log_source=lost,
         )
         for daemon in others:
             assert daemon.status()["state"] == "member"

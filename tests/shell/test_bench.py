@@ -1,4 +1,4 @@
-"""``greedw bench allreduce`` on real daemons: every plan, odd sizes, and what must stop it."""
+"""``greedw bench allreduce`` on real daemons: all plans, odd sizes and error cases."""
 
 import signal
 import subprocess
@@ -34,16 +34,16 @@ def jobs_at(cluster: LocalCluster) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_every_plan_is_measured_and_every_result_exact(
+def test_every_plan_is_measured_and_gives_exact_results(
     three: LocalCluster, start_greedw: Start
 ) -> None:
-    order = ["bench", "allreduce", "--state-dir", three.first.state_dir, "--bytes", "100kB"]
+    arguments = ["bench", "allreduce", "--state-dir", three.first.state_dir, "--bytes", "100kB"]
     for plan in PlanStyle:
-        order += ["--plan", plan.value]
-    out, err = start_greedw(*order, "--rounds", 2).communicate(timeout=BENCH_S)
-    told = out.splitlines()
-    assert "100 kB on 3 nodes" in told[0], err
-    rows = [line.split() for line in told[told.index("") + 2 :] if line]
+        arguments += ["--plan", plan.value]
+    out, err = start_greedw(*arguments, "--rounds", 2).communicate(timeout=BENCH_S)
+    lines = out.splitlines()
+    assert "100 kB on 3 nodes" in lines[0], err
+    rows = [line.split() for line in lines[lines.index("") + 2 :] if line]
     assert [row[0] for row in rows if "changed" not in row] == [plan.value for plan in PlanStyle]
     assert {job["state"] for job in jobs_at(three)} == {"finished"}
     assert {job["accuracy"] for job in jobs_at(three)} == {1.0}
@@ -51,9 +51,7 @@ def test_every_plan_is_measured_and_every_result_exact(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nbytes", [4, 5, 1_000_001])
-def test_sizes_that_divide_by_nothing_are_exact_as_well(
-    three: LocalCluster, greedw: Run, nbytes: int
-) -> None:
+def test_unaligned_sizes_give_exact_results(three: LocalCluster, greedw: Run, nbytes: int) -> None:
     at = ("--state-dir", three.daemons["lab-2"].state_dir)
     answer = greedw("bench", "allreduce", *at, "--bytes", nbytes, "--rounds", 3, "--json").json()
     assert (answer["nodes"], answer["bytes"]) == (3, nbytes)
@@ -63,32 +61,34 @@ def test_sizes_that_divide_by_nothing_are_exact_as_well(
     assert plan["depth"] >= 1
     assert plan["predicted_s"] > 0
     assert set(plan["sent_bytes"]) == {"lab-0", "lab-1", "lab-2"}
-    # Up one edge and down the other, in a tree: four times the bytes in all, and frames.
+    # Each of the tree's two edges carries the payload up and down, plus frame headers.
     assert sum(plan["sent_bytes"].values()) >= 4 * FLOAT_BYTES * -(-nbytes // FLOAT_BYTES)
 
 
 @pytest.mark.slow
-def test_neither_checkpoints_nor_shares_come_of_it(three: LocalCluster, greedw: Run) -> None:
+def test_benchmark_writes_no_checkpoints_and_does_not_skew_shares(
+    three: LocalCluster, greedw: Run
+) -> None:
     job = Training.start(three, three.first, epochs=1)
     job.wait_for_end(three.daemons.values(), 60)
-    paces = [member["compute_ms"] for member in three.first.status()["members"]]
-    assert all(paces)
+    compute_times = [member["compute_ms"] for member in three.first.status()["members"]]
+    assert all(compute_times)
     before = three.first.status()["topology"]["shares"]
     kept = {path.name for path in three.first.state_dir.glob("checkpoints/*")}
     greedw(
         "bench", "allreduce", "--state-dir", three.first.state_dir, "--rounds", 3, "--json"
     ).json()
     now = {path.name for path in three.first.state_dir.glob("checkpoints/*")}
-    assert now <= {*kept, job.id}, "the training's last one may be written meanwhile"
+    assert now <= {*kept, job.id}, "only the training job may write a checkpoint"
     again = Training.start(three, three.first, epochs=1)
     again.wait_for_end(three.daemons.values(), 60)
     after = three.first.status()["topology"]["shares"]
     assert sum(after.values()) == sum(before.values())
-    assert min(after.values()) > sum(after.values()) // 8, "nobody seemed infinitely fast"
+    assert min(after.values()) > sum(after.values()) // 8, "no node appeared infinitely fast"
 
 
 @pytest.mark.slow
-def test_while_a_job_runs_nothing_is_measured(three: LocalCluster, greedw: Run) -> None:
+def test_benchmark_is_refused_while_a_job_runs(three: LocalCluster, greedw: Run) -> None:
     job = Training.start(three, three.first, epochs=1000)
     try:
         answer = greedw("bench", "allreduce", "--state-dir", three.first.state_dir)
@@ -100,7 +100,7 @@ def test_while_a_job_runs_nothing_is_measured(three: LocalCluster, greedw: Run) 
 
 
 @pytest.mark.slow
-def test_an_interruption_ends_the_job_everywhere(three: LocalCluster, start_greedw: Start) -> None:
+def test_ctrl_c_stops_the_benchmark_job(three: LocalCluster, start_greedw: Start) -> None:
     at = ("--state-dir", three.first.state_dir)
     known = {job["id"] for job in jobs_at(three)}
     command = start_greedw("bench", "allreduce", *at, "--rounds", 50_000, "--bytes", 4096)
@@ -111,7 +111,7 @@ def test_an_interruption_ends_the_job_everywhere(three: LocalCluster, start_gree
 
     job = three.wait_for(runs, 60, "the all-reduce to run")
     assert job not in known
-    time.sleep(0.7)  # so that the command has had an answer that names the job
+    time.sleep(0.7)  # let the command receive the reply with the job ID
     command.send_signal(signal.SIGINT)
     out, err = command.communicate(timeout=60)
     assert (command.returncode, out) == (130, ""), err
@@ -119,13 +119,13 @@ def test_an_interruption_ends_the_job_everywhere(three: LocalCluster, start_gree
     assert ended["state"] == "stopped"
 
 
-def test_a_member_that_cannot_be_reached_is_named(three: LocalCluster, greedw: Run) -> None:
+def test_unreachable_member_is_named(three: LocalCluster, greedw: Run) -> None:
     three.daemons["lab-1"].kill()
     try:
         three.wait_for(
             lambda: any(m["state"] != "alive" for m in three.first.status()["members"]),
             20,
-            "lab-1 to be missed",
+            "lab-1 to be detected as failed",
         )
         answer = greedw("bench", "allreduce", "--state-dir", three.first.state_dir)
         assert answer.code == 4
@@ -135,20 +135,20 @@ def test_a_member_that_cannot_be_reached_is_named(three: LocalCluster, greedw: R
 
 
 @pytest.mark.slow
-def test_a_node_alone_has_nothing_to_measure(greedw: Run) -> None:
-    with LocalCluster(["solo"], popen=ForkedPopen) as alone:
-        alone.start()
-        alone.form()
-        answer = greedw("bench", "allreduce", "--state-dir", alone.first.state_dir)
+def test_benchmark_is_refused_on_a_single_node(greedw: Run) -> None:
+    with LocalCluster(["solo"], popen=ForkedPopen) as single:
+        single.start()
+        single.form()
+        answer = greedw("bench", "allreduce", "--state-dir", single.first.state_dir)
         assert answer.code == 1
         assert "at least two members" in answer.err
         assert "--local" in answer.err
 
 
 @pytest.mark.slow
-def test_local_daemons_are_measured_and_leave_nothing_behind(start_greedw: Start) -> None:
-    order = ["bench", "allreduce", "--local", 2, "--bytes", "4kB", "--rounds", 2]
-    command = start_greedw(*order)
+def test_local_option_benchmarks_temporary_daemons(start_greedw: Start) -> None:
+    arguments = ["bench", "allreduce", "--local", 2, "--bytes", "4kB", "--rounds", 2]
+    command = start_greedw(*arguments)
     out, err = command.communicate(timeout=BENCH_S)
     assert command.returncode == 0, err
     assert "on 2 nodes" in out

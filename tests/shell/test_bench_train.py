@@ -1,4 +1,4 @@
-"""``greedw bench train`` with real daemons: all runs learn the same, and none is run twice."""
+"""``greedw bench train`` on real daemons: all runs have equal losses, and none is repeated."""
 
 import json
 import subprocess
@@ -11,37 +11,37 @@ import pytest
 BENCH_S: Final = 300.0
 PROFILE: Final = {"nodes": [{}, {"slow": 4}]}
 SLOW_ALL: Final = 16
-"""A share of the faster node then takes 40 ms, most of it asleep. With 5 ms it seemed as busy as
-the other one whenever it had waited for a core."""
+"""Slowdown of all nodes. The faster node's share then takes 40 ms, mostly spent sleeping. At 5 ms,
+any wait for a core made it appear as busy as the slower node."""
 
 Start = Callable[..., "subprocess.Popen[str]"]
 
 
 @pytest.mark.slow
-def test_runs_differ_in_time_alone_and_are_kept(start_greedw: Start, tmp_path: Path) -> None:
+def test_runs_have_equal_losses_and_are_cached(start_greedw: Start, tmp_path: Path) -> None:
     profile = tmp_path / "two.json"
     profile.write_text(json.dumps(PROFILE))
-    order = ["bench", "train", "-n", 2, "--models", "mnist-2nn", "--plans", "greedw,star"]
-    order += ["--profiles", profile, "--rounds", 8, "--batch", 512, "--slow-all", SLOW_ALL]
-    order += ["--output", tmp_path / "results", "--json"]
+    arguments = ["bench", "train", "-n", 2, "--models", "mnist-2nn", "--plans", "greedw,star"]
+    arguments += ["--profiles", profile, "--rounds", 8, "--batch", 512, "--slow-all", SLOW_ALL]
+    arguments += ["--output", tmp_path / "results", "--json"]
 
     def answer(*more: str) -> dict[str, Any]:
-        out, err = start_greedw(*order, *more).communicate(timeout=BENCH_S)
+        out, err = start_greedw(*arguments, *more).communicate(timeout=BENCH_S)
         assert out, err
-        told: dict[str, Any] = json.loads(out)
-        return told
+        results: dict[str, Any] = json.loads(out)
+        return results
 
     first = answer("--division", "on", "--shares", "equal", "--stealing", "off")
     assert [run["plan"] for run in first["runs"]] == ["greedw", "star"]
-    told = answer("--shares", "equal,adaptive", "--plans", "greedw,alone")
-    alone = [run for run in told["runs"] if run["plan"] == "alone"]
-    assert [(run["nodes"], run["bytes_per_round"]) for run in alone] == [(1, 0)]
-    assert first["runs"][0] in told["runs"], "it was not run again"
-    losses = [run["losses"] for run in (*told["runs"], *first["runs"])]
+    results = answer("--shares", "equal,adaptive", "--plans", "greedw,alone")
+    solo = [run for run in results["runs"] if run["plan"] == "alone"]
+    assert [(run["nodes"], run["bytes_per_round"]) for run in solo] == [(1, 0)]
+    assert first["runs"][0] in results["runs"], "the cached run was reused"
+    losses = [run["losses"] for run in (*results["runs"], *first["runs"])]
     assert {len(each) for each in losses} == {8}
     for each in losses[1:]:
         assert each == pytest.approx(losses[0], rel=1e-4)
-    for run in told["runs"]:
-        assert set(run["idle"]) == {"lab-0", "lab-1"} - ({"lab-1"} if run in alone else set())
+    for run in results["runs"]:
+        assert set(run["idle"]) == {"lab-0", "lab-1"} - ({"lab-1"} if run in solo else set())
         if run["shares"] == "equal" and not run["stealing"]:
-            assert run["idle"]["lab-0"] > 0.4, "the other one is four times slower"
+            assert run["idle"]["lab-0"] > 0.4, "lab-1 is four times slower"

@@ -1,4 +1,4 @@
-"""A job that is called off while it is loaded does not run, and leaves no worker."""
+"""A job that is canceled while it loads does not run and leaves no worker behind."""
 
 import signal
 
@@ -15,15 +15,15 @@ if os.environ.get("HOLDS"):
     while not pathlib.Path({gate!r}).exists():
         time.sleep(0.05)
 """
-"""A member with that variable loads it when the gate is open."""
+"""Program suffix: on a member with ``HOLDS`` set, loading blocks until the gate file exists."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("slow", "way"), [("a", "Ctrl-C"), ("b", "Ctrl-C"), ("b", "stop"), ("a", "stop")]
+    ("slow", "method"), [("a", "Ctrl-C"), ("b", "Ctrl-C"), ("b", "stop"), ("a", "stop")]
 )
-def test_job_that_is_called_off_while_a_member_loads_it_does_not_run(
-    form, greedw, start_greedw, tmp_path, slow, way
+def test_job_canceled_while_a_member_loads_it_does_not_run(
+    form, greedw, start_greedw, tmp_path, slow, method
 ):
     allowed = {"GREEDW_PROGRAMS": "members"}
     cluster = form("a", "b", **{"a": allowed, "b": allowed, slow: allowed | {"HOLDS": "1"}})
@@ -32,14 +32,14 @@ def test_job_that_is_called_off_while_a_member_loads_it_does_not_run(
     path.write_text(TINY + HELD.format(reached=str(reached), gate=str(gate)))
     command = start_greedw("train", path, "--epochs", 10_000, *here)
     cluster.wait_for(reached.exists, WAIT_S, f"{slow} to load the job")
-    if way == "stop":
+    if method == "stop":
         stopped = greedw("stop", *here)
         assert stopped.code == 0, stopped
     else:
         command.send_signal(signal.SIGINT)
     _, err = command.communicate(timeout=WAIT_S)
-    code, said = (1, "stopped by a user") if way == "stop" else (130, "called off")
-    assert (command.returncode, said in err) == (code, True), err
+    code, message = (1, "stopped by a user") if method == "stop" else (130, "is canceled")
+    assert (command.returncode, message in err) == (code, True), err
 
     def is_gone():
         return not any(d.children() or d.newest_job() for d in cluster.daemons.values())

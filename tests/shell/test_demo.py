@@ -1,4 +1,4 @@
-"""The first command that a newcomer runs."""
+"""``greedw demo``, the first command that a new user runs."""
 
 import json
 import os
@@ -18,7 +18,7 @@ from greedw_daemon.harness.process import TAG_VARIABLE
 
 DEMO_S: Final = 120.0
 EPOCHS: Final = 7
-"""So many that a machine has the time to die and come back."""
+"""Enough epochs for a machine to be killed and to rejoin."""
 
 Run = Callable[..., Any]
 Start = Callable[..., subprocess.Popen[str]]
@@ -26,7 +26,7 @@ Start = Callable[..., subprocess.Popen[str]]
 
 @pytest.fixture
 def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Give the demo a directory of its own for what is temporary."""
+    """Give the demo its own temporary directory."""
     directory = tmp_path / "tmp"
     directory.mkdir()
     monkeypatch.setenv("TMPDIR", str(directory))
@@ -34,7 +34,7 @@ def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def strays(temporary: Path) -> list[str]:
-    """Return what still runs of the demo that had this directory, and what it left there."""
+    """Return the files and running processes of the demo that used this directory."""
     found = [path.name for path in temporary.iterdir()]
     marker = f"TMPDIR={temporary}".encode()
     for path in Path("/proc").glob("[0-9]*/environ"):
@@ -48,7 +48,7 @@ def strays(temporary: Path) -> list[str]:
 
 
 @pytest.mark.slow
-def test_machine_dies_and_comes_back_and_one_object_tells_that_nothing_was_lost(
+def test_json_result_shows_that_nothing_was_lost_when_a_machine_died_and_rejoined(
     temporary: Path, start_greedw: Start
 ) -> None:
     process = start_greedw("demo", "--nodes", 2, "--epochs", EPOCHS, "--json")
@@ -74,35 +74,35 @@ def test_machine_dies_and_comes_back_and_one_object_tells_that_nothing_was_lost(
     assert 0 < outage["died_s"] < outage["back_s"] < answer["seconds"]
     assert answer["counted_once"] is True
     assert sum(answer["samples_counted"].values()) == EPOCHS * 8000
-    # Whatever this host is like, and however busy: the machines are as fast as they are told to be.
+    # The emulated machines have their configured throughput, whatever the host's speed and load.
     assert answer["seconds_alone"] == pytest.approx(EPOCHS * 8000 / 1600, rel=0.4)
     assert strays(temporary) == []
 
 
 @pytest.mark.slow
-def test_demo_tells_people_what_came_of_it(temporary: Path) -> None:
-    # As a newcomer starts it: here nothing is forked from a process that has loaded the code.
+def test_demo_prints_a_human_readable_summary(temporary: Path) -> None:
+    # Start the demo as a user does, without the fork server.
     command = [sys.executable, "-P", "-m", "greedw_cli", "demo", "--nodes", "1", "--epochs", "1"]
     answer = subprocess.run(command, capture_output=True, text=True, timeout=DEMO_S, check=False)
     assert answer.returncode == 0, answer
     out = answer.stdout
     assert re.search(r"\nDone in \d+\.\d s\.\n", out)
     assert re.search(r"\nAccuracy \d+\.\d % on 2,000 held-out digits \(not the official", out)
-    assert "\nEach digit counted once in every epoch.\n" in out
-    assert "\nNothing was left behind.\n" in out
+    assert "\nEach digit was counted once per epoch.\n" in out
+    assert "\nAll temporary processes and files were removed.\n" in out
     assert "batch 800, 1 epoch\n" in out
-    assert "hardly learned" not in out
-    assert "killed" not in out
+    assert "learned little" not in out
+    assert "killed" not in out.lower()
     assert strays(temporary) == []
 
 
-def test_demo_that_hardly_learned_says_so_and_keeps_state_and_logs_where_it_was_told(
+def test_demo_reports_poor_accuracy_and_keeps_state_and_logs_on_request(
     temporary: Path, greedw: Run, tmp_path: Path
 ) -> None:
     kept = tmp_path / "kept"
     answer = greedw("demo", "--nodes", 1, "--epochs", 1, "--batch", 8000, "--keep", kept)
     assert answer.code == 0, answer
-    assert "has diverged or hardly learned" in answer.out
+    assert "diverged or learned little" in answer.out
     assert "--epochs" in answer.out
     assert (kept / "lab-0.log").stat().st_size > 0
     assert (kept / "lab-0").is_dir()
@@ -120,29 +120,29 @@ def until_it_says(process: subprocess.Popen[str], text: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("said", "number", "code"),
+    ("trigger", "number", "code"),
     [
         ("round ", signal.SIGTERM, 143),
-        ("lab-1 is killed", signal.SIGINT, 130),
-        ("lab-1 is started again", signal.SIGINT, 130),
+        ("Killed lab-1.", signal.SIGINT, 130),
+        ("Restarted lab-1.", signal.SIGINT, 130),
     ],
 )
-def test_signal_in_the_middle_of_the_demo_leaves_nothing(
-    said: str, number: signal.Signals, code: int, temporary: Path, start_greedw: Start
+def test_signal_during_the_demo_leaves_nothing_behind(
+    trigger: str, number: signal.Signals, code: int, temporary: Path, start_greedw: Start
 ) -> None:
     process = start_greedw("demo", "--nodes", 2, "--epochs", EPOCHS)
-    until_it_says(process, said)
+    until_it_says(process, trigger)
     assert strays(temporary)
     os.killpg(process.pid, number)
     _, err = process.communicate(timeout=20)
     assert process.returncode == code
-    assert "Nothing was left behind." in err
+    assert "All temporary processes and files were removed." in err
     assert "Traceback" not in err
     assert strays(temporary) == []
 
 
 @pytest.mark.slow
-def test_ctrl_c_on_a_terminal_ends_the_live_table_and_leaves_nothing(
+def test_ctrl_c_on_a_terminal_ends_the_live_table_and_leaves_nothing_behind(
     temporary: Path, start_greedw: Start
 ) -> None:
     ours, theirs = pty.openpty()
@@ -161,7 +161,7 @@ def test_ctrl_c_on_a_terminal_ends_the_live_table_and_leaves_nothing(
         os.close(theirs)
         screen = read_until(ours, "share")
         os.killpg(process.pid, signal.SIGINT)
-        screen += read_until(ours, "Nothing was left behind.")
+        screen += read_until(ours, "All temporary processes and files were removed.")
         assert process.wait(20) == 130
     finally:
         os.close(ours)
@@ -179,7 +179,7 @@ def read_until(descriptor: int, text: str) -> str:
     return seen
 
 
-def test_impatient_second_ctrl_c_still_cleans_up(temporary: Path, start_greedw: Start) -> None:
+def test_repeated_ctrl_c_still_cleans_up(temporary: Path, start_greedw: Start) -> None:
     process = start_greedw("demo", "--nodes", 1, "--epochs", 1000)
     until_it_says(process, "round ")
     for _ in range(3):
@@ -201,7 +201,7 @@ def test_impatient_second_ctrl_c_still_cleans_up(temporary: Path, start_greedw: 
         ("Training", "lab-0"),
     ],
 )
-def test_daemon_that_dies_early_is_named_with_its_signal_at_once(
+def test_daemon_killed_early_is_reported_promptly_with_its_signal(
     stage: str, victim: str, temporary: Path, start_greedw: Start
 ) -> None:
     process = start_greedw("demo", "--nodes", 2, "--epochs", 1000)
@@ -211,7 +211,7 @@ def test_daemon_that_dies_early_is_named_with_its_signal_at_once(
     _, err = process.communicate(timeout=20)
     assert time.monotonic() - begin_s < 10
     assert process.returncode == 1
-    assert f"error: {victim} was ended by SIGKILL while waiting for " in err
+    assert f"error: {victim} was killed by SIGKILL while waiting for " in err
     assert "greedw demo --keep DIR" in err
     assert "greedw status" not in err
     assert "start it" not in err
@@ -229,7 +229,7 @@ def read_stage(process: subprocess.Popen[str], stage: str) -> None:
 
 
 def process_of_daemon(name: str, temporary: Path) -> int:
-    """Wait for the daemon of the demo with this directory; workers have another command line."""
+    """Wait for a daemon of the demo and return its PID. Workers have a different command line."""
     deadline_s = time.monotonic() + 10
     while time.monotonic() < deadline_s:
         for path in Path("/proc").glob("[0-9]*/cmdline"):

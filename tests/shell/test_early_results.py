@@ -1,4 +1,4 @@
-"""A job that one machine has trained is finished there before the others have its result."""
+"""Provisional results: a solo trainer finishes a job before the others have its result."""
 
 import json
 
@@ -18,11 +18,11 @@ pytestmark = pytest.mark.slow
 
 WAIT_S = 90.0
 SLOW_MBIT = 4.0
-"""The state of Mnist-CNN takes 27 s over that."""
+"""Bandwidth at which the state of Mnist-CNN takes 27 s to transfer."""
 
 ROUNDS = 6
 ONLY_HERE = "only this machine has the result: "
-STILL_GETTING = "others are still getting it"
+STILL_GETTING = "others are still receiving it"
 
 
 def slow_down(cluster, times):
@@ -37,7 +37,7 @@ def limit(cluster, mbit):
 
 @pytest.fixture
 def three():
-    """Links are slow from the start: probes that are made for fast ones would clog them."""
+    """Yield a cluster whose links are slow from the start; probes sized for fast ones clog them."""
     with closing(LocalCluster("abc", network=RelayNetwork("abc"), popen=ForkedPopen)) as cluster:
         limit(cluster, SLOW_MBIT)
         slow_down(cluster, 6)
@@ -45,21 +45,21 @@ def three():
         cluster.form()
 
         def are_measured():
-            told = cluster.first.call("topology")
-            return told["links_known"] >= told["links_wanted"]
+            topology = cluster.first.call("topology")
+            return topology["links_known"] >= topology["links_wanted"]
 
         cluster.wait_for(are_measured, WAIT_S, "the links to be measured")
         yield cluster
 
 
 @pytest.fixture
-def order(write_digits, tmp_path):
+def arguments(write_digits, tmp_path):
     return "mnist-cnn", "--epochs", 1, "--batch", 100, "--data", write_digits(tmp_path / "data", 0)
 
 
-def train_ahead(cluster, greedw, *order):
-    """Train at a, whose result the others get only when the limit is lifted."""
-    answer = greedw("train", *order, "--json", "--state-dir", cluster.first.state_dir)
+def train_ahead(cluster, greedw, *arguments):
+    """Train on a. The other members receive the result only after the limit is lifted."""
+    answer = greedw("train", *arguments, "--json", "--state-dir", cluster.first.state_dir)
     job = answer.json()["job"]
     assert (job["state"], job["round"], job["handing_over"]) == ("finished", ROUNDS, True), job
     assert STILL_GETTING in answer.err
@@ -67,8 +67,8 @@ def train_ahead(cluster, greedw, *order):
 
 
 def exported(greedw, daemon, path):
-    told = greedw("export", "-o", path, "--json", "--state-dir", daemon.state_dir).json()
-    assert told["round"] == ROUNDS
+    result = greedw("export", "-o", path, "--json", "--state-dir", daemon.state_dir).json()
+    assert result["round"] == ROUNDS
     return path.read_bytes()
 
 
@@ -88,60 +88,62 @@ def metrics_of(daemon, job):
     return [line["round"] for line in lines if line["event"] == "round"]
 
 
-def test_result_can_be_used_at_once_and_is_the_one_that_all_get(
-    three, order, greedw, start_greedw, tmp_path
+def test_provisional_result_is_usable_immediately_and_equals_the_final_result(
+    three, arguments, greedw, start_greedw, tmp_path
 ):
     first, here = three.first, ("--state-dir", three.first.state_dir)
-    job, told = train_ahead(three, greedw, *order)
+    job, provisional = train_ahead(three, greedw, *arguments)
     assert len(metrics_of(first, job)) == ROUNDS
     early = exported(greedw, first, tmp_path / "early.safetensors")
     assert "do not have it yet" in greedw("jobs", *here).out
     assert (job.at(three.daemons["b"]) or {}).get("state") != "finished"
     audit = start_greedw("jobs", "audit", "--json", *here)
-    assert "still getting the result" in audit.stderr.readline()
+    assert "still receiving the result" in audit.stderr.readline()
     limit(three, 0)
     assert json.loads(audit.communicate(timeout=WAIT_S)[0])["complete"]
     for name, ended in job.wait_for_end(three.daemons.values(), WAIT_S).items():
-        assert ended["digests"][name] == told["digests"]["a"]
-        assert (ended["accuracy"], ended["loss"]) == (told["accuracy"], told["loss"])
+        assert ended["digests"][name] == provisional["digests"]["a"]
+        assert (ended["accuracy"], ended["loss"]) == (provisional["accuracy"], provisional["loss"])
         wait_for_last_checkpoint(three, three.daemons[name], job)
         assert exported(greedw, three.daemons[name], tmp_path / f"{name}.safetensors") == early
-    three.wait_for(lambda: metrics_of(three.daemons["b"], job), WAIT_S, "metrics of the log")
+    three.wait_for(
+        lambda: metrics_of(three.daemons["b"], job), WAIT_S, "b to write the job's metrics"
+    )
     assert metrics_of(first, job) == list(range(1, ROUNDS + 1))
 
 
-def test_followers_say_that_they_have_an_older_job_while_they_get_the_result(
-    three, order, greedw, tmp_path
-):
+def test_export_on_a_follower_warns_that_it_uses_an_older_job(three, arguments, greedw, tmp_path):
     other = three.daemons["b"]
-    older, _ = train_ahead(three, greedw, *order)
+    older, _ = train_ahead(three, greedw, *arguments)
     limit(three, 0)
     older.wait_for_end(three.daemons.values(), WAIT_S)
     wait_for_last_checkpoint(three, other, older)
     limit(three, SLOW_MBIT)
     job = Training.start(three, three.first, epochs=1000)
-    three.wait_for(lambda: job.at(other), WAIT_S, "b to know the job")
+    three.wait_for(lambda: job.at(other), WAIT_S, "b to list the job")
     export = "export", "-o", tmp_path / "model.npz", "--state-dir", other.state_dir
     answer = greedw(*export)
     assert (answer.code, older.id in answer.out) == (0, True)
-    assert f"older job {older.id}: {job.id} still runs" in " ".join(answer.err.split())
+    assert f"older job {older.id}: {job.id} is still running" in " ".join(answer.err.split())
     assert greedw(*export, older.id).err == ""
 
 
-def test_next_job_waits_until_the_others_have_the_result(three, order, greedw, start_greedw):
-    before, _ = train_ahead(three, greedw, *order)
+def test_next_job_waits_until_the_others_have_the_result(three, arguments, greedw, start_greedw):
+    before, _ = train_ahead(three, greedw, *arguments)
     command = start_greedw("resume", "--epochs", 2, "--json", "--state-dir", three.first.state_dir)
-    assert "still getting the result" in command.stderr.readline()
+    assert "still receiving the result" in command.stderr.readline()
     limit(three, 0)
     job = json.loads(command.communicate(timeout=WAIT_S)[0])["job"]
     assert (job["resumed_from"], job["first_round"]) == (before.id, ROUNDS)
     Training(three, job["id"]).wait_for_end(three.daemons.values(), WAIT_S)
 
 
-def test_others_come_to_the_same_result_when_the_machine_dies_before_they_have_it(
-    three, order, greedw, tmp_path
+def test_others_recompute_the_same_result_if_the_trainer_dies_before_the_transfer(
+    three, arguments, greedw, tmp_path
 ):
-    job, told = train_ahead(three, greedw, *order, "--reduction", "exact")  # if they share
+    job, provisional = train_ahead(
+        three, greedw, *arguments, "--reduction", "exact"
+    )  # The result must not depend on how the survivors split the batches.
     others = [three.daemons[name] for name in "bc"]
 
     def runs():
@@ -152,19 +154,21 @@ def test_others_come_to_the_same_result_when_the_machine_dies_before_they_have_i
     limit(three, 0)
     early = exported(greedw, three.first, tmp_path / "early.safetensors")
     for name, ended in job.wait_for_end(others, WAIT_S).items():
-        assert (ended["state"], ended["digests"][name]) == ("finished", told["digests"]["a"])
+        assert (ended["state"], ended["digests"][name]) == ("finished", provisional["digests"]["a"])
     three.start("a")
     wait_for_last_checkpoint(three, three.first, job)
     assert exported(greedw, three.first, tmp_path / "late.safetensors") == early
 
 
-def test_result_stays_through_a_restart_where_the_others_have_stopped_the_job(
-    three, order, greedw, tmp_path
+def test_provisional_result_survives_a_restart_after_the_others_stopped_the_job(
+    three, arguments, greedw, tmp_path
 ):
-    job, told = train_ahead(three, greedw, *order)
+    job, provisional = train_ahead(three, greedw, *arguments)
     other = three.daemons["b"]
-    three.wait_for(lambda: (job.at(other) or {}).get("state") == "running", WAIT_S, "it to run")
-    slow_down(three, 100)  # or they might be done before they are stopped
+    three.wait_for(
+        lambda: (job.at(other) or {}).get("state") == "running", WAIT_S, "the job to run"
+    )
+    slow_down(three, 100)  # otherwise they might finish before the stop
     three.first.kill()
     limit(three, 0)
     other.call("stop", timeout_s=WAIT_S, job=job.id)
@@ -173,9 +177,9 @@ def test_result_stays_through_a_restart_where_the_others_have_stopped_the_job(
     def stays_here():
         found = job.at(three.first)
         assert (found["state"], found["round"]) == ("finished", ROUNDS)
-        return found if "for the others it is stopped" in found["reason"] else None
+        return found if "on the other machines the job is stopped" in found["reason"] else None
 
-    found = three.wait_for(stays_here, WAIT_S, "a to hear that it was stopped")
+    found = three.wait_for(stays_here, WAIT_S, "a to learn that the job was stopped")
     assert found["reason"].startswith(ONLY_HERE)
-    assert found["digests"] == told["digests"]
+    assert found["digests"] == provisional["digests"]
     exported(greedw, three.first, tmp_path / "early.safetensors")

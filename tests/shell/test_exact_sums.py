@@ -1,4 +1,4 @@
-"""Real daemons that come to the bits of a single process, though two of them die on the way."""
+"""Exact reduction on real daemons matches a single process bit for bit, despite two failures."""
 
 from collections.abc import Callable
 from typing import Any
@@ -28,11 +28,11 @@ ORDER: dict[str, Any] = {
 }
 ROUNDS_S = 30.0
 SLOWDOWN = 50.0
-"""Of the workers: without it hundreds of rounds would pass until the others notice a death."""
+"""Worker slowdown. Without it, hundreds of rounds would pass before a failure is detected."""
 
 
 def computed_alone(rounds: int) -> tuple[str, float]:
-    """Return the digest of the state after so many rounds, and the mean loss of the last one."""
+    """Compute ``rounds`` rounds in this process; return the state digest and last mean loss."""
     spec = JobRequest.parse(ORDER).spec(JobId("alone-1"), open_data(ORDER["kind"], ""))
     job = open_job(spec)
     gradient = aligned_floats(job.layout.gradient.elements)
@@ -51,7 +51,7 @@ def computed_alone(rounds: int) -> tuple[str, float]:
 
 
 @pytest.mark.slow
-def test_five_daemons_of_which_two_die_come_to_what_one_process_computes(
+def test_five_daemons_match_a_single_process_although_two_die(
     prepare: Callable[..., LocalCluster],
 ) -> None:
     cluster = prepare(*"abcde")
@@ -67,5 +67,5 @@ def test_five_daemons_of_which_two_die_come_to_what_one_process_computes(
     cluster.first.call("stop", job=job.id)
     ended = job.wait_for_end(alive.values(), ROUNDS_S)
     digest, loss = computed_alone(ended["a"]["round"])
-    for name, told in ended.items():
-        assert (told["digests"][name], told["loss"]) == (digest, loss), name
+    for name, report in ended.items():
+        assert (report["digests"][name], report["loss"]) == (digest, loss), name

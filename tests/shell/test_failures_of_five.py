@@ -1,7 +1,7 @@
-"""Five daemons train one model while each of them fails, in every way, and nothing is lost.
+"""Five daemons train one model through crashes, partitions and stalls without losing work.
 
-All tests share one job, which the last one sees to its end: whatever failed before, every replica
-has the same bytes and every sample counted once.
+All tests share one job. The last test stops it and checks that all replicas are identical and that
+every sample was counted once.
 """
 
 import re
@@ -22,112 +22,112 @@ from .ordeal import GO_ON_S, Ordeal
 NAMES: Final = "abcde"
 FOUNDER: Final = "a"
 RESUME_S: Final = 3.0
-"""With two round times, what survivors may take from a SIGKILL to their next commit."""
+"""Time allowed from a SIGKILL to the survivors' next commit, in addition to two round times."""
 
 Run = Callable[..., Any]
 
 
-def leader(ordeal: Ordeal, at: str = FOUNDER) -> str:
-    return str(ordeal.daemons[at].status()["leader"])
+def leader(scenario: Ordeal, at: str = FOUNDER) -> str:
+    return str(scenario.daemons[at].status()["leader"])
 
 
-def survive(ordeal: Ordeal, victims: Iterable[str]) -> None:
-    """Kill daemons at once and check how soon the others commit again, twice."""
+def survive(scenario: Ordeal, victims: Iterable[str]) -> None:
+    """Kill daemons simultaneously and check the latency of the survivors' next two commits."""
     victims = list(victims)
-    survivors = [daemon for name, daemon in ordeal.daemons.items() if name not in victims]
-    pace_s = round_s(commits_of(survivors[0]))
-    led = leader(ordeal, survivors[0].name)
-    # Logs grow long, and are looked at again and again.
+    survivors = [daemon for name, daemon in scenario.daemons.items() if name not in victims]
+    round_time_s = round_s(commits_of(survivors[0]))
+    leader_name = leader(scenario, survivors[0].name)
+    # The logs are long and are polled repeatedly, so parse only the new part.
     known = {daemon.name: len(daemon.log()) for daemon in survivors}
-    killed_s = min(ordeal.daemons[name].kill() for name in victims)
+    killed_s = min(scenario.daemons[name].kill() for name in victims)
     for daemon in survivors:
-        first, second = ordeal.cluster.wait_for(
+        first, second = scenario.cluster.wait_for(
             partial(two_commits, daemon, known[daemon.name], killed_s),
-            2 * pace_s + RESUME_S + 10,
+            2 * round_time_s + RESUME_S + 10,
             f"{daemon.name} to commit after {', '.join(victims)} died",
             log_source=daemon,
         )
-        told = (
-            f"killed {', '.join(victims)} (leader {led}), rounds of {pace_s:.3f} s: "
+        summary = (
+            f"killed {', '.join(victims)} (leader {leader_name}), rounds of {round_time_s:.3f} s: "
             f"{daemon.name} committed after {first.at_s - killed_s:.3f} s "
             f"and {second.at_s - killed_s:.3f} s"
         )
-        sys.stdout.write(told + "\n")
-        assert first.at_s - killed_s <= 2 * pace_s + RESUME_S, told
-        # The first may have been decided before; the second one was not.
-        assert second.at_s - killed_s <= 3 * pace_s + RESUME_S, told
+        sys.stdout.write(summary + "\n")
+        assert first.at_s - killed_s <= 2 * round_time_s + RESUME_S, summary
+        # The first commit may have been decided before the kill; the second was not.
+        assert second.at_s - killed_s <= 3 * round_time_s + RESUME_S, summary
 
 
 def two_commits(daemon: DaemonProcess, known: int, after_s: float) -> list[LoggedCommit] | None:
-    """Return the first two after a time, once they are in the log beyond what was known of it."""
+    """Return the first two commits after ``after_s`` and log offset ``known``, or None."""
     commits = since(parse_commits(daemon.log()[known:]), after_s)
     return commits[:2] if len(commits) >= 2 else None
 
 
 @pytest.fixture(scope="module")
-def ordeal(networked: Callable[..., LocalCluster]) -> Ordeal:
+def scenario(networked: Callable[..., LocalCluster]) -> Ordeal:
     return Ordeal.begin(networked(*NAMES))
 
 
 @pytest.mark.slow
-def test_leader_and_founder_killed_in_turn_are_survived_and_rejoin(ordeal: Ordeal) -> None:
-    led = leader(ordeal)
-    for victim in (led, FOUNDER if led != FOUNDER else "b"):
-        survive(ordeal, [victim])
-        ordeal.cluster.start(victim)
-        ordeal.trains(NAMES)
+def test_training_survives_killing_the_leader_and_the_founder_in_turn(scenario: Ordeal) -> None:
+    leader_name = leader(scenario)
+    for victim in (leader_name, FOUNDER if leader_name != FOUNDER else "b"):
+        survive(scenario, [victim])
+        scenario.cluster.start(victim)
+        scenario.trains(NAMES)
 
 
 @pytest.mark.slow
-def test_two_of_five_killed_at_once_are_survived_and_rejoin(ordeal: Ordeal) -> None:
-    led = leader(ordeal)
-    victims = [led, "b" if led != "b" else "c"]
-    survive(ordeal, victims)
-    ordeal.cluster.start(*victims)
-    ordeal.trains(NAMES)
+def test_training_survives_killing_two_of_five_simultaneously(scenario: Ordeal) -> None:
+    leader_name = leader(scenario)
+    victims = [leader_name, "b" if leader_name != "b" else "c"]
+    survive(scenario, victims)
+    scenario.cluster.start(*victims)
+    scenario.trains(NAMES)
 
 
 @pytest.mark.slow
-def test_two_of_five_that_are_cut_off_freeze_and_the_others_go_on_until_it_heals(
-    ordeal: Ordeal, greedw: Run
+def test_partitioned_minority_freezes_while_the_majority_keeps_training(
+    scenario: Ordeal, greedw: Run
 ) -> None:
-    led = leader(ordeal)
-    fewer = [led, "b" if led != "b" else "c"]
-    more = [name for name in NAMES if name not in fewer]
-    ordeal.cluster.network.partition(fewer, more)
+    leader_name = leader(scenario)
+    minority = [leader_name, "b" if leader_name != "b" else "c"]
+    majority = [name for name in NAMES if name not in minority]
+    scenario.cluster.network.partition(minority, majority)
     try:
-        for name in fewer:
-            status = greedw("status", "--check", "--state-dir", ordeal.freezes(name).state_dir)
+        for name in minority:
+            status = greedw("status", "--check", "--state-dir", scenario.freezes(name).state_dir)
             assert status.code == 7, status
             assert "2 of 5 members reachable, 3 needed" in status.out
-            for missing in more:
+            for missing in majority:
                 assert re.search(rf"\b{missing} at \S+ \(suspected, ", status.out), status.out
-        frozen = {name: ordeal.job.round_at(ordeal.daemons[name]) for name in fewer}
-        ordeal.job.wait_for_rounds([ordeal.daemons[name] for name in more], 3, GO_ON_S)
-        assert {name: ordeal.job.round_at(ordeal.daemons[name]) for name in fewer} == frozen
+        frozen = {name: scenario.job.round_at(scenario.daemons[name]) for name in minority}
+        scenario.job.wait_for_rounds([scenario.daemons[name] for name in majority], 3, GO_ON_S)
+        assert {name: scenario.job.round_at(scenario.daemons[name]) for name in minority} == frozen
     finally:
-        ordeal.cluster.network.heal()
-    ordeal.trains(NAMES)
+        scenario.cluster.network.heal()
+    scenario.trains(NAMES)
 
 
 @pytest.mark.slow
-def test_node_that_stands_still_for_ten_seconds_holds_nobody_up_and_catches_up(
-    ordeal: Ordeal,
+def test_node_stalled_for_ten_seconds_does_not_block_training_and_catches_up(
+    scenario: Ordeal,
 ) -> None:
-    victim = ordeal.daemons[leader(ordeal)]
-    others = [daemon for daemon in ordeal.daemons.values() if daemon is not victim]
+    victim = scenario.daemons[leader(scenario)]
+    others = [daemon for daemon in scenario.daemons.values() if daemon is not victim]
     incarnation = victim.status()["incarnation"]
     end_s = time.time() + 10
     victim.freeze(worker=True)
-    ordeal.job.wait_for_rounds(others, 3, GO_ON_S)
-    ordeal.cluster.wait_for(lambda: time.time() > end_s, 11, "ten seconds to pass")
+    scenario.job.wait_for_rounds(others, 3, GO_ON_S)
+    scenario.cluster.wait_for(lambda: time.time() > end_s, 11, "ten seconds to pass")
     victim.thaw()
-    ordeal.trains(NAMES)
+    scenario.trains(NAMES)
     assert victim.status()["incarnation"] == incarnation
 
 
 @pytest.mark.slow
-def test_run_with_all_these_failures_ends_with_equal_replicas_and_every_sample_counted_once(
-    ordeal: Ordeal, greedw: Run
+def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
+    scenario: Ordeal, greedw: Run
 ) -> None:
-    ordeal.ends_whole(greedw)
+    scenario.ends_whole(greedw)

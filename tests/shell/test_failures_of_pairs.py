@@ -1,4 +1,4 @@
-"""Two daemons: the senior one goes on alone, the other one waits for it, with or without memory."""
+"""Failures in a cluster of two: the oldest member continues alone, but the newer one waits."""
 
 import re
 import signal
@@ -22,50 +22,50 @@ def pair(networked: Callable[..., LocalCluster]) -> Ordeal:
 
 
 def frozen_text(pair: Ordeal, greedw: Run) -> str:
-    """Wait until b freezes; return what its status says."""
+    """Wait until b freezes, and return its status output."""
     status = greedw("status", "--check", "--state-dir", pair.freezes("b").state_dir)
     assert status.code == 7, status
     return str(status.out)
 
 
-def test_senior_goes_on_without_the_junior_and_takes_it_back(pair: Ordeal) -> None:
+def test_oldest_member_continues_alone_and_readmits_the_other(pair: Ordeal) -> None:
     pair.daemons["b"].kill()
     pair.job.wait_for_rounds([pair.cluster.first], 3, GO_ON_S)
     pair.cluster.start("b")
     pair.trains("ab")
 
 
-def test_junior_waits_for_the_senior_says_so_and_goes_on_when_it_hears_it_again(
+def test_newer_member_freezes_while_the_oldest_is_stalled_and_then_resumes(
     pair: Ordeal, greedw: Run
 ) -> None:
-    senior, junior = pair.daemons.values()
-    senior.signal(signal.SIGSTOP)
+    oldest, newer = pair.daemons.values()
+    oldest.signal(signal.SIGSTOP)
     text = frozen_text(pair, greedw)
     assert "1 of 2 members reachable, 2 needed" in text
     assert re.search(r"\ba at \S+ \(suspected, ", text), text
     assert "greedw recover --force" in text
-    rounds = pair.job.round_at(junior)
-    senior.thaw()
+    rounds = pair.job.round_at(newer)
+    oldest.thaw()
     pair.trains("ab")
-    assert pair.job.round_at(senior) > rounds
+    assert pair.job.round_at(oldest) > rounds
 
 
-def test_junior_goes_on_from_where_it_was_when_the_senior_returns_without_its_memory(
+def test_newer_member_resumes_from_its_round_after_the_oldest_restarts(
     pair: Ordeal, greedw: Run
 ) -> None:
-    senior, junior = pair.daemons.values()
-    senior.kill()
+    oldest, newer = pair.daemons.values()
+    oldest.kill()
     text = frozen_text(pair, greedw)
     assert re.search(r"\ba at \S+ \(failed, ", text), text
     assert "greedw recover --force" in text
-    rounds = pair.job.round_at(junior)
+    rounds = pair.job.round_at(newer)
     pair.cluster.start("a")
     pair.trains("ab")
-    assert pair.job.round_at(senior) > rounds
-    assert pair.job.round_at(junior) > rounds
+    assert pair.job.round_at(oldest) > rounds
+    assert pair.job.round_at(newer) > rounds
 
 
-def test_run_of_such_a_pair_ends_with_equal_replicas_and_every_sample_counted_once(
+def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
     pair: Ordeal, greedw: Run
 ) -> None:
     pair.ends_whole(greedw)

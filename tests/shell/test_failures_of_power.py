@@ -1,4 +1,4 @@
-"""All machines lose power, or most of them for good: what was written carries on."""
+"""Recovery from disk after all machines lose power, or after a quorum is lost permanently."""
 
 from collections.abc import Callable
 from typing import Any
@@ -19,12 +19,12 @@ def three(networked: Callable[..., LocalCluster]) -> Ordeal:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["abc", "cba"])
-def test_power_loss_on_all_is_outlived_in_whichever_order_they_start(
+def test_job_survives_power_loss_on_all_machines_in_any_restart_order(
     order: str, three: Ordeal
 ) -> None:
     first = three.cluster.first
     done = three.job.round_at(first)
-    # Beyond the ends of epochs, where checkpoints are written.
+    # Pass the end of an epoch, where a checkpoint is written.
     three.job.wait_for_rounds([first], 2 * ROUNDS_PER_EPOCH, GO_ON_S)
     for daemon in three.daemons.values():
         daemon.kill()
@@ -35,7 +35,7 @@ def test_power_loss_on_all_is_outlived_in_whichever_order_they_start(
 
 
 @pytest.mark.slow
-def test_recover_force_goes_on_without_a_quorum_that_is_gone_and_takes_back_who_returns(
+def test_recover_force_continues_without_a_quorum_and_readmits_returning_members(
     three: Ordeal, greedw: Run
 ) -> None:
     lineage = three.daemons["c"].status()["lineage"]
@@ -45,9 +45,9 @@ def test_recover_force_goes_on_without_a_quorum_that_is_gone_and_takes_back_who_
     rounds = three.job.round_at(survivor)
     preview = greedw("recover", "--state-dir", survivor.state_dir)
     assert preview.code == 0, preview
-    assert preview.out.endswith("Nothing was changed; --force does it.\n")
+    assert preview.out.endswith("Nothing was changed; use --force to recover.\n")
     assert "members of the new history: c\n" in preview.out
-    assert f"goes on from round {rounds} of" in preview.out
+    assert f"resumes from round {rounds} of" in preview.out
     assert survivor.status()["state"] == "frozen"
     status = greedw("status", "--state-dir", survivor.state_dir).out
     assert "greedw recover --force" in status
@@ -61,7 +61,7 @@ def test_recover_force_goes_on_without_a_quorum_that_is_gone_and_takes_back_who_
 
 
 @pytest.mark.slow
-def test_run_that_lost_power_ends_with_equal_replicas_and_every_sample_counted_once(
+def test_job_ends_with_equal_replicas_and_every_sample_counted_once(
     three: Ordeal, greedw: Run
 ) -> None:
     three.ends_whole(greedw)

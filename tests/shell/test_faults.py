@@ -1,6 +1,6 @@
-"""What happens when a worker, a link or a machine fails: noticed, named, and nothing hangs.
+"""Failures of workers, links and machines are detected and reported, and nothing hangs.
 
-All tests share a cluster of four and its job. Each ends with a quorum that trains.
+All tests share a cluster of four and its job. Each test ends with a quorum that is training.
 """
 
 import re
@@ -27,14 +27,14 @@ TRAIN_S: Final = 60.0
 NOTICE_S: Final = 5.0
 HANG_S: Final = 3
 SLOWDOWN: Final = 100.0
-"""Of the workers: some rounds a second, so that failures are noticed on a busy machine as well."""
+"""Worker slowdown. At a few rounds per second, failures are detected in time on a busy host."""
 
 Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """Have the workers of b and c fail soon after the job begins."""
+    """Yield a cluster in which the workers of b and c fail soon after the job starts."""
     with closing(LocalCluster("abcd", popen=ForkedPopen)) as made:
         set_conditions(made, dict.fromkeys(made.daemons, NodeConditions(slowdown=SLOWDOWN)))
         made.daemons["b"].environment[FAULT_VARIABLE] = "exit:5"
@@ -63,19 +63,19 @@ def is_told(daemon: DaemonProcess, words: str) -> bool:
 
 
 def notices(cluster: LocalCluster, job: Training, name: str, *, since_s: float) -> None:
-    """Check that all others notice within the time, say whom, and go on."""
+    """Check that all other members detect the failure in time and keep training."""
     others = [cluster.daemons[other] for other in members_of(cluster.first) if other != name]
     for daemon in others:
         left_s = max(0.1, since_s + NOTICE_S - time.monotonic())
-        cluster.wait_for(partial(is_missed, daemon, name), left_s, f"{daemon.name} to miss {name}")
+        cluster.wait_for(
+            partial(is_missed, daemon, name), left_s, f"{daemon.name} to suspect {name}"
+        )
         assert (job.at(daemon) or {})["state"] == "running"
     job.wait_for_rounds(others, 3, TRAIN_S)
 
 
 @pytest.mark.slow
-def test_heartbeats_go_on_while_a_worker_holds_its_interpreter(
-    cluster: LocalCluster, job: Training
-) -> None:
+def test_heartbeats_continue_while_a_worker_hangs(cluster: LocalCluster, job: Training) -> None:
     end_s = time.monotonic() + HANG_S
     while time.monotonic() < end_s:
         assert members_of(cluster.first) == dict.fromkeys("abcd", "alive")
@@ -83,13 +83,13 @@ def test_heartbeats_go_on_while_a_worker_holds_its_interpreter(
     job.wait_for_rounds(cluster.daemons.values(), 3, TRAIN_S)
 
 
-def test_worker_that_dies_is_replaced_and_the_job_goes_on(
+def test_crashed_worker_is_replaced_and_the_job_continues(
     cluster: LocalCluster, job: Training
 ) -> None:
     b = cluster.daemons["b"]
-    cluster.wait_for(lambda: job.round_at(cluster.first) >= 5, TRAIN_S, "the worker's end")
-    told = re.compile(rf'event="worker lost".*{FAULT_VARIABLE} asked for')
-    cluster.wait_for(lambda: told.search(b.log()), NOTICE_S, "the loss")
+    cluster.wait_for(lambda: job.round_at(cluster.first) >= 5, TRAIN_S, "the worker to exit")
+    loss = re.compile(rf'event="worker lost".*{FAULT_VARIABLE} asked for')
+    cluster.wait_for(lambda: loss.search(b.log()), NOTICE_S, "the worker loss")
     cluster.wait_for(
         lambda: cluster.first.status()["topology"]["shares"].get("b", 0) > 0, NOTICE_S, "b's share"
     )
@@ -97,7 +97,7 @@ def test_worker_that_dies_is_replaced_and_the_job_goes_on(
     assert (job.at(b) or {})["state"] == "running"
 
 
-def test_silent_peer_is_noticed_within_five_seconds_and_taken_back_when_it_is_heard(
+def test_silent_peer_is_detected_within_five_seconds_and_readmitted_when_it_resumes(
     cluster: LocalCluster, job: Training
 ) -> None:
     members = list(members_of(cluster.first))
@@ -107,12 +107,12 @@ def test_silent_peer_is_noticed_within_five_seconds_and_taken_back_when_it_is_he
     silent.signal(signal.SIGCONT)
     cluster.wait_for_members(members)
     job.wait_for_rounds([cluster.first, silent], 3, TRAIN_S)
-    # It met connections that its peers had closed long ago, and nothing of it failed by that.
+    # The resumed daemon found connections that its peers had closed. No task may fail on them.
     concerns = [c for name in members for c in cluster.daemons[name].status()["concerns"]]
     assert [concern for concern in concerns if concern["subject"] == SUBJECT] == []
 
 
-def test_killed_peer_is_noticed_by_all_within_five_seconds_and_evicted_when_it_is_gone_for_good(
+def test_killed_peer_is_detected_by_all_within_five_seconds_and_can_be_evicted(
     cluster: LocalCluster, job: Training, greedw: Run
 ) -> None:
     others = [name for name in members_of(cluster.first) if name != "c"]
@@ -133,7 +133,7 @@ def test_killed_peer_is_noticed_by_all_within_five_seconds_and_evicted_when_it_i
     job.wait_for_rounds([cluster.first], 3, TRAIN_S)
 
 
-def test_evicted_member_is_cut_off_alive_and_never_comes_back(
+def test_evicted_live_member_is_disconnected_and_cannot_rejoin(
     cluster: LocalCluster, job: Training, greedw: Run
 ) -> None:
     others = sorted(name for name in members_of(cluster.first) if name != "d")
@@ -141,16 +141,16 @@ def test_evicted_member_is_cut_off_alive_and_never_comes_back(
     evicted = greedw("evict", "d", "--state-dir", cluster.daemons["b"].state_dir)
     assert evicted.code == 0, evicted
     cluster.wait_for_members(others)
-    told = partial(is_told, last, "this node was evicted")
-    cluster.wait_for(told, NOTICE_S, "d to be told")
+    reports_eviction = partial(is_told, last, "this node was evicted")
+    cluster.wait_for(reports_eviction, NOTICE_S, "d to report its eviction")
     last.kill()
     cluster.start("d")
-    cluster.wait_for(told, NOTICE_S, "d to be told again")
+    cluster.wait_for(reports_eviction, NOTICE_S, "d to report its eviction again")
     job.wait_for_rounds([cluster.first], 3, TRAIN_S)
     assert alive_members(cluster.first.status()) == others
 
 
-def test_job_that_went_through_all_that_can_be_stopped(
+def test_job_can_be_stopped_after_all_faults(
     cluster: LocalCluster, job: Training, greedw: Run
 ) -> None:
     stopped = greedw("stop", "--state-dir", cluster.first.state_dir)

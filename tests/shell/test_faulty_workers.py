@@ -1,4 +1,4 @@
-"""A job that some machines cannot compute: who says so, and whether the others finish it."""
+"""Jobs that some machines cannot compute: the error report, and whether the others finish."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ from .conftest import closing
 pytestmark = pytest.mark.slow
 
 DIGITS: Final = "/proc/self/cwd/digits"
-"""The same path on all nodes leads to each one's own folder."""
+"""A path that resolves to a different directory on each node."""
 
 END_S: Final = 10.0
 
@@ -28,7 +28,7 @@ Run = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Have b and c run code that raises in the fifth round of each job."""
+    """Yield a cluster in which the workers of b and c raise in the fifth round of each job."""
     with closing(LocalCluster("abc", popen=ForkedPopen)) as made:
         for name, daemon in made.daemons.items():
             daemon.working_directory = tmp_path_factory.mktemp(name)
@@ -40,7 +40,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield made
 
 
-def test_data_set_that_differs_on_a_node_that_takes_none_is_refused_by_name_and_hash(
+def test_different_data_on_a_node_that_accepts_none_is_refused_with_name_and_hashes(
     cluster: LocalCluster, write_digits: Callable[[Path, int], Path]
 ) -> None:
     def write(name: str, first: int) -> None:
@@ -64,7 +64,7 @@ def test_data_set_that_differs_on_a_node_that_takes_none_is_refused_by_name_and_
         assert job is None or (job["state"], job["round"]) == ("failed", 0)
 
 
-def test_job_fails_with_the_reason_where_too_few_are_left_that_can_run_its_code(
+def test_job_fails_with_the_reason_when_too_few_members_can_run_it(
     cluster: LocalCluster, greedw: Run
 ) -> None:
     answer = greedw("train", "mnist-2nn", "--together", "--state-dir", cluster.first.state_dir)
@@ -72,12 +72,12 @@ def test_job_fails_with_the_reason_where_too_few_are_left_that_can_run_its_code(
     assert {"b", "c"} & set(re.findall(r"\w+", answer.err))
     assert f"{FAULT_VARIABLE} asked for" in answer.err
     for daemon in cluster.daemons.values():
-        job = cluster.wait_for(partial(newest, daemon, "failed"), END_S, "the job's end")
+        job = cluster.wait_for(partial(newest, daemon, "failed"), END_S, "the job to fail")
         assert FAULT_VARIABLE in job["reason"]
     cluster.wait_for_members("abc")
 
 
-def test_worker_whose_code_raises_ends_its_part_in_the_job_and_the_others_finish_it(
+def test_others_finish_the_job_when_one_members_worker_raises(
     cluster: LocalCluster, greedw: Run
 ) -> None:
     mended = cluster.daemons["c"]
@@ -86,8 +86,8 @@ def test_worker_whose_code_raises_ends_its_part_in_the_job_and_the_others_finish
     cluster.start("c")
     cluster.wait_for_members("abc")
     failed_before = raised(cluster.daemons["b"])
-    order = ("train", "mnist-2nn", "--epochs", 2, "--batch", 800, "--together")
-    answer = greedw(*order, "--state-dir", cluster.first.state_dir)
+    arguments = ("train", "mnist-2nn", "--epochs", 2, "--batch", 800, "--together")
+    answer = greedw(*arguments, "--state-dir", cluster.first.state_dir)
     assert answer.code == 0, answer
     assert raised(cluster.daemons["b"]) == failed_before + 1
     for name in "ac":
@@ -101,5 +101,5 @@ def newest(daemon: Any, state: str) -> dict[str, Any] | None:
 
 
 def raised(daemon: Any) -> int:
-    """Count the workers that have failed by the fault."""
+    """Count the worker failures that the injected fault caused."""
     return len(re.findall(rf'event="worker failed".*{FAULT_VARIABLE} asked for', daemon.log()))

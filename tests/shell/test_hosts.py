@@ -1,4 +1,4 @@
-"""Two machines, as far as one can be two: network namespaces, and the commands of the README."""
+"""The README's commands on two machines, emulated with network namespaces."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ from tests.support.faulty_namespaces import FaultyNamespaces, namespaces_are_all
 from tests.support.training import Training
 
 SLOW_MBIT = 50.0
-"""Some rounds a second: the job is to go on, not to keep the processors busy."""
+"""Bandwidth that allows a few rounds per second, so the job progresses with little CPU load."""
 
 WAIT_S = 60.0
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def hosts(greedw: Run) -> Iterator[LocalCluster]:
-    """Two machines, of which the second one has joined by token."""
+    """Yield two machines, the second of which joined with a token."""
     if not namespaces_are_allowed():
         pytest.skip("network namespaces need root")
     names = ("attic", "desk")
@@ -42,21 +42,21 @@ def hosts(greedw: Run) -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def job(hosts: LocalCluster, greedw: Run) -> Training:
-    """Train on both, until a test stops it."""
+    """Start a job on both machines that runs until a test stops it."""
     hosts.network.limit("desk", SLOW_MBIT)
-    order = ("train", "mnist-2nn", "--epochs", 100_000, "--together", "--detach")
-    started = greedw(*order, "--state-dir", hosts.daemons["desk"].state_dir)
+    arguments = ("train", "mnist-2nn", "--epochs", 100_000, "--together", "--detach")
+    started = greedw(*arguments, "--state-dir", hosts.daemons["desk"].state_dir)
     assert started.code == 0, started
     return Training(hosts, started.out.strip())
 
 
-def test_machines_that_joined_by_token_train_over_tls_alone(
+def test_machines_that_joined_by_token_train_over_tls(
     hosts: LocalCluster, job: Training, greedw: Run
 ) -> None:
     attic, desk = (("--state-dir", daemon.state_dir) for daemon in hosts.daemons.values())
     job.wait_for_rounds(hosts.daemons.values(), 5, WAIT_S)
     assert isinstance(hosts.network, FaultyNamespaces)
-    # On that machine: from here, nobody reaches the other one.
+    # Run doctor inside the namespace, because the peer is unreachable from outside.
     doctor = [*hosts.network.prefix_of("desk"), sys.executable, "-P", "-m", "greedw_cli", "doctor"]
     examined = subprocess.run(
         [*doctor, "attic", *desk], capture_output=True, text=True, check=False
@@ -66,7 +66,7 @@ def test_machines_that_joined_by_token_train_over_tls_alone(
     assert "INSECURE" not in greedw("status", *attic).out
 
 
-def test_machine_that_gets_another_address_comes_back_and_trains_with_it(
+def test_machine_rejoins_and_trains_after_its_address_changes(
     hosts: LocalCluster, job: Training, greedw: Run
 ) -> None:
     assert isinstance(hosts.network, FaultyNamespaces)
@@ -84,7 +84,7 @@ def test_machine_that_gets_another_address_comes_back_and_trains_with_it(
     assert stopped.code == 0, stopped
 
 
-def test_machine_that_speaks_plain_tcp_is_refused_and_says_what_may_be_the_matter(
+def test_machine_without_tls_is_refused_with_the_likely_cause(
     hosts: LocalCluster, greedw: Run
 ) -> None:
     hosts.daemons["desk"].environment["GREEDW_INSECURE"] = "1"
@@ -92,5 +92,7 @@ def test_machine_that_speaks_plain_tcp_is_refused_and_says_what_may_be_the_matte
     hosts.start("desk")
     assert "INSECURE" in greedw("status", "--state-dir", hosts.daemons["desk"].state_dir).out
     hosts.wait_for(
-        lambda: "it speaks no TLS" in hosts.daemons["attic"].log(), 20, "the refusal of plain TCP"
+        lambda: "it does not use TLS" in hosts.daemons["attic"].log(),
+        20,
+        "the refusal of plain TCP",
     )

@@ -1,4 +1,4 @@
-"""``greedw lab`` with real daemons: what it promises of machines and links, and its end."""
+"""``greedw lab`` with real daemons: emulated speeds and bandwidths, and teardown."""
 
 import json
 import subprocess
@@ -22,7 +22,7 @@ Start = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def lab(greedw: Run, tmp_path: Path) -> Iterator[Callable[..., Any]]:
-    """Run a command of the lab in a place of its own; whatever is up is ended."""
+    """Yield a function that runs lab commands in a private directory; then take the lab down."""
     place = ("--directory", tmp_path / "lab")
 
     def run(command: str, *arguments: str) -> Any:
@@ -35,19 +35,19 @@ def lab(greedw: Run, tmp_path: Path) -> Iterator[Callable[..., Any]]:
 def bring_up(start_greedw: Start, tmp_path: Path, *options: str) -> None:
     profile = tmp_path / "profile.json"
     profile.write_text(json.dumps(PROFILE))
-    order = ["lab", "up", "-n", 2, "--profile", profile, "--directory", tmp_path / "lab"]
-    command = start_greedw(*order, *options)
+    arguments = ["lab", "up", "-n", 2, "--profile", profile, "--directory", tmp_path / "lab"]
+    command = start_greedw(*arguments, *options)
     out, err = command.communicate(timeout=UP_S)
     assert command.returncode == 0, err
     assert "The lab is up: 2 machines" in out
 
 
 def wait_for_rate(greedw: Run, directory: Path, low: float, high: float) -> None:
-    """Wait until the cluster has found out, within these bounds, what lab-1 can send to lab-0."""
-    order = ("--state-dir", directory / "lab-0", "topology", "--explain", "--json")
+    """Wait until the measured bandwidth from lab-1 to lab-0 is within the bounds, in Mbit/s."""
+    arguments = ("--state-dir", directory / "lab-0", "topology", "--explain", "--json")
     deadline_s = time.monotonic() + WAIT_S
     while True:
-        hops = greedw(*order).json()["hops"]
+        hops = greedw(*arguments).json()["hops"]
         found = [hop["rate"] for hop in hops if hop["sender"] == "lab-1"]
         if found and found[0]["source"] != "assumed" and low <= found[0]["mbit"] <= high:
             return
@@ -56,13 +56,13 @@ def wait_for_rate(greedw: Run, directory: Path, low: float, high: float) -> None
 
 
 @pytest.mark.slow
-def test_nodes_are_as_the_profile_says_until_they_are_changed(
+def test_nodes_follow_the_profile_until_they_are_changed(
     greedw: Run, lab: Callable[..., Any], start_greedw: Start, tmp_path: Path
 ) -> None:
     bring_up(start_greedw, tmp_path, "--slow-all", "2")
-    told = lab("status", "--json").json()
-    assert told["slow_all"] == 2
-    assert [(n["slow"], n["up_mbit"], n["state"]) for n in told["nodes"]] == [
+    status = lab("status", "--json").json()
+    assert status["slow_all"] == 2
+    assert [(n["slow"], n["up_mbit"], n["state"]) for n in status["nodes"]] == [
         (1, 100, "alive"),
         (3, 10, "alive"),
     ]
@@ -73,7 +73,7 @@ def test_nodes_are_as_the_profile_says_until_they_are_changed(
     assert lab("set", "7", "--slow", "2").code == 2
     assert lab("set", "1", "--slow", "0.5").code == 2
     answer = lab("set", "1", "--rate", "50", "--slow", "1.5")
-    assert answer.out == "lab-1: sends 50 Mbit/s, receives 50 Mbit/s, computes 1.5 times as long\n"
+    assert answer.out == "lab-1: sends 50 Mbit/s, receives 50 Mbit/s, compute slowdown 1.5x\n"
     assert lab("status", "--json").json()["nodes"][1]["slow"] == 1.5
     down = lab("down")
     assert (down.code, (tmp_path / "lab").exists()) == (0, False), down
@@ -82,7 +82,7 @@ def test_nodes_are_as_the_profile_says_until_they_are_changed(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("lab")
-def test_a_program_of_one_node_is_exported_by_another(
+def test_program_submitted_on_one_node_is_exported_on_another(
     greedw: Run, start_greedw: Start, tmp_path: Path
 ) -> None:
     bring_up(start_greedw, tmp_path, "--slow-all", "1")
@@ -95,8 +95,8 @@ def test_a_program_of_one_node_is_exported_by_another(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not namespaces_are_allowed(), reason="needs root, and a kernel that allows it")
-def test_the_kernel_can_do_the_same(
+@pytest.mark.skipif(not namespaces_are_allowed(), reason="needs root and network namespaces")
+def test_netns_option_limits_bandwidth_in_the_kernel(
     greedw: Run, lab: Callable[..., Any], start_greedw: Start, tmp_path: Path
 ) -> None:
     bring_up(start_greedw, tmp_path, "--netns", "--slow-all", "1")
@@ -104,12 +104,12 @@ def test_the_kernel_can_do_the_same(
     assert lab("down").code == 0
 
 
-def test_a_lab_that_cannot_start_leaves_nothing_and_says_why(
+def test_lab_refuses_a_directory_with_other_files_and_keeps_them(
     lab: Callable[..., Any], tmp_path: Path
 ) -> None:
     (tmp_path / "lab").mkdir()
     (tmp_path / "lab" / "letter").write_text("mine")
     answer = lab("up", "-n", "1")
     assert answer.code == 1
-    assert "no lab's" in answer.err
+    assert "do not belong to a lab" in answer.err
     assert (tmp_path / "lab" / "letter").read_text() == "mine"

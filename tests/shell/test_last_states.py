@@ -1,4 +1,4 @@
-"""A real daemon that stood still when a job ended comes by the job's last state."""
+"""A daemon that was stalled when a job ended fetches the job's final state."""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,10 +15,10 @@ from tests.support.training import Training
 
 GO_ON_S: Final = 60.0
 ROUNDS_MISSED: Final = 12
-"""More than results are kept of."""
+"""More rounds than the number of results that peers retain."""
 
 SLOWDOWN: Final = 50.0
-"""Of the workers: without it hundreds of rounds would pass until the others notice the silence."""
+"""Worker slowdown. Without it, hundreds of rounds would pass before the stall is detected."""
 
 Run = Callable[..., Any]
 
@@ -33,7 +33,7 @@ def shown_by_all(job: Training, daemon: DaemonProcess) -> bool:
 
 
 @pytest.mark.slow
-def test_daemon_that_stood_still_when_the_job_ended_exports_the_same_model_as_the_others(
+def test_daemon_stalled_at_the_end_of_a_job_exports_the_same_model_as_the_others(
     prepare: Callable[..., LocalCluster], greedw: Run, tmp_path: Path
 ) -> None:
     cluster = prepare("a", "b", "c")
@@ -56,14 +56,16 @@ def test_daemon_that_stood_still_when_the_job_ended_exports_the_same_model_as_th
         is_written = partial(has_written, daemon, ended["a"]["round"])
         cluster.wait_for(is_written, GO_ON_S, "the last checkpoint", log_source=daemon)
         file = tmp_path / f"{daemon.name}.npz"
-        told = greedw("export", job.id, "--output", file, "--state-dir", daemon.state_dir)
-        assert told.code == 0, told
+        result = greedw("export", job.id, "--output", file, "--state-dir", daemon.state_dir)
+        assert result.code == 0, result
         exported[daemon.name] = file.read_bytes()
     assert exported["a"] == exported["c"]
-    told = greedw("jobs", "audit", job.id, "--json", "--state-dir", c.state_dir)
-    assert told.json()["complete"] is True
+    result = greedw("jobs", "audit", job.id, "--json", "--state-dir", c.state_dir)
+    assert result.json()["complete"] is True
 
     c.kill()
     cluster.start("c")
-    knows = partial(shown_by_all, job, a)
-    cluster.wait_for(knows, GO_ON_S, "c to show the state on its disk", log_source=c)
+    digests_match = partial(shown_by_all, job, a)
+    cluster.wait_for(
+        digests_match, GO_ON_S, "c to report the digest of its stored state", log_source=c
+    )

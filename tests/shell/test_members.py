@@ -1,4 +1,4 @@
-"""Who belongs to a cluster: init, invite, join, leave, with and without a running daemon."""
+"""Cluster membership: init, invite, join and leave, with and without a running daemon."""
 
 import signal
 import socket
@@ -22,10 +22,10 @@ Run = Callable[..., Any]
 
 WAIT_S = 60.0
 SLOWDOWN = 100.0
-"""Of workers while machines join: some rounds a second, where there would be a hundred."""
+"""Worker slowdown while machines join: a few rounds per second instead of about 100."""
 
 NOBODY = Invitation(ClusterId("c" * 32), b"i" * 8, b"s" * 16, (Address("127.0.0.1", 9),))
-"""Well formed, but nobody made it."""
+"""A well-formed invitation that no cluster issued."""
 
 
 def invite(cluster: LocalCluster, greedw: Run) -> str:
@@ -68,7 +68,7 @@ def test_init_and_join_prepare_a_directory_before_its_daemon_starts(
     cluster.wait_for_members(["a", "b"])
 
 
-def test_invite_prints_the_token_alone_on_the_last_line(pair: LocalCluster, greedw: Run) -> None:
+def test_invite_prints_only_the_token_on_stdout(pair: LocalCluster, greedw: Run) -> None:
     answer = greedw("invite", "--ttl", "15m", "--uses", 3, "--state-dir", pair.first.state_dir)
     assert answer.out.startswith("gw1-")
     assert len(answer.out.split()) == 1
@@ -78,7 +78,7 @@ def test_invite_prints_the_token_alone_on_the_last_line(pair: LocalCluster, gree
     assert as_json["token"].startswith("gw1-")
 
 
-def test_join_names_the_typo_in_a_token(greedw: Run, tmp_path: Path) -> None:
+def test_join_reports_a_typo_in_the_token(greedw: Run, tmp_path: Path) -> None:
     token = format_token(NOBODY)
     wrong = token[:-1] + ("q" if token[-1] != "q" else "p")
     answer = greedw("join", wrong, "--state-dir", tmp_path)
@@ -87,14 +87,14 @@ def test_join_names_the_typo_in_a_token(greedw: Run, tmp_path: Path) -> None:
     assert "Traceback" not in answer.err
 
 
-def test_join_names_the_other_version_of_a_token(greedw: Run, tmp_path: Path) -> None:
+def test_join_reports_a_token_of_another_version(greedw: Run, tmp_path: Path) -> None:
     answer = greedw("join", "gw2" + format_token(NOBODY)[3:], "--state-dir", tmp_path)
     assert answer.code == 6, answer
     assert "version" in answer.err
     assert "Traceback" not in answer.err
 
 
-def test_join_names_the_address_that_does_not_answer(greedw: Run, tmp_path: Path) -> None:
+def test_join_names_an_unreachable_address(greedw: Run, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as closed:
         port = closed.getsockname()[1]
     unreachable = replace(NOBODY, addresses=(Address("127.0.0.1", port),))
@@ -104,14 +104,14 @@ def test_join_names_the_address_that_does_not_answer(greedw: Run, tmp_path: Path
     assert "Traceback" not in answer.err
 
 
-def test_token_for_one_use_is_refused_the_second_time(pair: LocalCluster, greedw: Run) -> None:
+def test_single_use_token_is_refused_the_second_time(pair: LocalCluster, greedw: Run) -> None:
     token = invite(pair, greedw)
     for name, code in (("first", 0), ("second", 5)):
         answer = greedw("join", token, "--state-dir", pair.directory / name)
         assert answer.code == code, answer
 
 
-def test_revoked_invitation_lets_nobody_in(pair: LocalCluster, greedw: Run) -> None:
+def test_revoked_invitation_is_refused(pair: LocalCluster, greedw: Run) -> None:
     where = ("--state-dir", pair.first.state_dir)
 
     def listed() -> set[str]:
@@ -159,7 +159,7 @@ def test_file_in_place_of_the_state_directory_is_named(
     assert "Traceback" not in answer.err
 
 
-def test_daemon_names_the_busy_port_and_ends_with_1(prepare: Prepare) -> None:
+def test_daemon_names_the_busy_port_and_exits_with_1(prepare: Prepare) -> None:
     cluster = prepare("a")
     cluster.directory.mkdir(mode=0o700)
     with socket.create_server(("127.0.0.1", 0)) as busy:
@@ -180,7 +180,7 @@ def test_daemon_refuses_a_file_in_place_of_its_directory(prepare: Prepare) -> No
     assert "Traceback" not in cluster.first.log()
 
 
-def test_second_daemon_on_one_directory_is_refused_and_the_first_goes_on(
+def test_second_daemon_on_a_directory_is_refused_and_the_first_keeps_running(
     pair: LocalCluster, prepare: Prepare
 ) -> None:
     other = prepare("c")
@@ -236,7 +236,7 @@ def test_machine_that_joins_during_a_job_catches_up_and_computes_with_the_others
         mine = next(m for m in status["members"] if m["is_self"])
         return bool(mine["share"] > 0 and mine["compute_ms"] > 0)
 
-    cluster.wait_for(computes, WAIT_S, "the newcomer to compute", log_source=third)
+    cluster.wait_for(computes, WAIT_S, "the joiner to compute", log_source=third)
     (running,) = third.status()["jobs"]
     assert (running["id"], running["state"]) == (job, "running")
     assert greedw("stop", "--state-dir", first.state_dir).code == 0
@@ -248,28 +248,28 @@ def test_machine_that_joins_during_a_job_catches_up_and_computes_with_the_others
     cluster.wait_for(lambda: len(final_digests()) == 1, WAIT_S, "all to have the same state")
 
 
-def test_last_member_that_leaves_is_told_that_the_cluster_has_ended(
+def test_last_member_to_leave_reports_that_the_cluster_no_longer_exists(
     form: Form, greedw: Run
 ) -> None:
     cluster = form("a", "b")
-    told = [
+    first_lines = [
         greedw("leave", "--state-dir", daemon.state_dir).out.splitlines()[0]
         for daemon in cluster.daemons.values()
     ]
-    assert told == [
-        "This machine left the cluster; the others go on.",
-        "This machine was the last member: the cluster has ended.",
+    assert first_lines == [
+        "This machine left the cluster; the other members continue.",
+        "This machine was the last member: the cluster no longer exists.",
     ]
 
 
 @pytest.mark.slow
-def test_daemon_on_loopback_is_warned_of_members_elsewhere_and_joins_none(
+def test_loopback_daemon_warns_of_remote_members_and_refuses_to_join_them(
     prepare: Prepare, greedw: Run
 ) -> None:
     cluster = two_members_and_a_third_machine(prepare, greedw)
     first, second, third = cluster.daemons.values()
     cluster.wait_for_members(["a", "b"])
-    # To the others it is on another machine from now on; it dials them all the same.
+    # With this address the node appears remote to the others, but it still connects to them.
     first.environment["GREEDW_ADVERTISE"] = "192.0.2.14"
     first.signal(signal.SIGTERM)
     first.wait(20)

@@ -1,4 +1,4 @@
-"""A program of a user on three daemons: allowed, sent, trained, and back after a restart of all."""
+"""User programs on three daemons: permission, transfer, training and recovery after a restart."""
 
 import importlib.util
 import os
@@ -24,7 +24,7 @@ from greedw_p2p.jobs.kinds import PROGRAM
 from greedw_p2p.jobs.registry import open_data
 from greedw_p2p.programs.program import load
 from tests.conftest import forking
-from tests.programs.conftest import _own_process  # noqa: F401 - undoes what a program does
+from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.rounds import Rounds
 from tests.programs.tiny import TINY
 from tests.support.training import Training
@@ -32,7 +32,7 @@ from tests.support.training import Training
 WAIT_S = 40.0
 PYTORCH_S = 120.0
 SLOWDOWN = 300.0
-"""Of the workers: some rounds a second, where there would be hundreds that keep all busy."""
+"""Worker slowdown: a few rounds per second instead of hundreds, which would saturate the CPUs."""
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ORDER = {"epochs": 100_000, "batch": 60, "reduction": "exact", "learning_rate": 0.05}
@@ -55,7 +55,7 @@ Run = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def _fork_with_pytorch(_fork: None) -> Generator[None]:
-    """Let workers be forked from a process that has loaded PyTorch: that takes each two seconds."""
+    """Fork workers from a process that has imported PyTorch, which saves 2 s per worker."""
     has_it = importlib.util.find_spec("torch") is not None
     with forking(*["torch.version"] * has_it):
         yield
@@ -63,7 +63,7 @@ def _fork_with_pytorch(_fork: None) -> Generator[None]:
 
 @pytest.fixture(scope="module")
 def cluster(_fork_with_pytorch: None, networked: Callable[..., LocalCluster]) -> LocalCluster:
-    """Three daemons, of which none allows programs of the others."""
+    """Return a cluster of three daemons, none of which allows other members' programs."""
     return networked("a", "b", "c", slowdown=SLOWDOWN)
 
 
@@ -75,24 +75,24 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def takes_part(daemon: DaemonProcess) -> bool:
-    """Tell whether a daemon has the newest job's state, and does not run after the others."""
+    """Return whether a daemon has the newest job's state and is not catching up."""
     status = daemon.status()
     return daemon.name in status["jobs"][-1]["digests"] and not status["catching_up"]
 
 
 def computed_alone(program: Path, rounds: int) -> Rounds:
-    """Return a replica after so many rounds that this process has computed."""
-    told = {"kind": PROGRAM, "program": "0" * 32}
-    order = JobRequest.parse(told | ORDER)
-    spec = order.spec(JobId("alone-1"), open_data(PROGRAM, str(program), order.data_use()))
-    alone = Rounds(msgspec.structs.replace(spec, data_dir=str(program)))
+    """Compute ``rounds`` rounds in this process, and return the replica."""
+    program_fields = {"kind": PROGRAM, "program": "0" * 32}
+    request = JobRequest.parse(program_fields | ORDER)
+    spec = request.spec(JobId("alone-1"), open_data(PROGRAM, str(program), request.data_use()))
+    reference = Rounds(msgspec.structs.replace(spec, data_dir=str(program)))
     for _ in range(rounds):
-        alone.step()
-    return alone
+        reference.step()
+    return reference
 
 
 @pytest.mark.slow
-def test_program_runs_on_machines_that_allow_it_and_comes_to_the_bits_of_one_process(
+def test_program_runs_where_it_is_allowed_and_matches_a_single_process_bit_for_bit(
     cluster: LocalCluster, program: Path, tmp_path: Path, greedw: Run
 ) -> None:
     a, b, c = cluster.daemons.values()
@@ -101,7 +101,7 @@ def test_program_runs_on_machines_that_allow_it_and_comes_to_the_bits_of_one_pro
     refused = greedw(*command)
     assert refused.code == 6, refused
     assert "greedw join --programs" in refused.err
-    assert "Travels with the job: tiny.py (" in refused.err
+    assert "Files sent with the job: tiny.py (" in refused.err
     for daemon in (b, c):
         assert not (daemon.state_dir / "programs").exists()
         allowed = greedw("join", "--programs", "--state-dir", daemon.state_dir)
@@ -115,7 +115,7 @@ def test_program_runs_on_machines_that_allow_it_and_comes_to_the_bits_of_one_pro
     c.kill()
     job.wait_for_rounds((a, b), 10, WAIT_S)
 
-    # The lights go out, and all come back: one without the program, as a newcomer is.
+    # Simulate a power failure. One node restarts without the program, like a new member.
     b.kill()
     a.kill()
     shutil.rmtree(c.state_dir / "programs")
@@ -125,16 +125,16 @@ def test_program_runs_on_machines_that_allow_it_and_comes_to_the_bits_of_one_pro
     assert greedw("stop", "--state-dir", c.state_dir).code == 0
     ended = job.wait_for_end((a, b, c), WAIT_S)
     rounds = ended["a"]["round"]
-    alone = computed_alone(program, rounds)
-    digest = xxhash.xxh3_128_hexdigest(alone.state.data)
-    assert {told["digests"][name] for name, told in ended.items()} == {digest}
+    reference = computed_alone(program, rounds)
+    digest = xxhash.xxh3_128_hexdigest(reference.state.data)
+    assert {report["digests"][name] for name, report in ended.items()} == {digest}
 
-    # What comes out needs no greedw.
+    # The exported file loads without greedw.
     output = tmp_path / "model.safetensors"
     exported = greedw("export", "-o", output, "--state-dir", b.state_dir)
     assert exported.code == 0, exported
     found = load_file(output)
-    expected = alone.arrays()
+    expected = reference.arrays()
     assert found.keys() == expected.keys()
     assert all((found[name] == expected[name]).all() for name in found)
     program.write_text(TINY + "def predict(model, batch): return scores(model, batch[0])")
@@ -148,20 +148,20 @@ def test_program_runs_on_machines_that_allow_it_and_comes_to_the_bits_of_one_pro
     assert resumed.json()["job"]["held_out_loss"] < 0.5
     digests = set(resumed.json()["job"]["digests"].values())
     for _ in range(more * 5 - rounds):
-        alone.step()
-    assert digests == {xxhash.xxh3_128_hexdigest(alone.state.data)}
+        reference.step()
+    assert digests == {xxhash.xxh3_128_hexdigest(reference.state.data)}
     listed = greedw("jobs", "--state-dir", a.state_dir).out
     assert f"loss {resumed.json()['job']['held_out_loss']:#.3g}" in listed
 
 
 @pytest.mark.slow
-def test_machine_that_cannot_run_a_program_is_left_out_of_its_jobs_and_says_so(
+def test_machine_that_disallows_programs_can_be_excluded_and_reports_it(
     cluster: LocalCluster, program: Path, greedw: Run
 ) -> None:
     a, b, c = cluster.daemons.values()
-    for daemon, says in ((b, "--programs"), (c, "--no-programs")):
-        assert greedw("join", says, "--state-dir", daemon.state_dir).code == 0
-    # Another program than those that have run there before.
+    for daemon, flag in ((b, "--programs"), (c, "--no-programs")):
+        assert greedw("join", flag, "--state-dir", daemon.state_dir).code == 0
+    # Use a program that has not run on these machines yet.
     other = program.with_name("other.py")
     other.write_text(TINY + "# of another digest\n")
     command = ("train", other, *OPTIONS, "--detach", "--state-dir", a.state_dir)
@@ -175,7 +175,9 @@ def test_machine_that_cannot_run_a_program_is_left_out_of_its_jobs_and_says_so(
         assert started.code == 0, started
         job = Training(cluster, started.out.strip())
         job.wait_for_rounds((a, b), 5, WAIT_S)
-        assert "this machine takes no part" in greedw("status", "--state-dir", c.state_dir).out
+        assert (
+            "this machine is not participating" in greedw("status", "--state-dir", c.state_dir).out
+        )
         assert greedw("stop", "--state-dir", c.state_dir).code == 0
         ended = job.wait_for_end((a, b), WAIT_S)
         assert "c" not in ended["a"]["digests"]
@@ -183,12 +185,12 @@ def test_machine_that_cannot_run_a_program_is_left_out_of_its_jobs_and_says_so(
 
 
 @pytest.mark.slow
-def test_machine_joins_the_running_job_when_its_owner_allows_programs_after_all(
+def test_machine_joins_the_running_job_once_programs_are_allowed(
     cluster: LocalCluster, program: Path, greedw: Run
 ) -> None:
     a, b, c = cluster.daemons.values()
-    for daemon, says in ((b, "--programs"), (c, "--no-programs")):
-        assert greedw("join", says, "--state-dir", daemon.state_dir).code == 0
+    for daemon, flag in ((b, "--programs"), (c, "--no-programs")):
+        assert greedw("join", flag, "--state-dir", daemon.state_dir).code == 0
     c.kill()
     late = program.with_name("late.py")
     late.write_text(TINY + "# of yet another digest\n")
@@ -198,7 +200,10 @@ def test_machine_joins_the_running_job_when_its_owner_allows_programs_after_all(
     job.wait_for_rounds((a, b), 5, WAIT_S)
     cluster.start("c")
     cluster.wait_for(
-        lambda: "c runs no programs" in c.status()["pause"], WAIT_S, "c to refuse", log_source=c
+        lambda: "c does not run programs" in c.status()["pause"],
+        WAIT_S,
+        "c to refuse",
+        log_source=c,
     )
     assert greedw("join", "--programs", "--state-dir", c.state_dir).code == 0
     cluster.wait_for(partial(takes_part, c), WAIT_S, "c to compute", log_source=c)
@@ -208,14 +213,16 @@ def test_machine_joins_the_running_job_when_its_owner_allows_programs_after_all(
 
 
 @pytest.mark.slow
-def test_program_at_fault_ends_its_job_with_the_users_lines_and_no_daemon(
+def test_failing_program_ends_its_job_with_the_users_traceback_and_daemons_survive(
     cluster: LocalCluster, tmp_path: Path, greedw: Run
 ) -> None:
     path = tmp_path / "broken.py"
     path.write_text(TINY + FAULT)
     for daemon in cluster.daemons.values():
         assert greedw("join", "--programs", "--state-dir", daemon.state_dir).code == 0
-    noise = tmp_path / "noise.bin"  # too much for one line to the daemon, or one piece to a member
+    noise = (
+        tmp_path / "noise.bin"
+    )  # Larger than one control-socket line and than one piece of a transfer to a member.
     noise.write_bytes(os.urandom(200_000))
     answer = greedw("train", path, "--with", noise, "--state-dir", cluster.first.state_dir)
     assert answer.code == 1, answer
@@ -234,7 +241,7 @@ def test_program_at_fault_ends_its_job_with_the_users_lines_and_no_daemon(
 
 
 @pytest.mark.slow
-def test_model_of_pytorch_is_trained_by_all_and_loaded_without_greedw(
+def test_pytorch_model_is_trained_by_all_and_loads_without_greedw(
     cluster: LocalCluster, tmp_path: Path, greedw: Run
 ) -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -250,7 +257,7 @@ def test_model_of_pytorch_is_trained_by_all_and_loaded_without_greedw(
     output = tmp_path / "model.safetensors"
     assert greedw("export", "-o", output, "--state-dir", cluster.first.state_dir).code == 0
 
-    sys.path.insert(0, str(EXAMPLES))  # as who has the program's folder does
+    sys.path.insert(0, str(EXAMPLES))  # like a user who has the program's directory
     spec = importlib.util.spec_from_file_location("cnn", EXAMPLES / "cnn.py")
     assert spec is not None
     cnn = importlib.util.module_from_spec(spec)

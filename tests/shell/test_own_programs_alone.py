@@ -1,4 +1,4 @@
-"""A program that one machine trains alone: a large one beside a slow link, one long to score."""
+"""User programs in single-node mode: a large model with a slow link, and slow evaluation."""
 
 import re
 from collections.abc import Callable
@@ -23,7 +23,7 @@ def model():
 def gradient(model, batch):
     return small_gradient(model, batch) | {"large": model["large"]}
 """
-"""With AdamW a state of 72 MB, which takes five minutes over the slow link; a round takes three."""
+"""With AdamW the state is 72 MB. On the slow link it takes 5 minutes, and a round takes 3."""
 
 LONG_TO_SCORE = """
 import time
@@ -35,20 +35,20 @@ def scores(model, rows):
     time.sleep(0.003 * len(rows))
     return quick_scores(model, rows)
 """
-"""A round of 16 samples takes 0.1 s, and the held-out ones 3.6 s."""
+"""A round of 16 samples takes 0.1 s, and evaluating the held-out samples takes 3.6 s."""
 
 
-def start(cluster: LocalCluster, greedw: Callable[..., Any], *words: object) -> Training:
+def start(cluster: LocalCluster, greedw: Callable[..., Any], *arguments: object) -> Training:
     for daemon in cluster.daemons.values():
         assert greedw("join", "--programs", "--state-dir", daemon.state_dir).code == 0
     started = greedw(
-        "train", *words, "--detach", "--state-dir", cluster.first.state_dir, limit_s=WAIT_S
+        "train", *arguments, "--detach", "--state-dir", cluster.first.state_dir, limit_s=WAIT_S
     )
     assert started.code == 0, started
     return Training(cluster, started.out.strip())
 
 
-def test_large_model_waits_for_a_slow_link_neither_before_its_first_round_nor_in_it(
+def test_large_model_does_not_wait_for_a_slow_link_before_or_during_its_first_round(
     networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
 ) -> None:
     cluster = networked("a", "b", members="a", slowdown={"a": 1, "b": 4})
@@ -64,7 +64,7 @@ def test_large_model_waits_for_a_slow_link_neither_before_its_first_round_nor_in
     assert set(kinds) == {"config", "stretch"}
 
 
-def test_worker_that_scores_for_longer_than_many_rounds_take_is_not_given_up(
+def test_worker_is_not_restarted_during_an_evaluation_that_outlasts_many_rounds(
     networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
 ) -> None:
     cluster, path = networked("a"), tmp_path / "scored.py"
@@ -80,12 +80,12 @@ import os, pathlib
 counted, plain_gradient = pathlib.Path({path!r}), gradient
 is_origin = os.environ["GREEDW_LAB"].startswith("a:")
 def gradient(model, batch):
-    if is_origin and len(batch[0]) == 100:  # not the smaller groups of the examination
+    if is_origin and len(batch[0]) == 100:  # skip the smaller batches of the initial check
         with counted.open("a") as file:
             file.write(".")
     return plain_gradient(model, batch)
 """
-"""Appends a byte to a file for each gradient that the first member computes."""
+"""Program suffix that appends a byte to a file for each gradient that the first member computes."""
 
 
 def test_solo_trainer_computes_no_round_twice(
@@ -102,17 +102,19 @@ def test_solo_trainer_computes_no_round_twice(
     job = start(cluster, greedw, path, "--epochs", 30, "--batch", 100, "--micro-batch", 100)
     ended = job.wait_for_end([cluster.first], WAIT_S)["a"]
     assert (ended["state"], ended["round"]) == ("finished", rounds)
-    assert counted.stat().st_size < rounds + 20, "some are for trying and timing"
+    assert counted.stat().st_size < rounds + 20, "the trial and calibration compute a few more"
 
 
-def test_job_ends_with_the_loss_of_its_last_round_however_it_was_trained(
+def test_final_loss_is_that_of_the_last_round_in_both_modes(
     networked: Callable[..., LocalCluster], greedw: Callable[..., Any], tmp_path: Path
 ) -> None:
     cluster, path = networked("a"), tmp_path / "tiny.py"
     path.write_text(TINY)
-    alone, by_rounds = (
-        start(cluster, greedw, path, "--epochs", 2, *way).wait_for_end([cluster.first], WAIT_S)["a"]
-        for way in ((), ("--together",))
+    solo, data_parallel = (
+        start(cluster, greedw, path, "--epochs", 2, *mode).wait_for_end([cluster.first], WAIT_S)[
+            "a"
+        ]
+        for mode in ((), ("--together",))
     )
     assert "kind=stretch" in cluster.first.log()
-    assert alone["loss"] == by_rounds["loss"]
+    assert solo["loss"] == data_parallel["loss"]

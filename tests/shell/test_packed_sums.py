@@ -1,4 +1,4 @@
-"""Real daemons whose sums travel in 8 bits: one state, whoever dies, and one to go on from."""
+"""Int8 quantization on real daemons: replicas stay equal after a failure, and the job resumes."""
 
 from collections.abc import Callable
 
@@ -13,11 +13,11 @@ from .conftest import Answer
 
 ROUNDS_S = 30.0
 SLOWDOWN = 20.0
-"""Of the workers: without it hundreds of rounds would pass until the others notice a death."""
+"""Worker slowdown. Without it, hundreds of rounds would pass before a failure is detected."""
 
 
 @pytest.mark.slow
-def test_three_daemons_of_which_one_dies_have_one_state_and_can_go_on_from_it(
+def test_int8_replicas_match_after_a_daemon_dies_and_the_job_can_be_resumed(
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Answer]
 ) -> None:
     cluster = prepare("a", "b", "c")
@@ -31,9 +31,9 @@ def test_three_daemons_of_which_one_dies_have_one_state_and_can_go_on_from_it(
     job.wait_for_rounds(alive.values(), 4, ROUNDS_S)
     cluster.first.call("stop", job=job.id)
     ended = job.wait_for_end(alive.values(), ROUNDS_S)
-    digests = {told["digests"][name] for name, told in ended.items()}
+    digests = {report["digests"][name] for name, report in ended.items()}
     assert len(digests) == 1
-    assert ended["a"]["loss"] < 2, "it learns"
+    assert ended["a"]["loss"] < 2, "the model learns"
     assert ended["a"]["reduction"] == "int8"
     audit = greedw("jobs", "audit", job.id, "--json", "--state-dir", cluster.first.state_dir)
     assert audit.json()["complete"]

@@ -1,4 +1,4 @@
-"""Ranks from several daemons, one of which dies: those of a node that computes alone."""
+"""PageRank on several daemons matches a single process, even if one daemon dies."""
 
 import json
 import signal
@@ -28,9 +28,9 @@ Start = Callable[..., subprocess.Popen[str]]
 
 
 def computed_alone(path: str) -> tuple[str, dict[int, float]]:
-    """Return the digest of the last state, and the ranks, without any daemon."""
-    order = PageRankRequest(path, tolerance=0, rounds=ROUNDS, weighted=True)
-    spec = order.spec(JobId("alone-1"), open_data(order.kind, path))
+    """Return the final state digest and the ranks, computed in this process."""
+    request = PageRankRequest(path, tolerance=0, rounds=ROUNDS, weighted=True)
+    spec = request.spec(JobId("alone-1"), open_data(request.kind, path))
     job = open_job(spec)
     state, other = (aligned_floats(job.layout.state_bytes // 4).view(np.uint8) for _ in range(2))
     sums = aligned_floats(job.layout.gradient.elements)
@@ -45,16 +45,16 @@ def computed_alone(path: str) -> tuple[str, dict[int, float]]:
 
 
 @pytest.mark.slow
-def test_ranks_of_named_nodes_are_told_by_name_and_the_graph_as_it_was_read(
+def test_ranks_are_listed_by_node_name_and_the_parsed_graph_is_described(
     pair: LocalCluster, greedw: Run, tmp_path: Path
 ) -> None:
     file, table = tmp_path / "friends.csv", tmp_path / "ranks.tsv"
     file.write_text("person;friend;weight\nZoë;Anna;1,5\nZoë;Ben;1\nZoë;Carla;1\n")
     options = ("--undirected", "--together", "--output", table, "--state-dir", pair.first.state_dir)
-    told = greedw("pagerank", file, *options)
-    assert told.code == 0, told
-    assert "4 nodes, 3 edges, undirected, with weights" in told.err
-    assert "undirected: each edge counts both ways" in told.err
+    result = greedw("pagerank", file, *options)
+    assert result.code == 0, result
+    assert "4 nodes, 3 edges, undirected, with weights" in result.err
+    assert "undirected: each edge counts in both directions" in result.err
     first, *others = (line.split("\t") for line in table.read_text().splitlines()[1:])
     assert first[2] == "Zoë"
     assert [name for _, _, name in others] == ["Anna", "Ben", "Carla"]
@@ -62,11 +62,11 @@ def test_ranks_of_named_nodes_are_told_by_name_and_the_graph_as_it_was_read(
     answer = greedw("pagerank", file, "--json", *options).json()
     assert answer["top"][0]["name"] == "Zoë"
     ended = Training(pair, answer["job"]["id"]).wait_for_end(pair.daemons.values(), START_S)
-    assert len({told["digests"][name] for name, told in ended.items()}) == 1
+    assert len({report["digests"][name] for name, report in ended.items()}) == 1
 
 
 @pytest.mark.slow
-def test_ranks_are_the_same_to_the_last_bit_though_a_node_dies(
+def test_ranks_are_bit_identical_although_a_node_dies(
     form: Form, greedw: Run, start_greedw: Start, tmp_path: Path
 ) -> None:
     rng = np.random.default_rng(11)

@@ -65,10 +65,10 @@ def on(cluster: LocalCluster, greedw: Run) -> Run:
     return run
 
 
-def from_files(folder: Path, pattern: str) -> Path:
-    (folder / "rows").mkdir()
-    np.save(folder / "rows" / "first.npy", np.random.default_rng(1).normal(size=(100, 6)))
-    path = folder / "tables.py"
+def from_files(directory: Path, pattern: str) -> Path:
+    (directory / "rows").mkdir()
+    np.save(directory / "rows" / "first.npy", np.random.default_rng(1).normal(size=(100, 6)))
+    path = directory / "tables.py"
     path.write_text(TINY + FROM_FILE.replace("PATTERN", repr(pattern)))
     return path
 
@@ -84,7 +84,7 @@ def test_all_commands_give_a_program_the_same_arguments_variables_and_seed(
     answers = [on("a", "check", path, *given)]
     answers.append(on("a", "train", path, "--epochs", 1, "--together", "--weight-decay", 0, *given))
     for done in answers:
-        assert "reads MY_OTHER, but a job does not get this shell's" in done.out + done.err
+        assert "reads MY_OTHER, but a job does not inherit this shell's" in done.out + done.err
     monkeypatch.setenv("MY_FILL", "7")
     answers += [on("b", "resume", "--epochs", 2), on("b", "predict")]
     lines = {
@@ -108,7 +108,9 @@ def test_missing_arguments_and_variables_are_explained(
     assert "after --" in on("a", "check", path, code=6).err
     assert "MY_FILL is not set" in on("a", "train", path, "--env", "MY_FILL", code=2).err
     assert "is read before" in on("a", "check", path, "--env", "PYTHONPATH=.", code=6).err
-    assert "no program of yours" in on("a", "train", "mnist-2nn", "--", "-x", code=2).err
+    assert (
+        "applies only to your own programs" in on("a", "train", "mnist-2nn", "--", "-x", code=2).err
+    )
     monkeypatch.setenv("MY_FILL", "1")
     for command in ("check", "train"):
         assert "--env MY_FILL" in on("a", command, path, "--", "--columns", 1, code=6).err
@@ -116,7 +118,7 @@ def test_missing_arguments_and_variables_are_explained(
     assert "has not read the arguments" in on("a", "check", path, "--", "--columns", 1).out
 
 
-def test_files_that_do_not_travel_are_named_by_check_and_train(on: Run, tmp_path: Path) -> None:
+def test_check_and_train_name_files_that_are_not_sent_with_the_job(on: Run, tmp_path: Path) -> None:
     path = from_files(tmp_path, "rows/*.npy")
     for command in ("check", "train"):
         assert "copy of its files, and looks for rows" in on("a", command, path, code=6).err
@@ -134,19 +136,24 @@ def test_changed_data_is_refused_by_resume_and_not_needed_by_export_or_predict(
     before = json.loads(on("a", "predict", rows, "--json").out)["predictions"]
     new = rows.rename(tmp_path / "new.npy")
     np.save(rows, np.load(new) * 1.003)
-    assert "slightly other samples" in on("a", "resume", "--epochs", 2, "--lr", 1e-9).err
+    assert "slightly different samples" in on("a", "resume", "--epochs", 2, "--lr", 1e-9).err
     np.save(rows, np.load(new) + 1)
-    assert "has other samples here" in on("a", "resume", "--epochs", 3, code=6).err
+    assert (
+        "has different samples, or a different order, on this machine"
+        in on("a", "resume", "--epochs", 3, code=6).err
+    )
     rows.unlink()
     rows.parent.rmdir()
-    assert "this machine has no folder" in on("a", "resume", "--epochs", 3, code=6).err
+    assert "this machine has no directory" in on("a", "resume", "--epochs", 3, code=6).err
     assert on("a", "export", "-o", tmp_path / "model.npz").err == ""
     after = on("a", "predict", new, "--json")
     assert json.loads(after.out)["predictions"] == pytest.approx(before)
     assert "may not be the job's" in after.err
 
 
-def test_resume_with_another_rate_scales_the_rates_of_groups(on: Run, tmp_path: Path) -> None:
+def test_resume_with_a_new_learning_rate_scales_the_rates_of_parameter_groups(
+    on: Run, tmp_path: Path
+) -> None:
     path, found = tmp_path / "groups.py", []
     path.write_text(TINY + "def param_groups(model): return [{'params': list(model), 'lr': 0.1}]")
     for command in (("train", path, "--epochs", 1), ("resume", "--epochs", 2, "--lr", 1e-12)):
@@ -157,7 +164,9 @@ def test_resume_with_another_rate_scales_the_rates_of_groups(on: Run, tmp_path: 
     np.testing.assert_allclose(*found, atol=1e-6)
 
 
-def test_export_needs_no_consent_because_it_runs_no_program(on: Run, tmp_path: Path) -> None:
+def test_export_needs_no_program_permission_because_it_runs_no_program(
+    on: Run, tmp_path: Path
+) -> None:
     path = from_files(tmp_path, f"{tmp_path}/rows/*.npy")
     job = on("a", "train", path, "--epochs", 1, "--together", "--json").json()["job"]["id"]
     on("b", "jobs", job, "--follow")

@@ -1,4 +1,4 @@
-"""PyTorch programs on real daemons: the plain loop's result, and any ``state_dict`` exported."""
+"""PyTorch programs on real daemons match a plain loop, and any ``state_dict`` is exported."""
 
 import runpy
 from collections.abc import Callable, Generator
@@ -10,7 +10,7 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.conftest import forking
-from tests.programs.conftest import _own_process  # noqa: F401 - undoes what a program does
+from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
 from tests.programs.features import plain_loop, source_of
 from tests.programs.rounds import examined
 from tests.programs.sources import HEAD
@@ -63,7 +63,7 @@ def cluster(_fork: None, networked: Callable[..., LocalCluster], greedw: Run) ->
     ("loss", "mode"),
     [("sum and weight", "--together"), ("class weights", "--together"), ("sum", "--no-together")],
 )
-def test_two_daemons_train_and_report_what_the_plain_loop_does(
+def test_two_daemons_match_the_parameters_and_losses_of_a_plain_loop(
     cluster: LocalCluster, greedw: Run, tmp_path: Path, loss: str, mode: str
 ) -> None:
     path, output = tmp_path / "train_it.py", tmp_path / "model.npz"

@@ -1,4 +1,4 @@
-"""Real daemons whose nodes begin a new life, in a new process or in the same one."""
+"""Real daemons whose nodes start a new incarnation, in a new process or in the same one."""
 
 from collections.abc import Callable
 from functools import partial
@@ -20,17 +20,17 @@ Form = Callable[..., LocalCluster]
 
 
 def is_member_of(lineage_before: str, daemon: DaemonProcess) -> bool:
-    """Tell whether the node is a member that hears a quorum, in another lineage than before."""
+    """Return whether the node is a member with a reachable quorum, in a new lineage."""
     status = daemon.status()
     return bool(status["state"] == "member" and status["lineage"] != lineage_before)
 
 
-def test_lone_founder_that_was_killed_is_a_member_again_when_it_has_started(form: Form) -> None:
+def test_killed_single_founder_is_a_member_again_after_a_restart(form: Form) -> None:
     cluster = form("a")
     daemon = cluster.first
     before = daemon.status()
     agreement = daemon.state_dir / CONSENSUS_STATE
-    cluster.wait_for(agreement.exists, GO_ON_S, "a to remember that it founded the cluster")
+    cluster.wait_for(agreement.exists, GO_ON_S, "a to persist its consensus state")
     daemon.kill()
     cluster.start("a")
     is_back = partial(is_member_of, before["lineage"], daemon)
@@ -41,7 +41,7 @@ def test_lone_founder_that_was_killed_is_a_member_again_when_it_has_started(form
 
 
 @pytest.mark.slow
-def test_node_that_gives_up_its_votes_begins_its_next_life_in_the_same_process(form: Form) -> None:
+def test_node_that_gives_up_its_votes_reincarnates_in_the_same_process(form: Form) -> None:
     cluster = form("a", "b")
     a, b = cluster.daemons["a"], cluster.daemons["b"]
     before = b.status()
@@ -50,7 +50,7 @@ def test_node_that_gives_up_its_votes_begins_its_next_life_in_the_same_process(f
     cluster.start("a")
     for daemon in (a, b):
         is_back = partial(is_member_of, before["lineage"], daemon)
-        cluster.wait_for(is_back, GO_ON_S, f"{daemon.name} to go on", log_source=daemon)
+        cluster.wait_for(is_back, GO_ON_S, f"{daemon.name} to recover", log_source=daemon)
     cluster.wait_for_members("ab", GO_ON_S)
     after = b.status()
     assert after["pid"] == before["pid"]
@@ -58,7 +58,7 @@ def test_node_that_gives_up_its_votes_begins_its_next_life_in_the_same_process(f
 
 
 def _accept_config_of_b_alone(a: DaemonProcess, b: DaemonProcess) -> None:
-    """Write to a's disk what it would hold, had it died with an accepted change on its way."""
+    """Write a's consensus state as if it had died after accepting a config with only b."""
     with StateDir.open(a.state_dir) as directory:
         durable = directory.consensus_state()
         assert durable is not None

@@ -1,4 +1,4 @@
-"""A job with an optimizer and a target of its own, from its file to the exported model."""
+"""Jobs with a custom optimizer and target, from the config file to the exported model."""
 
 import json
 from collections.abc import Callable
@@ -33,7 +33,7 @@ TEXTS = "".join(
 
 
 @pytest.mark.slow
-def test_texts_are_trained_on_by_two_and_gone_on_with(
+def test_text_model_trains_on_two_daemons_and_resumes(
     pair: LocalCluster, greedw: Run, tmp_path: Path
 ) -> None:
     texts, new = tmp_path / "texts.tsv", tmp_path / "new.txt"
@@ -42,21 +42,21 @@ def test_texts_are_trained_on_by_two_and_gone_on_with(
     first, second = (daemon.state_dir for daemon in pair.daemons.values())
     few = ("--epochs", 1, "--batch", 10, "--json", "--state-dir", first)
     assert greedw("train", "text-cnn", "--data", texts, *few).code == 0
-    # The second epoch has a round of more words than any in the first.
+    # One round of the second epoch has more words than any round of the first.
     answer = greedw("resume", "--epochs", 3, "--json", "--state-dir", first)
     assert answer.code == 0, answer
     job = answer.json()["job"]
     assert (job["state"], job["accuracy"], job["round"]) == ("finished", 1.0, 3 * 27)
 
-    def told() -> bool:
+    def predicts_blue() -> bool:
         answer = greedw("predict", new, "--job", job["id"], "--state-dir", second)
         return str(answer.out).startswith("blue\t")
 
-    pair.wait_for(told, 30, "a checkpoint that knows blue")
+    pair.wait_for(predicts_blue, 30, "a checkpoint that predicts blue")
 
 
 @pytest.mark.slow
-def test_a_job_from_a_file_ends_at_its_target_alike_on_all_members(
+def test_job_from_a_config_file_stops_at_its_target_identically_on_all_members(
     pair: LocalCluster, greedw: Run, tmp_path: Path
 ) -> None:
     recipe, model = tmp_path / "job.toml", tmp_path / "model.npz"
@@ -81,9 +81,9 @@ def test_a_job_from_a_file_ends_at_its_target_alike_on_all_members(
         ends = found and (found[-1]["event"], found[-1]["round"]) == ("evaluation", job["round"])
         return [line | {"time": None} for line in found] if ends else []
 
-    # The senior of two is in every quorum. The other may fall behind, and skip to a snapshot.
+    # The oldest of two members is in every quorum. The other may lag and skip to a snapshot.
     lines = pair.wait_for(lambda: metrics(first.state_dir), 30, "the metrics")
-    followed = pair.wait_for(lambda: metrics(second.state_dir), 30, "the other's metrics")
+    followed = pair.wait_for(lambda: metrics(second.state_dir), 30, "the second member's metrics")
     assert followed == [line for line in lines if line in followed]
     assert [line["round"] for line in lines if line["event"] == "round"] == [
         *range(1, job["round"] + 1)
@@ -101,12 +101,12 @@ def test_a_job_from_a_file_ends_at_its_target_alike_on_all_members(
 
 
 @pytest.mark.slow
-def test_mnist_cnn_trains_on_both_with_its_own_defaults(
+def test_mnist_cnn_trains_on_two_daemons_with_its_own_defaults(
     pair: LocalCluster, greedw: Run, write_digits: Callable[[Path, int], Path], tmp_path: Path
 ) -> None:
     digits = write_digits(tmp_path / "digits", 0)
-    order = ("train", "mnist-cnn", "--data", digits, "--epochs", 3, "--batch", 100, "--json")
-    job = greedw(*order, "--state-dir", pair.first.state_dir).json()["job"]
+    arguments = ("train", "mnist-cnn", "--data", digits, "--epochs", 3, "--batch", 100, "--json")
+    job = greedw(*arguments, "--state-dir", pair.first.state_dir).json()["job"]
     assert (job["state"], job["round"]) == ("finished", 18)
     assert job["accuracy"] > 0.4  # after 18 rounds; 0.1 is chance
     pair.wait_for(lambda: len(digests_of(pair, job["id"])) == 2, 30, "both digests")

@@ -1,4 +1,4 @@
-"""Going on from checkpoints with real daemons: the same bits in any cluster, or a clear word."""
+"""Resuming from checkpoints on real daemons: identical bits in any cluster, or a clear error."""
 
 import os
 import shutil
@@ -15,30 +15,30 @@ from tests.support.forked_process import ForkedPopen
 TRAIN_S: Final = 60.0
 ENDED: Final = {"finished", "stopped", "failed"}
 EPOCHS: Final = 6
-"""Of 600 samples in batches of 30: 20 rounds each."""
+"""Each epoch has 20 rounds: 600 samples in batches of 30."""
 
 Form = Callable[..., LocalCluster]
 Run = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def folder(write_digits: Callable[[Path, int], Path], tmp_path_factory: Any) -> Path:
+def data_dir(write_digits: Callable[[Path, int], Path], tmp_path_factory: Any) -> Path:
     return write_digits(tmp_path_factory.mktemp("digits") / "data", 0)
 
 
 @pytest.fixture(scope="module")
-def alone() -> Iterator[LocalCluster]:
+def single() -> Iterator[LocalCluster]:
     with LocalCluster(["alone"], popen=ForkedPopen) as cluster:
         cluster.start()
         cluster.form()
         yield cluster
 
 
-def train(daemon: DaemonProcess, folder: Path, epochs: int = EPOCHS) -> str:
-    order = {"batch": 30, "learning_rate": 0.1, "momentum": 0.9, "seed": 7, "epochs": epochs}
-    order["together"] = True  # a checkpoint ends each epoch
+def train(daemon: DaemonProcess, data_dir: Path, epochs: int = EPOCHS) -> str:
+    request = {"batch": 30, "learning_rate": 0.1, "momentum": 0.9, "seed": 7, "epochs": epochs}
+    request["together"] = True  # so that each epoch ends with a checkpoint
     answer = daemon.call(
-        "train", timeout_s=TRAIN_S, kind="mnist-2nn", data_dir=str(folder), **order
+        "train", timeout_s=TRAIN_S, kind="mnist-2nn", data_dir=str(data_dir), **request
     )
     return str(answer["job"])
 
@@ -64,9 +64,9 @@ def ended(
 
 
 def stopped_after(
-    cluster: LocalCluster, daemon: DaemonProcess, folder: Path, rounds: int, epochs: int = 500
+    cluster: LocalCluster, daemon: DaemonProcess, data_dir: Path, rounds: int, epochs: int = 500
 ) -> str:
-    job_id = train(daemon, folder, epochs)
+    job_id = train(daemon, data_dir, epochs)
     cluster.wait_for(
         lambda: job_at(daemon, job_id).get("round", 0) >= rounds, TRAIN_S, f"{rounds} rounds"
     )
@@ -76,9 +76,9 @@ def stopped_after(
     return job_id
 
 
-def bits_of_a_whole_run(cluster: LocalCluster, folder: Path, epochs: int = EPOCHS) -> str:
-    """Return the digest of the state after a job that nothing interrupts."""
-    job = ended(cluster, cluster.first, train(cluster.first, folder, epochs))
+def bits_of_a_whole_run(cluster: LocalCluster, data_dir: Path, epochs: int = EPOCHS) -> str:
+    """Return the final state digest of an uninterrupted job."""
+    job = ended(cluster, cluster.first, train(cluster.first, data_dir, epochs))
     assert job["state"] == "finished", job
     (digest,) = set(job["digests"].values())
     return str(digest)
@@ -88,37 +88,37 @@ def checkpoints_of(daemon: DaemonProcess, job_id: str) -> list[Path]:
     return sorted((daemon.state_dir / "checkpoints" / job_id).glob("[0-9]*"))
 
 
-def test_stopped_job_goes_on_to_the_same_bits_and_is_audited_in_two_parts(
-    alone: LocalCluster, folder: Path, greedw: Run
+def test_stopped_job_resumes_to_identical_bits_and_is_audited_in_two_parts(
+    single: LocalCluster, data_dir: Path, greedw: Run
 ) -> None:
-    daemon = alone.first
-    job_id = stopped_after(alone, daemon, folder, 45)
+    daemon = single.first
+    job_id = stopped_after(single, daemon, data_dir, 45)
     done = job_at(daemon, job_id)["round"]
     epochs = done // 20 + 3
-    whole = bits_of_a_whole_run(alone, folder, epochs)
+    whole = bits_of_a_whole_run(single, data_dir, epochs)
     answer = greedw(
         "resume", job_id[:-1], "--epochs", epochs, "--json", "--state-dir", daemon.state_dir
     )
-    assert f"goes on with {job_id} after round {done:,} of {epochs * 20:,}" in answer.err
+    assert f"resumes {job_id} after round {done:,} of {epochs * 20:,}" in answer.err
     job = answer.json()["job"]
     assert (job["state"], job["round"]) == ("finished", epochs * 20)
     assert (job["first_round"], job["resumed_from"]) == (done, job_id)
-    assert ended(alone, daemon, job["id"])["digests"] == {"alone": whole}
+    assert ended(single, daemon, job["id"])["digests"] == {"alone": whole}
     for part, samples in ((job_id, done * 30), (job["id"], epochs * 600 - done * 30)):
         audit = greedw("jobs", "audit", part, "--json", "--state-dir", daemon.state_dir).json()
         assert (audit["schema"], audit["complete"], audit["samples"]) == (1, True, samples)
         assert (audit["missing"], audit["doubled"], audit["not_witnessed"]) == ([], [], [])
     text = greedw("jobs", "audit", "--state-dir", daemon.state_dir).out
     assert "complete: each sample of each round was counted once" in text
-    assert f"goes on after {done:,} rounds of {job_id}" in text
+    assert f"resumed after {done:,} rounds of {job_id}" in text
 
 
 @pytest.mark.slow
-def test_damaged_checkpoint_is_passed_over_and_an_older_one_leads_to_the_same_bits(
-    alone: LocalCluster, folder: Path, greedw: Run
+def test_damaged_checkpoint_is_skipped_and_an_older_one_gives_identical_bits(
+    single: LocalCluster, data_dir: Path, greedw: Run
 ) -> None:
-    daemon = alone.first
-    job_id = stopped_after(alone, daemon, folder, 45)
+    daemon = single.first
+    job_id = stopped_after(single, daemon, data_dir, 45)
     newest = checkpoints_of(daemon, job_id)[-1]
     os.truncate(newest / "state.safetensors", 1000)
     done = job_at(daemon, job_id)["round"]
@@ -127,21 +127,21 @@ def test_damaged_checkpoint_is_passed_over_and_an_older_one_leads_to_the_same_bi
         "resume", job_id, "--epochs", epochs, "--detach", "--state-dir", daemon.state_dir
     )
     assert answer.code == 0, answer
-    job = ended(alone, daemon, answer.out.strip())
-    # The same round may have been written at the end of its epoch, too.
+    job = ended(single, daemon, answer.out.strip())
+    # The same round may also have been written at the end of its epoch.
     assert done - 40 <= job["first_round"] <= done
     assert job["first_round"] % 20 == 0
-    assert set(job["digests"].values()) == {bits_of_a_whole_run(alone, folder, epochs)}
-    told = [line for line in daemon.log().splitlines() if "damaged checkpoint skipped" in line]
-    assert told
-    assert all(str(newest) in line for line in told)
+    assert set(job["digests"].values()) == {bits_of_a_whole_run(single, data_dir, epochs)}
+    warnings = [line for line in daemon.log().splitlines() if "damaged checkpoint skipped" in line]
+    assert warnings
+    assert all(str(newest) in line for line in warnings)
 
 
 @pytest.mark.slow
-def test_resume_says_what_is_in_its_way(
-    alone: LocalCluster, folder: Path, greedw: Run, tmp_path: Path
+def test_resume_explains_each_refusal(
+    single: LocalCluster, data_dir: Path, greedw: Run, tmp_path: Path
 ) -> None:
-    daemon = alone.first
+    daemon = single.first
 
     def refused(code: int, *arguments: object) -> str:
         answer = greedw("resume", *arguments, "--state-dir", daemon.state_dir)
@@ -149,10 +149,10 @@ def test_resume_says_what_is_in_its_way(
         assert answer.out == ""
         return " ".join(answer.err.split())
 
-    moved = shutil.copytree(folder, tmp_path / "data")
-    job_id = stopped_after(alone, daemon, moved, 5)
+    moved = shutil.copytree(data_dir, tmp_path / "data")
+    job_id = stopped_after(single, daemon, moved, 5)
     assert "no checkpoint of a job 'mnist-9'" in refused(1, "mnist-9")
-    assert "holds no checkpoint" in refused(1, "--checkpoint", tmp_path)
+    assert "contains no checkpoint" in refused(1, "--checkpoint", tmp_path)
     for name in ("train-images-idx3-ubyte", "train-labels-idx1-ubyte"):
         content = bytearray((moved / name).read_bytes())
         content[-1] ^= 1
@@ -160,24 +160,24 @@ def test_resume_says_what_is_in_its_way(
     assert "is not the job's" in refused(6, job_id)
     shutil.rmtree(moved)
     assert str(moved) in refused(6, job_id)
-    shutil.copytree(folder, moved)
-    running = train(daemon, folder, 10_000)
+    shutil.copytree(data_dir, moved)
+    running = train(daemon, data_dir, 10_000)
     assert f"{running} is running already" in refused(5, job_id)
     daemon.call("stop", timeout_s=TRAIN_S, job=running)
-    finished = train(daemon, folder, 1)
-    ended(alone, daemon, finished)
+    finished = train(daemon, data_dir, 1)
+    ended(single, daemon, finished)
     text = refused(2, finished)
     assert "nothing is left to do" in text
     assert f"greedw resume {finished} --epochs N" in text
 
 
 @pytest.mark.slow
-def test_job_goes_on_in_a_new_cluster_after_its_machine_has_left_and_restarted(
-    form: Form, folder: Path, greedw: Run
+def test_job_resumes_in_a_new_cluster_after_its_machine_left_and_restarted(
+    form: Form, data_dir: Path, greedw: Run
 ) -> None:
     cluster = form("a")
     daemon = cluster.first
-    job_id = train(daemon, folder, 5000)
+    job_id = train(daemon, data_dir, 5000)
     cluster.wait_for(lambda: job_at(daemon, job_id)["round"] >= 25, TRAIN_S, "25 rounds")
     assert greedw("leave", "--state-dir", daemon.state_dir).code == 0
     job = job_at(daemon, job_id)
@@ -197,17 +197,17 @@ def test_job_goes_on_in_a_new_cluster_after_its_machine_has_left_and_restarted(
     ).json()["job"]
     assert (resumed["resumed_from"], resumed["first_round"]) == (job_id, job["round"])
     bits = ended(cluster, daemon, resumed["id"])["digests"]
-    assert set(bits.values()) == {bits_of_a_whole_run(cluster, folder, epochs)}
+    assert set(bits.values()) == {bits_of_a_whole_run(cluster, data_dir, epochs)}
 
 
 @pytest.mark.slow
 def test_job_that_one_member_resumes_runs_on_all_with_equal_bits(
-    pair: LocalCluster, folder: Path
+    pair: LocalCluster, data_dir: Path
 ) -> None:
     first, second = pair.daemons.values()
-    job_id = stopped_after(pair, first, folder, 30)
+    job_id = stopped_after(pair, first, data_dir, 30)
     done = job_at(first, job_id)["round"]
-    # Each member has written it; the one that did not start the job is asked.
+    # Both members have the checkpoint. Resume on the one that did not start the job.
     answer = second.call("resume", timeout_s=TRAIN_S, job=job_id, epochs=done // 20 + 2)
     assert (answer["round"], answer["resumed_from"]) == (done, job_id)
     jobs = [ended(pair, daemon, answer["job"], replicas=2) for daemon in (first, second)]
@@ -221,27 +221,37 @@ def test_job_that_one_member_resumes_runs_on_all_with_equal_bits(
 
 
 @pytest.mark.slow
-def test_disk_that_takes_no_checkpoint_is_told_of_and_training_goes_on(
-    form: Form, folder: Path, greedw: Run
+def test_checkpoint_write_failure_is_reported_and_training_continues(
+    form: Form, data_dir: Path, greedw: Run
 ) -> None:
     cluster = form("a")
     daemon = cluster.first
     (daemon.state_dir / "checkpoints").write_text("in the way")
-    job = ended(cluster, daemon, train(daemon, folder))
+    job = ended(cluster, daemon, train(daemon, data_dir))
     assert job["state"] == "finished"
     status = cluster.wait_for(
-        lambda: found if (found := daemon.status())["checkpoint"] else None, TRAIN_S, "a word"
+        lambda: found if (found := daemon.status())["checkpoint"] else None,
+        TRAIN_S,
+        "a checkpoint status",
     )
     assert "cannot be written" in status["checkpoint"]["error"]
     assert daemon.log().count("checkpoint failed") == 1
     (daemon.state_dir / "checkpoints").unlink()
-    again = ended(cluster, daemon, train(daemon, folder))
+    again = ended(cluster, daemon, train(daemon, data_dir))
     assert again["digests"] == job["digests"]
-    cluster.wait_for(lambda: not daemon.status()["checkpoint"]["error"], TRAIN_S, "a good end")
+    cluster.wait_for(
+        lambda: not daemon.status()["checkpoint"]["error"], TRAIN_S, "the checkpoint error to clear"
+    )
     assert "checkpoint written" in daemon.log()
-    # Those that are too old go only after a newer one is there: for a moment there may be four.
-    cluster.wait_for(lambda: len(checkpoints_of(daemon, again["id"])) == 3, TRAIN_S, "the newest")
-    # The last state of the first job was kept until there was room for it.
-    cluster.wait_for(lambda: checkpoints_of(daemon, job["id"]), TRAIN_S, "the state that was kept")
-    told = greedw("resume", job["id"], "--state-dir", daemon.state_dir)
-    assert "nothing is left to do" in told.err
+    # An old checkpoint is deleted only after a newer one exists, so there may briefly be four.
+    cluster.wait_for(
+        lambda: len(checkpoints_of(daemon, again["id"])) == 3,
+        TRAIN_S,
+        "old checkpoints to be deleted",
+    )
+    # The first job's final state stayed in memory until it could be written.
+    cluster.wait_for(
+        lambda: checkpoints_of(daemon, job["id"]), TRAIN_S, "the first job's checkpoint"
+    )
+    result = greedw("resume", job["id"], "--state-dir", daemon.state_dir)
+    assert "nothing is left to do" in result.err

@@ -1,4 +1,4 @@
-"""What people see of a real cluster: doctor, bug report, top and metrics."""
+"""Monitoring and diagnosis of a real cluster: doctor, bug report, top, metrics and traces."""
 
 import json
 import os
@@ -22,7 +22,7 @@ Run = Callable[..., Any]
 
 
 @pytest.mark.slow
-def test_doctor_of_a_node_in_no_cluster_says_what_to_do(
+def test_doctor_warns_on_a_node_without_a_cluster(
     prepare: Callable[..., LocalCluster], greedw: Run
 ) -> None:
     cluster = prepare("lone")
@@ -31,16 +31,16 @@ def test_doctor_of_a_node_in_no_cluster_says_what_to_do(
     found = {finding["subject"]: finding["verdict"] for finding in answer["findings"]}
     assert (answer["fit"], found["cluster"]) == (True, "warn")
     of_one = greedw("doctor", "lab-1", "--state-dir", cluster.first.state_dir)
-    assert (of_one.code, "in no cluster yet" in of_one.err) == (6, True)
+    assert (of_one.code, "not in a cluster yet" in of_one.err) == (6, True)
 
 
 @pytest.mark.slow
-def test_bug_report_of_a_cluster_has_what_doctor_finds_its_log_and_none_of_its_secrets(
+def test_bug_report_has_the_doctor_findings_and_the_log_but_no_secrets(
     pair: LocalCluster, greedw: Run, tmp_path: Path
 ) -> None:
     state_dir = pair.first.state_dir
     token = greedw("invite", "--state-dir", state_dir).out.splitlines()[-1]
-    # As a careless operator's wrapper might do.
+    # Log the token, as a careless wrapper script might.
     with pair.first.log_path.open("a", encoding="utf-8") as log:
         log.write(f"+ greedw join {token}\n")
     written = greedw("bugreport", "-o", tmp_path / "report.zip", "--state-dir", state_dir)
@@ -50,7 +50,7 @@ def test_bug_report_of_a_cluster_has_what_doctor_finds_its_log_and_none_of_its_s
     examined = json.loads(parts["doctor.json"])
     assert examined["fit"] is True
     found = {finding["subject"]: finding for finding in examined["findings"]}
-    assert found["port"]["text"] == f"{pair.first.status()['address']} is dialled by b"
+    assert found["port"]["text"] == f"{pair.first.status()['address']} is reachable from b"
     assert {found[subject]["verdict"] for subject in ("packets", "clock", "to b")} == {"ok"}
     assert "+ greedw join (removed)" in parts["daemon.log"]
     assert "daemon started" in parts["daemon.log"]
@@ -65,13 +65,13 @@ def test_bug_report_of_a_cluster_has_what_doctor_finds_its_log_and_none_of_its_s
 
 
 @pytest.mark.slow
-def test_doctor_of_a_peer_says_how_fast_it_answers(pair: LocalCluster, greedw: Run) -> None:
+def test_doctor_reports_the_latency_of_a_peer(pair: LocalCluster, greedw: Run) -> None:
     of_one = greedw("doctor", "b", "--state-dir", pair.first.state_dir)
     assert of_one.code == 0, of_one
-    assert "answers in" in of_one.out
+    assert "responds in" in of_one.out
 
 
-def test_top_runs_on_a_terminal_until_q_and_leaves_it_as_it_was(pair: LocalCluster) -> None:
+def test_top_runs_until_q_and_restores_the_terminal(pair: LocalCluster) -> None:
     ours, theirs = pty.openpty()
     before = termios.tcgetattr(theirs)
     command = [sys.executable, "-P", "-m", "greedw_cli", "top", "--state-dir"]
@@ -90,7 +90,7 @@ def test_top_runs_on_a_terminal_until_q_and_leaves_it_as_it_was(pair: LocalClust
 
 
 @pytest.mark.slow
-def test_job_that_is_named_on_a_terminal_is_followed_and_in_a_script_is_listed(
+def test_named_job_is_followed_on_a_terminal_and_listed_in_a_script(
     pair: LocalCluster, greedw: Run
 ) -> None:
     where = ("--state-dir", pair.first.state_dir)
@@ -106,7 +106,7 @@ def test_job_that_is_named_on_a_terminal_is_followed_and_in_a_script_is_listed(
             followed.send_signal(signal.SIGINT)
             assert followed.wait(30) == 130
         listed = greedw("jobs", job, *where)
-        (told,) = greedw("jobs", job, "--json", *where).json()["jobs"]
+        (reported,) = greedw("jobs", job, "--json", *where).json()["jobs"]
     finally:
         greedw("stop", *where)
         os.close(ours)
@@ -115,33 +115,35 @@ def test_job_that_is_named_on_a_terminal_is_followed_and_in_a_script_is_listed(
     _, row, about = listed.out.splitlines()
     assert row.split()[0] == job
     assert about.strip() == "10,000 images in 10 classes, 2,000 of them held out"
-    assert (told["id"], told["state"]) == (job, "running")
-    assert told["smoothed"]["mean"] > 0
+    assert (reported["id"], reported["state"]) == (job, "running")
+    assert reported["smoothed"]["mean"] > 0
 
 
 @pytest.mark.slow
-def test_shutdown_waits_until_the_daemon_has_ended_well_and_says_what_becomes_of_the_rest(
+def test_shutdown_waits_for_a_clean_exit_and_reports_the_effect_on_the_cluster(
     form: Callable[..., LocalCluster], greedw: Run
 ) -> None:
     cluster = form("a", "b")
     first, second = cluster.daemons.values()
     answer = greedw("shutdown", "--state-dir", second.state_dir)
-    assert (answer.code, second.wait(5)) == (0, 0), answer  # systemd starts no daemon that ended so
-    assert "The others go on without this machine" in answer.err
+    assert (answer.code, second.wait(5)) == (0, 0), (
+        answer
+    )  # systemd does not restart a daemon that exits with 0.
+    assert "The other members continue without this machine" in answer.err
     again = greedw("shutdown", "--state-dir", second.state_dir)
-    assert (again.code, "no daemon runs" in again.err) == (3, True)
+    assert (again.code, "no daemon is running" in again.err) == (3, True)
     last = greedw("shutdown", "--state-dir", first.state_dir)
     assert (last.code, "No member" in last.err) == (0, True)
 
 
-def test_status_with_v_has_a_row_for_each_member(pair: LocalCluster, greedw: Run) -> None:
-    told = greedw("status", "-v", "--state-dir", pair.first.state_dir).out
-    header, first, second = told.splitlines()[-3:]
+def test_verbose_status_has_a_row_for_each_member(pair: LocalCluster, greedw: Run) -> None:
+    output = greedw("status", "-v", "--state-dir", pair.first.state_dir).out
+    header, first, second = output.splitlines()[-3:]
     assert header.split()[0] == "node"
     assert (first.split()[0], second.split()[0]) == ("a", "b")
 
 
-def test_metrics_of_a_daemon_follow_its_training(
+def test_metrics_endpoint_counts_training_rounds(
     form: Callable[..., LocalCluster], greedw: Run
 ) -> None:
     cluster = form("m", m={"GREEDW_METRICS_LISTEN": "127.0.0.1:0"})
@@ -161,7 +163,7 @@ def test_metrics_of_a_daemon_follow_its_training(
 
 
 @pytest.mark.slow
-def test_a_trace_has_the_rounds_of_all_nodes_on_one_clock(
+def test_trace_has_the_rounds_of_all_nodes_on_one_clock(
     pair: LocalCluster, greedw: Run, tmp_path: Path
 ) -> None:
     where = ("--state-dir", pair.first.state_dir)
@@ -170,13 +172,13 @@ def test_a_trace_has_the_rounds_of_all_nodes_on_one_clock(
     file = tmp_path / "trace.json"
     answer = greedw("trace", "--rounds", 5, "--output", file, "--json", *where)
     greedw("stop", *where)
-    told = answer.json()
-    assert (told["file"], told["rounds"]) == (str(file), 5)
+    result = answer.json()
+    assert (result["file"], result["rounds"]) == (str(file), 5)
     trace = json.loads(file.read_text())
     names = {event["name"] for event in trace["traceEvents"]}
     assert {"compute", "wait", "send sum", "receive sum", "receive result"} <= names
-    # What is applied as it arrives is a part of what is computed early.
+    # A result that is applied on arrival is traced as part of the speculative round.
     assert {"apply", "compute early"} & names
     clock = trace["otherData"]["nodes"]["b"]
-    # Both daemons have the clock of this machine.
+    # Both daemons use this machine's clock.
     assert abs(clock["clock_ahead_us"]) <= clock["clock_uncertainty_us"] + 1

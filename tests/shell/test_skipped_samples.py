@@ -1,4 +1,4 @@
-"""What commands report of a program with bad samples, on real daemons."""
+"""Reports about a program with bad samples, on real daemons."""
 
 import json
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What several daemons compute together, and that each has the same of it."""
+"""Data-parallel training on real daemons keeps all replicas identical."""
 
 import json
 import re
@@ -20,7 +20,7 @@ TRAIN_S: Final = 60.0
 ENDED: Final = {"finished", "stopped", "failed"}
 
 SLOWDOWN: Final = 200.0
-"""Of the workers: a round takes a second or two."""
+"""Worker slowdown at which a round takes 1 to 2 s."""
 
 SHORT: Final[dict[str, Any]] = {"epochs": 2, "batch": 1000}
 
@@ -28,12 +28,12 @@ Prepare = Callable[..., LocalCluster]
 Run = Callable[..., Any]
 Start = Callable[..., subprocess.Popen[str]]
 Watched = tuple[dict[int, dict[str, str]], dict[int, float], dict[str, Any]]
-"""Digests by round and replica, losses by round, and the job when it had ended."""
+"""Digests by round and replica, losses by round, and the job's final status."""
 
 
 @pytest.fixture(scope="module")
-def alone() -> Iterator[LocalCluster]:
-    """Serve the tests with a cluster of one; the last one kills it."""
+def single() -> Iterator[LocalCluster]:
+    """Yield a shared cluster of one daemon. The last test kills it."""
     with LocalCluster(["alone"], popen=ForkedPopen) as cluster:
         cluster.start()
         cluster.form()
@@ -60,7 +60,7 @@ def job_at(daemon: DaemonProcess, job_id: str) -> dict[str, Any] | None:
 
 
 def watch(cluster: LocalCluster, job_id: str, daemons: Iterable[DaemonProcess]) -> Watched:
-    """Look at every daemon until all have ended the job: own digests and losses by round."""
+    """Poll the daemons until the job has ended on all; collect digests and losses by round."""
     digests: dict[int, dict[str, str]] = {}
     losses: dict[int, float] = {}
     ended: dict[str, dict[str, Any]] = {}
@@ -85,7 +85,7 @@ def watch(cluster: LocalCluster, job_id: str, daemons: Iterable[DaemonProcess]) 
 
 @pytest.fixture(scope="module")
 def watched(four: LocalCluster) -> Watched:
-    """Have four daemons train for 16 rounds, and look at them."""
+    """Train for 16 rounds on four daemons and return the observations."""
     return watch(four, train(four.first, **SHORT), four.daemons.values())
 
 
@@ -101,9 +101,9 @@ def test_digests_of_four_replicas_are_equal_after_every_round(watched: Watched) 
 
 
 def test_one_node_and_four_nodes_give_the_same_losses(
-    watched: Watched, alone: LocalCluster
+    watched: Watched, single: LocalCluster
 ) -> None:
-    _, losses_of_one, job_of_one = watch(alone, train(alone.first, **SHORT), [alone.first])
+    _, losses_of_one, job_of_one = watch(single, train(single.first, **SHORT), [single.first])
     _, losses_of_four, job_of_four = watched
     both = sorted(losses_of_one.keys() & losses_of_four.keys() - {0})
     assert both
@@ -131,7 +131,7 @@ def test_batch_smaller_than_the_number_of_nodes_trains_until_it_is_stopped(
     assert len(set(last.values())) == 1
 
 
-def test_train_follows_to_the_end_and_answers_with_one_object(
+def test_train_follows_the_job_to_its_end_and_prints_one_json_object(
     four: LocalCluster, greedw: Run
 ) -> None:
     answer = greedw(
@@ -144,7 +144,7 @@ def test_train_follows_to_the_end_and_answers_with_one_object(
     four.wait_for(
         lambda: len((job_at(four.first, job["id"]) or {"digests": ()})["digests"]) == 4,
         TRAIN_S,
-        "all to tell their digests",
+        "all members to report their digests",
     )
     listed = greedw("jobs", "--json", "--state-dir", four.first.state_dir).json()
     assert listed["schema"] == 1
@@ -154,24 +154,24 @@ def test_train_follows_to_the_end_and_answers_with_one_object(
     assert set(listed["jobs"][-1]["digests"]) == {"a", "b", "c", "d"}
 
 
-def test_train_says_for_people_how_it_ended(alone: LocalCluster, greedw: Run) -> None:
+def test_train_prints_a_human_readable_result(single: LocalCluster, greedw: Run) -> None:
     answer = greedw(
-        "train", "mnist-2nn", "--epochs", 1, "--batch", 1000, "--state-dir", alone.first.state_dir
+        "train", "mnist-2nn", "--epochs", 1, "--batch", 1000, "--state-dir", single.first.state_dir
     )
     assert answer.code == 0, answer
     assert "2,000 held-out digits (not the official test set), 8 rounds" in answer.out
-    table = greedw("jobs", "--state-dir", alone.first.state_dir).out
+    table = greedw("jobs", "--state-dir", single.first.state_dir).out
     assert " 8/8 " in table
     assert "finished" in table
 
 
-def test_ctrl_c_ends_only_the_following_and_the_job_goes_on(
-    alone: LocalCluster, greedw: Run, start_greedw: Start
+def test_ctrl_c_stops_following_and_the_job_continues(
+    single: LocalCluster, greedw: Run, start_greedw: Start
 ) -> None:
     following = start_greedw(
-        "train", "mnist-2nn", "--epochs", 50, "--state-dir", alone.first.state_dir
+        "train", "mnist-2nn", "--epochs", 50, "--state-dir", single.first.state_dir
     )
-    job = alone.wait_for(lambda: running_job(alone.first), TRAIN_S, "the job to run")
+    job = single.wait_for(lambda: running_job(single.first), TRAIN_S, "the job to run")
     assert following.stdout is not None
     assert following.stdout.readline().startswith("round ")
     following.send_signal(signal.SIGINT)
@@ -179,11 +179,11 @@ def test_ctrl_c_ends_only_the_following_and_the_job_goes_on(
     assert following.returncode == 130
     assert f"greedw stop {job['id']}" in err
     assert "Traceback" not in err
-    later = alone.wait_for(
-        lambda: beyond(running_job(alone.first), job["round"]), 10, "another round"
+    later = single.wait_for(
+        lambda: beyond(running_job(single.first), job["round"]), 10, "another round"
     )
     assert later["id"] == job["id"]
-    assert greedw("stop", job["id"], "--state-dir", alone.first.state_dir).code == 0
+    assert greedw("stop", job["id"], "--state-dir", single.first.state_dir).code == 0
 
 
 def running_job(daemon: DaemonProcess) -> dict[str, Any] | None:
@@ -211,7 +211,7 @@ def test_status_and_topology_show_the_running_cluster(four: LocalCluster, greedw
     text = greedw("status", "--check", "--state-dir", four.first.state_dir)
     assert text.code == 0
     assert re.match(r"healthy     4 of 4 members, quorum 2 with [a-d], round ", text.out)
-    assert "(leads)" in text.out
+    assert "(leader)" in text.out
     tree = greedw("topology", "--json", "--state-dir", four.first.state_dir).json()
     assert tree["schema"] == 1
     assert tree["root"] in {"a", "b", "c", "d"}
@@ -229,7 +229,7 @@ def test_founder_leaves_during_a_job_and_the_others_finish_and_train_again(
     prepare: Prepare, greedw: Run, start_greedw: Start
 ) -> None:
     cluster = prepare("a", "b", "c")
-    # Until it has left, so that the job does not end before.
+    # Keep the workers slow until the founder has left, so that the job does not end first.
     slow = dict.fromkeys(cluster.daemons, NodeConditions(slowdown=SLOWDOWN))
     conditions = set_conditions(cluster, slow)
     cluster.start()
@@ -244,7 +244,7 @@ def test_founder_leaves_during_a_job_and_the_others_finish_and_train_again(
     assert left.code == 0, left
     _, err = following.communicate(timeout=5)
     assert following.returncode == 1
-    assert "this machine has left the cluster; the job goes on without it" in err
+    assert "this machine has left the cluster; the job continues without it" in err
     assert cluster.first.status()["state"] == "unprepared"
     for name in slow:
         conditions.set(name, NodeConditions())
@@ -269,15 +269,13 @@ def test_jobs_json_is_one_object_and_nothing_else(four: LocalCluster, greedw: Ru
     assert answer.out[end:] == "\n"
 
 
-def test_following_fails_when_the_daemon_goes_away(
-    alone: LocalCluster, start_greedw: Start
-) -> None:
+def test_following_fails_when_the_daemon_dies(single: LocalCluster, start_greedw: Start) -> None:
     following = start_greedw(
-        "train", "mnist-2nn", "--epochs", 1000, "--state-dir", alone.first.state_dir
+        "train", "mnist-2nn", "--epochs", 1000, "--state-dir", single.first.state_dir
     )
-    alone.wait_for(lambda: running_job(alone.first), TRAIN_S, "the job to run")
+    single.wait_for(lambda: running_job(single.first), TRAIN_S, "the job to run")
     begin_s = time.monotonic()
-    alone.first.signal(signal.SIGKILL)
+    single.first.signal(signal.SIGKILL)
     _, err = following.communicate(timeout=15)
     assert following.returncode == 3, err
     assert "error: " in err

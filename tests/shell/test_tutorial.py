@@ -1,4 +1,4 @@
-"""The tutorial, typed line by line into a shell on each of its machines."""
+"""Runs the tutorial line by line in a shell on each of its machines."""
 
 import os
 import re
@@ -18,15 +18,15 @@ TUTORIAL: Final = Path(__file__).parents[2] / "docs" / "tutorial.md"
 LINE_S: Final = 120.0
 MACHINES: Final = ("attic", "desk", "shed")
 MBIT: Final = 100.0
-"""As in many homes. Over faster links the job would keep the processors busy for the whole time."""
+"""A typical home network. On faster links the job would saturate the CPUs throughout."""
 
 TYPED: Final = re.compile(r"^(attic|desk|shed)\$ (.+)$", re.MULTILINE)
 ADDRESS: Final = re.compile(r"192\.0\.2\.1([456])")
-DONE: Final = "that was it:"
+DONE: Final = "exit status:"
 
 
 class Terminal:
-    """A shell on one machine, with a home of its own."""
+    """A shell on one machine, with its own home directory."""
 
     def __init__(self, prefix: list[str], home: Path) -> None:
         home.mkdir()
@@ -42,7 +42,7 @@ class Terminal:
         self.type("set -m")
 
     def type(self, line: str) -> str:
-        """Run a line, which must succeed; return what it prints."""
+        """Run a line, check that it succeeds, and return its output."""
         assert self._shell.stdin is not None
         assert self._shell.stdout is not None
         self._shell.stdin.write(f"{line}\necho {DONE} $?\n".encode())
@@ -52,12 +52,12 @@ class Terminal:
             ready, _, _ = select.select([self._shell.stdout], [], [], until_s - time.monotonic())
             assert ready, f"{line!r} did not end within {LINE_S} s: {printed.decode()}"
             printed += os.read(self._shell.stdout.fileno(), 65_536)
-        said = printed[: done.start()].decode()
-        assert done.group(1) == b"0", f"{line!r} failed: {said}"
-        return said
+        output = printed[: done.start()].decode()
+        assert done.group(1) == b"0", f"{line!r} failed: {output}"
+        return output
 
     def close(self) -> None:
-        """End what runs here, and the shell."""
+        """Kill the shell's background jobs and exit the shell."""
         self._shell.communicate(b"kill -9 $(jobs -p); exit\n", LINE_S)
 
 
@@ -79,14 +79,14 @@ def terminals(tmp_path: Path) -> Iterator[dict[str, Terminal]]:
 
 
 @pytest.mark.slow
-def test_tutorial_works_as_it_is_written(terminals: dict[str, Terminal]) -> None:
+def test_tutorial_works_as_written(terminals: dict[str, Terminal]) -> None:
     token = ""
     typed: list[tuple[str, str]] = TYPED.findall(TUTORIAL.read_text(encoding="utf-8"))
     assert {machine for machine, _ in typed} == set(MACHINES)
     for machine, line in typed:
-        # The machines of the tutorial are numbered from 14 on, the namespaces from 1 on.
+        # Host addresses start at 14 in the tutorial and at 1 in the namespaces.
         line_here = ADDRESS.sub(lambda found: f"198.18.0.{int(found[1]) - 3}", line)
-        said = terminals[machine].type(line_here.replace("gw1-...", token))
-        sys.stdout.write(f"{machine}$ {line}\n{said}")
+        output = terminals[machine].type(line_here.replace("gw1-...", token))
+        sys.stdout.write(f"{machine}$ {line}\n{output}")
         if "greedw invite" in line:
-            token = said.split()[-1]
+            token = output.split()[-1]

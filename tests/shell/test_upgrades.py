@@ -1,4 +1,4 @@
-"""Real clusters go over to another version of greedw, while a job runs."""
+"""Upgrades of real clusters to another version of greedw while a job runs."""
 
 import contextlib
 import hashlib
@@ -28,7 +28,7 @@ PACKAGES = [
 ]
 KERNELS = PACKAGES[0] / "kernels" / "__pycache__"
 SLOWDOWN = 300.0
-"""Of the workers: some rounds a second, which leave the processors to those who start."""
+"""Worker slowdown. A few rounds per second leave CPU time for daemons that are starting."""
 
 TRAIN_S = 120.0
 UPGRADE_S = 120.0
@@ -39,24 +39,24 @@ pytestmark = pytest.mark.slow
 
 
 def unpack(version, pytestconfig):
-    """Unpack a release where the next run finds it, with the kernels that it has compiled."""
+    """Unpack a release into the pytest cache, so that later runs reuse its compiled kernels."""
     archive = STORED / "code" / f"{version}.tar.xz"
     digest = hashlib.sha256(archive.read_bytes()).hexdigest()[:8]
     place = Path(pytestconfig.cache.mkdir(f"greedw-{version}-{digest}"))
     with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        packed.extractall(place / "code")  # noqa: S202 - it is our own
+        packed.extractall(place / "code")  # noqa: S202 - a trusted archive
     return place
 
 
 @pytest.fixture(scope="module")
 def released(pytestconfig):
     place = unpack("0.1.0", pytestconfig)
-    for folder in (PACKAGES[0] / "data").iterdir():
-        if folder.is_dir() and folder.name != "__pycache__":
-            link = place / "code" / "greedw_p2p" / "data" / folder.name
+    for directory in (PACKAGES[0] / "data").iterdir():
+        if directory.is_dir() and directory.name != "__pycache__":
+            link = place / "code" / "greedw_p2p" / "data" / directory.name
             link.unlink(missing_ok=True)
-            link.symlink_to(folder)
+            link.symlink_to(directory)
     return place
 
 
@@ -67,12 +67,12 @@ def digits(write_digits, tmp_path_factory):
 
 @pytest.fixture
 def three(prepare):
-    """Prepare three daemons that come back at the same ports, as real ones do."""
+    """Prepare three daemons that restart on the same ports, as in production."""
     cluster = prepare("a", "b", "c")
     set_conditions(cluster, dict.fromkeys(cluster.daemons, NodeConditions(slowdown=SLOWDOWN)))
     with contextlib.ExitStack() as held:
         for daemon in cluster.daemons.values():
-            # Bound but not listening: the daemon can have the port, and no other test is given it.
+            # A bound socket that does not listen reserves the port but lets the daemon bind it.
             found = held.enter_context(socket.socket())
             found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             found.bind(("127.0.0.1", 0))
@@ -81,23 +81,23 @@ def three(prepare):
 
 
 def run_from(cluster, code, kernels):
-    """Have all daemons that start from now on run the code of a folder."""
-    told = {"PYTHONPATH": str(code), "NUMBA_CACHE_DIR": str(kernels)}
+    """Make daemons that start after this call run the code in a directory."""
+    environment = {"PYTHONPATH": str(code), "NUMBA_CACHE_DIR": str(kernels)}
     for daemon in cluster.daemons.values():
-        daemon.environment.update(told)
+        daemon.environment.update(environment)
 
 
 def run_this_version(cluster):
-    """Have all daemons that start from now on run what these tests have loaded."""
+    """Make daemons that start after this call run the code under test."""
     for daemon in cluster.daemons.values():
         del daemon.environment["PYTHONPATH"], daemon.environment["NUMBA_CACHE_DIR"]
 
 
 def train(cluster, daemon, digits):
-    """Start a job that does not end by itself, and wait until it has got somewhere."""
-    order = {"kind": "mnist-2nn", "data_dir": str(digits), "batch": 30, "epochs": 100_000}
+    """Start a job that does not end during the test, and wait for its fifth round."""
+    request = {"kind": "mnist-2nn", "data_dir": str(digits), "batch": 30, "epochs": 100_000}
     what = "a job to start"
-    job = cluster.call(daemon, "train", what, timeout_s=TRAIN_S, **order)["job"]
+    job = cluster.call(daemon, "train", what, timeout_s=TRAIN_S, **request)["job"]
     wait_for_round(cluster, daemon, job, 5)
     return job
 
@@ -112,13 +112,13 @@ def wait_for_round(cluster, daemon, job, least):
 
 
 def is_whole(greedw, cluster, job):
-    """Stop the job, and tell whether every daemon has counted each of its samples once."""
+    """Stop the job, and return whether every daemon counted each sample once."""
     cluster.call(cluster.first, "stop", "the job to stop", timeout_s=STOP_S, job=job)
-    told = [
+    audits = [
         greedw("jobs", "audit", job, "--json", "--state-dir", daemon.state_dir).json()
         for daemon in cluster.daemons.values()
     ]
-    return [audit["complete"] for audit in told] == [True] * len(told)
+    return [audit["complete"] for audit in audits] == [True] * len(audits)
 
 
 def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
@@ -126,15 +126,15 @@ def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
 ):
     cluster = three
     run_from(cluster, released / "code", released / "kernels")
-    cluster.start("a")  # it compiles for all
+    cluster.start("a")  # compiles the kernels for all daemons
     cluster.start("b", "c")
     cluster.form()
     a, b, c = cluster.daemons.values()
-    assert "build" not in a.status(), "it runs the old code"
+    assert "build" not in a.status(), "the daemon runs the old release"
     job = train(cluster, a, digits)
 
-    told = greedw("upgrade", "--state-dir", a.state_dir)
-    assert (told.code, "one machine after the other" in told.err) == (6, True)
+    result = greedw("upgrade", "--state-dir", a.state_dir)
+    assert (result.code, "one machine at a time" in result.err) == (6, True)
 
     run_this_version(cluster)
     for daemon in (c, b):
@@ -142,7 +142,7 @@ def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
         assert daemon.wait(STOP_S) == 0
         cluster.start(daemon.name)
         seen = partial(concern_of, daemon, "versions")
-        concern = cluster.wait_for(seen, STOP_S, "it to see who is older", log_source=daemon)
+        concern = cluster.wait_for(seen, STOP_S, "a version warning", log_source=daemon)
         assert "an older greedw" in concern["text"]
         refused = greedw("recover", "--force", "--yes", "--state-dir", daemon.state_dir)
         assert (refused.code, "older greedw" in refused.err) == (5, True)
@@ -163,7 +163,7 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
     installed.symlink_to(release / "code")
     cluster = prepare("a", "b")
     run_from(cluster, installed, release / "kernels")
-    cluster.start("a")  # it compiles for both
+    cluster.start("a")  # compiles the kernels for both daemons
     cluster.start("b")
     a, b = cluster.daemons.values()
     at_a = ("--state-dir", a.state_dir)
@@ -182,11 +182,11 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
     wait_for_round(cluster, b, job, 5)
     listening = [daemon.status()["listening"] for daemon in (a, b)]
     checked = greedw("upgrade", "--check", *at_a)
-    assert (checked.code, "which is what is installed" in checked.out) == (0, True)
+    assert (checked.code, "which is the installed version" in checked.out) == (0, True)
 
-    def install(folder):
+    def install(directory):
         installed.unlink()
-        installed.symlink_to(folder)
+        installed.symlink_to(directory)
 
     broken = shutil.copytree(release / "code", tmp_path / "broken")
     (broken / "greedw_daemon" / "__init__.py").write_text("import missing_dependency")
@@ -205,7 +205,9 @@ def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
         events = daemon.call("events")["events"]
         (begun,) = [event for event in events if event["event"].startswith("lineage ")]
         assert (begun["severity"], begun["fields"]["reason"]) == ("info", "after a planned upgrade")
-        assert "lost its memory" not in daemon.log()
+        # The log has lines of both versions; the first wording is that of 0.2.0.
+        for unplanned in ("lost its memory", "members has restarted", "has restarted ("):
+            assert unplanned not in daemon.log()
     assert is_whole(greedw, cluster, job)
 
 
@@ -213,7 +215,7 @@ def concern_of(daemon, subject):
     return next((c for c in daemon.status()["concerns"] if c["subject"] == subject), None)
 
 
-def test_all_restart_together_and_who_was_left_behind_follows_once_it_is_upgraded(
+def test_members_restart_together_and_an_excluded_member_rejoins_once_upgraded(
     three, greedw, digits, tmp_path
 ):
     for place in ("ab", "c"):
@@ -235,8 +237,8 @@ def test_all_restart_together_and_who_was_left_behind_follows_once_it_is_upgrade
     refused = greedw("upgrade", "--state-dir", a.state_dir, limit_s=UPGRADE_S)
     assert refused.code == 6
     assert "c has " in refused.err
-    orders = ("upgrade", "--leave-out", "--json", "--state-dir", b.state_dir)
-    done = greedw(*orders, limit_s=UPGRADE_S).json()
+    arguments = ("upgrade", "--leave-out", "--json", "--state-dir", b.state_dir)
+    done = greedw(*arguments, limit_s=UPGRADE_S).json()
     for daemon in (a, b):
         status = daemon.status()
         assert status["pid"] == before[daemon.name]["pid"]
@@ -245,7 +247,7 @@ def test_all_restart_together_and_who_was_left_behind_follows_once_it_is_upgrade
     wait_for_round(cluster, a, job, reached + 3)
     for daemon, which in ((a, "c runs an older"), (c, "a and b run a newer")):
         concern = cluster.wait_for(
-            partial(concern_of, daemon, "versions"), STOP_S, "it to see who differs"
+            partial(concern_of, daemon, "versions"), STOP_S, "a version warning"
         )
         assert concern["text"].startswith(which)
 
@@ -256,7 +258,7 @@ def test_all_restart_together_and_who_was_left_behind_follows_once_it_is_upgrade
 
 
 def install_next(place):
-    """Put a version in the place of this one that speaks another protocol."""
+    """Simulate installing a newer version by incrementing the protocol version."""
     file = place / "greedw_p2p" / "wire" / "messages.py"
     now, then = (f"PROTOCOL_VERSION = {PROTOCOL_VERSION + more}" for more in (0, 1))
     code = file.read_text()

@@ -1,4 +1,4 @@
-"""``greedw web`` in a real browser, while a cluster trains and a machine dies and comes back."""
+"""``greedw web`` in a real browser, while a cluster trains and a machine dies and rejoins."""
 
 import os
 import re
@@ -25,13 +25,13 @@ sync_api = pytest.importorskip("playwright.sync_api", reason="needs playwright: 
 CHROMIUM: Final = shutil.which("chromium") or shutil.which("google-chrome")
 LIMIT_MS: Final = 30_000
 SLOWDOWN: Final = 40.0
-"""Of the workers: the browser needs the processors more."""
+"""Worker slowdown, which leaves CPU time for the browser."""
 
 QUIET: Final = (
     "--disable-background-networking", "--disable-component-update", "--disable-quic",
     "--disable-sync", "--no-first-run",
 )  # fmt: skip
-"""Or the browser itself would ask for updates somewhere."""
+"""Flags that stop the browser's own network requests, such as update checks."""
 
 PHONE: Final = {
     "viewport": {"width": 390, "height": 844}, "is_mobile": True, "has_touch": True,
@@ -42,8 +42,8 @@ PHONE: Final = {
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
     if CHROMIUM is None:
-        say = pytest.fail if "TESTS_NEED_BROWSER" in os.environ else pytest.skip
-        say("there is no browser: install Debian's package chromium")
+        abort = pytest.fail if "TESTS_NEED_BROWSER" in os.environ else pytest.skip
+        abort("no browser found: install Debian's package chromium")
     with sync_api.sync_playwright() as playwright:
         chromium = playwright.chromium.launch(executable_path=CHROMIUM, args=[*QUIET])
         yield chromium
@@ -52,7 +52,7 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def cluster(browser: Any) -> Iterator[LocalCluster]:
-    del browser  # without one, none is needed
+    del browser  # requested only to skip cluster startup if there is no browser
     with closing(LocalCluster(["desk", "attic", "pi"], popen=ForkedPopen)) as three:
         set_conditions(three, dict.fromkeys(three.daemons, NodeConditions(slowdown=SLOWDOWN)))
         three.start()
@@ -75,7 +75,7 @@ def address(cluster: LocalCluster) -> Iterator[str]:
 
 @pytest.fixture
 def visit(browser: Any, address: str) -> Iterator[Callable[..., Any]]:
-    """Open the page; it must ask nobody else for anything, and have no error."""
+    """Yield a function that opens the page; fail on external requests or console output."""
     wrong: list[str] = []
     contexts: list[Any] = []
 
@@ -101,7 +101,7 @@ def visit(browser: Any, address: str) -> Iterator[Callable[..., Any]]:
 
 
 def shown(page: Any, selector: str, text: str) -> None:
-    """Wait until a part of the page says something, without the page being loaded again."""
+    """Wait until an element matches a pattern, without reloading the page."""
     found = page.locator(selector).filter(has_text=re.compile(text, re.DOTALL))
     sync_api.expect(found.first).to_be_visible(timeout=LIMIT_MS)
 
@@ -110,12 +110,12 @@ def has_no_text_cut_off(page: Any) -> bool:
     return bool(page.evaluate("document.documentElement.scrollWidth <= innerWidth"))
 
 
-def test_page_follows_a_training_in_which_a_machine_dies_and_comes_back(
+def test_page_follows_a_job_while_a_machine_dies_and_rejoins(
     cluster: LocalCluster, visit: Callable[..., Any]
 ) -> None:
     page = visit(**PHONE)
     shown(page, "#state", r"Healthy.*mnist-2nn trains on 3 machines.*epoch \d+ of 1,000")
-    # How far the job is by now depends on how long the browser took to open.
+    # The job's progress depends on how long the browser took to start.
     legend = page.locator("#state .legend").inner_text().replace(",", "")
     epoch, epochs, round_number, rounds = map(int, re.findall(r"\d+", legend))
     assert (epoch, epochs, rounds) == (1 + round_number // 40, 1000, 40_000)
@@ -128,12 +128,12 @@ def test_page_follows_a_training_in_which_a_machine_dies_and_comes_back(
     assert has_no_text_cut_off(page)
     cluster.start("pi")
     shown(page, "#state", "Healthy.*trains on 3 machines")
-    shown(page, "#events", "pi is back after a restart.*lost the connection with pi")
+    shown(page, "#events", "pi rejoined after a restart.*lost the connection to pi")
     shown(page, "#charts .legend", "machine lost")
     assert page.locator("#said").inner_text().startswith("Healthy")
 
 
-def test_values_are_read_off_by_keyboard_and_the_page_goes_on_meanwhile(
+def test_chart_values_are_readable_by_keyboard_while_the_page_updates(
     visit: Callable[..., Any],
 ) -> None:
     page = visit(viewport={"width": 1200, "height": 900}, timezone_id="Asia/Tokyo")
@@ -141,7 +141,9 @@ def test_values_are_read_off_by_keyboard_and_the_page_goes_on_meanwhile(
     reader = page.locator("#reader")
     reader.focus()
     reader.press("Home")
-    page.evaluate("document.querySelector('figure').remove()")  # it comes back as a new one does
+    page.evaluate(
+        "document.querySelector('figure').remove()"
+    )  # The next update adds the figure back, as it would add a new one.
     round_before = page.locator("#state .legend").inner_text()
     page.wait_for_function(
         "before => document.querySelector('#state .legend').innerText !== before",
@@ -154,13 +156,13 @@ def test_values_are_read_off_by_keyboard_and_the_page_goes_on_meanwhile(
     assert page.locator(".cursor").count() == 0
 
 
-def test_page_says_all_without_scripts(visit: Callable[..., Any]) -> None:
+def test_page_works_without_javascript(visit: Callable[..., Any]) -> None:
     page = visit(java_script_enabled=False)
     assert "trains on 3 machines" in page.locator("#state").inner_text()
     assert page.locator("noscript meta[http-equiv=refresh]").count() == 1
 
 
-def test_address_without_its_secret_tells_nothing(address: str) -> None:
+def test_url_without_the_secret_reveals_nothing(address: str) -> None:
     root = address.rsplit("/", 2)[0]
     for path in ("/", "/page.css", f"/{'x' * 22}/"):
         with pytest.raises(urllib.error.HTTPError) as refused:
@@ -169,20 +171,20 @@ def test_address_without_its_secret_tells_nothing(address: str) -> None:
         assert refused.value.read() == b"Open the whole address that greedw web has printed."
 
 
-def test_commands_name_the_page_but_no_log_gets_its_secret(
+def test_commands_show_the_dashboard_url_without_its_secret(
     cluster: LocalCluster, address: str, greedw: Callable[..., Any]
 ) -> None:
     where = ("--state-dir", cluster.first.state_dir)
     assert greedw("web", *where).out.strip() == address
-    told = greedw("status", *where).out
+    status = greedw("status", *where).out
     root, secret, _ = address.rsplit("/", 2)
-    assert f"page        {root}/..." in told
-    refused = greedw("train", "mnist-2nn", *where)  # as a job runs
-    assert f"To watch it in a browser: {root}/..." in refused.err
-    assert secret not in told + refused.err + cluster.log_tails(1000)
+    assert f"page        {root}/..." in status
+    refused = greedw("train", "mnist-2nn", *where)  # refused because a job is running
+    assert f"Dashboard: {root}/..." in refused.err
+    assert secret not in status + refused.err + cluster.log_tails(1000)
 
 
-def test_page_outlives_the_daemon_and_says_how_it_was(
+def test_page_outlives_the_daemon_and_shows_the_last_known_state(
     cluster: LocalCluster, visit: Callable[..., Any]
 ) -> None:
     page = visit()

@@ -4,9 +4,9 @@ import tarfile
 from pathlib import Path
 
 
-def unpack(archive: Path, folder: Path) -> Path:
-    """Extract the archive into the folder, and return the folder."""
+def unpack(archive: Path, directory: Path) -> Path:
+    """Extract the archive into a directory, and return the directory."""
     with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        packed.extractall(folder)  # noqa: S202 - it is our own
-    return folder
+        packed.extractall(directory)  # noqa: S202 - a trusted archive
+    return directory

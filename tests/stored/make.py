@@ -1,6 +1,6 @@
-"""Make a sample of what a release keeps on the disk: ``python make.py COMMIT``; see README.md.
+"""Create a sample of a release's files: ``python make.py COMMIT VERSION``; see README.md.
 
-All is done by that commit's own commands, so that this goes on working with later ones.
+The script uses only that commit's own commands, so it also works with later releases.
 """
 
 import argparse
@@ -22,19 +22,19 @@ import numpy as np
 HERE = Path(__file__).parent
 MEMBERS = ("attic", "cellar", "desk")
 GUEST = "guest"
-"""Joins, and is evicted."""
+"""A node that joins and is then evicted."""
 
 WAIT_S = 180.0
 LEFT_OUT = ("lock", "lock.host", "reserve", "control.sock")
-"""What a daemon makes anew. The reserve is 256 KiB of random bytes."""
+"""Files that a daemon recreates. The reserve is 256 KiB of random bytes."""
 
 DATA = "/proc/self/cwd"
-"""The jobs' data lie in the sample, and a job remembers their path. By way of the daemon's working
-directory it holds wherever the sample is unpacked."""
+"""Location of the jobs' data, which is part of the sample. A job stores this path; it resolves
+through the daemon's working directory, so it is valid wherever the sample is unpacked."""
 
 
 class Release:
-    """The commands of one commit, in a folder that holds the sample."""
+    """Runs one commit's daemons and commands in the sample directory."""
 
     def __init__(self, source, sample):
         self.sample = sample
@@ -57,7 +57,7 @@ class Release:
             wait_for(lambda name=name: self.run(name, "status", "--json", check=False))
 
     def run(self, name, *arguments, check=True):
-        """Return what a command prints; None if it failed and may."""
+        """Run a command and return its output, or None if it fails and ``check`` is false."""
         command = [sys.executable, "-P", "-m", "greedw_cli", *map(str, arguments)]
         done = subprocess.run(
             [*command, "--state-dir", name],
@@ -93,7 +93,7 @@ class Release:
         return sorted((self.sample / name / "checkpoints" / job).glob("[0-9]*"))
 
     def kill(self, *names):
-        """End some or all at once, as a power failure does."""
+        """Kill the named daemons (default: all) simultaneously, as a power failure does."""
         ended = [self.daemons.pop(name) for name in names or list(self.daemons)]
         for daemon in ended:
             daemon.kill()
@@ -103,9 +103,9 @@ class Release:
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("commit", help="the release; or a folder with its source")
-    parser.add_argument("name", help="of the sample: the release's version")
-    parser.add_argument("--jobs", action="store_true", help="make the sample in jobs/")
+    parser.add_argument("commit", help="the release's commit, or a directory with its source")
+    parser.add_argument("name", help="name of the sample: the release's version")
+    parser.add_argument("--jobs", action="store_true", help="create the sample in jobs/")
     options = parser.parse_args()
     scenario, target = (run_jobs, HERE / "jobs") if options.jobs else (live, HERE)
     with tempfile.TemporaryDirectory() as scratch:
@@ -133,7 +133,7 @@ def main():
 
 
 def pack(target, files):
-    """Write an archive of files by the names that they are to have in it."""
+    """Write an archive; ``files`` maps names in the archive to paths."""
     with tarfile.open(target, "w:xz", preset=9) as packed:
         for name in sorted(files):
             packed.add(files[name], name)
@@ -142,17 +142,21 @@ def pack(target, files):
 
 def code_of(source):
     """Return the release's code, without its simulator, its test harness and its embedded data."""
-    folders = (source / "greedw_p2p", source / "daemon/greedw_daemon", source / "cli/greedw_cli")
+    directories = (
+        source / "greedw_p2p",
+        source / "daemon/greedw_daemon",
+        source / "cli/greedw_cli",
+    )
     return {
-        str(path.relative_to(folder.parent)): path
-        for folder in folders
-        for path in folder.rglob("*.py")
+        str(path.relative_to(directory.parent)): path
+        for directory in directories
+        for path in directory.rglob("*.py")
         if not {"testing", "harness"} & set(path.parts)
     }
 
 
 def live(release):
-    """Let a cluster do what leaves all kinds of files, and note what it said of them."""
+    """Run a scenario that creates every kind of state file, and record the commands' output."""
     write_digits(release.sample / "digits")
     write_texts(release.sample)
     first = MEMBERS[0]
@@ -169,14 +173,14 @@ def live(release):
     digits = ("mnist-2nn", "--data", f"{DATA}/digits", "--batch", 30, "--detach")
     finished = release.run(first, "train", *digits, "--epochs", 3)
     release.wait_for_end(finished)
-    # So much decay makes parameters without a gradient zero, which keeps the sample small.
+    # This weight decay zeroes the parameters that have no gradient, which keeps the sample small.
     decay = ("--optimizer", "adamw", "--lr", 0.01, "--weight-decay", 50)
     stopped = release.run(first, "train", *digits, *decay, "--epochs", 9999, "--reduction", "exact")
     wait_for(lambda: release.job(first, stopped).get("round", 0) > 200)
     release.run(first, "stop", stopped)
     release.wait_for_end(stopped)
     release.kill()
-    # All have lost their memory: their history has a successor, which they agree on.
+    # After all members restart, they agree on a successor lineage.
     release.start(*MEMBERS)
     release.wait_for_members(*MEMBERS)
     ranked = release.run(first, "pagerank", "--rounds", 20, "--detach")
@@ -184,14 +188,14 @@ def live(release):
     texts = ("text-cnn", "--data", f"{DATA}/texts.tsv", "--embeddings", f"{DATA}/vectors.txt")
     cut = release.run(first, "train", *texts, "--batch", 10, "--epochs", 9999, "--detach")
     wait_for(lambda: all(len(release.checkpoints(name, cut)) > 1 for name in MEMBERS))
-    told = {
+    recorded = {
         "members": release.ask(first, "status")["members"],
         "jobs": release.ask(first, "jobs")["jobs"],
         "invites": release.ask(first, "invites")["invites"],
     }
     release.kill()
-    told["ended"] = {"finished": finished, "stopped": stopped, "ranked": ranked, "cut": cut}
-    told["predictions"] = {
+    recorded["ended"] = {"finished": finished, "stopped": stopped, "ranked": ranked, "cut": cut}
+    recorded["predictions"] = {
         job: release.ask(first, "predict", file, "--job", job)
         for job, file in (
             (finished, "digits/t10k-images-idx3-ubyte"),
@@ -199,7 +203,7 @@ def live(release):
             (cut, "new.txt"),
         )
     }
-    (release.sample / "told.json").write_text(json.dumps(told, indent=2) + "\n")
+    (release.sample / "told.json").write_text(json.dumps(recorded, indent=2) + "\n")
     thin_out(release, MEMBERS[:2])
 
 
@@ -256,7 +260,7 @@ def digests_of(file):
 
 
 def thin_out(release, kept):
-    """Keep some members, and the newest checkpoint of each job."""
+    """Keep only the given members, and only the newest checkpoint of each job."""
     for name in {GUEST, *MEMBERS} - set(kept):
         shutil.rmtree(release.sample / name, ignore_errors=True)
     for name in kept:
@@ -267,9 +271,9 @@ def thin_out(release, kept):
                 shutil.rmtree(older)
 
 
-def write_digits(folder):
-    """Write digits that are told apart by which few pixels are lit."""
-    folder.mkdir()
+def write_digits(directory):
+    """Write synthetic digits whose class is determined by a single pixel."""
+    directory.mkdir()
     random = np.random.default_rng(1)
     for prefix, count in (("train", 300), ("t10k", 50)):
         labels = (np.arange(count) % 10).astype(np.uint8)
@@ -277,23 +281,23 @@ def write_digits(folder):
         images[np.arange(count), 4 + 2 * labels, 14] = random.integers(150, 256, count)
         images[:, 2, 14] = random.integers(0, 256, count)
         header = struct.pack(">IIII", 0x803, count, 28, 28)
-        (folder / f"{prefix}-images-idx3-ubyte").write_bytes(header + images.tobytes())
+        (directory / f"{prefix}-images-idx3-ubyte").write_bytes(header + images.tobytes())
         header = struct.pack(">II", 0x801, count)
-        (folder / f"{prefix}-labels-idx1-ubyte").write_bytes(header + labels.tobytes())
+        (directory / f"{prefix}-labels-idx1-ubyte").write_bytes(header + labels.tobytes())
 
 
-def write_texts(folder):
-    """Write labelled texts, vectors for their words, and new texts."""
+def write_texts(directory):
+    """Write labeled texts, their word vectors, and unlabeled texts."""
     words = {"warm": ("sun", "fire", "tea"), "cold": ("snow", "ice", "wind")}
     lines = [
         f"{label}\t{own[i % 3]} and {own[(i // 3) % 3]}\n"
         for i in range(50)
         for label, own in words.items()
     ]
-    (folder / "texts.tsv").write_text("".join(lines))
-    (folder / "new.txt").write_text("tea and fire\nice and snow\n")
+    (directory / "texts.tsv").write_text("".join(lines))
+    (directory / "new.txt").write_text("tea and fire\nice and snow\n")
     vectors = [f"{word} 0.{i} -0.{i}\n" for i, word in enumerate(sum(words.values(), ()), start=1)]
-    (folder / "vectors.txt").write_text("".join(vectors))
+    (directory / "vectors.txt").write_text("".join(vectors))
 
 
 def free_port():
@@ -306,7 +310,7 @@ def wait_for(condition):
     end = time.monotonic() + WAIT_S
     while not (result := condition()):
         if time.monotonic() > end:
-            raise TimeoutError("waited in vain")
+            raise TimeoutError("the condition was not met in time")
         time.sleep(0.2)
     return result
 

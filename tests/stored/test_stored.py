@@ -1,4 +1,4 @@
-"""What an earlier release has written opens whole, and a node goes on with it (README.md)."""
+"""State files of earlier releases load completely, and a node resumes from them (README.md)."""
 
 import json
 import shutil
@@ -34,14 +34,14 @@ def sample(request, tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def told(sample):
-    """Return what the release's own commands said of the sample."""
+def recorded(sample):
+    """Return the output of the release's own commands for the sample."""
     return json.loads((sample / "told.json").read_text())
 
 
 @pytest.fixture(scope="module")
-def jobs(told):
-    return {job["id"]: job for job in told["jobs"]}
+def jobs(recorded):
+    return {job["id"]: job for job in recorded["jobs"]}
 
 
 @pytest.fixture(params=NAMES)
@@ -54,8 +54,8 @@ def test_there_is_a_sample_of_the_first_release():
     assert "0.1.0.tar.xz" in [path.name for path in SAMPLES]
 
 
-def test_identity_keys_and_cluster_are_those_of_the_member(directory, told):
-    (member,) = [m for m in told["members"] if m["name"] == directory.identity.name]
+def test_identity_keys_and_cluster_match_the_member(directory, recorded):
+    (member,) = [m for m in recorded["members"] if m["name"] == directory.identity.name]
     assert directory.identity.node == member["id"]
     assert id_of_key(public_key_of(directory.node_key())) == member["id"]
     directory.check_keys()
@@ -66,51 +66,57 @@ def test_identity_keys_and_cluster_are_those_of_the_member(directory, told):
     assert directory.next_incarnation() == member["incarnation"] + 1
 
 
-def test_agreement_names_the_members_and_the_history_before_a_power_failure(directory, told):
+def test_consensus_state_has_the_members_and_the_lineage_before_the_power_failure(
+    directory, recorded
+):
     agreement = directory.consensus_state()
-    assert sorted(agreement.config.nodes) == sorted(member["id"] for member in told["members"])
+    assert sorted(agreement.config.nodes) == sorted(member["id"] for member in recorded["members"])
     assert [ancestor.lineage for ancestor in agreement.ancestors] == [directory.cluster().lineage]
     assert agreement.lineage != directory.cluster().lineage
 
 
-def test_invitations_and_evicted_nodes_are_kept(directory, told):
+def test_invitations_and_evicted_nodes_are_kept(directory, recorded):
     assert len(directory.evicted()) == 1
-    assert directory.evicted()[0] not in {member["id"] for member in told["members"]}
+    assert directory.evicted()[0] not in {member["id"] for member in recorded["members"]}
     if directory.identity.name == "attic":
         kept = [(i.uses_left, i.expires_s, list(i.redeemed_by)) for i in directory.invites()]
-        assert kept == [(i["uses_left"], i["expires"], i["redeemed_by"]) for i in told["invites"]]
+        assert kept == [
+            (i["uses_left"], i["expires"], i["redeemed_by"]) for i in recorded["invites"]
+        ]
 
 
-def test_history_has_each_ended_job_as_it_ended_with_its_audit_trail(directory, told, jobs):
+def test_history_has_the_final_state_and_audit_trail_of_each_ended_job(directory, recorded, jobs):
     records = {record.state.spec.id: record for record in directory.history().jobs}
     for what in ("finished", "stopped", "ranked"):
-        job, record = jobs[told["ended"][what]], records[told["ended"][what]]
+        job, record = jobs[recorded["ended"][what]], records[recorded["ended"][what]]
         assert (record.state.phase.value, record.state.next_round) == (job["state"], job["round"])
         assert (record.state.accuracy, record.state.loss) == (job["accuracy"], job["loss"])
         assert record.trail is not None
 
 
-def test_every_checkpoint_verifies_and_is_of_the_state_and_the_round_that_its_job_ended_with(
-    directory, told, jobs
+def test_every_checkpoint_verifies_and_matches_the_final_state_of_its_job(
+    directory, recorded, jobs
 ):
     store = CheckpointStore(directory.path)
-    assert set(store.jobs()) == set(told["ended"].values())
+    assert set(store.jobs()) == set(recorded["ended"].values())
     damaged = []
     found = list(store.list_checkpoints(on_damaged=lambda *why: damaged.append(why)))
     assert damaged == []
     for stored in found:
         store.load(stored)
         state = stored.checkpoint.entry.job
-        if state.spec.id != told["ended"]["cut"]:
+        if state.spec.id != recorded["ended"]["cut"]:
             job = jobs[state.spec.id]
             assert (state.phase.value, state.next_round) == (job["state"], job["round"])
             assert (state.loss, state.accuracy) == (job["loss"], job["accuracy"])
         assert stored.checkpoint.state.hex() == stored.path.name.split("-")[1]
-    assert found[0].checkpoint.entry.job.spec.id == told["ended"]["cut"], "it ran last"
+    assert found[0].checkpoint.entry.job.spec.id == recorded["ended"]["cut"], (
+        "the interrupted job ran last"
+    )
 
 
-def test_metrics_are_lines_of_rounds_that_were_decided(directory, told, jobs):
-    job = told["ended"]["finished"]
+def test_metrics_have_one_line_per_committed_round(directory, recorded, jobs):
+    job = recorded["ended"]["finished"]
     lines = (directory.path / "metrics" / f"{job}.jsonl").read_text().splitlines()
     rounds = [one["round"] for one in map(json.loads, lines) if one["event"] == "round"]
     assert rounds == list(range(1, jobs[job]["round"] + 1))
@@ -118,7 +124,7 @@ def test_metrics_are_lines_of_rounds_that_were_decided(directory, told, jobs):
 
 @pytest.fixture(scope="module")
 def cluster(sample, fork):
-    """Start a daemon on a copy of a member's directory; the others are gone for good."""
+    """Start a daemon on a copy of one member's directory. The other members never return."""
     with LocalCluster(NAMES[:1], directory=sample / "running", popen=ForkedPopen) as started:
         started.directory.mkdir()
         shutil.copytree(sample / NAMES[0], started.first.state_dir)
@@ -141,17 +147,17 @@ def greedw(cluster, sample):
     return run
 
 
-def test_models_predict_as_they_did_and_can_be_exported(sample, told, tmp_path, monkeypatch):
-    monkeypatch.chdir(sample)  # where the jobs' data are
+def test_models_predict_as_before_and_can_be_exported(sample, recorded, tmp_path, monkeypatch):
+    monkeypatch.chdir(sample)  # the jobs' data paths resolve through the working directory
     store = CheckpointStore(sample / NAMES[0])
-    for job in told["ended"].values():
+    for job in recorded["ended"].values():
         stored = choose_checkpoint(store, ResumeRequest(job=job))
         spec, state = stored.checkpoint.entry.job.spec, store.load(stored)
         assert export(stored, state, tmp_path / f"{job}.npz", full_state=True)
-        if job in told["predictions"]:
+        if job in recorded["predictions"]:
             file = "new.txt" if spec.text else "digits/t10k-images-idx3-ubyte"
             now = [(one.label, one.probability) for one in predict(spec, state, file, "")]
-            before = told["predictions"][job]["predictions"]
+            before = recorded["predictions"][job]["predictions"]
             assert [label for label, _ in now] == [one["label"] for one in before]
             assert [p for _, p in now] == pytest.approx([one["probability"] for one in before])
 
@@ -161,18 +167,18 @@ def verdict(daemon):
 
 
 @pytest.mark.slow
-def test_daemon_is_healthy_lists_the_jobs_and_goes_on_with_them(cluster, greedw, told, jobs):
+def test_daemon_is_healthy_lists_the_jobs_and_resumes_them(cluster, greedw, recorded, jobs):
     greedw("recover", "--force", "--yes")
-    cut, stopped = told["ended"]["cut"], told["ended"]["stopped"]
+    cut, stopped = recorded["ended"]["cut"], recorded["ended"]["stopped"]
 
     def listed():
         return {job["id"]: job for job in cluster.first.call("jobs")["jobs"]}
 
-    # Nobody had ended this one: it goes on by itself.
+    # This job was interrupted, so it resumes automatically.
     cluster.wait_for(lambda: listed()[cut]["round"] > jobs[cut]["round"], COMMAND_S, "a round")
     cluster.wait_for(lambda: verdict(cluster.first) == HEALTHY, COMMAND_S, "health")
     greedw("stop", cut)
-    for job in (told["ended"][what] for what in ("finished", "stopped", "ranked")):
+    for job in (recorded["ended"][what] for what in ("finished", "stopped", "ranked")):
         same = ("kind", "state", "round", "rounds", "accuracy", "loss")
         assert [listed()[job][field] for field in same] == [jobs[job][field] for field in same]
     epochs = jobs[stopped]["round"] // 10 + 2
